@@ -26,6 +26,7 @@
 use std::time::Duration;
 
 use shoal_protocol::docker_api::Promotion;
+use shoal_protocol::value::NodeStatus;
 use shoal_protocol::volume::{StandbyCopy, VolumeChange, VolumeCheck, VolumeRecord, VolumeReport};
 use shoal_protocol::{NodeId, WallTime};
 
@@ -84,17 +85,20 @@ impl Facts<'_> {
 
 /// Returns what a member reports of a volume.
 fn report<'a>(store: &'a Store, node: NodeId, name: &str) -> Option<&'a VolumeReport> {
-    store
-        .node_status(node)
-        .filter(|_| store.is_listed(node))?
-        .standby
-        .get(name)
+    member_status(store, node)?.standby.get(name)
 }
 
 /// Returns what a member knows about the failover of a volume.
 fn check_on<'a>(store: &'a Store, node: NodeId, name: &str) -> Option<&'a VolumeCheck> {
-    let status = store.node_status(node).filter(|_| store.is_listed(node))?;
-    status.volume_checks.get(name)
+    member_status(store, node)?.volume_checks.get(name)
+}
+
+/// Returns the status of a node, unless it is no member any more.
+fn member_status(store: &Store, node: NodeId) -> Option<&NodeStatus> {
+    if !store.is_listed(node) {
+        return None;
+    }
+    store.node_status(node)
 }
 
 /// Returns the names of the copies that members have brought from earlier clusters, each with its member.
@@ -187,11 +191,11 @@ fn chosen_volume<'a>(store: &Store, record: &'a VolumeRecord) -> Option<&'a str>
 
 /// Returns the node to which the primary is moving the volume.
 fn move_destination(store: &Store, record: &VolumeRecord) -> Option<NodeId> {
-    (*store
-        .node_status(record.primary)?
-        .volumes
-        .get(&record.name)?)
-    .filter(|to| *to != record.primary)
+    let status = store.node_status(record.primary)?;
+    let destination = *status.volumes.get(&record.name)?;
+
+    // During the copy for a backup, a node reports itself as the destination.
+    destination.filter(|to| *to != record.primary)
 }
 
 /// Returns the members that have any volume of this name.

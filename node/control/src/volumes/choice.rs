@@ -40,13 +40,7 @@ pub(super) fn of_volume(
     }
 
     let name = set_aside_from(volume).unwrap_or(volume);
-    let is_the_data = |name: &str, chosen: &str| {
-        store.volume(name).is_some_and(|record| {
-            let is_settled = is_on_primary(store, record) && rival(store, record).is_none();
-            chosen == name && record.primary == node && is_settled
-        })
-    };
-    if is_the_data(name, volume) {
+    if is_the_data(store, name, volume, node) {
         let reason = format!("that of node {hostname} is the data already");
         return Err(refuse(reason));
     }
@@ -57,10 +51,12 @@ pub(super) fn of_volume(
     let mounts = users.iter().flat_map(|(_, spec)| spec.common_mounts());
     let mut names: BTreeSet<&str> = mounts.map(|mount| mount.source.as_str()).collect();
     names.insert(name);
+
     let mut planned = describe(store, name, node, &users);
     for name in names {
         let chosen = format!("{name}{ending}");
-        if holders(store, &chosen).any(|holder| holder == node) && !is_the_data(name, &chosen) {
+        let is_there = holders(store, &chosen).any(|holder| holder == node);
+        if is_there && !is_the_data(store, name, &chosen, node) {
             add(facts, &mut planned, name, chosen, node, now);
         }
     }
@@ -87,10 +83,13 @@ pub(super) fn of_service(
 ) -> PlannedPromotion {
     let store = facts.store;
     let mut planned = PlannedPromotion::default();
-    let spec = store.service_spec(service);
-    let Some(spec) = spec.filter(|_| store.level() >= Level::REMEMBERED_DATA) else {
+    if store.level() < Level::REMEMBERED_DATA {
+        return planned;
+    }
+    let Some(spec) = store.service_spec(service) else {
         return planned;
     };
+
     for record in users::records_of(store, (service, spec)) {
         let name = &record.name;
         let is_there = leave_data || holders(store, name).any(|holder| holder == node);
@@ -100,6 +99,15 @@ pub(super) fn of_service(
         }
     }
     planned
+}
+
+/// Returns true if the volume `chosen` of `node` is the undisputed data of `name` already.
+fn is_the_data(store: &Store, name: &str, chosen: &str, node: NodeId) -> bool {
+    let Some(record) = store.volume(name) else {
+        return false;
+    };
+    let is_settled = is_on_primary(store, record) && rival(store, record).is_none();
+    chosen == name && record.primary == node && is_settled
 }
 
 fn find_holder(store: &Store, volume: &str, node: Option<NodeId>) -> Result<NodeId, WriteError> {
@@ -165,14 +173,13 @@ fn add(
 
     // A later generation sets the former volume aside and overwrites its copy, which may be all that is left of it if
     // its node is away. A new identity leaves that volume as it is, and sets its copy aside.
-    let continues = |record: &&VolumeRecord| {
+    to.identity = new_identity;
+    if let Some(record) = from {
         let is_related = chosen != name || generation_on(store, node, record).is_some();
-        is_related && facts.is_up(record.primary) && is_on_primary(store, record)
-    };
-    to.identity = match from.filter(continues) {
-        Some(record) => after_all_generations(store, record),
-        None => new_identity,
-    };
+        if is_related && facts.is_up(record.primary) && is_on_primary(store, record) {
+            to.identity = after_all_generations(store, record);
+        }
+    }
     to.promoted_from = from.map(|record| record.primary);
     to.chosen = Some(chosen.clone());
 

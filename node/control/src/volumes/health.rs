@@ -10,6 +10,7 @@ use shoal_protocol::volume::{StandbyCopy, VolumeRecord, set_aside_from};
 use shoal_protocol::{Level, WallTime};
 
 use super::outage::outage;
+use super::readiness::Obstacle;
 use super::{Facts, Group, copy_on, holders, primary_name, readiness, report, users};
 use crate::findings::{EVENT, Findings, Problem};
 use crate::store::Store;
@@ -24,63 +25,19 @@ const PROMOTION_SHOWN: Duration = Duration::from_secs(24 * 60 * 60);
 pub fn check(facts: Facts<'_>, now: WallTime, findings: &mut Findings) -> Vec<StandbyStatus> {
     let store = facts.store;
     check_volumes_without_standby(facts, findings);
-    let mut all = Vec::new();
-    for group in Group::promoted_together(store) {
-        for name in group
-            .volumes
-            .iter()
-            .filter(|name| store.volume(name).is_none())
-        {
-            if holders(store, name).count() > 1 {
-                let text = format!(
-                    "volume {name} has no standby copy: several nodes have a volume of that name"
-                );
-                findings.problem(
-                    format!("standby/{name}"),
-                    format!("{text}; choose one with 'shoal service move'"),
-                );
-            }
-        }
 
+    let mut all: Vec<StandbyStatus> = Vec::new();
+    for group in Group::promoted_together(store) {
+        check_ambiguous_names(store, &group, findings);
         findings.notes.extend(witness_note(facts, &group));
+
         let obstacle = readiness::warning(facts, &group, now);
         for record in group.records(store) {
-            let copies = store
-                .listed()
-                .filter_map(|node| Some((node, copy_on(store, node, record)?)));
-            let (node, copy) = copies
-                .max_by_key(|(_, copy)| (copy.identity.generation, copy.taken))
-                .unzip();
-            let name = &record.name;
-            let problem = match (outage(facts, record), &obstacle) {
-                (Some(outage), Some(obstacle)) if facts.is_down(record.primary) => {
-                    Some(format!("{outage}; however, {obstacle}"))
-                }
-                (Some(outage), _) => Some(outage),
-                (None, Some(obstacle)) => {
-                    Some(format!("volume {name} could not fail over: {obstacle}"))
-                }
-                (None, None) => lateness(facts, &group, record, copy, now),
-            };
-            if let Some(problem) = &problem {
-                findings.problem(format!("standby/{}", record.name), problem);
+            let status = standby_status(facts, &group, record, obstacle.as_ref(), now);
+            if !status.problem.is_empty() {
+                findings.problem(format!("standby/{}", record.name), &status.problem);
             }
-            all.push(StandbyStatus {
-                volume: record.name.clone(),
-                services: group.service_names(),
-                generation: record.identity.generation,
-                primary: primary_name(store, record),
-                node: node
-                    .or(record.standby)
-                    .map(|node| store.hostname_or_id(node))
-                    .unwrap_or_default(),
-                copied_at: copy.map(|copy| copy.taken.to_string()).unwrap_or_default(),
-                age_seconds: copy.map(|copy| now.since(copy.taken).as_secs()),
-                pause_ms: copy.map_or(0, |copy| copy.pause_ms),
-                sent_bytes: copy.map_or(0, |copy| copy.sent_bytes),
-                error: failure(facts, record).unwrap_or_default(),
-                problem: problem.unwrap_or_default(),
-            });
+            all.push(status);
         }
     }
     all.sort_by(|one, other| one.volume.cmp(&other.volume));
@@ -90,6 +47,64 @@ pub fn check(facts: Facts<'_>, now: WallTime, findings: &mut Findings) -> Vec<St
     findings.notes.extend(set_aside_note(store));
     findings.notes.extend(single_copy_notes(store));
     all
+}
+
+/// Adds a problem for each volume of a group that gets no record, because several nodes have one of its name.
+fn check_ambiguous_names(store: &Store, group: &Group<'_>, findings: &mut Findings) {
+    for name in &group.volumes {
+        if store.volume(name).is_none() && holders(store, name).count() > 1 {
+            let text = format!(
+                "volume {name} has no standby copy: several nodes have a volume of that name"
+            );
+            findings.problem(
+                format!("standby/{name}"),
+                format!("{text}; choose one with 'shoal service move'"),
+            );
+        }
+    }
+}
+
+/// Describes the newest copy of a volume. `obstacle` is what would keep the copies of its group from taking over.
+fn standby_status(
+    facts: Facts<'_>,
+    group: &Group<'_>,
+    record: &VolumeRecord,
+    obstacle: Option<&Obstacle>,
+    now: WallTime,
+) -> StandbyStatus {
+    let store = facts.store;
+    let (node, copy) = store
+        .listed()
+        .filter_map(|node| Some((node, copy_on(store, node, record)?)))
+        .max_by_key(|(_, copy)| (copy.identity.generation, copy.taken))
+        .unzip();
+
+    let name = &record.name;
+    let problem = match (outage(facts, record), obstacle) {
+        (Some(outage), Some(obstacle)) if facts.is_down(record.primary) => {
+            format!("{outage}; however, {obstacle}")
+        }
+        (Some(outage), _) => outage,
+        (None, Some(obstacle)) => format!("volume {name} could not fail over: {obstacle}"),
+        (None, None) => lateness(facts, group, record, copy, now).unwrap_or_default(),
+    };
+
+    StandbyStatus {
+        volume: name.clone(),
+        services: group.service_names(),
+        generation: record.identity.generation,
+        primary: primary_name(store, record),
+        node: node
+            .or(record.standby)
+            .map(|node| store.hostname_or_id(node))
+            .unwrap_or_default(),
+        copied_at: copy.map(|copy| copy.taken.to_string()).unwrap_or_default(),
+        age_seconds: copy.map(|copy| now.since(copy.taken).as_secs()),
+        pause_ms: copy.map_or(0, |copy| copy.pause_ms),
+        sent_bytes: copy.map_or(0, |copy| copy.sent_bytes),
+        error: failure(facts, record).unwrap_or_default(),
+        problem,
+    }
 }
 
 /// Returns the promotions of the last day, as events for the webhook.
@@ -221,16 +236,19 @@ fn lateness(
     let Some(copy) = copy else {
         return Some(format!("volume {name} has no standby copy: {}", failure?));
     };
+
     let age = now.since(copy.taken);
-    (age > group.policy.late_after()).then(|| {
-        let cause = failure.as_deref().unwrap_or(
-            "a round is still under way; raise the label shoal.standby or shoal.standby.max-rate",
-        );
-        format!(
-            "the standby copy of volume {name} is {} old: {cause}",
-            age_text(age.as_secs())
-        )
-    })
+    if age <= group.policy.late_after() {
+        return None;
+    }
+
+    let age = age_text(age.as_secs());
+    let cause = failure.as_deref().unwrap_or(
+        "a round is still under way; raise the label shoal.standby or shoal.standby.max-rate",
+    );
+    Some(format!(
+        "the standby copy of volume {name} is {age} old: {cause}"
+    ))
 }
 
 /// Names the volumes that services write, and that the loss of one machine would destroy: a note for each remedy.

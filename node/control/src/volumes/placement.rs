@@ -40,34 +40,46 @@ impl Pin {
             liveness: &liveness,
         };
         let spec = store.service_spec(service)?;
+
         let mut places = Vec::new();
         let mut allowed = BTreeMap::new();
         for record in records_of(store, (service, spec)) {
-            let destination =
-                move_destination(store, record).filter(|_| facts.is_up(record.primary));
-            let node = outage(facts, record).map_or(Ok(destination.unwrap_or(record.primary)), Err);
+            let destination = if facts.is_up(record.primary) {
+                move_destination(store, record)
+            } else {
+                None
+            };
+            let node = match outage(facts, record) {
+                Some(reason) => Err(reason),
+                None => Ok(destination.unwrap_or(record.primary)),
+            };
             places.push((record.name.clone(), node));
 
             // Stopping a task on another volume of this name helps only if the data can be used instead.
             if facts.is_down(record.primary) && record.promoted_from.is_none() {
                 continue;
             }
+
             // A copy beside its volume can take over only once the tasks there have ended.
-            let stay = destination.into_iter().chain(owners(store, record));
-            allowed.insert(
-                record.name.clone(),
-                stay.filter(|_| !is_being_promoted(store, record)).collect(),
-            );
+            let may_stay: BTreeSet<NodeId> = if is_being_promoted(store, record) {
+                BTreeSet::new()
+            } else {
+                owners(store, record).chain(destination).collect()
+            };
+            allowed.insert(record.name.clone(), may_stay);
         }
+
         // A service may be deployed before the copy that the founder of the cluster has brought gets its record.
         for name in spec.common_mounts().map(|mount| &mount.source) {
             if spec.shares_volumes()
                 && store.volume(name).is_none()
                 && let Some(record) = inherited_record(store, name)
+                && let Some(reason) = outage(facts, &record)
             {
-                places.extend(outage(facts, &record).map(|reason| (name.clone(), Err(reason))));
+                places.push((name.clone(), Err(reason)));
             }
         }
+
         for name in spec.mounted_copies() {
             places.push((format!("{name}{COPY_SUFFIX}"), node_with_copy(facts, name)));
             // A promotion waits for the readers of its copy.
@@ -78,11 +90,13 @@ impl Pin {
                 allowed.insert(format!("{name}{COPY_SUFFIX}"), BTreeSet::new());
             }
         }
-        let node = common_node(store, places).transpose()?;
-        Some(Self {
-            node: node.and_then(|node| check_other_volumes(store, spec, node)),
-            allowed,
-        })
+
+        let node = match common_node(store, places) {
+            Ok(None) => return None,
+            Ok(Some(node)) => check_other_volumes(store, spec, node),
+            Err(reason) => Err(reason),
+        };
+        Some(Self { node, allowed })
     }
 }
 
@@ -153,7 +167,7 @@ fn check_other_volumes(store: &Store, spec: &ServiceSpec, node: NodeId) -> Resul
         let destination = |holder: NodeId| *store.node_status(holder)?.volumes.get(name)?;
         let is_there =
             holders(store, name).any(|holder| destination(holder).unwrap_or(holder) == node);
-        if let Some(holder) = holders(store, name).next().filter(|_| !is_there) {
+        if !is_there && let Some(holder) = holders(store, name).next() {
             return Err(format!(
                 "it has to run on node {}, but its volume {name} is on {}; move that, or create it there",
                 store.hostname_or_id(node),

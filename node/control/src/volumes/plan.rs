@@ -126,12 +126,13 @@ impl Plan {
             .volumes()
             .map(|record| (record.name.clone(), record.clone()))
             .collect();
-        let names = |group: Group<'_>| {
-            (
-                group.volumes.into_iter().map(str::to_owned).collect(),
-                group.policy,
-            )
-        };
+
+        let mut groups: Vec<(BTreeSet<String>, StandbyPolicy)> = Vec::new();
+        for group in Group::copied_together(store) {
+            let names = group.volumes.into_iter().map(str::to_owned).collect();
+            groups.push((names, group.policy));
+        }
+
         let mut bound: BTreeMap<ServiceId, BTreeSet<String>> = BTreeMap::new();
         let mut unrecorded = BTreeSet::new();
         for (name, users) in users::by_volume(store) {
@@ -147,27 +148,17 @@ impl Plan {
                 }
             }
         }
-        let is_released = |record: &&VolumeRecord| {
-            let is_current = |node| {
-                copy_on(store, node, record).is_some_and(|copy| copy.identity == record.identity)
-            };
-            is_on_primary(store, record)
-                && record
-                    .standby
-                    .is_none_or(|node| node != me && node != record.primary && is_current(node))
-        };
+
         let released = store
             .volumes()
-            .filter(is_released)
+            .filter(|record| is_released(store, record, me))
             .map(|record| record.name.clone())
             .collect();
+
         Self {
             me,
             records,
-            groups: Group::copied_together(store)
-                .into_iter()
-                .map(names)
-                .collect(),
+            groups,
             unrecorded,
             bound,
             released,
@@ -248,52 +239,39 @@ impl Plan {
     /// Returns the time at which the promotion of a volume on this node was recalled.
     fn recalled(&self, name: &str) -> Option<WallTime> {
         let record = self.records.get(name)?;
-        record
-            .probation()?
-            .recalled
-            .filter(|_| record.primary == self.me)
+        if record.primary != self.me {
+            return None;
+        }
+        record.probation()?.recalled
     }
 
     /// Returns the steps that are due. No two of them are about the same volume.
     pub fn steps(&self, disk: &Inventory, now: WallTime) -> Vec<Step> {
         let on_disk = disk.volumes.keys().chain(disk.copies.keys());
         let names: BTreeSet<&String> = on_disk.chain(self.records.keys()).collect();
-        let step = |name: &String| {
-            self.volume_step(name, disk)
-                .or_else(|| self.copy_step(name, disk, now))
-        };
-        let mut steps: Vec<Step> = names.into_iter().filter_map(step).collect();
-        for (volumes, policy) in &self.groups {
-            let records: Vec<&VolumeRecord> = volumes
-                .iter()
-                .filter_map(|name| self.records.get(name))
-                .collect();
-            let Some(primary) = records.first().map(|record| record.primary) else {
-                continue;
-            };
-            let is_mine = records
-                .iter()
-                .all(|record| record.primary == primary && record.standby == Some(self.me));
-            // The former volume will fill the copy once it is set aside.
-            let may_return = records.iter().any(|record| is_on_hold(record, disk));
-            if is_mine
-                && !may_return
-                && !steps
-                    .iter()
-                    .flat_map(Step::volumes)
-                    .any(|name| volumes.contains(name))
-            {
-                let volumes = records
-                    .iter()
-                    .map(|record| (record.name.clone(), record.identity))
-                    .collect();
-                steps.push(Step::Replicate(Replication {
-                    primary,
-                    volumes,
-                    policy: *policy,
-                }));
+
+        let mut steps: Vec<Step> = Vec::new();
+        for name in names {
+            match self.volume_step(name, disk) {
+                Some(step) => steps.push(step),
+                None => steps.extend(self.copy_step(name, disk, now)),
             }
         }
+
+        // A group is copied only while none of its volumes has another step.
+        for (volumes, policy) in &self.groups {
+            let Some(replication) = self.replication(volumes, *policy, disk) else {
+                continue;
+            };
+            let is_busy = steps
+                .iter()
+                .flat_map(Step::volumes)
+                .any(|name| volumes.contains(name));
+            if !is_busy {
+                steps.push(Step::Replicate(replication));
+            }
+        }
+
         steps.retain(|step| {
             step.volumes()
                 .iter()
@@ -302,12 +280,48 @@ impl Plan {
         steps
     }
 
+    /// Returns what this node copies of a group, if it is the standby of all its volumes and they have one primary.
+    fn replication(
+        &self,
+        volumes: &BTreeSet<String>,
+        policy: StandbyPolicy,
+        disk: &Inventory,
+    ) -> Option<Replication> {
+        let records: Vec<&VolumeRecord> = volumes
+            .iter()
+            .filter_map(|name| self.records.get(name))
+            .collect();
+        let primary = records.first()?.primary;
+
+        let mut identities = BTreeMap::new();
+        for record in records {
+            if record.primary != primary || record.standby != Some(self.me) {
+                return None;
+            }
+            // The copy waits for the end of a probation: the former volume will fill it once that is set aside.
+            if is_on_hold(record, disk) {
+                return None;
+            }
+            identities.insert(record.name.clone(), record.identity);
+        }
+
+        Some(Replication {
+            primary,
+            volumes: identities,
+            policy,
+        })
+    }
+
     fn volume_step(&self, name: &str, disk: &Inventory) -> Option<Step> {
         let volume = disk.volumes.get(name).copied();
         let Some(record) = self.records.get(name) else {
-            return (volume == Some(None) && self.is_watched(name))
-                .then(|| Step::Identify(name.to_owned()));
+            let lacks_identity = volume == Some(None);
+            if lacks_identity && self.is_watched(name) {
+                return Some(Step::Identify(name.to_owned()));
+            }
+            return None;
         };
+
         if let Some(at) = self.recalled(name) {
             return Some(Step::AnswerRecall(name.to_owned(), at));
         }
@@ -315,33 +329,39 @@ impl Plan {
             return None;
         }
 
+        // A volume that is ahead of its record has just been moved here, and the record will follow.
         let current = record.identity;
-        let own = volume.flatten().filter(|own| own.id == current.id);
-        // A later generation has just been moved here, and the record will follow.
-        if self.is_primary(name, own) || own.is_some_and(|own| own.generation > current.generation)
-        {
+        let own = volume.flatten();
+        let is_ahead = own.is_some_and(|own| precedes(current, own));
+        if self.is_primary(name, own) || is_ahead {
             return None;
         }
-        if let Some(chosen) = record.chosen.clone().filter(|_| record.primary == self.me) {
-            return disk.volumes.contains_key(&chosen).then(|| Step::Adopt {
-                name: name.to_owned(),
-                chosen,
-                identity: current,
-            });
+
+        // This node is to have the data and lacks them: it takes the volume that a user chose, or else its copy.
+        if record.primary == self.me {
+            if let Some(chosen) = &record.chosen {
+                if !disk.volumes.contains_key(chosen) {
+                    return None;
+                }
+                return Some(Step::Adopt {
+                    name: name.to_owned(),
+                    chosen: chosen.clone(),
+                    identity: current,
+                });
+            }
+
+            if record.promoted_from.is_some()
+                && let Some(Some(copy)) = disk.copies.get(name)
+                && precedes(copy.identity, current)
+            {
+                return Some(Step::Promote(name.to_owned(), current));
+            }
         }
-        let copy = disk
-            .copies
-            .get(name)
-            .copied()
-            .flatten()
-            .map(|copy| copy.identity);
-        let has_ancestor =
-            copy.is_some_and(|copy| copy.id == current.id && copy.generation < current.generation);
-        if record.primary == self.me && record.promoted_from.is_some() && has_ancestor {
-            return Some(Step::Promote(name.to_owned(), current));
+
+        if own.is_some_and(|own| precedes(own, current)) {
+            return Some(Step::SetAside(name.to_owned()));
         }
-        own.filter(|own| own.generation < current.generation)
-            .map(|_| Step::SetAside(name.to_owned()))
+        None
     }
 
     fn copy_step(&self, name: &str, disk: &Inventory, now: WallTime) -> Option<Step> {
@@ -350,6 +370,8 @@ impl Plan {
             let is_wanted = record.is_some_and(|record| record.standby == Some(self.me));
             return (!is_wanted).then(|| Step::RemovePartialCopy(name.to_owned()));
         };
+
+        // A copy from an earlier cluster stays as it is until the managers have given it a record.
         let may_get_record = record.is_none() && self.level >= Level::CHECKED_STANDBY;
         if may_get_record && disk.inherited.contains(name) {
             return None;
@@ -364,6 +386,26 @@ impl Plan {
             self.released.contains(name) && (is_replaced || has_expired || disk.needs_room);
         is_due.then(|| Step::RemoveCopy(name.to_owned(), record.primary))
     }
+}
+
+/// Returns true if `earlier` is an earlier generation of the same data as `later`.
+fn precedes(earlier: Identity, later: Identity) -> bool {
+    earlier.id == later.id && earlier.generation < later.generation
+}
+
+/// Returns true if `me` need not keep a copy: the primary has the volume, and either no standby is wanted or a third
+/// node has a copy of the present generation.
+fn is_released(store: &Store, record: &VolumeRecord, me: NodeId) -> bool {
+    if !is_on_primary(store, record) {
+        return false;
+    }
+    let Some(standby) = record.standby else {
+        return true;
+    };
+
+    standby != me
+        && standby != record.primary
+        && copy_on(store, standby, record).is_some_and(|copy| copy.identity == record.identity)
 }
 
 /// Returns true if a disk has the volume to which a promotion may yet give way.

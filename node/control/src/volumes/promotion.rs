@@ -162,7 +162,9 @@ fn has_copy(store: &Store, record: &VolumeRecord) -> bool {
 fn check_primary(facts: Facts<'_>, record: &VolumeRecord, force: bool) -> Result<(), String> {
     let store = facts.store;
     let primary = primary_name(store, record);
-    if let Some(reason) = rival(store, record).and_then(|_| outage(facts, record)) {
+    if rival(store, record).is_some()
+        && let Some(reason) = outage(facts, record)
+    {
         return Err(reason);
     }
 
@@ -276,19 +278,23 @@ pub fn forecast(facts: Facts<'_>, service: ServiceId, now: WallTime) -> Option<T
     })
 }
 
-/// Returns the volumes of the last round of one whose copy is retired.
+/// Returns a volume and those that were copied in the same round. They stand in for its group once no service asks for
+/// a standby any more.
 fn copied_with<'a>(store: &'a Store, record: &VolumeRecord) -> Vec<&'a VolumeRecord> {
-    let round = |record: &VolumeRecord| {
-        let copies = store
-            .listed()
-            .filter_map(|node| copy_on(store, node, record));
-        Some(copies.max_by_key(|copy| copy.taken)?.round)
-    };
-    let own = round(record);
+    let round = last_round(store, record);
     store
         .volumes()
-        .filter(|other| *other == record || own.is_some() && round(other) == own)
+        .filter(|other| *other == record || (round.is_some() && last_round(store, other) == round))
         .collect()
+}
+
+/// Returns the round of the newest copy that any member has of a volume.
+fn last_round(store: &Store, record: &VolumeRecord) -> Option<u64> {
+    let newest = store
+        .listed()
+        .filter_map(|node| copy_on(store, node, record))
+        .max_by_key(|copy| copy.taken)?;
+    Some(newest.round)
 }
 
 impl Successor {

@@ -141,20 +141,27 @@ fn follow(store: &Store, record: &VolumeRecord) -> Option<VolumeRecord> {
     let was_recovered = store
         .lineage()
         .is_some_and(|lineage| !lineage.is_started_by_majority());
-    // While the primary still reports the volume, only the nodes that it sends the data to are believed.
-    let is_believed = |node: NodeId, generation: u64| {
-        let is_standby = record.standby == Some(node);
-        let is_moved_there =
-            generation == moved && (is_standby || record.destination == Some(node));
-        has_left || is_moved_there || is_standby && was_recovered
-    };
 
-    let (generation, primary) = store
-        .listed()
-        .filter(|node| has_left || [record.standby, record.destination].contains(&Some(*node)))
-        .filter_map(|node| Some((generation_on(store, node, record)?, node)))
-        .filter(|(generation, node)| *generation >= oldest && is_believed(*node, *generation))
-        .max()?;
+    let mut latest: Option<(u64, NodeId)> = None;
+    for node in store.listed() {
+        // While the primary still reports the volume, only the nodes that it sends the data to are believed.
+        let is_standby = record.standby == Some(node);
+        let is_receiver = is_standby || record.destination == Some(node);
+        if !has_left && !is_receiver {
+            continue;
+        }
+        let Some(generation) = generation_on(store, node, record) else {
+            continue;
+        };
+
+        let may_have_been_promoted = is_standby && was_recovered;
+        let is_believed = has_left || generation == moved || may_have_been_promoted;
+        if generation >= oldest && is_believed {
+            latest = latest.max(Some((generation, node)));
+        }
+    }
+
+    let (generation, primary) = latest?;
     let mut next = choice::with_primary(store, record, primary);
     next.identity.generation = generation;
     Some(next)
@@ -265,7 +272,10 @@ fn is_replaced(facts: Facts<'_>, subject: Subject<'_>, record: &VolumeRecord) ->
     let namesakes = namesakes(facts, subject, record);
     let mut bound = subject.users.to_vec();
     bound.retain(|user| users::binds(store, record, *user));
-    holders(store, &record.name).any(|node| facts.is_up(node) && !namesakes.contains(&node))
+
+    let has_new_volume =
+        holders(store, &record.name).any(|node| facts.is_up(node) && !namesakes.contains(&node));
+    has_new_volume
         && !namesakes
             .iter()
             .any(|node| users::fit(store, &bound, *node))

@@ -108,7 +108,10 @@ pub(super) fn stream(
     write: impl FnOnce(&FrameWriter) -> io::Result<()> + Send + 'static,
 ) -> TarStream {
     let (sender, receiver) = mpsc::channel(FRAMES_MAX);
-    let out = FrameWriter(sender, tokio::runtime::Handle::current());
+    let out = FrameWriter {
+        sender,
+        runtime: tokio::runtime::Handle::current(),
+    };
     tokio::task::spawn_blocking(move || {
         if let Err(error) = write(&out) {
             let _ = out.message(&Message::Failed {
@@ -116,15 +119,21 @@ pub(super) fn stream(
             }); // the receiver may be gone
         }
     });
+
+    // `due` is the time at which the frames so far would have been sent at exactly `rate`.
     let next = move |(mut receiver, due): (mpsc::Receiver<Bytes>, Instant)| async move {
         if due > Instant::now() + BURST {
             sleep_until(due - BURST).await;
         }
-        let frame = timeout(KEEPALIVE_INTERVAL, receiver.recv())
-            .await
-            .unwrap_or_else(|_| Some(frame(KEEPALIVE, &[])))?;
-        let due =
-            due.max(Instant::now()) + Duration::from_secs_f64(frame.len() as f64 / rate as f64);
+
+        let frame = match timeout(KEEPALIVE_INTERVAL, receiver.recv()).await {
+            Ok(Some(frame)) => frame,
+            Ok(None) => return None,
+            Err(_) => frame(KEEPALIVE, &[]),
+        };
+
+        let cost = Duration::from_secs_f64(frame.len() as f64 / rate as f64);
+        let due = due.max(Instant::now()) + cost;
         Some((Ok(frame), (receiver, due)))
     };
     stream::unfold((receiver, Instant::now()), next).boxed()
@@ -137,7 +146,10 @@ fn frame(kind: u8, payload: &[u8]) -> Bytes {
 }
 
 /// The sending end. As a [`Write`], it takes the compressed bytes of a segment.
-pub(super) struct FrameWriter(mpsc::Sender<Bytes>, tokio::runtime::Handle);
+pub(super) struct FrameWriter {
+    sender: mpsc::Sender<Bytes>,
+    runtime: tokio::runtime::Handle,
+}
 
 impl FrameWriter {
     pub(super) fn message(&self, message: &Message) -> io::Result<()> {
@@ -156,16 +168,23 @@ impl FrameWriter {
             COMPRESSION_LEVEL,
         )?;
         encoder.include_checksum(true)?;
-        let mut counted = Counted(encoder, 0);
+
+        let mut counted = Counted {
+            inner: encoder,
+            bytes: 0,
+        };
         let result = write(&mut counted)?;
-        counted.0.finish()?.flush()?;
-        self.message(&Message::End { bytes: counted.1 })
-            .map(|()| result)
+        counted.inner.finish()?.flush()?;
+
+        self.message(&Message::End {
+            bytes: counted.bytes,
+        })?;
+        Ok(result)
     }
 
     fn send(&self, frame: Bytes) -> io::Result<()> {
-        self.1
-            .block_on(self.0.send_timeout(frame, SEND_TIMEOUT))
+        self.runtime
+            .block_on(self.sender.send_timeout(frame, SEND_TIMEOUT))
             .map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }
@@ -181,15 +200,20 @@ impl Write for &FrameWriter {
     }
 }
 
-struct Counted<W>(W, u64);
+struct Counted<W> {
+    inner: W,
+    bytes: u64,
+}
 
 impl<W: Write> Write for Counted<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.write(bytes).inspect(|count| self.1 += *count as u64)
+        let count = self.inner.write(bytes)?;
+        self.bytes += count as u64;
+        Ok(count)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.0.flush()
+        self.inner.flush()
     }
 }
 
@@ -222,33 +246,33 @@ impl<R: Read> FrameReader<R> {
             plain: None,
         };
         let result = read(&mut segment)?;
+
+        // `read` may have stopped before the message that ends the segment.
         io::copy(
             &mut segment.by_ref().take(PAYLOAD_BYTES_MAX as u64),
             &mut io::sink(),
         )?;
-        Ok((
-            result,
-            SegmentSize {
-                compressed: segment.compressed,
-                plain: segment.plain.ok_or_else(malformed)?,
-            },
-        ))
+
+        let size = SegmentSize {
+            compressed: segment.compressed,
+            plain: segment.plain.ok_or_else(malformed)?,
+        };
+        Ok((result, size))
     }
 
     fn frame(&mut self) -> io::Result<Frame> {
-        let broken = |error: io::Error| {
-            io::Error::other(format!("lost the connection to the other node: {error}"))
-        };
         loop {
             let mut head = [0; 5];
-            self.0.read_exact(&mut head).map_err(broken)?;
+            self.0.read_exact(&mut head).map_err(connection_lost)?;
             let [kind, length @ ..] = head;
             let length = u32::from_le_bytes(length) as usize;
             if length > PAYLOAD_BYTES_MAX {
                 return Err(malformed());
             }
+
             let mut payload = vec![0; length];
-            self.0.read_exact(&mut payload).map_err(broken)?;
+            self.0.read_exact(&mut payload).map_err(connection_lost)?;
+
             return match kind {
                 KEEPALIVE => continue,
                 DATA => Ok(Frame::Data(payload)),
@@ -291,6 +315,10 @@ impl<R: Read> Read for Segment<'_, R> {
             }
         }
     }
+}
+
+fn connection_lost(error: io::Error) -> io::Error {
+    io::Error::other(format!("lost the connection to the other node: {error}"))
 }
 
 pub(super) fn malformed() -> io::Error {

@@ -52,17 +52,21 @@ fn hold(groups: &[String], deadline: Instant) -> io::Result<()> {
     for signal in [SIGHUP, SIGINT, SIGTERM] {
         signal_hook::flag::register(signal, Arc::default())?;
     }
+
+    // The input ends when the daemon has finished, or has died.
     let (sender, released) = std::sync::mpsc::channel();
     std::thread::Builder::new()
         .spawn(move || sender.send(io::stdin().read_to_end(&mut Vec::new())))?;
-    groups
-        .iter()
-        .try_for_each(|group| cgroup::freeze_until(group, deadline))?;
+
+    for group in groups {
+        cgroup::freeze_until(group, deadline)?;
+    }
     io::stdout().write_all(b"\n")?;
-    let released = released.recv_timeout(deadline.saturating_duration_since(Instant::now()));
-    released
-        .map(drop)
-        .map_err(|_| io::ErrorKind::TimedOut.into())
+
+    match released.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+        Ok(_) => Ok(()),
+        Err(_) => Err(io::ErrorKind::TimedOut.into()),
+    }
 }
 
 /// Thaws all groups, also after a failure. Returns the first error.
@@ -106,30 +110,22 @@ impl Frozen {
         if groups.is_empty() {
             return Ok(frozen);
         }
+
+        // The list comes first, so that the next daemon can thaw whatever was frozen.
         fs::write(directory.join(FILE), groups.join("\n"))
             .context("list the frozen containers in", directory)?;
-        let mut command = Command::new("/proc/self/exe");
-        command
-            .arg0("shoald")
-            .arg(SUBCOMMAND)
-            .arg(limit.as_millis().to_string())
-            .args(groups)
-            .env_clear();
-        let helper = command
-            .process_group(0)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()?;
-        match frozen
-            .helper
-            .insert(helper)
-            .stdout
-            .as_mut()
-            .map(|output| output.read_exact(&mut [0]))
+        let helper = frozen.helper.insert(spawn_helper(&groups, limit)?);
+
+        // The helper writes a byte once all are frozen.
+        if let Some(output) = &mut helper.stdout
+            && output.read_exact(&mut [0]).is_ok()
         {
-            Some(Ok(())) => Ok(frozen),
-            Some(Err(_)) | None => frozen.end().and(Err(io::ErrorKind::BrokenPipe.into())),
+            return Ok(frozen);
         }
+
+        // It has ended instead, and its exit code tells why.
+        frozen.end()?;
+        Err(io::ErrorKind::BrokenPipe.into())
     }
 
     /// Returns true if any container waits for the thaw.
@@ -150,6 +146,19 @@ impl Frozen {
             Some(_) | None => Ok(()),
         }
     }
+}
+
+fn spawn_helper(groups: &[String], limit: Duration) -> io::Result<Child> {
+    Command::new("/proc/self/exe")
+        .arg0("shoald")
+        .arg(SUBCOMMAND)
+        .arg(limit.as_millis().to_string())
+        .args(groups)
+        .env_clear()
+        .process_group(0)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
 }
 
 impl Drop for Frozen {

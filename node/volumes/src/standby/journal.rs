@@ -115,17 +115,21 @@ pub(super) fn commit(data: &Path, marker: Marker) -> io::Result<()> {
 
 /// Completes a commit that was interrupted. `committed` are the rounds that the markers of this node's copies name.
 pub(super) fn recover(data: &Path, committed: &BTreeSet<u64>) -> io::Result<()> {
-    match read_json::<Marker>(&home(data)?.join(INCOMING).join(PREPARED)) {
-        Ok(Some(marker))
-            if marker
-                .copy
-                .is_some_and(|copy| committed.contains(&copy.round)) =>
-        {
-            commit(data, marker)
-        }
-        Err(error) if !is_corrupt(&error) => Err(error),
-        Ok(_) | Err(_) => Ok(()),
+    let marker = match read_json::<Marker>(&home(data)?.join(INCOMING).join(PREPARED)) {
+        Ok(Some(marker)) => marker,
+        Ok(None) => return Ok(()),
+        // The round was not fully prepared, so no copy has committed it.
+        Err(error) if is_corrupt(&error) => return Ok(()),
+        Err(error) => return Err(error),
+    };
+
+    if let Some(copy) = marker.copy
+        && committed.contains(&copy.round)
+    {
+        commit(data, marker)?;
+        tracing::debug!(copy = %data.display(), "completed the interrupted commit of a round");
     }
+    Ok(())
 }
 
 /// Returns true if the files of a copy are those of its last round.
@@ -136,22 +140,26 @@ pub(super) fn is_applied(data: &Path) -> io::Result<bool> {
 /// Returns the reason why a copy is not what its primary sent, or cannot become that.
 pub(super) fn damage(data: &Path) -> io::Result<Option<String>> {
     let home = home(data)?;
-    let next_round = numbered(&home.join(JOURNAL))?
-        .pop_first()
-        .map(|(_, round)| round);
-    for directory in next_round.as_deref().into_iter().chain([home]) {
-        let path = directory.join(DAMAGE);
-        match fs::read(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Ok(reason) if reason.is_empty() => return Ok(Some("see the node's log".to_owned())),
-            reason => {
-                return Ok(Some(
-                    String::from_utf8_lossy(&reason.context("read", &path)?).into_owned(),
-                ));
-            }
-        }
+    if let Some((_, next_round)) = numbered(&home.join(JOURNAL))?.pop_first()
+        && let Some(reason) = read_damage(&next_round)?
+    {
+        return Ok(Some(reason));
     }
-    Ok(None)
+    read_damage(home)
+}
+
+fn read_damage(directory: &Path) -> io::Result<Option<String>> {
+    let path = directory.join(DAMAGE);
+    let reason = match fs::read(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        result => result.context("read", &path)?,
+    };
+
+    // A full disk may have taken the file but not its text.
+    if reason.is_empty() {
+        return Ok(Some("see the node's log".to_owned()));
+    }
+    Ok(Some(String::from_utf8_lossy(&reason).into_owned()))
 }
 
 /// Records that the files of a copy are wrong, until a rebased round is committed.

@@ -62,8 +62,12 @@ impl Standby {
         container: &ContainerSpec,
     ) -> Option<String> {
         let copies: Vec<&str> = container.mounts.iter().filter_map(Mount::copy_of).collect();
-        let plan = self.moves.plan().filter(|_| !copies.is_empty())?;
-        // The admission waits for a disk that cannot be read.
+        if copies.is_empty() {
+            return None;
+        }
+
+        let plan = self.moves.plan()?;
+        // A disk that cannot be read is no reason to fail the job: its admission waits for the disk.
         let inventory = self.inventory().await.ok()?;
         copies
             .iter()
@@ -183,6 +187,7 @@ fn check_against_plan(
         }
     }
 
+    // Any step but replication may take the copy away.
     let mut steps = plan.steps(inventory, wall_now());
     steps.retain(|step| !matches!(step, Step::Replicate(_)));
     for name in &wanted.copies {

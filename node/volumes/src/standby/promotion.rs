@@ -58,9 +58,13 @@ impl Standby {
         }
         let _clearing = self.moves.claim_name(name).await?;
         let _markers = self.markers.lock().await;
-        let copy = self.moves.path_of(&copy_name(name)).await?;
-        let copy = copy.filter(|copy| marker::read(copy).is_ok_and(|marker| marker.copy.is_some()));
-        let copy = copy.ok_or_else(|| VolumeError::Refused("the copy was removed".to_owned()))?;
+
+        // A user may have removed the copy before the locks were taken.
+        let copy = match self.moves.path_of(&copy_name(name)).await? {
+            Some(copy) if marker::read(&copy).is_ok_and(|marker| marker.copy.is_some()) => copy,
+            Some(_) | None => return Err(VolumeError::Refused("the copy was removed".to_owned())),
+        };
+
         self.replace_files(name, copy, identity).await?;
         tracing::info!(
             volume = name,
@@ -191,35 +195,11 @@ impl Standby {
         data: &Path,
     ) -> Result<(), VolumeError> {
         self.moves.check_unused(volume).await?;
+
         if !is_empty(data)? {
-            let leaving = Some(inode_of(data)?);
-            block_in_place(|| {
-                marker::write(
-                    data,
-                    Marker {
-                        leaving,
-                        ..marker::read(data)?
-                    },
-                )
-            })?;
-            let taken = self.moves.volumes.volumes(false).await?;
-            let stem =
-                &name[..name.floor_char_boundary(VOLUME_NAME_CHARS_MAX - ".aside-1000000".len())];
-            let mut names =
-                (1..=taken.len() + 1).map(|number| format!("{stem}{SET_ASIDE_INFIX}{number}"));
-            let aside = names.find(|aside| taken.iter().all(|volume| volume.name != *aside));
-            let aside = aside.expect("there are more names than volumes");
-            let labels = [(LABEL_SET_ASIDE.to_owned(), name.to_owned())].into();
-            let settings = VolumeSettings {
-                labels,
-                ..VolumeSettings::default()
-            };
-            let target = self
-                .moves
-                .volumes
-                .create_volume(&aside, &settings)
-                .await?
-                .path;
+            block_in_place(|| mark_leaving(data))?;
+            let (aside, target) = self.create_aside_volume(name).await?;
+
             if let Err(error) = block_in_place(|| exchange(data, &target)) {
                 // Otherwise each retry would leave an empty volume.
                 if is_empty(&target)? {
@@ -233,7 +213,26 @@ impl Standby {
                 "a superseded volume was set aside; remove it once it is not needed"
             );
         }
+
         Ok(block_in_place(|| marker::remove(data))?)
+    }
+
+    /// Creates the volume `NAME.aside-N` with the lowest free number. Returns its name and its directory.
+    async fn create_aside_volume(&self, name: &str) -> Result<(String, PathBuf), VolumeError> {
+        let taken = self.moves.volumes.volumes(false).await?;
+        let stem_length = name.floor_char_boundary(VOLUME_NAME_CHARS_MAX - ".aside-1000000".len());
+        let stem = &name[..stem_length];
+        let aside = (1..=taken.len() + 1)
+            .map(|number| format!("{stem}{SET_ASIDE_INFIX}{number}"))
+            .find(|aside| taken.iter().all(|volume| volume.name != *aside))
+            .expect("there are more names than volumes");
+
+        let settings = VolumeSettings {
+            labels: [(LABEL_SET_ASIDE.to_owned(), name.to_owned())].into(),
+            ..VolumeSettings::default()
+        };
+        let created = self.moves.volumes.create_volume(&aside, &settings).await?;
+        Ok((aside, created.path))
     }
 
     /// Makes the copy of a volume invalid, so that its files are removed or copied again.
@@ -305,26 +304,39 @@ fn is_written_since_promotion(data: &Path) -> io::Result<bool> {
     Ok(changed.context("search", data)?.is_some())
 }
 
+/// Notes in a marker which directory is about to be set aside, so that it shows after a crash whether that happened.
+fn mark_leaving(data: &Path) -> io::Result<()> {
+    let marker = Marker {
+        leaving: Some(inode_of(data)?),
+        ..marker::read(data)?
+    };
+    marker::write(data, marker)
+}
+
 fn inode_of(directory: &Path) -> io::Result<u64> {
     Ok(fs::metadata(directory).context("find", directory)?.ino())
 }
 
-/// Completes a promotion if its directories were exchanged. The marker of the copy would vouch for an empty directory.
+/// Completes a promotion if its directories were exchanged.
 pub(super) fn complete(data: &Path, copy: Option<&Path>) -> io::Result<()> {
-    match marker::read(data)?.promoting {
-        Some((inode, identity)) if inode_of(data)? == inode => {
-            copy.map_or(Ok(()), marker::remove)?;
-            let promoted = Some(wall_now());
-            marker::write(
-                data,
-                Marker {
-                    promoted,
-                    ..Marker::of_volume(identity)
-                },
-            )
-        }
-        Some(_) | None => Ok(()),
+    let Some((inode, identity)) = marker::read(data)?.promoting else {
+        return Ok(());
+    };
+    let is_exchanged = inode_of(data)? == inode;
+    if !is_exchanged {
+        return Ok(());
     }
+
+    // The copy's directory is empty now, and its marker would still call it whole.
+    if let Some(copy) = copy {
+        marker::remove(copy)?;
+    }
+
+    let marker = Marker {
+        promoted: Some(wall_now()),
+        ..Marker::of_volume(identity)
+    };
+    marker::write(data, marker)
 }
 
 pub(super) fn exchange(one: &Path, other: &Path) -> io::Result<()> {

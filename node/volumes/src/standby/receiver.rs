@@ -89,7 +89,10 @@ impl Standby {
             self.request_round(job, &progress.targets, Vec::new(), stop)
                 .await
         };
+
+        // The primary does not know what the copies have, or they are damaged: start over from their hashes.
         if matches!(response, Err(VolumeError::Unknown)) {
+            tracing::debug!(volumes = ?job.volumes.keys(), "hashing standby copies for their primary");
             *kept = None;
             progress = Progress::begin(targets).await?;
             let snapshots = self.rebase(&mut progress, stop).await?;
@@ -155,7 +158,7 @@ impl Standby {
                     .await?;
             }
 
-            // The primary would remember these files as those of the round.
+            // The primary must not remember damaged or outdated files under the number of the copy's last round.
             let is_applied = journal::is_applied(&data)?;
             if target.is_damaged || !is_applied {
                 target.wanted.round = None;

@@ -104,10 +104,13 @@ impl Standby {
                 (Err(error), _) | (_, Err(error)) => Err(error),
             };
             failures = if result.is_ok() { 0 } else { failures + 1 };
-            // The first request may reach the primary before the record that makes this node its standby.
-            if !std::mem::take(&mut is_first) || result.is_ok() {
+
+            // The first request may reach the primary before the record that makes this node its standby, so its
+            // failure is not reported.
+            if !is_first || result.is_ok() {
                 self.record_outcome(job.volumes.keys(), result);
             }
+            is_first = false;
 
             let due = Instant::now() + delay(job.policy.interval, began.elapsed(), failures);
             reply = self.wait_for_turn(job, due, &mut requests, stop).await;

@@ -81,6 +81,7 @@ impl Source {
     fn remember(&mut self, round: u64) {
         let versions = &mut self.history.versions;
         if versions.len() >= VERSIONS_MAX {
+            // The first one stays, as it is what the standby last asked from.
             versions.remove(1);
         }
         versions.push((round, self.sent.clone()));
@@ -197,15 +198,12 @@ impl Standby {
     ) -> Result<(PathBuf, StandbyPolicy), VolumeError> {
         let name = &wanted.name;
         let refuse = |reason: &str| VolumeError::Refused(format!("volume {name} {reason}"));
-        let plan = self
-            .moves
-            .plan()
-            .filter(|plan| plan.is_primary(name, Some(wanted.identity)));
-        let policy = plan
-            .filter(|plan| plan.records[name].standby == Some(standby))
-            .and_then(|plan| plan.policy(name));
-        let policy = policy
-            .ok_or_else(|| refuse("has another primary or standby, as far as its node knows"))?;
+        let Some(policy) = self.policy_for(standby, wanted) else {
+            return Err(refuse(
+                "has another primary or standby, as far as its node knows",
+            ));
+        };
+
         let data = self.moves.find(name).await?.path;
         let marker = marker::read(&data)?;
         if marker.identity != Some(wanted.identity) {
@@ -218,6 +216,17 @@ impl Standby {
             )));
         }
         Ok((data, policy))
+    }
+
+    /// Returns the policy of a volume if the plan has this node as its primary, and `standby` as its standby.
+    fn policy_for(&self, standby: NodeId, wanted: &Wanted) -> Option<StandbyPolicy> {
+        let name = &wanted.name;
+        let plan = self.moves.plan()?;
+        let is_primary = plan.is_primary(name, Some(wanted.identity));
+        if !is_primary || plan.records[name].standby != Some(standby) {
+            return None;
+        }
+        plan.policy(name)
     }
 }
 

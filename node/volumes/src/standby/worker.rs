@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use shoal_containers::clock::wall_now;
 use shoal_control::backoff;
 use shoal_control::task::lifecycle::ellipsize;
-use shoal_control::volumes::plan::Step;
+use shoal_control::volumes::plan::{Inventory, Plan, Step};
 use shoal_protocol::volume::ERROR_BYTES_MAX;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -31,6 +31,13 @@ struct Job {
     retry_at: Instant,
 }
 
+impl Job {
+    fn shares_volume_with(&self, step: &Step) -> bool {
+        let names = step.volumes();
+        self.step.volumes().iter().any(|name| names.contains(name))
+    }
+}
+
 impl Standby {
     /// Starts to carry out plans and to keep leases. Returns a receiver of the node's reports, which begins with those
     /// from before a restart, and stays so if `standby` is `None`.
@@ -52,30 +59,19 @@ impl Standby {
         let mut has_warned = false;
         loop {
             let mut wake = Instant::now() + REFRESH_INTERVAL;
-            // Before the inventory, which then shows all that these jobs did.
+
+            // Ended jobs are collected before the inventory is read, so that it shows all that they did.
             let ended: Vec<Job> = jobs
                 .extract_if(.., |job: &mut Job| job.task.is_finished())
                 .collect();
+
             match (self.moves.plan(), self.inventory().await) {
-                // A node that has just joined says what its volumes are before it has a plan.
                 (plan, Ok(inventory)) => {
                     has_warned = false;
-                    let plan = plan.as_deref();
-                    let steps =
-                        plan.map_or_else(Vec::new, |plan| plan.steps(&inventory, wall_now()));
-                    let is_watched = |name: &str| plan.is_some_and(|plan| plan.is_watched(name));
-                    let current = self.findings.lock().report(
-                        &reports.borrow(),
-                        &inventory,
-                        &steps,
-                        is_watched,
-                    );
-                    reports.send_if_modified(|last| {
-                        std::mem::replace(last, current.clone()) != current
-                    });
-                    wake = self
-                        .start_jobs(steps, &mut jobs, ended)
-                        .map_or(wake, |due| due.min(wake));
+                    let steps = self.plan_and_report(plan.as_deref(), &inventory, &reports);
+                    if let Some(due) = self.start_jobs(steps, &mut jobs, ended) {
+                        wake = wake.min(due);
+                    }
                 }
                 (Some(plan), Err(error)) if !has_warned && !plan.records.is_empty() => {
                     has_warned = true;
@@ -85,9 +81,32 @@ impl Standby {
                     tracing::debug!(%error, "failed to list the standby copies of this node")
                 }
             }
+
             self.trim_histories();
             let _ = tokio::time::timeout_at(wake.into(), changes.changed()).await;
         }
+    }
+
+    /// Returns the steps that are due, and publishes the node's reports. A node that has just joined says what its
+    /// volumes are before it has a plan.
+    fn plan_and_report(
+        &self,
+        plan: Option<&Plan>,
+        inventory: &Inventory,
+        reports: &watch::Sender<Reported>,
+    ) -> Vec<Step> {
+        let steps = match plan {
+            Some(plan) => plan.steps(inventory, wall_now()),
+            None => Vec::new(),
+        };
+
+        let is_watched = |name: &str| plan.is_some_and(|plan| plan.is_watched(name));
+        let current = self
+            .findings
+            .lock()
+            .report(&reports.borrow(), inventory, &steps, is_watched);
+        reports.send_if_modified(|last| std::mem::replace(last, current.clone()) != current);
+        steps
     }
 
     /// Stops the jobs that are no longer due, and starts those that are. Returns when to look again.
@@ -98,31 +117,33 @@ impl Standby {
         mut ended: Vec<Job>,
     ) -> Option<Instant> {
         let now = Instant::now();
-        jobs.iter()
-            .filter(|job| !steps.contains(&job.step))
-            .for_each(|job| job.stop.cancel());
+        for job in jobs.iter().filter(|job| !steps.contains(&job.step)) {
+            job.stop.cancel();
+        }
+
         let mut wakes = Vec::new();
         for step in steps {
-            let names = step.volumes();
-            if let Some(busy) = jobs
-                .iter()
-                .find(|job| job.step.volumes().iter().any(|name| names.contains(name)))
-            {
-                wakes.extend(busy.stop.is_cancelled().then_some(now + STOP_POLL_INTERVAL));
+            // A volume has one job at a time.
+            if let Some(busy) = jobs.iter().find(|job| job.shares_volume_with(&step)) {
+                if busy.stop.is_cancelled() {
+                    wakes.push(now + STOP_POLL_INTERVAL);
+                }
                 continue;
             }
-            match ended
-                .iter()
-                .position(|job| job.step == step)
-                .map(|index| ended.swap_remove(index))
-            {
-                Some(job) if now < job.retry_at => {
-                    wakes.push(job.retry_at);
-                    jobs.push(job);
-                }
-                before => jobs.push(
-                    self.spawn_job(step, before.map_or(0, |job| job.retries.saturating_add(1))),
-                ),
+
+            let Some(index) = ended.iter().position(|job| job.step == step) else {
+                tracing::debug!(?step, "starting a step of the plan for volumes");
+                jobs.push(self.spawn_job(step, 0));
+                continue;
+            };
+
+            // The step has run and is still due. Its ended job stays in the list until its backoff is over.
+            let last = ended.swap_remove(index);
+            if now < last.retry_at {
+                wakes.push(last.retry_at);
+                jobs.push(last);
+            } else {
+                jobs.push(self.spawn_job(step, last.retries.saturating_add(1)));
             }
         }
         wakes.into_iter().min()

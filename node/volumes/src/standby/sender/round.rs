@@ -168,17 +168,8 @@ impl Round {
             spools.push(scratch_file(home(&source.history.data)?)?);
         }
 
-        let (versions, moment) =
-            self.capture(&spools, open)
-                .map_err(|error| match error.kind() {
-                    io::ErrorKind::TimedOut => {
-                        VolumeError::PauseExceeded(self.policy.max_pause).into()
-                    }
-                    io::ErrorKind::StorageFull => {
-                        io::Error::other(format!("on the volume's own node: {error}"))
-                    }
-                    _ => error,
-                })?;
+        let captured = self.capture(&spools, open);
+        let (versions, moment) = captured.map_err(|error| self.explain_failed_capture(error))?;
 
         for (volume, (mut spool, version)) in spools.into_iter().zip(versions).enumerate() {
             spool.rewind()?;
@@ -188,8 +179,20 @@ impl Round {
         Ok(moment)
     }
 
+    /// Rewords an error for the standby, which reports it.
+    fn explain_failed_capture(&self, error: io::Error) -> io::Error {
+        match error.kind() {
+            io::ErrorKind::TimedOut => VolumeError::PauseExceeded(self.policy.max_pause).into(),
+            io::ErrorKind::StorageFull => {
+                io::Error::other(format!("on the volume's own node: {error}"))
+            }
+            _ => error,
+        }
+    }
+
     /// Freezes the writers, and writes the last changes to `spools`.
     fn capture(&self, spools: &[File], mut open: OpenFiles) -> io::Result<(Vec<Version>, Moment)> {
+        // The slow preparations come before the freeze, to keep the pause short.
         let bases = self
             .sources
             .iter()
@@ -213,17 +216,25 @@ impl Round {
             self.policy.max_pause,
             &self.node.moves.directory,
         )?;
+
+        // A round that has frozen nothing holds up neither writers nor other rounds.
         let (turn, limit) = if frozen.has_writers() {
             (Some(turn), self.policy.max_pause)
         } else {
             drop(turn);
             (None, UNFROZEN_TIMEOUT)
         };
+
         let deadline = Instant::now() + limit;
         open.add(&writers);
         let captures = self.capture_frozen(bases, spools, &open, deadline);
         frozen.end()?;
-        let pause = turn.map_or(Duration::ZERO, |_| at.elapsed());
+        let pause = if turn.is_some() {
+            at.elapsed()
+        } else {
+            Duration::ZERO
+        };
+        drop(turn);
 
         let mut versions = Vec::new();
         for (packer, position) in captures? {
@@ -264,6 +275,7 @@ impl Round {
             captures.push((packer, position));
         }
 
+        // The captures show one moment only if nothing has changed since they began.
         for (source, (packer, position)) in self.sources.iter().zip(&captures) {
             let (scope, _) = source.scope(packer.snapshot(), *position, open);
             if let Some(path) = scope.find_changed(&source.history.data, since, deadline)? {
@@ -319,19 +331,22 @@ impl Round {
 impl Source {
     /// Writes the changes since what was sent, and returns their size.
     fn pack_live(&mut self, open: &OpenFiles, out: impl io::Write) -> io::Result<u64> {
-        let since = self
-            .sent
-            .position
-            .filter(|_| self.history.walked_at.elapsed() < WALK_INTERVAL);
+        // Without a position, the whole volume is walked.
+        let is_walk_due = self.history.walked_at.elapsed() >= WALK_INTERVAL;
+        let since = if is_walk_due {
+            None
+        } else {
+            self.sent.position
+        };
         let (scope, position) = self.scope(&self.sent.snapshot, since, open);
         let is_walk = scope.is_everything();
 
         let data = &self.history.data;
-        let shadows = self
-            .history
-            .shadows
-            .as_ref()
-            .filter(|_| !space::is_short(data));
+        let shadows = match &self.history.shadows {
+            // Shadows keep former blocks, for which a nearly full disk has no room.
+            Some(_) if space::is_short(data) => None,
+            shadows => shadows.as_ref(),
+        };
         let mut packer = Packer::new(
             data,
             Snapshot::clone(&self.sent.snapshot),

@@ -327,8 +327,11 @@ pub(super) fn complete(data: &Path, copy: Option<&Path>) -> io::Result<()> {
         return Ok(());
     }
 
-    // The copy's directory is empty now, and its marker would still call it whole.
-    if let Some(copy) = copy {
+    // The copy's directory is empty now, and its marker would still call it whole. If it has files, the exchange was
+    // with another volume that a user chose.
+    if let Some(copy) = copy
+        && is_empty(copy)?
+    {
         marker::remove(copy)?;
     }
 
@@ -345,4 +348,35 @@ pub(super) fn exchange(one: &Path, other: &Path) -> io::Result<()> {
         .into_iter()
         .try_for_each(|data| File::open(home(data)?)?.sync_all())
         .context("sync the exchange of", one)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_adoption_that_a_crash_interrupted_leaves_the_copy_its_marker() {
+        let root = tempfile::tempdir().unwrap();
+        let [data, copy] = ["db/_data", "copy/_data"].map(|name| root.path().join(name));
+        for directory in [&data, &copy] {
+            fs::create_dir_all(directory).unwrap();
+            fs::write(directory.join("rows"), "1").unwrap();
+        }
+        let [old, chosen] = [1, 2].map(|generation| Identity { id: 1, generation });
+        marker::write(&copy, Marker::of_volume(old)).unwrap();
+        let promoting = Some((inode_of(&data).unwrap(), chosen));
+        marker::write(
+            &data,
+            Marker {
+                promoting,
+                ..Marker::default()
+            },
+        )
+        .unwrap();
+
+        complete(&data, Some(&copy)).unwrap();
+
+        assert_eq!(marker::read(&data).unwrap().identity, Some(chosen));
+        assert_eq!(marker::read(&copy).unwrap().identity, Some(old));
+    }
 }

@@ -40,6 +40,7 @@ impl Upgrade {
             .as_ref()
             .map(|it| it.backend.interrupted.child_token())
             .unwrap_or_default();
+
         let Exchange {
             session,
             sent_bytes,
@@ -51,16 +52,23 @@ impl Upgrade {
             *sent_bytes += bytes as u64;
             touch();
         }));
+
+        let relayed = async {
+            tokio::select! {
+                biased;
+                ended = &mut download => {
+                    ended?;
+                    timeout(CLOSE_TIMEOUT, upload).await?
+                }
+                ended = &mut upload => {
+                    ended?;
+                    download.await
+                }
+            }
+        };
         tokio::select! {
             biased;
-            ended = &mut download => {
-                ended?;
-                timeout(CLOSE_TIMEOUT, upload).await?
-            }
-            ended = &mut upload => {
-                ended?;
-                download.await
-            }
+            ended = relayed => ended,
             () = interrupted.cancelled() => Ok(()),
             () = session.closing.cancelled() => Ok(()),
         }

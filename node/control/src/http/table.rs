@@ -297,13 +297,20 @@ fn former_port(id: ServiceId, task: &SlotTask, route: &HttpRoute, store: &Store)
     }
 
     let previous = ServiceSpec::read(object.previous_spec.as_ref()?).ok()?;
-    let former = routes_of(&previous, store)
-        .into_iter()
-        .find(|it| it.host == route.host && it.path == route.path)?;
+    let spec = store.service_spec(id)?;
+
+    // The routes to one port share their tasks, so a route that the update adds follows the others.
+    let mut siblings = routes_of(spec, store);
+    siblings.retain(|sibling| sibling.port == route.port);
+    let former = routes_of(&previous, store).into_iter().find(|old| {
+        siblings
+            .iter()
+            .any(|new| new.host == old.host && new.path == old.path)
+    })?;
 
     // If the update leaves the container as it is, the new port is meant for this task too.
     let template = validate::read_template(store.template(id, task)?).ok()?;
-    if template.container_spec == store.service_spec(id)?.task_template.container_spec {
+    if template.container_spec == spec.task_template.container_spec {
         return None;
     }
     Some(former.port)

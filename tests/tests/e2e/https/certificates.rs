@@ -276,7 +276,8 @@ fn an_update_of_the_port_keeps_the_certificate_and_reaches_old_and_new_tasks() -
         let serial = ca.wait_served("")?;
         let before = ca.site.lab.node(3).tasks();
         ca.shoal(
-            "service update -d --update-delay 1h --env-add PORT=81 --http-add www.test:81 www",
+            "service update -d --update-delay 1h --env-add PORT=81 --http-add www.test:81 \
+             --http-add added.test:81 www",
         )?;
         for is_old in [false, true] {
             wait_until(&format!("a task answers (old: {is_old})"), WAIT, || {

@@ -22,7 +22,6 @@ mod session;
 mod short_names;
 #[cfg(test)]
 mod snapshot;
-mod status;
 mod table;
 mod terminal;
 mod time;

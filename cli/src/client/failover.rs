@@ -7,11 +7,11 @@ use std::time::Duration;
 use hyper::Method;
 use serde::de::DeserializeOwned;
 use shoal_protocol::docker_api::Info;
+use shoal_protocol::status::StatusReport;
 
 use super::{Client, Connection, Login, Remote, Target, collect, decode, empty};
 use crate::context::ContextStore;
 use crate::error::CliError;
-use crate::status::Status;
 use crate::table::printable;
 
 /// Upper bound on the machines that are tried: as many as may vote.
@@ -53,7 +53,7 @@ pub(super) async fn connect(name: &str) -> Result<Login, CliError> {
     Ok(login)
 }
 
-async fn attempt(host: &str, cluster: &str) -> Result<(Login, Status), CliError> {
+async fn attempt(host: &str, cluster: &str) -> Result<(Login, StatusReport), CliError> {
     let remote: Remote = host
         .parse()
         .map_err(|why| CliError::Failed(format!("'{host}': {why}")))?;
@@ -72,7 +72,7 @@ async fn attempt(host: &str, cluster: &str) -> Result<(Login, Status), CliError>
             "{host} is locked, or is not a manager of this cluster"
         )));
     }
-    let status: Status = get(&client, &mut connection, "/shoal/status").await?;
+    let status: StatusReport = get(&client, &mut connection, "/shoal/status").await?;
     let login = client.login.into_inner().expect("it was set above");
     Ok((login, status))
 }

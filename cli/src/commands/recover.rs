@@ -2,12 +2,12 @@
 
 use serde::Deserialize;
 use serde_json::json;
+use shoal_protocol::status::StatusReport;
 
 use crate::client::Client;
 use crate::error::CliError;
 use crate::output::print;
 use crate::prompt::confirm;
-use crate::status::Status;
 
 /// Flags of `recover`.
 #[derive(Debug, clap::Args)]
@@ -32,7 +32,7 @@ struct Recovered {
 
 /// Recovers the cluster from the state of the manager that is asked.
 pub(crate) async fn run(client: &Client, args: RecoverArgs) -> Result<(), CliError> {
-    let status: Status = client.get("/shoal/status").await?;
+    let status: StatusReport = client.get("/shoal/status").await?;
     if status.quorum {
         let text = "a majority of the managers that vote answers: there is nothing to recover";
         return Err(CliError::Failed(text.to_owned()));

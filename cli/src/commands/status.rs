@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use shoal_protocol::docker_api::NodeDisk;
 use shoal_protocol::natural_sort::sort_by_name;
+use shoal_protocol::status::{NodeReport, StatusReport, UnderReplicatedService};
 use shoal_protocol::units::human_size;
 
 use super::node_loss;
@@ -12,7 +13,6 @@ use crate::client::Client;
 use crate::error::CliError;
 use crate::inspect;
 use crate::output::{TABLE, print, short_id};
-use crate::status::{Node, Status, UnderReplicatedService};
 use crate::table;
 
 /// Exit status if the cluster is well, but a service is not.
@@ -51,9 +51,9 @@ pub(crate) async fn run(client: &Client, args: StatusArgs) -> Result<(), CliErro
     add_disks(&mut value, &read_disks(client).await?);
     let text = match args.format.as_str() {
         TABLE => String::new(),
-        format => inspect::render::<Status>(std::slice::from_ref(&value), Some(format))?,
+        format => inspect::render::<StatusReport>(std::slice::from_ref(&value), Some(format))?,
     };
-    let status: Status = serde_json::from_value(value).map_err(|error| {
+    let status: StatusReport = serde_json::from_value(value).map_err(|error| {
         CliError::Failed(format!("failed to decode the daemon's answer: {error}"))
     })?;
     if text.is_empty() {
@@ -124,7 +124,7 @@ fn push(list: &mut Value, item: Value) {
     }
 }
 
-fn render(status: &Status) -> String {
+fn render(status: &StatusReport) -> String {
     let hostname = |id: &str| {
         let node = status.nodes.iter().find(|node| node.id == id);
         node.map_or_else(|| id.to_owned(), |node| node.hostname.clone())
@@ -222,7 +222,7 @@ fn render(status: &Status) -> String {
 
 /// Describes the link from the node `asked` to another one: the address at its other end, and the time in which the
 /// last ping was answered.
-fn link(node: &Node, asked: &str) -> (String, String) {
+fn link(node: &NodeReport, asked: &str) -> (String, String) {
     match &node.link {
         Some(link) => (
             link.address.clone(),
@@ -247,7 +247,7 @@ mod tests {
         let disks = ["a", "b"].map(|id| serde_json::from_value(disk(id)).unwrap());
         add_disks(&mut status, &disks);
 
-        let status: Status = serde_json::from_value(status).unwrap();
+        let status: StatusReport = serde_json::from_value(status).unwrap();
         assert_eq!(status.nodes[1].disk, disks[1].disk);
         assert_eq!((status.warnings.len(), status.problems.len()), (1, 1));
         assert!(status.warnings[0].starts_with("the disk of node b is nearly full"));
@@ -255,7 +255,7 @@ mod tests {
 
     #[test]
     fn a_cluster_is_healthy_only_without_warnings() {
-        let mut status: Status =
+        let mut status: StatusReport =
             serde_json::from_value(json!({"Cluster": "c", "Node": "n", "Quorum": true, "Voters": ["n"],
             "Leases": [{"Lease": "catalog", "Holder": "n", "Epoch": 3, "ExpiresInMs": 10},
             {"Lease": "shard-0", "Holder": "", "Epoch": 0, "ExpiresInMs": 0}],

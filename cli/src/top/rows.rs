@@ -383,7 +383,7 @@ impl Source<'_> {
     }
 
     fn leases(&self) -> Vec<Row> {
-        let lease = |lease: &crate::status::Lease| {
+        let lease = |lease: &shoal_protocol::status::LeaseReport| {
             let holder = match lease.holder.as_str() {
                 "" => toned("no holder", Tone::Bad),
                 holder => plain(self.snapshot.hostname(holder)),

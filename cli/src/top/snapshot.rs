@@ -6,9 +6,9 @@ use serde_json::Value;
 use shoal_protocol::docker_api::{Node, Service, Task};
 use shoal_protocol::natural_sort::sort_by_name;
 use shoal_protocol::spec::LABEL_STACK;
+use shoal_protocol::status::StatusReport;
 
 use crate::commands::tasks::sort_key;
-use crate::status::Status;
 use crate::top::traffic::Traffic;
 
 /// The state of the cluster at one point in time.
@@ -17,7 +17,7 @@ pub(crate) struct Snapshot {
     /// Time of the reading in nanoseconds since 1970.
     pub(crate) at: i128,
     /// Problems, leases and voters.
-    pub(crate) status: Status,
+    pub(crate) status: StatusReport,
     /// Nodes, sorted by host name.
     pub(crate) nodes: Vec<Node>,
     /// Services, sorted by stack and name.

@@ -27,6 +27,7 @@ use shoal_protocol::http::{HttpRoute, RenewRequest};
 use shoal_protocol::object::Sealed;
 use shoal_protocol::settings::ClusterSettings;
 use shoal_protocol::spec::Availability;
+use shoal_protocol::status::StatusReport;
 use shoal_protocol::token::Role;
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::write::{Write, WriteError, Written};
@@ -37,7 +38,7 @@ use tokio::io::AsyncRead;
 use tokio::sync::watch;
 use zeroize::Zeroizing;
 
-use crate::{ApiError, DockerProxy, EventBus, Snapshot, SnapshotQuery, StatusReport};
+use crate::{ApiError, DockerProxy, EventBus, Snapshot, SnapshotQuery};
 
 /// All operations that the API needs from its node.
 pub trait Backend:

@@ -47,7 +47,7 @@ pub use events::EventBus;
 pub use metrics::Metrics;
 pub use server::caller::FromPeer;
 pub use shoal::volumes::peer_routes::COPY_HEADER;
-pub use snapshot::{Snapshot, SnapshotQuery, StatusReport};
+pub use snapshot::{Snapshot, SnapshotQuery};
 
 /// Upper bound on the bytes of a request's body; larger ones get status 413. Images are streamed and have no limit
 /// here.

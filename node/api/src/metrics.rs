@@ -17,11 +17,12 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 use shoal_protocol::TaskState;
 use shoal_protocol::http::RouteStatus;
+use shoal_protocol::status::StatusReport;
 
 use self::docker_compat::DockerMetrics;
 use self::services::ServiceMetrics;
 use self::tasks::TaskMetrics;
-use crate::snapshot::{NodeState, ServiceHealth, SnapshotQuery, StatusReport};
+use crate::snapshot::{NodeState, ServiceHealth, SnapshotQuery};
 use crate::system::info;
 use crate::{Api, ApiError};
 
@@ -222,7 +223,7 @@ impl Metrics {
             let count = status
                 .nodes
                 .iter()
-                .filter(|node| node.state == state)
+                .filter(|node| node.state == state.name())
                 .count() as u64;
             self.nodes
                 .get_or_create(&StateLabels {
@@ -230,12 +231,11 @@ impl Metrics {
                 })
                 .set(count);
         }
-        let me = status.node.to_string();
         self.leases_held.set(
             status
                 .leases
                 .iter()
-                .filter(|lease| lease.holder == me)
+                .filter(|lease| lease.holder == status.node)
                 .count() as u64,
         );
         self.record_standbys(status.standbys.clone());

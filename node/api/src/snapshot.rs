@@ -2,16 +2,15 @@
 //! outside it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::Ipv4Addr;
 
 use serde::Serialize;
-use shoal_control::findings::Problem;
-use shoal_protocol::docker_api::{StandbyStatus, VirtualIp};
-use shoal_protocol::http::RouteStatus;
+use shoal_protocol::docker_api::VirtualIp;
 use shoal_protocol::object::network::INGRESS;
 use shoal_protocol::object::{Kind, ObjectHead};
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::{NodeSpec, ServiceSpec};
+use shoal_protocol::status::UnderReplicatedService;
 use shoal_protocol::token::Role;
 use shoal_protocol::value::{
     ClusterObject, NodeObject, NodeStatus, Progress, Runs, ServiceObject, SlotTask, TaskReport,
@@ -331,107 +330,6 @@ where
         .iter()
         .flat_map(|name| find(name, all, name.parse().ok()))
         .collect()
-}
-
-/// The health of the cluster, for `shoal status` and monitoring.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct StatusReport {
-    /// The identifier of the cluster.
-    pub cluster: String,
-    /// The ID of this node.
-    pub node: NodeId,
-    /// True if a majority of the voters answers.
-    pub quorum: bool,
-    /// The managers whose grants count for leases.
-    pub voters: Vec<NodeId>,
-    /// Number of further managers that may fail before writes are refused.
-    pub losses_tolerated: u64,
-    /// All leases, held or not.
-    pub leases: Vec<LeaseReport>,
-    /// All members of the cluster.
-    pub nodes: Vec<NodeReport>,
-    /// True if all nodes that answer have the same replicated state, as far as they reported it.
-    pub agree: bool,
-    /// Problems of the cluster; empty if it is healthy.
-    pub warnings: Vec<String>,
-    /// The same problems with their keys, by which alerts and clients tell a new problem from an old one.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub problems: Vec<Problem>,
-    /// Features that this node's setup lacks, which is no fault.
-    pub notes: Vec<String>,
-    /// Services that lack tasks. These are problems of their users, not of the cluster.
-    pub services: Vec<UnderReplicatedService>,
-    /// The HTTP routes.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub routes: Vec<RouteStatus>,
-    /// The volumes with a standby, and the age of their copies.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub standbys: Vec<StandbyStatus>,
-    /// Number of records that this node cannot read.
-    #[serde(skip)]
-    pub quarantined: u64,
-}
-
-/// A service that has fewer running tasks than it should.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct UnderReplicatedService {
-    /// Identifies the service in the cluster.
-    #[serde(rename = "ID")]
-    pub id: ServiceId,
-    /// The service's name.
-    pub name: String,
-    /// Number of tasks that run.
-    pub running: u64,
-    /// Number of tasks that should run.
-    pub desired: u64,
-    /// The reason why one of the tasks does not run.
-    pub reason: String,
-}
-
-/// The state of a lease, as this node knows it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct LeaseReport {
-    /// The name of the lease: `catalog`, or `shard-0` to `shard-15`.
-    pub lease: String,
-    /// The holder's node ID; empty if this node knows of no holder.
-    pub holder: String,
-    /// The epoch of the current or last term; 0 if the lease was never held.
-    pub epoch: u64,
-    /// Milliseconds until the lease expires unless it is renewed; 0 if only the holder knows.
-    #[serde(rename = "ExpiresInMs")]
-    pub expires_in_ms: u64,
-}
-
-/// The state of a node and of its copy of the replicated state.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct NodeReport {
-    /// Identifies the node in the cluster.
-    #[serde(rename = "ID")]
-    pub id: NodeId,
-    /// The node's host name; empty until its status has arrived.
-    pub hostname: String,
-    /// The node's state in this node's membership view.
-    pub state: NodeState,
-    /// Hexadecimal digest of the node's replicated state, as it last reported; empty if it never did.
-    pub digest: String,
-    /// The answering node's link to the node; `None` if there is none, as for the answering node itself.
-    pub link: Option<LinkReport>,
-}
-
-/// The connection between the answering node and another one.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct LinkReport {
-    /// Address at the other end. If that node dialled, the port is one that its system chose.
-    pub address: SocketAddr,
-    /// Milliseconds in which the last ping was answered; `None` if none was yet.
-    pub round_trip_ms: Option<f64>,
-    /// Milliseconds for which the node may be silent before unanswered probes make it fail.
-    pub patience_ms: u64,
 }
 
 #[cfg(test)]

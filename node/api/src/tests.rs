@@ -42,6 +42,7 @@ use shoal_protocol::object::{self, Sealed};
 use shoal_protocol::record::SlotName;
 use shoal_protocol::settings::ClusterSettings;
 use shoal_protocol::spec::{Availability, PortConfig};
+use shoal_protocol::status::StatusReport;
 use shoal_protocol::token::Role;
 use shoal_protocol::value::{
     self, ClusterObject, NodeObject, NodeStatus, Progress, ServiceObject, Slot, SlotTask,
@@ -67,9 +68,7 @@ use crate::server::listen::UnixSocket;
 use crate::snapshot::NodeState;
 use crate::snapshot::source::Source;
 use crate::snapshot::status::{LeaseFacts, NodeFacts, StatusFacts};
-use crate::{
-    ApiError, DockerProxy, EventBus, Metrics, Snapshot, SnapshotQuery, StatusReport, router,
-};
+use crate::{ApiError, DockerProxy, EventBus, Metrics, Snapshot, SnapshotQuery, router};
 
 mod docker_proxy;
 mod events;
@@ -354,7 +353,7 @@ impl SnapshotBackend for FakeBackend {
             digest: Some(1),
             link: None,
         });
-        Ok(StatusReport::new(&StatusFacts {
+        let facts = StatusFacts {
             cluster: Some(ClusterId(5)),
             me: ME,
             quorum: true,
@@ -374,7 +373,8 @@ impl SnapshotBackend for FakeBackend {
                 lifetime: std::time::Duration::MAX,
             },
             now: WallTime(0),
-        }))
+        };
+        Ok(facts.report())
     }
 }
 

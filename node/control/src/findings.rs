@@ -1,6 +1,6 @@
 //! What the checks of `shoal status` find: problems, which fail it and reach the webhook, and notes, which do neither.
 
-use serde::{Deserialize, Serialize};
+pub use shoal_protocol::status::Problem;
 
 /// Start of the keys of problems that only the affected node knows of, such as its full disk.
 pub const LOCAL: &str = "local/";
@@ -10,16 +10,6 @@ pub const EVENT: &str = "event/";
 
 /// Upper bound on the bytes of a cause that is stored or sent.
 const LINE_BYTES_MAX: usize = 600;
-
-/// A condition that an operator has to mend.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct Problem {
-    /// Identifies the problem for as long as it lasts, and on every node, as `kind/subject`.
-    pub key: String,
-    /// The cause and the remedy. It may change while the problem lasts.
-    pub message: String,
-}
 
 /// The results of checks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -10,11 +10,11 @@ use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::Response;
 use shoal_api::snapshot::source::Source;
-use shoal_api::snapshot::status::{LeaseFacts, LinkFacts, NodeFacts, StatusFacts};
+use shoal_api::snapshot::status::{LeaseFacts, LinkFacts, NodeFacts, StatusFacts, with_findings};
 use shoal_api::{
     AddressReservation, ApiError, ClusterUpdate, DockerProxy, EventBus, InitOptions, JoinOptions,
     LocalBackend, LogLines, LogsBackend, ProxyBackend, ShoalBackend, Snapshot, SnapshotBackend,
-    SnapshotQuery, StatusReport, SwarmBackend, SystemBackend,
+    SnapshotQuery, SwarmBackend, SystemBackend,
 };
 use shoal_containers::driver::container_manager::ContainerManager;
 use shoal_containers::driver::exec::{ExecProcess, Program};
@@ -41,6 +41,7 @@ use shoal_protocol::lease::LeaseId;
 use shoal_protocol::object::Sealed;
 use shoal_protocol::settings::CERTIFICATE_DEFAULT;
 use shoal_protocol::spec::Availability;
+use shoal_protocol::status::StatusReport;
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{NodeId, Now, ObjectId, ServiceId, TaskId, WallTime};
@@ -186,7 +187,7 @@ fn status(
     let lifetime = store.cluster().map_or(CERTIFICATE_DEFAULT, |cluster| {
         cluster.settings.certificate()
     });
-    StatusReport::new(&StatusFacts {
+    let facts = StatusFacts {
         cluster: store.cluster().map(|cluster| cluster.id),
         me: control.me(),
         quorum: control.has_quorum(now.time),
@@ -219,7 +220,8 @@ fn status(
         notes,
         certificate: Validity { expires, lifetime },
         now: now.wall,
-    })
+    };
+    facts.report()
 }
 
 impl SystemBackend for NodeBackend {
@@ -330,7 +332,7 @@ impl SnapshotBackend for NodeBackend {
                 standbys,
                 ..report
             };
-            report.with(findings)
+            with_findings(report, findings)
         })
         .await
     }

@@ -4,6 +4,7 @@
 
 use serde_json::Value;
 use shoal_protocol::docker_api::{Info, Node, NodeState};
+use shoal_protocol::status::StatusReport;
 use shoal_protocol::token::Role;
 
 use super::cluster::Cluster;
@@ -14,7 +15,6 @@ use crate::commands::{leave, node};
 use crate::context::{Context, ContextStore, KnownMachine};
 use crate::error::CliError;
 use crate::output::print;
-use crate::status::Status;
 
 mod evacuate;
 
@@ -143,7 +143,7 @@ async fn demote(client: &Client, host: &Host) -> Result<(), CliError> {
     }
 
     host.wait(async || {
-        let status: Status = client.get("/shoal/status").await?;
+        let status: StatusReport = client.get("/shoal/status").await?;
         let is_needed = !status.quorum
             || status.voters.contains(&node.id)
             || status

@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 use shoal_protocol::docker_api::{Info, LocalNodeState, Node, NodeState};
+use shoal_protocol::status::StatusReport;
 
 use self::baseline::Baseline;
 use super::cluster::Cluster;
@@ -10,7 +11,6 @@ use super::package::PackageArgs;
 use crate::client::{Client, Remote};
 use crate::error::CliError;
 use crate::output::print;
-use crate::status::Status;
 use crate::table::printable;
 
 mod baseline;
@@ -61,7 +61,7 @@ pub(super) async fn run(client: &Client, args: UpgradeArgs) -> Result<(), CliErr
         })?;
     }
     // One of the notes says when the upgrade can be finished.
-    let status: Status = client.get("/shoal/status").await?;
+    let status: StatusReport = client.get("/shoal/status").await?;
     status
         .notes
         .iter()
@@ -132,7 +132,7 @@ async fn upgrade(
         Some(true) if node.manager_status.is_some() => Some(client.get("/swarm/unlockkey").await?),
         _ => None,
     };
-    let status: Status = client.get("/shoal/status").await?;
+    let status: StatusReport = client.get("/shoal/status").await?;
     let before = choose_baseline(unproven.as_ref(), &status, &node.id)
         .map_err(|reason| host.shell.error(reason))?;
     if let Some(package) = package {
@@ -165,7 +165,7 @@ async fn upgrade(
             host.daemon.post::<_, Value>("/swarm/unlock", key).await?;
         }
         // The manager may not have noticed the restart, so the new daemon is asked too.
-        let own: Status = host.daemon.get("/shoal/status").await?;
+        let own: StatusReport = host.daemon.get("/shoal/status").await?;
         if before.quorum && !own.quorum {
             return Ok(Some(
                 "it does not reach a majority of the managers".to_owned(),
@@ -184,7 +184,7 @@ async fn upgrade(
 /// upgrade never becomes part of it, and only the node at which that has stopped may be touched while it lasts.
 fn choose_baseline(
     unproven: Option<&Baseline>,
-    status: &Status,
+    status: &StatusReport,
     node: &str,
 ) -> Result<Baseline, String> {
     let damage = unproven.and_then(|earlier| Some((earlier, earlier.regression(status)?)));
@@ -225,7 +225,7 @@ async fn print_version(host: &Host) -> Result<(), CliError> {
 }
 
 /// Refuses to restart a voter that the majority depends on because another voter is down.
-fn check_restart(status: &Status, node: &str) -> Result<(), String> {
+fn check_restart(status: &StatusReport, node: &str) -> Result<(), String> {
     let down = status.unreachable_voters();
     let votes = status.voters.iter().any(|voter| voter == node) && is_ready(status, node);
     if votes && status.losses_tolerated == 0 && !down.is_empty() {
@@ -237,7 +237,7 @@ fn check_restart(status: &Status, node: &str) -> Result<(), String> {
     Ok(())
 }
 
-fn is_ready(status: &Status, node: &str) -> bool {
+fn is_ready(status: &StatusReport, node: &str) -> bool {
     status
         .nodes
         .iter()
@@ -251,7 +251,7 @@ mod tests {
     use super::*;
 
     /// Returns the status of the voters a, b and c and the worker w, with some fields replaced.
-    fn status(down: &str, fields: Value) -> Status {
+    fn status(down: &str, fields: Value) -> StatusReport {
         let node = |id| json!({"ID": id, "Hostname": id, "State": if id == down { "down" } else { "ready" }});
         let nodes = ["a", "b", "c", "w"].map(node);
         let mut status = json!({"Quorum": true, "Agree": true, "Voters": ["a", "b", "c"], "Nodes": nodes, "Services": []});
@@ -285,7 +285,7 @@ mod tests {
         }
     }
 
-    fn regression(before: &Status, now: &Status, node: &str) -> Option<String> {
+    fn regression(before: &StatusReport, now: &StatusReport, node: &str) -> Option<String> {
         Baseline::new(before, node).regression(now)
     }
 

@@ -6,6 +6,7 @@ use std::fmt::Write;
 use serde_json::Value;
 use shoal_protocol::docker_api::Node;
 use shoal_protocol::json::{read_value, variant_name};
+use shoal_protocol::status::{LinkReport, StatusReport};
 
 use crate::client::{Client, escape};
 use crate::commands::for_each;
@@ -14,7 +15,6 @@ use crate::error::CliError;
 use crate::flags::placement::generic;
 use crate::inspect;
 use crate::output::{capital, print};
-use crate::status::{Link, Status};
 use crate::time::go_time;
 use shoal_protocol::units::{bytes_size, cpus, go_duration};
 
@@ -44,7 +44,7 @@ pub(crate) async fn run(client: &Client, args: InspectArgs) -> Result<(), CliErr
     .await;
     if pretty_wanted {
         // A Docker Engine has no such route.
-        let status: Status = client.get("/shoal/status").await.unwrap_or_default();
+        let status: StatusReport = client.get("/shoal/status").await.unwrap_or_default();
         for value in found {
             let node: Node =
                 read_value(value).map_err(|error| CliError::Failed(error.to_string()))?;
@@ -61,13 +61,13 @@ pub(crate) async fn run(client: &Client, args: InspectArgs) -> Result<(), CliErr
     outcome
 }
 
-fn pretty(node: &Node, link: Option<&Link>) -> Result<String, CliError> {
+fn pretty(node: &Node, link: Option<&LinkReport>) -> Result<String, CliError> {
     let mut text = String::new();
     write_pretty(&mut text, node, link).map_err(|error| CliError::Failed(error.to_string()))?;
     Ok(text)
 }
 
-fn write_pretty(text: &mut String, node: &Node, link: Option<&Link>) -> std::fmt::Result {
+fn write_pretty(text: &mut String, node: &Node, link: Option<&LinkReport>) -> std::fmt::Result {
     writeln!(text, "ID:\t\t\t{}", node.id)?;
     if !node.spec.labels.is_empty() {
         writeln!(text, "Labels:")?;
@@ -169,7 +169,7 @@ fn write_pretty(text: &mut String, node: &Node, link: Option<&Link>) -> std::fmt
     Ok(())
 }
 
-fn write_link(text: &mut String, link: &Link) -> std::fmt::Result {
+fn write_link(text: &mut String, link: &LinkReport) -> std::fmt::Result {
     if let Some(round_trip_ms) = link.round_trip_ms {
         writeln!(text, " Round Trip:\t\t{round_trip_ms:.1} ms")?;
     }
@@ -205,10 +205,10 @@ mod tests {
             Availability:         \tActive\n Address:\t\t10.77.0.2\nPlatform:\n Operating System:\tlinux\n \
             Architecture:\t\tx86_64\nResources:\n CPUs:\t\t\t2\n Memory:\t\t23.54GiB\nEngine Version:\t\t20.10.24+dfsg1\n";
         assert_eq!(pretty(&node, None).unwrap(), want);
-        let link = Link {
+        let link = LinkReport {
             round_trip_ms: Some(30.42),
             patience_ms: Some(15_000),
-            ..Link::default()
+            ..LinkReport::default()
         };
         let want = want.replace(
             "Platform:",

@@ -9,9 +9,10 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use serde_json::Value;
 use shoal_containers::driver::inventory::CheckTotals;
+use shoal_protocol::status::StatusReport;
 
 use super::Count;
-use crate::snapshot::{NodeState, StatusReport};
+use crate::snapshot::NodeState;
 
 type Labels = Vec<(&'static str, String)>;
 
@@ -88,7 +89,7 @@ impl DockerMetrics {
         let number = |field: &str| info[field].as_u64().unwrap_or(0);
         let unlabelled = |value: u64| vec![(Labels::new(), value)];
         let by_state = |(state, value): (&str, u64)| (vec![("state", state.to_owned())], value);
-        let me = status.node.to_string();
+        let me = status.node.clone();
         let is_leader = status
             .leases
             .iter()
@@ -98,7 +99,7 @@ impl DockerMetrics {
             status
                 .nodes
                 .iter()
-                .filter(|node| is_leader && states.contains(&node.state))
+                .filter(|node| is_leader && states.iter().any(|state| node.state == state.name()))
                 .count()
         };
         let nodes = [

@@ -4,10 +4,11 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use shoal_control::findings::{LOCAL, Problem};
+use shoal_protocol::status::{LeaseReport, StatusReport};
 use shoal_protocol::value::UpdateState;
 
-use crate::snapshot::{LeaseReport, Selector, ServiceView, SnapshotQuery};
-use crate::{Api, ApiError, StatusReport};
+use crate::snapshot::{Selector, ServiceView, SnapshotQuery};
+use crate::{Api, ApiError};
 
 /// `GET /shoal/status`.
 pub(super) async fn status(State(api): State<Api>) -> Result<Json<StatusReport>, ApiError> {
@@ -35,7 +36,7 @@ pub(super) async fn status(State(api): State<Api>) -> Result<Json<StatusReport>,
             .filter_map(paused_update_note)
             .chain(snapshot.notes),
     );
-    report.services = snapshot.under_replicated;
+    report.services = Some(snapshot.under_replicated);
     Ok(Json(report))
 }
 

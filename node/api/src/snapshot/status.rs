@@ -6,10 +6,11 @@ use std::time::Duration;
 use shoal_control::findings::{Findings, Problem};
 use shoal_control::renewal::Validity;
 use shoal_protocol::lease::{LeaseId, VoterSet};
+use shoal_protocol::status::{LeaseReport, LinkReport, NodeReport, StatusReport};
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::{ClusterId, Level, NodeId, WallTime};
 
-use super::{LeaseReport, LinkReport, NodeReport, NodeState, StatusReport};
+use super::NodeState;
 use crate::render::INCOMPATIBLE;
 
 /// Key of the problem that a majority of the voters does not answer.
@@ -85,59 +86,55 @@ pub struct LinkFacts {
     pub patience: Duration,
 }
 
-impl StatusReport {
+impl StatusFacts {
     /// Derives the report, with its warnings, from the facts. It has no services yet.
-    pub fn new(facts: &StatusFacts) -> Self {
+    pub fn report(&self) -> StatusReport {
         // Only nodes that answer are compared, because the state of the others is unknown.
         let answering = || {
-            facts
-                .nodes
+            self.nodes
                 .iter()
                 .filter(|node| node.state == NodeState::Ready)
         };
         let mut digests = answering().filter_map(|node| node.digest);
         let first = digests.next();
         let agree = digests.all(|digest| Some(digest) == first);
-        let report = Self {
-            cluster: facts
+        let report = StatusReport {
+            cluster: self
                 .cluster
                 .map_or_else(String::new, |cluster| cluster.to_string()),
-            node: facts.me,
-            quorum: facts.quorum,
-            voters: facts.voters.members.clone(),
-            losses_tolerated: losses_tolerated(facts),
-            leases: facts.leases.iter().map(lease).collect(),
-            nodes: facts.nodes.iter().map(node).collect(),
+            node: self.me.to_string(),
+            quorum: self.quorum,
+            voters: self.voters.members.iter().map(NodeId::to_string).collect(),
+            losses_tolerated: losses_tolerated(self),
+            leases: self.leases.iter().map(lease).collect(),
+            nodes: self.nodes.iter().map(node).collect(),
             agree,
             warnings: Vec::new(),
             problems: Vec::new(),
-            notes: facts
+            notes: self
                 .notes
                 .iter()
                 .cloned()
-                .chain(unfinished_upgrade(facts))
+                .chain(unfinished_upgrade(self))
                 .collect(),
-            services: Vec::new(),
+            services: Some(Vec::new()),
             routes: Vec::new(),
             standbys: Vec::new(),
-            quarantined: facts.quarantined as u64,
+            quarantined: self.quarantined as u64,
         };
-        report.with(check(facts))
+        with_findings(report, check(self))
     }
+}
 
-    /// Adds the results of further checks.
-    #[must_use]
-    pub fn with(mut self, findings: Findings) -> Self {
-        self.warnings.extend(
-            findings
-                .problems
-                .iter()
-                .map(|problem| problem.message.clone()),
-        );
-        self.problems.extend(findings.problems);
-        self.notes.extend(findings.notes);
-        self
+/// Adds the results of further checks to a report.
+#[must_use]
+pub fn with_findings(mut report: StatusReport, findings: Findings) -> StatusReport {
+    for problem in findings.problems {
+        report.warnings.push(problem.message.clone());
+        report.problems.push(problem);
     }
+    report.notes.extend(findings.notes);
+    report
 }
 
 fn lease(facts: &LeaseFacts) -> LeaseReport {
@@ -155,19 +152,20 @@ fn lease(facts: &LeaseFacts) -> LeaseReport {
 
 fn node(facts: &NodeFacts) -> NodeReport {
     NodeReport {
-        id: facts.id,
+        id: facts.id.to_string(),
         hostname: hostname(facts),
-        state: facts.state,
+        state: facts.state.name().to_owned(),
         digest: facts
             .digest
             .map_or_else(String::new, |digest| format!("{digest:032x}")),
         link: facts.link.map(|link| LinkReport {
-            address: link.address,
+            address: link.address.to_string(),
             round_trip_ms: link
                 .round_trip
                 .map(|round_trip| round_trip.as_micros() as f64 / 1000.0),
-            patience_ms: u64::try_from(link.patience.as_millis()).unwrap_or(u64::MAX),
+            patience_ms: Some(u64::try_from(link.patience.as_millis()).unwrap_or(u64::MAX)),
         }),
+        disk: None,
     }
 }
 
@@ -411,7 +409,7 @@ mod tests {
             patience: Duration::from_secs(15),
         };
         facts.nodes[1].link = Some(link);
-        let report = StatusReport::new(&facts);
+        let report = facts.report();
         assert!(
             report.agree && report.quorum && report.warnings.is_empty(),
             "{report:?}"
@@ -435,11 +433,11 @@ mod tests {
     fn faults_of_the_cluster_become_warnings() {
         let mut facts = facts();
         facts.nodes[1].digest = Some(6);
-        assert!(!StatusReport::new(&facts).agree);
+        assert!(!facts.report().agree);
         facts.nodes[1].state = NodeState::Down;
         facts.leases[0].holder = None;
         facts.quarantined = 1;
-        let report = StatusReport::new(&facts);
+        let report = facts.report();
         assert!(report.agree, "a node that is gone is not asked");
         let want = [
             "leases without a holder: catalog",
@@ -449,7 +447,7 @@ mod tests {
         assert_eq!(report.warnings, want);
         facts.quorum = false;
         facts.voters.members = vec![NodeId(1), NodeId(2)];
-        let report = StatusReport::new(&facts);
+        let report = facts.report();
         assert!(
             report.warnings[0]
                 .starts_with("no quorum: a majority of the 2 voters does not answer (n2); ")
@@ -461,7 +459,7 @@ mod tests {
         let mut facts = facts();
         facts.voters.members = vec![NodeId(1), NodeId(2)];
         (facts.quorum, facts.nodes[1].state) = (false, NodeState::Incompatible);
-        let warnings = StatusReport::new(&facts).warnings;
+        let warnings = facts.report().warnings;
         assert_eq!(warnings.len(), 2, "{warnings:?}");
         assert!(
             warnings[0].ends_with("(n2); reads work and tasks go on, writes are refused"),
@@ -485,7 +483,7 @@ mod tests {
             for (node, version) in facts.nodes.iter_mut().zip(versions) {
                 node.status.as_mut().unwrap().version = version.to_owned();
             }
-            let report = StatusReport::new(&facts);
+            let report = facts.report();
             assert_eq!(
                 (report.notes.len(), report.warnings.len()),
                 (want, 0),
@@ -500,9 +498,9 @@ mod tests {
         facts.voters = facts.voters.successor([NodeId(1), NodeId(2), NodeId(3)]);
         facts.nodes[0].status.as_mut().unwrap().votes = 2;
         let want = ["not in place yet as voters: n2; until then no other voter should be lost"];
-        assert_eq!(StatusReport::new(&facts).warnings, want);
+        assert_eq!(facts.report().warnings, want);
         facts.nodes[1].status.as_mut().unwrap().votes = 2;
-        assert!(StatusReport::new(&facts).warnings.is_empty());
+        assert!(facts.report().warnings.is_empty());
     }
 
     #[test]
@@ -525,14 +523,14 @@ mod tests {
             "node n2 cannot publish port 80: address in use",
             full,
         ];
-        assert_eq!(StatusReport::new(&facts).warnings, want);
+        assert_eq!(facts.report().warnings, want);
         for (days, want) in [
             (82, None),
             (84, Some("no manager has renewed it")),
             (90, Some("--join ADDRESS --token")),
         ] {
             facts.now = WallTime(days * DAY);
-            let warnings = StatusReport::new(&facts).warnings;
+            let warnings = facts.report().warnings;
             let found = warnings
                 .iter()
                 .find(|warning| warning.contains("certificate"));
@@ -546,7 +544,7 @@ mod tests {
         facts.certificate.lifetime = Duration::from_secs(3600);
         for (minutes, want) in [(10, false), (4, true)] {
             facts.now = WallTime(90 * DAY - minutes * 60_000_000_000);
-            let warnings = StatusReport::new(&facts).warnings;
+            let warnings = facts.report().warnings;
             assert_eq!(
                 warnings
                     .iter()

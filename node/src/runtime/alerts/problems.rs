@@ -7,13 +7,14 @@ use axum::body::{Body, to_bytes};
 use futures::future::join_all;
 use hyper::Request;
 use hyper::header::HOST;
+use shoal_api::snapshot::NodeState;
 use shoal_api::snapshot::status::QUORUM;
-use shoal_api::snapshot::{NodeState, UnderReplicatedService};
 use shoal_api::{ProxyBackend, SnapshotBackend, SnapshotQuery, SystemBackend};
 use shoal_control::alerts::{LocalProblems, crash_loops, naming_node};
 use shoal_control::core::Control;
 use shoal_control::findings::{LOCAL, Problem};
 use shoal_control::volumes::health::recent_promotions;
+use shoal_protocol::status::UnderReplicatedService;
 use shoal_protocol::value::Alerts;
 use shoal_protocol::{NodeId, Now};
 
@@ -35,12 +36,13 @@ pub(super) async fn of_cluster(
     alerts: &Alerts,
 ) -> Option<Vec<Problem>> {
     let status = backend.status().await.ok().filter(|status| status.quorum)?;
+    let me: NodeId = status.node.parse().ok()?;
     let hostnames: BTreeMap<NodeId, &str> = status
         .nodes
         .iter()
-        .map(|node| (node.id, node.hostname.as_str()))
+        .filter_map(|node| Some((node.id.parse::<NodeId>().ok()?, node.hostname.as_str())))
         .collect();
-    let hostname = hostnames.get(&status.node)?;
+    let hostname = hostnames.get(&me)?;
     let shared = status
         .problems
         .iter()
@@ -71,8 +73,9 @@ pub(super) async fn of_cluster(
     let others = status
         .nodes
         .iter()
-        .filter(|node| node.state == NodeState::Ready && node.id != status.node);
-    let asked = local.next_round(&others.map(|node| node.id).collect());
+        .filter(|node| node.state == NodeState::Ready.name() && node.id != status.node)
+        .filter_map(|node| node.id.parse::<NodeId>().ok());
+    let asked = local.next_round(&others.collect());
     let queries: Vec<_> = asked
         .into_iter()
         .map(|node| of_node(backend, node))
@@ -80,7 +83,7 @@ pub(super) async fn of_cluster(
     for (node, answer) in join_all(queries).await.into_iter().flatten() {
         local.record(node, hostnames.get(&node)?, &answer);
     }
-    local.record(status.node, hostname, &status.problems);
+    local.record(me, hostname, &status.problems);
     problems.extend(local.all(alerts, |node| hostnames.contains_key(&node)));
     Some(problems)
 }

@@ -9,10 +9,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use shoal_protocol::docker_api::{Created, File, FileBody};
+use shoal_protocol::status::StatusReport;
 
 use crate::client::{Client, decode};
 use crate::error::CliError;
-use crate::status::Status;
 
 const CONFIG_NAME: &str = "shoal-machine-upgrade";
 
@@ -33,7 +33,7 @@ pub(super) struct Baseline {
 }
 
 impl Baseline {
-    pub(super) fn new(status: &Status, node: &str) -> Self {
+    pub(super) fn new(status: &StatusReport, node: &str) -> Self {
         let ready = status.nodes.iter().filter(|node| node.state == "ready");
         let keys = status.problems.iter().map(|problem| problem.key.clone());
         Self {
@@ -51,7 +51,7 @@ impl Baseline {
     }
 
     /// Returns what is worse now. Older problems do not hold up an upgrade.
-    pub(super) fn regression(&self, now: &Status) -> Option<String> {
+    pub(super) fn regression(&self, now: &StatusReport) -> Option<String> {
         let mut expected = now
             .nodes
             .iter()
@@ -77,7 +77,7 @@ impl Baseline {
         ))
     }
 
-    fn new_warning(&self, now: &Status) -> Option<String> {
+    fn new_warning(&self, now: &StatusReport) -> Option<String> {
         match self.problems.as_ref().filter(|_| has_keys(now)) {
             Some(known) => now
                 .problems
@@ -126,6 +126,6 @@ impl Baseline {
     }
 }
 
-fn has_keys(status: &Status) -> bool {
+fn has_keys(status: &StatusReport) -> bool {
     status.problems.len() == status.warnings.len()
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use shoal_protocol::natural_sort::sort_by_name;
 use shoal_protocol::spec::{Availability, LABEL_STACK, PortConfig, PublishMode};
+use shoal_protocol::status::StatusReport;
 use shoal_protocol::time::human_duration;
 use shoal_protocol::token::Role;
 use shoal_protocol::units::bytes_size;
@@ -15,7 +16,7 @@ use super::pluralize;
 use super::usage::{Usage, UsageSample};
 use crate::events::Event;
 use crate::render;
-use crate::snapshot::{NodeState, NodeView, ServiceView, Snapshot, StatusReport, TaskView};
+use crate::snapshot::{NodeState, NodeView, ServiceView, Snapshot, TaskView};
 
 /// Upper bound on displayed nodes.
 const NODES_MAX: usize = 200;

@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::{ModeKind, ServiceSpec};
+use shoal_protocol::status::UnderReplicatedService;
 use shoal_protocol::value::{ServiceObject, Slot, SlotTask};
 use shoal_protocol::{NodeId, ServiceId, TaskState, WallTime};
 
 use super::Source;
-use crate::snapshot::{ServiceHealth, TaskCounts, UnderReplicatedService};
+use crate::snapshot::{ServiceHealth, TaskCounts};
 
 /// How long a task may take to start, without an error, before it counts as missing.
 const START_GRACE: Duration = Duration::from_secs(30);
@@ -34,7 +35,7 @@ impl Source<'_> {
                 running, desired, ..
             } = self.counts(id, object, spec, &up);
             Some(UnderReplicatedService {
-                id,
+                id: id.to_string(),
                 name: spec.name.clone(),
                 running,
                 desired,

@@ -1,0 +1,183 @@
+//! The health of the cluster, as the daemon writes it and clients read it. Source: shoal's own API,
+//! `GET /shoal/status`.
+//!
+//! A client may be older or newer than the daemon. So any field may be missing, and a state is a text, which a client
+//! can show without knowing it.
+
+use serde::{Deserialize, Serialize};
+
+use crate::docker_api::{DiskSpace, StandbyStatus};
+use crate::http::RouteStatus;
+
+/// The health of the cluster, for `shoal status` and monitoring.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct StatusReport {
+    /// The identifier of the cluster.
+    pub cluster: String,
+    /// The ID of this node.
+    pub node: String,
+    /// True if a majority of the voters answers.
+    pub quorum: bool,
+    /// The managers whose grants count for leases.
+    pub voters: Vec<String>,
+    /// Number of further managers that may fail before writes are refused.
+    pub losses_tolerated: u64,
+    /// All leases, held or not.
+    pub leases: Vec<LeaseReport>,
+    /// All members of the cluster.
+    pub nodes: Vec<NodeReport>,
+    /// True if all nodes that answer have the same replicated state, as far as they reported it.
+    pub agree: bool,
+    /// Problems of the cluster; empty if it is healthy.
+    pub warnings: Vec<String>,
+    /// The same problems with their keys, by which alerts and clients tell a new problem from an old one.
+    /// Empty before version 0.4.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub problems: Vec<Problem>,
+    /// Features that this node's setup lacks, which is no fault.
+    pub notes: Vec<String>,
+    /// Services that lack tasks. These are problems of their users, not of the cluster.
+    /// `None` if the daemon does not tell, as version 0.1.
+    pub services: Option<Vec<UnderReplicatedService>>,
+    /// The HTTP routes.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub routes: Vec<RouteStatus>,
+    /// The volumes with a standby, and the age of their copies.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub standbys: Vec<StandbyStatus>,
+    /// Number of records that this node cannot read.
+    #[serde(skip)]
+    pub quarantined: u64,
+}
+
+impl StatusReport {
+    /// Returns true if the cluster has no problems. Services may have some.
+    pub fn is_healthy(&self) -> bool {
+        self.quorum && self.agree && self.warnings.is_empty()
+    }
+
+    /// Returns the names of the voters that do not answer.
+    pub fn unreachable_voters(&self) -> Vec<&str> {
+        let silent = self.voters.iter().filter_map(|voter| {
+            let node = self.nodes.iter().find(|node| node.id == *voter);
+            node.map_or(Some(voter.as_str()), |node| {
+                (node.state != "ready").then_some(node.hostname.as_str())
+            })
+        });
+        silent.collect()
+    }
+
+    /// Lists the leases that a node holds: the catalog lease by name, and the number of shards.
+    pub fn held_by(&self, node: &str) -> String {
+        let held = || self.leases.iter().filter(|lease| lease.holder == node);
+        let shards = held()
+            .filter(|lease| lease.lease.starts_with("shard"))
+            .count();
+        let catalog = if held().any(|lease| lease.lease == "catalog") {
+            "catalog"
+        } else {
+            ""
+        };
+        let shards = match shards {
+            0 => return catalog.to_owned(),
+            1 => "1 shard".to_owned(),
+            shards => format!("{shards} shards"),
+        };
+        if catalog.is_empty() {
+            shards
+        } else {
+            format!("{catalog}, {shards}")
+        }
+    }
+}
+
+/// A condition that an operator has to mend.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct Problem {
+    /// Identifies the problem for as long as it lasts, and on every node, as `kind/subject`.
+    pub key: String,
+    /// The cause and the remedy. It may change while the problem lasts.
+    pub message: String,
+}
+
+/// A service that has fewer running tasks than it should.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct UnderReplicatedService {
+    /// Identifies the service in the cluster.
+    #[serde(rename = "ID")]
+    pub id: String,
+    /// The service's name.
+    pub name: String,
+    /// Number of tasks that run.
+    pub running: u64,
+    /// Number of tasks that should run.
+    pub desired: u64,
+    /// The reason why one of the tasks does not run.
+    pub reason: String,
+}
+
+/// The state of a lease, as this node knows it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct LeaseReport {
+    /// The name of the lease: `catalog`, or `shard-0` to `shard-15`.
+    pub lease: String,
+    /// The holder's node ID; empty if this node knows of no holder.
+    pub holder: String,
+    /// The epoch of the current or last term; 0 if the lease was never held.
+    pub epoch: u64,
+    /// Milliseconds until the lease expires unless it is renewed; 0 if only the holder knows.
+    #[serde(rename = "ExpiresInMs")]
+    pub expires_in_ms: u64,
+}
+
+/// The state of a node and of its copy of the replicated state.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct NodeReport {
+    /// Identifies the node in the cluster.
+    #[serde(rename = "ID")]
+    pub id: String,
+    /// The node's host name; empty until its status has arrived.
+    pub hostname: String,
+    /// The node's state in this node's membership view, such as `ready`, `suspect` or `down`.
+    pub state: String,
+    /// Hexadecimal digest of the node's replicated state, as it last reported; empty if it never did.
+    pub digest: String,
+    /// The answering node's link to the node; `None` if there is none, as for the answering node itself.
+    pub link: Option<LinkReport>,
+    /// Added by `shoal status` from `GET /shoal/disks`, for the nodes that tell.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub disk: Option<DiskSpace>,
+}
+
+/// The connection between the answering node and another one.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct LinkReport {
+    /// Address at the other end. If that node dialled, the port is one that its system chose.
+    pub address: String,
+    /// Milliseconds in which the last ping was answered; `None` if none was yet.
+    pub round_trip_ms: Option<f64>,
+    /// Milliseconds for which the node may be silent before unanswered probes make it fail.
+    /// `None` before version 0.3.
+    pub patience_ms: Option<u64>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn answers_of_older_and_newer_daemons_are_read() {
+        let json = r#"{"New": 1, "Nodes": [{"State": "asleep", "Link": {}}]}"#;
+        let status: StatusReport = serde_json::from_str(json).unwrap();
+
+        assert_eq!(status.services, None);
+        assert_eq!(status.nodes[0].state, "asleep");
+        assert_eq!(status.nodes[0].link, Some(LinkReport::default()));
+    }
+}

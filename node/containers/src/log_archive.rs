@@ -14,7 +14,7 @@ use std::sync::Arc;
 use futures::stream::{BoxStream, StreamExt};
 use parking_lot::Mutex;
 use shoal_control::log_retention::{ArchivedLog, Policy};
-use shoal_images::fs::remove_tree;
+use shoal_fs::remove_tree;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::{ServiceId, TaskId, WallTime};
 use tokio::sync::Semaphore;

@@ -12,13 +12,13 @@ use std::sync::Arc;
 
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
+use shoal_fs::TempFile;
 use tar::EntryType;
 
 use crate::archive::compression::decompress;
 use crate::archive::reader::read_entries;
 use crate::error::ImageError;
 use crate::manifest::{Descriptor, Manifest};
-use crate::temp_file::TempFile;
 
 /// Upper bound on the members of an archive; archives with more are refused.
 const MEMBERS_MAX: usize = 100_000;

@@ -10,12 +10,10 @@ pub use self::pull::{
     LayerPeers, LayerStage, LayerState, PULL_TIMEOUT, PullError, PullState, Puller, sum_progress,
 };
 pub use self::push::{PushError, PushStep, push};
-pub use self::registry::http;
 pub use self::store::{ARCHIVE_BYTES_MAX, ContainerUsage, Image, ImageStore};
 
 pub mod archive;
 mod error;
-pub mod fs;
 mod image_archive;
 mod info;
 mod manifest;
@@ -23,6 +21,5 @@ mod pull;
 mod push;
 pub mod registry;
 mod store;
-mod temp_file;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;

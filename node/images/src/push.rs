@@ -10,6 +10,7 @@ use flate2::write::GzEncoder;
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use serde_json::json;
 use sha2::{Digest, Sha256};
+use shoal_fs::TempFile;
 use shoal_protocol::image::Reference;
 use shoal_protocol::registry_auth::RegistryAuth;
 use tokio::sync::mpsc;
@@ -19,7 +20,6 @@ use crate::archive::tar_split::HashingWriter;
 use crate::error::ImageError;
 use crate::registry::{Descriptor, Registries, RegistryError, Repository};
 use crate::store::{ExportedImage, ImageStore};
-use crate::temp_file::TempFile;
 
 const MANIFEST_TYPE: &str = "application/vnd.docker.distribution.manifest.v2+json";
 const CONFIG_TYPE: &str = "application/vnd.docker.container.image.v1+json";

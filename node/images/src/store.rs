@@ -16,16 +16,15 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use shoal_control::images::Usage;
+use shoal_fs::{TempFile, discard, read_json, remove_tree, write_json, write_json_durably};
 use shoal_protocol::WallTime;
 use shoal_protocol::image::{Reference, is_digest};
 
 use crate::archive::compression::{Format, decompress};
 use crate::archive::unpack::{LAYER_BYTES_MAX, unpack};
 use crate::error::ImageError;
-use crate::fs::{discard, read_json, remove_tree, write_json, write_json_durably};
 use crate::image_archive::{ArchivedImage, ImageArchive};
 use crate::info::{ImageDetails, ImageInfo};
-use crate::temp_file::TempFile;
 
 mod commit;
 mod config;
@@ -144,7 +143,9 @@ impl ImageStore {
     /// Creates a temporary file on the store's disk.
     pub fn temp_file(&self) -> Result<TempFile, ImageError> {
         let name = format!("incoming-{}", self.counter.fetch_add(1, Ordering::Relaxed));
-        TempFile::create(self.images.join("tmp").join(name))
+        let path = self.images.join("tmp").join(name);
+        TempFile::create(path.clone())
+            .map_err(|error| ImageError::io(&format!("failed to create {}", path.display()), error))
     }
 
     /// Stores the images of an archive. Returns their references, or identifiers for images without any.

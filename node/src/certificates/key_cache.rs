@@ -74,5 +74,5 @@ pub fn store(data_dir: &Path, bundles: &Bundles) -> io::Result<()> {
 
 /// Removes all copies.
 pub fn clear(data_dir: &Path) -> io::Result<()> {
-    shoal_images::fs::remove_tree(&data_dir.join(DIRECTORY))
+    shoal_fs::remove_tree(&data_dir.join(DIRECTORY))
 }

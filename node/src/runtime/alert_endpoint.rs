@@ -7,7 +7,7 @@ use hyper::header::CONTENT_TYPE;
 use hyper::{Request, Uri};
 use shoal_api::ApiError;
 use shoal_control::alerts::payload;
-use shoal_images::http::HttpClient;
+use shoal_http::HttpClient;
 use shoal_protocol::value::ClusterObject;
 use shoal_protocol::write::WriteError;
 

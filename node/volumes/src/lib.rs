@@ -12,7 +12,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
-use shoal_images::fs::remove_tree;
+use shoal_fs::remove_tree;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 use self::error::Context;

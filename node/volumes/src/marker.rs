@@ -10,7 +10,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use shoal_containers::driver::volumes::VolumeInfo;
-use shoal_images::fs::{is_corrupt, read_json, write_json_durably};
+use shoal_fs::{is_corrupt, read_json, write_json_durably};
 use shoal_protocol::volume::{Identity, StandbyCopy};
 use shoal_protocol::{NodeId, WallTime};
 

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use shoal_images::fs::discard;
+use shoal_fs::discard;
 use shoal_protocol::WallTime;
 use shoal_protocol::spec::Mount;
 use shoal_protocol::spec::mount::{

@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use rustix::fs::statfs;
 use shoal_control::core::AccessError;
 use shoal_control::task::{ContainerPlan, PlannedFile};
-use shoal_images::fs::{discard, remove_tree};
+use shoal_fs::{discard, remove_tree};
 use shoal_network::kernel::{RUNTIME_DIR, create_runtime_dir};
 use shoal_protocol::registry_auth::RegistryAuth;
 use shoal_protocol::spec::Mount;

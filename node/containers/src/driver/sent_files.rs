@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use shoal_control::task::ContainerPlan;
-use shoal_images::fs::{discard, remove_tree};
+use shoal_fs::{discard, remove_tree};
 use shoal_protocol::TaskId;
 use shoal_protocol::spec::Mount;
 use shoal_protocol::spec::mount::MountKind;

@@ -23,7 +23,7 @@ use serde_json::{Map, Value};
 use shoal_control::overlay::Attachment;
 use shoal_control::task::health::{HealthStatus, Policy};
 use shoal_control::task::{ContainerPlan, Running};
-use shoal_images::fs::{is_corrupt, read_json, remove_tree, write_json, write_json_durably};
+use shoal_fs::{is_corrupt, read_json, remove_tree, write_json, write_json_durably};
 use shoal_protocol::spec::NodeNetwork;
 use shoal_protocol::{ClusterId, TaskId, WallTime};
 

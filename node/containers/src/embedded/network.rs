@@ -22,7 +22,7 @@ use rtnetlink::{Handle, LinkBridge, LinkBridgePort, LinkUnspec, LinkVeth, RouteM
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use sha2::{Digest, Sha256};
-use shoal_images::fs::{read_json, write_json};
+use shoal_fs::{read_json, write_json};
 use shoal_network::interfaces::disable_ipv6;
 use shoal_network::kernel::{
     EEXIST, ENODEV, RUNTIME_DIR, create_runtime_dir, delete_link, ignore_errno, link_index,

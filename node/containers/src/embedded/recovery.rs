@@ -7,7 +7,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::{fs, io};
 
-use shoal_images::fs::is_corrupt;
+use shoal_fs::is_corrupt;
 use shoal_protocol::TaskId;
 
 use super::bundle::BundleDir;

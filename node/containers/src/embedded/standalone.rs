@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
-use shoal_images::fs::write_json_durably;
+use shoal_fs::write_json_durably;
 use shoal_network::overlay::Overlay;
 use shoal_protocol::TaskId;
 use shoal_protocol::spec::Mount;

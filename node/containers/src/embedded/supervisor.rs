@@ -27,7 +27,7 @@ use libcontainer::syscall::syscall::SyscallType;
 use rustix::fs::{FlockOperation, Mode, flock};
 use rustix::process::{Pid, PidfdFlags, WaitOptions, pidfd_open, setsid, umask, waitpid};
 use rustix::thread::{UnshareFlags, set_name, set_thread_groups, unshare_unsafe};
-use shoal_images::fs::{remove_tree, write_json};
+use shoal_fs::{remove_tree, write_json};
 use shoal_protocol::spec::NodeNetwork;
 
 use self::error::SuperviseError;

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use shoal_control::task::ContainerPlan;
-use shoal_images::fs::{is_corrupt, read_json, write_json_durably};
+use shoal_fs::{is_corrupt, read_json, write_json_durably};
 use shoal_protocol::WallTime;
 use shoal_protocol::spec::Mount;
 use shoal_protocol::spec::mount::MountKind;

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
+use shoal_fs::TempFile;
 use shoal_protocol::NodeId;
 use tokio::sync::Mutex as AsyncMutex;
 
@@ -19,7 +20,6 @@ use super::peers::PendingLayer;
 use super::{PullError, failed};
 use crate::registry::{Descriptor, DownloadState, Repository};
 use crate::store::ImageStore;
-use crate::temp_file::TempFile;
 
 /// Time after which an unused entry is evicted.
 const TTL: Duration = Duration::from_secs(60 * 60);

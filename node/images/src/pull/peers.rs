@@ -15,6 +15,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
 use shoal_control::quota::Limits;
+use shoal_fs::TempFile;
 use shoal_network::fair_semaphore::FairSemaphore;
 use shoal_protocol::NodeId;
 use shoal_protocol::image::is_digest;
@@ -29,7 +30,6 @@ use crate::archive::tar_split::HashingWriter;
 use crate::archive::unpack::LAYER_BYTES_MAX;
 use crate::registry::Descriptor;
 use crate::store::ImageStore;
-use crate::temp_file::TempFile;
 
 /// Upper bound on the layers that this node sends at once, to all nodes and to one. Further requests are refused.
 const UPLOAD_LIMITS: Limits = Limits {

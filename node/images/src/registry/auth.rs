@@ -1,14 +1,13 @@
 //! Requests for tokens, and headers with credentials. Source: Docker, "Token authentication" and "OAuth2 token
 //! authentication". Pure.
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use hyper::{Method, Request};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
+use shoal_http::auth::{basic_header, sensitive_header};
 use shoal_protocol::registry_auth::RegistryAuth;
 use zeroize::Zeroizing;
 
@@ -22,24 +21,12 @@ pub(super) fn basic(auth: &RegistryAuth) -> HeaderValue {
     basic_header(Zeroizing::new(format!("{}:{}", auth.username, auth.password)).as_bytes())
 }
 
-/// Returns the authorization header for `USER:PASSWORD`.
-pub(super) fn basic_header(credentials: &[u8]) -> HeaderValue {
-    let text = Zeroizing::new(format!("Basic {}", STANDARD.encode(credentials)));
-    sensitive_header(&text).unwrap_or_else(|| HeaderValue::from_static("Basic Og=="))
-}
-
 /// Returns the authorization header for a token; `None` if the token is malformed.
 pub(super) fn bearer(token: &str) -> Option<HeaderValue> {
     if token.is_empty() {
         return None;
     }
     sensitive_header(&format!("Bearer {token}"))
-}
-
-fn sensitive_header(text: &str) -> Option<HeaderValue> {
-    let mut value = HeaderValue::from_str(text).ok()?;
-    value.set_sensitive(true);
-    Some(value)
 }
 
 /// Creates the request for a token, without a scope if that is empty. Fails with the reason if the address of the token

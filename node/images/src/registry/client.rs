@@ -20,11 +20,10 @@ use hyper_util::client::legacy;
 use hyper_util::client::legacy::connect::capture_connection;
 use hyper_util::rt::TokioTimer;
 use parking_lot::Mutex;
+use shoal_http::connector::{Connector, io_error};
+use shoal_http::endpoint::Endpoint;
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
-
-use super::connector::{Connector, io_error};
-use super::endpoint::Endpoint;
 
 /// Timeout for reading a small body to its end.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);

@@ -3,8 +3,7 @@
 use std::str::FromStr;
 
 use hyper::Uri;
-
-use super::endpoint::{Endpoint, InsecureRegistry};
+use shoal_http::endpoint::{Endpoint, InsecureRegistry};
 
 /// The daemon's settings for registries.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -16,15 +16,16 @@ use hyper::header::{
 use hyper::{Method, Request, StatusCode, Uri};
 use rustls::ClientConfig;
 use serde::Deserialize;
+use shoal_http::connector::Connector;
+use shoal_http::endpoint::Endpoint;
+use shoal_http::tls;
 use shoal_protocol::WallTime;
 use shoal_protocol::registry_auth::RegistryAuth;
 
 use super::challenge::Challenge;
 use super::client::{Client, RequestBody, Response, SendError};
-use super::connector::Connector;
-use super::endpoint::Endpoint;
 use super::retry::RetryPolicy;
-use super::{RegistryError, Repository, auth, challenge, retry, tls};
+use super::{RegistryError, Repository, auth, challenge, retry};
 
 pub(super) mod location;
 

@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use std::{fs, io};
 
 use bytes::Bytes;
+use shoal_fs::discard;
 
 use super::export::make_manifest;
 use super::{ImageStore, Index, write_blob};
-use crate::fs::discard;
 
 impl ImageStore {
     /// Stores the manifests of an image that is in the store, by their digests. The image works without them, so a

@@ -11,11 +11,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use parking_lot::Mutex;
+use shoal_fs::discard;
 use shoal_protocol::image::Reference;
 
 use super::ImageStore;
 use crate::error::ImageError;
-use crate::fs::discard;
 use crate::info::RemovedImage;
 
 /// The exclusive lock for changes to the store.

@@ -11,7 +11,7 @@ use hyper::http::uri::Scheme;
 use hyper::{HeaderMap, Request, StatusCode};
 use instant_acme::{BodyWrapper, BytesResponse, Error};
 use parking_lot::Mutex;
-use shoal_images::http::HttpClient;
+use shoal_http::HttpClient;
 use shoal_protocol::WallTime;
 
 /// Timeout for one request, with its connection and its whole response.

@@ -9,8 +9,8 @@ use std::time::{Instant, UNIX_EPOCH};
 
 use rustix::fs::{CWD, FallocateFlags, XattrFlags, setxattr};
 use rustix::io::Errno;
+use shoal_fs::remove_tree;
 use shoal_images::archive::pack;
-use shoal_images::fs::remove_tree;
 
 use super::*;
 

@@ -8,7 +8,7 @@ use futures::{StreamExt, stream};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use shoal_control::core::AccessError;
-use shoal_images::fs::remove_tree;
+use shoal_fs::remove_tree;
 use shoal_protocol::TaskId;
 use tempfile::TempDir;
 

@@ -18,7 +18,7 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use shoal_images::fs::{is_corrupt, read_json, remove_tree, write_json};
+use shoal_fs::{is_corrupt, read_json, remove_tree, write_json};
 
 use crate::error::Context;
 use crate::marker::{self, Marker, home};

@@ -309,7 +309,7 @@ fn damaged(lab: &Lab) -> Result<()> {
             "{state}"
         );
     }
-    shoal_images::fs::remove_tree(&aside)?;
+    shoal_fs::remove_tree(&aside)?;
     node.shoal().ok(&["status"]).map(drop)
 }
 

@@ -107,7 +107,7 @@ fn nothing_outside_of_the_volume_is_changed() {
     fs::write(outside.join("b"), "1").unwrap();
 
     merge::into_volume(&archive("./ d/ d/a=1 d/b=1"), &volume).unwrap();
-    shoal_images::fs::remove_tree(&volume.join("d")).unwrap();
+    shoal_fs::remove_tree(&volume.join("d")).unwrap();
     symlink("../outside", volume.join("d")).unwrap();
     merge::into_volume(&archive("./ d/ d/a=2"), &volume).unwrap();
     assert_eq!(fs::read_to_string(volume.join("d/a")).unwrap(), "2");

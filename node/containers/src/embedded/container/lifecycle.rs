@@ -9,7 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::task::JoinError;
 
-use shoal_images::fs::{discard, is_corrupt};
+use shoal_fs::{discard, is_corrupt};
 
 use crate::clock::wall_now;
 use crate::driver::DriverError;

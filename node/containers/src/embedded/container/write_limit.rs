@@ -8,7 +8,7 @@ use std::fs;
 use std::future;
 use std::time::{Duration, Instant};
 
-use shoal_images::fs::remove_tree;
+use shoal_fs::remove_tree;
 use shoal_protocol::units::bytes_size;
 
 use super::lifecycle::kill;

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
-use shoal_images::fs::{read_json, write_json_durably};
+use shoal_fs::{read_json, write_json_durably};
 use shoal_protocol::ObjectId;
 use shoal_protocol::object::network::{Block, NetworkRequest, NetworkSpec};
 use shoal_protocol::subnet::Subnet;

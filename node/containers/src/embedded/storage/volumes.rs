@@ -6,7 +6,7 @@ use std::time::UNIX_EPOCH;
 use std::{fs, io};
 
 use async_trait::async_trait;
-use shoal_images::fs::{discard, is_corrupt};
+use shoal_fs::{discard, is_corrupt};
 use shoal_protocol::spec::mount::validate_volume_name;
 
 use super::Storage;
@@ -263,7 +263,7 @@ mod tests {
             created: WallTime(7),
             options: BTreeMap::new(),
         };
-        shoal_images::fs::write_json(&volumes.join("a").join(RECORD), &record).unwrap();
+        shoal_fs::write_json(&volumes.join("a").join(RECORD), &record).unwrap();
         for name in ["../volumes/a", "..", "b"] {
             assert_eq!(
                 move_to_trash(&volumes, &containers, name).unwrap(),
@@ -288,8 +288,7 @@ mod tests {
             options: BTreeMap::new(),
         };
         for name in ["b", "a"] {
-            shoal_images::fs::write_json(&directory.path().join(name).join(RECORD), &record)
-                .unwrap();
+            shoal_fs::write_json(&directory.path().join(name).join(RECORD), &record).unwrap();
         }
         let found = list_volumes(directory.path(), true).unwrap();
         let names: Vec<_> = found

@@ -10,7 +10,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use shoal_control::task::health::{Checks, OUTPUT_BYTES_MAX, Policy};
-use shoal_images::fs::write_json;
+use shoal_fs::write_json;
 use shoal_protocol::{Time, WallTime};
 
 use super::check;

@@ -10,7 +10,7 @@ use std::path::Path;
 
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 
-use shoal_images::fs::remove_tree;
+use shoal_fs::remove_tree;
 
 use super::rootfs::{self, mounts};
 

@@ -14,7 +14,7 @@ use libcontainer::oci_spec::runtime::{
     RootBuilder, Spec, SpecBuilder, UserBuilder,
 };
 use libcontainer::rootfs::utils::is_bind;
-use shoal_images::fs::read_json;
+use shoal_fs::read_json;
 use shoal_protocol::spec::container::Ulimit;
 
 use super::error::SuperviseError;

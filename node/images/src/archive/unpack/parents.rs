@@ -14,10 +14,10 @@ use rustix::fs::{
     statat, unlinkat,
 };
 use rustix::io::Errno;
+use shoal_fs::remove_tree;
 
 use super::{ArchiveKind, Unpacker};
 use crate::error::ImageError;
-use crate::fs::remove_tree;
 
 /// Flags that open a directory to change it.
 pub(super) const DIRECTORY: OFlags = OFlags::RDONLY

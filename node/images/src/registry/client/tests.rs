@@ -4,12 +4,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use rustls::ServerConfig;
 use rustls::pki_types::PrivatePkcs8KeyDer;
+use shoal_http::proxy::Proxies;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
 use super::*;
-use crate::registry::proxy::Proxies;
 use crate::registry::testing::{fast_retries, read_request};
 use crate::registry::{RegistryError, Repository};
 

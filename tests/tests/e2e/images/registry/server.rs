@@ -105,9 +105,7 @@ impl Registry {
 
     /// Removes all images of a registry that is stopped.
     pub fn forget(&self) -> Result<()> {
-        Ok(shoal_images::fs::remove_tree(
-            &self.directory.path().join("data"),
-        )?)
+        Ok(shoal_fs::remove_tree(&self.directory.path().join("data"))?)
     }
 
     /// Has the registry refuse the password from now on.

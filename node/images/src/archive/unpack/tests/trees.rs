@@ -3,8 +3,9 @@
 
 use std::process::{Command, Stdio};
 
+use shoal_fs::remove_tree;
+
 use super::*;
-use crate::fs::remove_tree;
 
 #[test]
 #[ignore = "needs root"]

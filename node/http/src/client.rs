@@ -16,10 +16,10 @@ use rustls::ClientConfig;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
-use super::connector::{Connector, Stream, connect_tcp};
-use super::endpoint::{Endpoint, split};
-use super::proxy::{Proxies, split_login};
-use super::tls;
+use crate::connector::{Connector, Stream, connect_tcp};
+use crate::endpoint::{Endpoint, split};
+use crate::proxy::{Proxies, split_login};
+use crate::tls;
 
 /// Upper bound on the bytes of a response's body; a larger one is an error.
 const BODY_BYTES_MAX: usize = 1 << 20;

@@ -21,9 +21,9 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tower_service::Service;
 
-use super::endpoint::Endpoint;
-use super::proxy::Proxy;
-use super::tls;
+use crate::endpoint::Endpoint;
+use crate::proxy::Proxy;
+use crate::tls;
 
 /// Timeout for connecting, including the name lookup and the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -35,7 +35,7 @@ const KEEPALIVE: Duration = Duration::from_secs(15);
 const KEEPALIVE_PROBES_MAX: u32 = 4;
 
 /// A connection with or without TLS.
-pub(super) trait Stream: Any + AsyncRead + AsyncWrite + Send + Unpin {}
+pub trait Stream: Any + AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: Any + AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 impl Connection for Box<dyn Stream> {
@@ -52,12 +52,12 @@ impl Connection for Box<dyn Stream> {
 
 /// Connects to one endpoint, regardless of the request's URI.
 #[derive(Clone)]
-pub(super) struct Connector {
-    pub(super) endpoint: Endpoint,
-    pub(super) tls: Arc<ClientConfig>,
-    pub(super) proxy: Option<Proxy>,
+pub struct Connector {
+    pub endpoint: Endpoint,
+    pub tls: Arc<ClientConfig>,
+    pub proxy: Option<Proxy>,
     /// The registry whose certificates apply, for error messages.
-    pub(super) registry: String,
+    pub registry: String,
 }
 
 impl Service<Uri> for Connector {
@@ -100,7 +100,7 @@ impl Connector {
         }
     }
 
-    pub(super) async fn connect_tls(&self, time_limit: Duration) -> io::Result<Box<dyn Stream>> {
+    pub(crate) async fn connect_tls(&self, time_limit: Duration) -> io::Result<Box<dyn Stream>> {
         let host = &self.endpoint.host;
         let name = host
             .clone()
@@ -122,7 +122,7 @@ impl Connector {
     }
 }
 
-pub(super) async fn connect_tcp(
+pub(crate) async fn connect_tcp(
     host: &str,
     port: u16,
     proxy: Option<&Proxy>,
@@ -177,7 +177,7 @@ fn uri(host: &str, port: u16) -> io::Result<Uri> {
 }
 
 /// Recovers the I/O error that hyper-util has wrapped. Its kind decides on retries, and only its text names the cause.
-pub(super) fn io_error(error: &(dyn Error + 'static)) -> io::Error {
+pub fn io_error(error: &(dyn Error + 'static)) -> io::Error {
     let mut causes = std::iter::successors(Some(error), |error| (*error).source());
     match causes.find_map(|cause| cause.downcast_ref::<io::Error>()) {
         Some(cause) if cause.get_ref().is_some_and(|inner| inner.is::<Elapsed>()) => {

@@ -43,18 +43,18 @@ impl FromStr for InsecureRegistry {
 
 /// A host that requests are sent to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Endpoint {
+pub struct Endpoint {
     /// Host name or IP address; an IPv6 address has no brackets.
-    pub(super) host: String,
+    pub host: String,
     /// `None` means the default port of the scheme, which is not known before a connection succeeds.
-    pub(super) port: Option<u16>,
+    pub port: Option<u16>,
     /// True if the host may have any certificate, or speak no TLS at all.
-    pub(super) is_insecure: bool,
+    pub is_insecure: bool,
 }
 
 impl Endpoint {
     /// Returns the address of a registry.
-    pub(super) fn for_registry(registry: &str, insecure: &[InsecureRegistry]) -> Self {
+    pub fn for_registry(registry: &str, insecure: &[InsecureRegistry]) -> Self {
         let (host, port) = split(registry);
         let is_listed = insecure
             .iter()
@@ -69,7 +69,7 @@ impl Endpoint {
     }
 
     /// Returns the endpoint of a URI that this one has sent. A secure endpoint must not lead to an insecure one.
-    pub(super) fn for_uri(&self, uri: &Uri) -> Result<Self, String> {
+    pub fn for_uri(&self, uri: &Uri) -> Result<Self, String> {
         let authority = uri
             .authority()
             .ok_or_else(|| format!("{uri} names no host"))?;
@@ -110,7 +110,7 @@ impl Endpoint {
     }
 
     /// Returns the host and the path that a redirect of this host leads to.
-    pub(super) fn resolve(&self, location: &str) -> Result<(Self, String), String> {
+    pub fn resolve(&self, location: &str) -> Result<(Self, String), String> {
         let uri: Uri = location
             .parse()
             .map_err(|_| format!("it redirects to '{location}', which is not a valid address"))?;
@@ -125,19 +125,19 @@ impl Endpoint {
     }
 
     /// Returns true if both are the same host, port and level of trust.
-    pub(super) fn is_same_origin(&self, other: &Self) -> bool {
+    pub fn is_same_origin(&self, other: &Self) -> bool {
         self.host.eq_ignore_ascii_case(&other.host)
             && self.port == other.port
             && self.is_insecure == other.is_insecure
     }
 
     /// Returns the value of the `Host` header for this host.
-    pub(super) fn authority(&self) -> String {
+    pub fn authority(&self) -> String {
         self.to_string()
     }
 
     /// Returns the port. If none was given, it depends on whether TLS is used.
-    pub(super) fn port(&self, is_tls: bool) -> u16 {
+    pub fn port(&self, is_tls: bool) -> u16 {
         self.port
             .unwrap_or(if is_tls { HTTPS_PORT } else { HTTP_PORT })
     }
@@ -158,7 +158,7 @@ impl fmt::Display for Endpoint {
 }
 
 /// Splits `HOST[:PORT]`, where an IPv6 address is in brackets.
-pub(super) fn split(authority: &str) -> (String, Option<u16>) {
+pub(crate) fn split(authority: &str) -> (String, Option<u16>) {
     if let Some((address, rest)) = authority
         .strip_prefix('[')
         .and_then(|rest| rest.split_once(']'))

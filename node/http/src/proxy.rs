@@ -10,15 +10,15 @@ use hyper::header::HeaderValue;
 use ipnet::IpNet;
 use percent_encoding::percent_decode_str;
 
-use super::auth::basic_header;
-use super::endpoint::{Endpoint, split};
+use crate::auth::basic_header;
+use crate::endpoint::{Endpoint, split};
 
 /// Port of a proxy that is named without one.
 const PORT: u16 = 80;
 
 /// The proxy for registries with TLS, and the hosts that are reached without it.
 #[derive(Debug, Default)]
-pub(super) struct Proxies {
+pub struct Proxies {
     proxy: Option<Result<Proxy, String>>,
     /// Hosts, domains and networks, separated by commas.
     no_proxy: String,
@@ -26,11 +26,11 @@ pub(super) struct Proxies {
 
 /// A proxy that opens connections to other hosts.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) struct Proxy {
-    pub(super) host: String,
-    pub(super) port: u16,
+pub struct Proxy {
+    pub host: String,
+    pub port: u16,
     /// Value of the `Proxy-Authorization` header.
-    pub(super) authorization: Option<HeaderValue>,
+    pub authorization: Option<HeaderValue>,
 }
 
 impl fmt::Debug for Proxy {
@@ -41,11 +41,11 @@ impl fmt::Debug for Proxy {
 
 impl Proxies {
     /// Reads the variables `HTTPS_PROXY` and `NO_PROXY`, or those of the same names in lowercase.
-    pub(super) fn from_environment() -> Self {
+    pub fn from_environment() -> Self {
         Self::read(|name| std::env::var(name).ok())
     }
 
-    pub(super) fn read(variable: impl Fn(&str) -> Option<String>) -> Self {
+    pub fn read(variable: impl Fn(&str) -> Option<String>) -> Self {
         let either = |name: &str| {
             let set = |name: &str| variable(name).filter(|value| !value.trim().is_empty());
             set(name).or_else(|| set(&name.to_ascii_lowercase()))
@@ -57,7 +57,7 @@ impl Proxies {
     }
 
     /// Returns the proxy for a host; `None` if the host is reached without one.
-    pub(super) fn get(&self, endpoint: &Endpoint) -> io::Result<Option<&Proxy>> {
+    pub fn get(&self, endpoint: &Endpoint) -> io::Result<Option<&Proxy>> {
         match &self.proxy {
             Some(proxy) if !self.bypasses(&endpoint.host, endpoint.port(true)) => proxy
                 .as_ref()
@@ -120,7 +120,7 @@ fn parse(text: &str) -> Result<Proxy, String> {
 }
 
 /// Splits `[USER[:PASSWORD]@]ADDRESS` into the header for basic authentication and the address.
-pub(super) fn split_login(authority: &str) -> (Option<HeaderValue>, &str) {
+pub(crate) fn split_login(authority: &str) -> (Option<HeaderValue>, &str) {
     let Some((login, address)) = authority.rsplit_once('@') else {
         return (None, authority);
     };

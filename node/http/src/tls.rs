@@ -20,19 +20,19 @@ use shoal_tls::{NoVerifier, client_builder, find_error, provider, with_http1};
 use x509_parser::prelude::{ASN1Time, FromDer, X509Certificate};
 
 /// Directory with a directory for each registry that has certificates of its own.
-pub(super) const DOCKER_CERTIFICATES: &str = "/etc/docker/certs.d";
+pub const DOCKER_CERTIFICATES: &str = "/etc/docker/certs.d";
 
 /// The TLS configurations for one registry.
 #[derive(Debug, Clone)]
-pub(super) struct TlsConfigs {
+pub struct TlsConfigs {
     /// For the registry itself, with the client certificate if there is one.
-    pub(super) registry: Arc<ClientConfig>,
+    pub registry: Arc<ClientConfig>,
     /// For its token server and the targets of its redirects.
-    pub(super) others: Arc<ClientConfig>,
+    pub others: Arc<ClientConfig>,
 }
 
 /// Loads the trusted certificates. `directory` has further certificates for one registry, and may be missing.
-pub(super) fn load_configs(directory: &Path) -> io::Result<TlsConfigs> {
+pub fn load_configs(directory: &Path) -> io::Result<TlsConfigs> {
     let paths = files(directory)?;
     let mut certificates = Vec::new();
     for path in paths
@@ -74,7 +74,7 @@ pub(super) fn load_configs(directory: &Path) -> io::Result<TlsConfigs> {
 }
 
 /// Returns a configuration that trusts the system's authorities and these certificates.
-pub(super) fn verified_config(
+pub(crate) fn verified_config(
     certificates: Vec<CertificateDer<'static>>,
 ) -> io::Result<Arc<ClientConfig>> {
     let builder = client_builder()
@@ -131,7 +131,7 @@ fn unreadable(path: &Path, error: &dyn std::fmt::Display) -> io::Error {
 }
 
 /// Adds a remedy to a handshake error. `host` is the registry as users name it.
-pub(super) fn explain(error: io::Error, host: &str) -> io::Error {
+pub(crate) fn explain(error: io::Error, host: &str) -> io::Error {
     let Some(cause) = find_error(&error) else {
         return error;
     };
@@ -176,7 +176,7 @@ pub(super) fn explain(error: io::Error, host: &str) -> io::Error {
 }
 
 /// Returns a configuration that accepts every certificate.
-pub(super) fn insecure_config() -> Arc<ClientConfig> {
+pub fn insecure_config() -> Arc<ClientConfig> {
     let builder = client_builder()
         .dangerous()
         .with_custom_certificate_verifier(NoVerifier::new());

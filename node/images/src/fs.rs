@@ -1,7 +1,0 @@
-//! File system helpers for the data directory: atomic JSON files, and removal of untrusted directory trees.
-
-pub use self::json::{is_corrupt, read_json, write_json, write_json_durably};
-pub use self::remove::{discard, remove_tree};
-
-mod json;
-mod remove;

@@ -6,6 +6,7 @@ pub(crate) mod fan_out;
 pub mod filters;
 pub(crate) mod frames;
 pub(crate) mod hijack;
+mod linger;
 pub mod listen;
 pub(crate) mod middleware;
 pub(crate) mod query;

@@ -10,8 +10,7 @@ use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
 use shoal_control::overlay::Attachment;
 use shoal_protocol::ipv6::Ipv6Subnet;
 
-use crate::kernel::link_index;
-use crate::overlay::ipv6_of;
+use crate::kernel::{has_ipv6, link_index};
 
 /// The router's IPv6 address on the link of a container.
 pub(crate) const LINK_ADDRESS: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
@@ -210,4 +209,9 @@ pub async fn set_default_route(handle: &Handle, gateway: Ipv4Addr) -> Result<(),
         .replace()
         .execute()
         .await
+}
+
+/// Returns the IPv6 block of an attachment's network; `None` if the network or this machine has no IPv6.
+pub fn ipv6_of(attachment: &Attachment) -> Option<Ipv6Subnet> {
+    attachment.ipv6.filter(|_| has_ipv6())
 }

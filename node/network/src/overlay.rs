@@ -9,18 +9,14 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::fs::File;
 use std::io;
-use std::net::IpAddr;
-use std::sync::{Arc, Once, OnceLock};
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use parking_lot::{Mutex, MutexGuard};
 use shoal_control::overlay::{Attachment, Plan};
 use shoal_protocol::docker_api::TaskReachability;
-use shoal_protocol::ipv6::Ipv6Subnet;
 use shoal_protocol::overlay_path::Obstacles;
 use shoal_protocol::{NodeId, TaskId};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
@@ -29,6 +25,7 @@ pub mod bridge;
 mod conntrack;
 mod dns;
 mod egress;
+mod links;
 mod metrics;
 mod namespace;
 mod nftables;
@@ -42,6 +39,8 @@ mod tunnel;
 
 pub use self::egress::Egress;
 pub use dns::{DnsServerHandle, RESOLVER, start_dns_forwarder};
+use links::LinksCell;
+pub use links::{Incoming, Links, Outgoing};
 pub use metrics::OverlayMetrics;
 pub use namespace::connect_from;
 pub use paths::PathSettings;
@@ -50,6 +49,7 @@ use plan_merge::PlanParts;
 use router::Container;
 use router_thread::{AttachmentChange, NETWORK_UNUSED, Request};
 
+pub use crate::interfaces::ipv6_of;
 use crate::kernel;
 
 /// Upper bound on requests that wait for the router's thread. Callers wait while there are more.
@@ -61,25 +61,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time that a container waits until this node has a plan for its networks, which takes at most two seconds after a
 /// start.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// A stream of packets from another node.
-pub type Incoming = Box<dyn AsyncRead + Send + Unpin>;
-
-/// A stream of packets to another node.
-pub type Outgoing = Box<dyn AsyncWrite + Send + Unpin>;
-
-/// Opens streams to other nodes.
-#[async_trait]
-pub trait Links: Send + Sync + 'static {
-    /// Opens a stream to a node, which has to pass it to [`Overlay::receive`].
-    async fn open(&self, node: NodeId) -> io::Result<Outgoing>;
-
-    /// Returns the addresses at which UDP may reach a linked node, the likeliest first.
-    fn addresses(&self, node: NodeId) -> Vec<IpAddr>;
-}
-
-/// [`Links`], empty until the daemon has them.
-type LinksCell = Arc<OnceLock<Box<dyn Links>>>;
 
 /// A handle on this node's overlay networks. Clones share the thread, which ends with the last of them and leaves the
 /// router in place.
@@ -384,11 +365,6 @@ fn without_unsupported_ipv6(mut plan: Plan) -> Plan {
             .for_each(|network| network.ipv6 = None);
     }
     plan
-}
-
-/// Returns the IPv6 block of an attachment's network; `None` if the network or this machine has no IPv6.
-pub fn ipv6_of(attachment: &Attachment) -> Option<Ipv6Subnet> {
-    attachment.ipv6.filter(|_| kernel::has_ipv6())
 }
 
 #[cfg(test)]

@@ -19,7 +19,8 @@ use tokio_util::io::ReaderStream;
 use tokio_util::sync::CancellationToken;
 
 use super::frames::{content_type, frame};
-use super::relay::{CLOSE_TIMEOUT, drain, write_with_timeout};
+use super::linger::drain;
+use super::relay::{CLOSE_TIMEOUT, write_with_timeout};
 use crate::ApiError;
 
 /// Size of the copy buffer, which is all that is buffered for the slower side.

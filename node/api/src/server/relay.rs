@@ -12,6 +12,7 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 
+use super::linger::drain;
 use super::listen::Hangup;
 use crate::ApiError;
 
@@ -196,13 +197,6 @@ pub(crate) async fn write_with_timeout(
         Some(limit) => tokio::time::timeout(limit, write).await?,
         None => write.await,
     }
-}
-
-/// Reads and drops what a client still sends after the last data to it. Closing with unread input would reset the
-/// connection, and the client could lose data that it has not read yet.
-pub(crate) async fn drain(client: &mut (impl AsyncRead + Unpin), limit: Duration) {
-    let rest = async { tokio::io::copy(client, &mut tokio::io::sink()).await };
-    let _ = tokio::time::timeout(limit, rest).await;
 }
 
 #[cfg(test)]

@@ -17,9 +17,10 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
 use super::bridge::HostNamespace;
+use super::conntrack;
+use super::metrics::OverlayMetrics;
 use super::router::{Block, KernelRoute, Router, blocks};
 use super::tunnel::Tunnel;
-use super::{OverlayMetrics, conntrack};
 use crate::kernel::link_by_name;
 
 mod device;

@@ -25,7 +25,7 @@ use tokio::task::JoinHandle;
 
 use super::egress::{self, Egress};
 use super::nftables::Rules;
-use super::{conntrack, ipv6_of, namespace, tun};
+use super::{conntrack, namespace, tun};
 use crate::interfaces::{disable_ipv6, enable_ipv6};
 use crate::kernel::{self, link_index, name_of_link, nft, os_error};
 

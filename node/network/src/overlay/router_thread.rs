@@ -16,10 +16,13 @@ use tokio::time::{Instant, sleep_until};
 
 use super::bridge::HostNamespace;
 use super::dns::DnsServers;
+use super::egress::Egress;
+use super::links::{Incoming, LinksCell};
+use super::metrics::OverlayMetrics;
 use super::paths::{KernelPaths, SharedPaths, remove_devices};
 use super::router::{Container, Router};
 use super::tunnel::{Streams, Tunnel};
-use super::{Egress, Incoming, LinksCell, OverlayMetrics, namespace, reachability};
+use super::{namespace, reachability};
 
 /// Debounce delay after a change of the plan.
 const DEBOUNCE: Duration = Duration::from_millis(10);

@@ -27,8 +27,9 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
+use super::links::{Incoming, LinksCell, Outgoing};
+use super::metrics::OverlayMetrics;
 use super::tun::{self, HEADER_BYTES};
-use super::{Incoming, LinksCell, Outgoing, OverlayMetrics};
 use crate::kernel::route_mtu;
 
 /// Upper bound on packets that wait for one node: 8 MiB if all have the maximum size.

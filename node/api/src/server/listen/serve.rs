@@ -21,7 +21,7 @@ use tokio_util::task::TaskTracker;
 use super::connection::Hangup;
 use super::request_target::LenientStream;
 use crate::server::caller::Caller;
-use crate::server::relay::drain;
+use crate::server::linger::drain;
 
 /// Timeout for the head of a request, the first one on a connection or a later one; then the connection is closed.
 ///

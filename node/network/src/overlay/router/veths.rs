@@ -9,8 +9,8 @@ use shoal_control::overlay::{Attachment, Plan};
 use shoal_protocol::TaskId;
 use shoal_protocol::subnet::Subnet;
 
-use super::{Container, Router, blocks, ipv6_of, namespace, set_up_link};
-use crate::interfaces::{LINK_ADDRESS, reconfigure, set_default_route, with_netlink};
+use super::{Container, Router, blocks, namespace, set_up_link};
+use crate::interfaces::{LINK_ADDRESS, ipv6_of, reconfigure, set_default_route, with_netlink};
 use crate::kernel::{self, delete_link, link_index};
 
 impl Router {

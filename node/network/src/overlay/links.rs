@@ -1,0 +1,28 @@
+//! The streams to other nodes, which the daemon provides to the overlay.
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::{Arc, OnceLock};
+
+use async_trait::async_trait;
+use shoal_protocol::NodeId;
+use tokio::io::{AsyncRead, AsyncWrite};
+
+/// A stream of packets from another node.
+pub type Incoming = Box<dyn AsyncRead + Send + Unpin>;
+
+/// A stream of packets to another node.
+pub type Outgoing = Box<dyn AsyncWrite + Send + Unpin>;
+
+/// Opens streams to other nodes.
+#[async_trait]
+pub trait Links: Send + Sync + 'static {
+    /// Opens a stream to a node, which has to pass it to [`super::Overlay::receive`].
+    async fn open(&self, node: NodeId) -> io::Result<Outgoing>;
+
+    /// Returns the addresses at which UDP may reach a linked node, the likeliest first.
+    fn addresses(&self, node: NodeId) -> Vec<IpAddr>;
+}
+
+/// [`Links`], empty until the daemon has them.
+pub(super) type LinksCell = Arc<OnceLock<Box<dyn Links>>>;

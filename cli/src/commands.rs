@@ -1,49 +1,33 @@
 //! The commands. Each module has the flags of one command and the function that executes it.
 
-mod alert;
-mod attach;
-mod backup;
-mod ca;
-mod cluster_secret;
-mod completion;
+mod cluster;
+mod container;
 mod context;
-mod cp;
-mod events;
-mod exec;
+mod help;
 mod image;
 mod import;
-mod init;
-mod join;
-mod join_token;
-mod leave;
-mod login;
-mod logout;
 mod machine;
-mod man;
 mod network;
 pub(crate) mod node;
-mod node_loss;
 mod object;
-mod port_forward;
-mod ps;
-mod recover;
+mod registry;
 mod route;
-mod run;
 mod service;
 mod stack;
-mod stats;
-mod status;
-mod swarm_update;
+mod swarm;
 mod system;
 pub(crate) mod tasks;
-mod top;
-mod unlock;
-mod unlock_key;
-mod upgrade;
 pub(crate) mod volume;
 
 use clap::Subcommand;
 
+use self::cluster::{alert, backup, events, recover, status, top, upgrade};
+use self::container::{attach, cp, exec, port_forward, ps, run, stats};
+use self::help::{completion, man};
+use self::registry::{login, logout};
+use self::swarm::{
+    ca, cluster_secret, init, join, join_token, leave, swarm_update, unlock, unlock_key,
+};
 use crate::client::Client;
 use crate::error::CliError;
 

@@ -19,7 +19,8 @@ use shoal_protocol::spec::volume_sharing::{PER_REPLICA, SHARED, VOLUMES};
 use shoal_protocol::spec::{ServiceSpec, schedule};
 
 use crate::client::Client;
-use crate::commands::{upgrade, volume};
+use crate::commands::cluster::upgrade;
+use crate::commands::volume;
 use crate::error::CliError;
 
 /// The subcommands of `shoal service`.

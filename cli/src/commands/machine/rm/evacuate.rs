@@ -12,8 +12,8 @@ use shoal_protocol::spec::{Availability, ModeKind};
 
 use super::RmArgs;
 use crate::client::{Client, escape};
+use crate::commands::cluster::status::read_disks;
 use crate::commands::machine::host::Host;
-use crate::commands::status::read_disks;
 use crate::commands::{node, tasks, volume};
 use crate::error::CliError;
 use crate::filter::{Filter, query};

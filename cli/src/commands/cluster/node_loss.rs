@@ -26,7 +26,7 @@ const SUMMARY_TIMEOUT: Duration = Duration::from_secs(2);
 const NAMED_MAX: usize = 3;
 
 /// Prints what the loss of a node would do, or of each node if `node` is empty.
-pub(super) async fn run(client: &Client, node: &str, format: &str) -> Result<(), CliError> {
+pub(crate) async fn run(client: &Client, node: &str, format: &str) -> Result<(), CliError> {
     let query = if node.is_empty() {
         String::new()
     } else {
@@ -59,7 +59,7 @@ pub(super) async fn run(client: &Client, node: &str, format: &str) -> Result<(),
 
 /// Prints one line if the loss of one machine would stop a service for which `is_meant` holds. It prints nothing for a
 /// single machine, where that is plain, nor if the daemon cannot tell.
-pub(super) async fn mention(
+pub(crate) async fn mention(
     client: &Client,
     is_meant: impl Fn(&str) -> bool,
 ) -> Result<(), CliError> {

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::volume::left_behind;
 use crate::client::Client;
+use crate::commands::volume::left_behind;
 use crate::error::CliError;
 use crate::output::print;
 
 /// Timeout for leaving. The daemon answers when its containers have ended, for which it waits up to eight minutes.
-pub(super) const LEAVE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+pub(crate) const LEAVE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// Flags of `leave`.
 #[derive(Debug, clap::Args)]

@@ -5,8 +5,9 @@ use shoal_protocol::docker_api::Swarm;
 use shoal_protocol::spec::cluster::{ClusterSpec, Dispatcher};
 use shoal_protocol::spec::node_loss::{RESCHEDULE, WAIT};
 
-use super::{unlock_key, upgrade};
+use super::unlock_key;
 use crate::client::Client;
+use crate::commands::cluster::upgrade;
 use crate::error::CliError;
 use crate::flags::optional::set;
 use crate::output::print;

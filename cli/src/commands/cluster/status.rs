@@ -91,7 +91,7 @@ async fn settled_status(client: &Client) -> Result<Value, CliError> {
 }
 
 /// Asks for the disks of all nodes. A daemon before version 0.4 knows of none.
-pub(super) async fn read_disks(client: &Client) -> Result<Vec<NodeDisk>, CliError> {
+pub(crate) async fn read_disks(client: &Client) -> Result<Vec<NodeDisk>, CliError> {
     match client.get("/shoal/disks").await {
         Err(error) if error.is_unknown_route() => Ok(Vec::new()),
         answer => answer,
@@ -195,7 +195,7 @@ fn render(status: &StatusReport) -> String {
     if let Some(epoch) = status.leases.iter().map(|lease| lease.epoch).max() {
         text.push_str(&format!("\nHighest epoch: {epoch}\n"));
     }
-    text.push_str(&super::route::ls::summary(&status.routes));
+    text.push_str(&crate::commands::route::ls::summary(&status.routes));
     let mut lacking: Vec<_> = status.services.iter().flatten().collect();
     if !lacking.is_empty() {
         sort_by_name(&mut lacking, |service| &service.name);
@@ -210,7 +210,7 @@ fn render(status: &StatusReport) -> String {
             table::render(["SERVICE", "RUNNING", "REASON"], &rows)
         ));
     }
-    text.push_str(&super::volume::standby_table(&status.standbys));
+    text.push_str(&crate::commands::volume::standby_table(&status.standbys));
     for warning in &status.warnings {
         text.push_str(&format!("WARNING: {warning}\n"));
     }

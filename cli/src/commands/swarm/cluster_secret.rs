@@ -4,8 +4,8 @@ use serde::Deserialize;
 use serde_json::json;
 use shoal_protocol::Level;
 
-use super::upgrade;
 use crate::client::Client;
+use crate::commands::cluster::upgrade;
 use crate::error::CliError;
 use crate::output::print;
 
@@ -46,7 +46,7 @@ pub(crate) async fn run(client: &Client, args: ClusterSecretArgs) -> Result<(), 
 }
 
 /// Returns the secret; `None` unless this is a cluster of peers.
-pub(super) async fn read(client: &Client) -> Result<Option<String>, CliError> {
+pub(crate) async fn read(client: &Client) -> Result<Option<String>, CliError> {
     match client.get::<Answer>(PATH).await {
         Err(error) if error.is_not_found() => Ok(None),
         answer => Ok(Some(answer?.secret).filter(|secret| !secret.is_empty())),
@@ -54,7 +54,7 @@ pub(super) async fn read(client: &Client) -> Result<Option<String>, CliError> {
 }
 
 /// Gives the cluster a new secret, and returns it.
-pub(super) async fn rotate(client: &Client) -> Result<String, CliError> {
+pub(crate) async fn rotate(client: &Client) -> Result<String, CliError> {
     upgrade::require_level(client, Level::PEERS, "a cluster secret").await?;
     Ok(client.post::<_, Answer>(PATH, &json!({})).await?.secret)
 }

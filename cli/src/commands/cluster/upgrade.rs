@@ -34,7 +34,7 @@ enum UpgradeCommand {
 }
 
 /// Fails if the cluster is below the level of a setting. An older daemon would accept the setting and ignore it.
-pub(super) async fn require_level(
+pub(crate) async fn require_level(
     client: &Client,
     needed: Level,
     setting: &str,

@@ -4,7 +4,7 @@ use clap::ValueEnum;
 use shoal_protocol::docker_api::{Info, JoinTokens, Node, Swarm};
 
 use crate::client::{Client, escape};
-use crate::commands::init::{manager_address, nat_hint};
+use crate::commands::swarm::init::{manager_address, nat_hint};
 use crate::error::CliError;
 use crate::output::print;
 

@@ -1,0 +1,4 @@
+//! The commands that generate completions and manual pages.
+
+pub(super) mod completion;
+pub(super) mod man;

@@ -5,9 +5,10 @@
 //! with which the caller can close it and tell when its last byte was sent. The table knows nothing of sockets.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::time::Duration;
 
+pub use shoal_balancer::client_key;
 use shoal_protocol::Time;
 
 use crate::quota::{Limits, Quota};
@@ -179,15 +180,6 @@ impl<T> ConnectionTable<T> {
             client: self.client_quota.exceeds(&client, more),
             port: self.port_quota.exceeds(&port, more),
         }
-    }
-}
-
-/// Returns the address that identifies a client. For IPv6 this is the /64 network, since a client can usually choose
-/// any address in it.
-pub fn client_key(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        IpAddr::V4(address) => address.into(),
-        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
     }
 }
 

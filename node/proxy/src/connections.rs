@@ -8,12 +8,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use parking_lot::Mutex;
+use shoal_balancer::client_key;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::clock::AtomicInstant;
 use crate::config::Limits;
-use crate::quota::client_key;
 
 /// Number of connections that are compared for one eviction.
 const CANDIDATES_MAX: usize = 1024;

@@ -4,11 +4,12 @@
 //! does not grow with the number of addresses, a request takes no lock, and nobody can choose whose bucket to share.
 
 use std::hash::{BuildHasher, RandomState};
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::Duration;
 
+use shoal_balancer::client_key;
 use tokio::time::Instant;
 
 const BUCKETS: usize = 4096;
@@ -19,14 +20,6 @@ const FREE_PER_REQUEST: usize = 15;
 
 /// A client may use at once what its rate allows in this time.
 const BURST: Duration = Duration::from_secs(4);
-
-/// Returns the address that identifies a client. For IPv6 this is the /64 network, in which it can choose any address.
-pub(crate) fn client_key(address: IpAddr) -> IpAddr {
-    match address {
-        IpAddr::V4(_) => address,
-        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
-    }
-}
 
 /// Limits the requests in flight.
 pub(crate) struct RequestQuota {
@@ -172,12 +165,5 @@ mod tests {
         );
         assert_eq!(at_once(1, now + Duration::from_secs(1)), 9);
         assert!((2..9).any(|other| at_once(other, now) == 40));
-    }
-
-    #[test]
-    fn an_ipv6_network_is_one_client() {
-        let key = |text: &str| client_key(text.parse().unwrap());
-        assert_eq!(key("2001:db8::1"), key("2001:db8::ffff:2"));
-        assert_ne!(key("2001:db8::1"), key("2001:db8:0:1::1"));
     }
 }

@@ -96,49 +96,66 @@ impl ClusterSettings {
     }
 
     /// Checks the settings; the error names the one that is out of range.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), SettingsError> {
         if self.task_history > TASK_HISTORY_MAX {
-            return Err(format!(
-                "a task history of {} is larger than the limit of {TASK_HISTORY_MAX}",
-                self.task_history
-            ));
+            return Err(SettingsError::TaskHistory(self.task_history));
         }
         if self.certificate() < CERTIFICATE_MIN {
-            return Err("minimum certificate expiry time is: 1h0m0s".to_owned()); // SwarmKit's words
+            return Err(SettingsError::CertificateTooShort);
         }
         if self.certificate() > CERTIFICATE_MAX {
-            return Err("maximum certificate expiry time is: 87600h0m0s".to_owned());
+            return Err(SettingsError::CertificateTooLong);
         }
         self.check_pools()
     }
 
-    fn check_pools(&self) -> Result<(), String> {
+    fn check_pools(&self) -> Result<(), SettingsError> {
         if self.pools.len() > POOLS_MAX {
-            return Err(format!(
-                "{} address pools exceed the limit of {POOLS_MAX}",
-                self.pools.len()
-            ));
+            return Err(SettingsError::TooManyPools(self.pools.len()));
         }
         if !(1..=POOL_PREFIX_MAX).contains(&self.pool_prefix) {
-            return Err(format!(
-                "subnet size {} is out of range: 1 to {POOL_PREFIX_MAX}",
-                self.pool_prefix
-            ));
+            return Err(SettingsError::SubnetSize(self.pool_prefix));
         }
         let pools = self.pools();
         for (at, pool) in pools.iter().enumerate() {
             if pool.prefix() > self.pool_prefix {
-                return Err(format!(
-                    "address pool {pool} is smaller than one network of /{}",
-                    self.pool_prefix
-                ));
+                return Err(SettingsError::PoolTooSmall(*pool, self.pool_prefix));
             }
             if let Some(other) = pools[..at].iter().find(|other| other.overlaps(*pool)) {
-                return Err(format!("address pools overlap: {other} and {pool}"));
+                return Err(SettingsError::PoolsOverlap(*other, *pool));
             }
         }
         Ok(())
     }
+}
+
+/// Why the settings of a cluster are refused.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum SettingsError {
+    /// A slot would keep too many past tasks.
+    #[error("a task history of {0} is larger than the limit of {TASK_HISTORY_MAX}")]
+    TaskHistory(u64),
+    /// Certificates would expire too soon. The words are SwarmKit's.
+    #[error("minimum certificate expiry time is: 1h0m0s")]
+    CertificateTooShort,
+    /// Certificates would be valid for too long.
+    #[error("maximum certificate expiry time is: 87600h0m0s")]
+    CertificateTooLong,
+    /// There are too many address pools.
+    #[error("{0} address pools exceed the limit of {POOLS_MAX}")]
+    TooManyPools(usize),
+    /// The prefix length of new networks is out of range.
+    #[error("subnet size {0} is out of range: 1 to {POOL_PREFIX_MAX}")]
+    SubnetSize(u8),
+    /// A pool cannot hold one network with this prefix length.
+    #[error("address pool {0} is smaller than one network of /{1}")]
+    PoolTooSmall(Subnet, u8),
+    /// Two pools share addresses.
+    #[error("address pools overlap: {0} and {1}")]
+    PoolsOverlap(Subnet, Subnet),
+    /// The settings are too large: their bytes, and the limit.
+    #[error("settings of {0} bytes are larger than the limit of {1}")]
+    TooLarge(usize, usize),
 }
 
 fn nanos(duration: Duration) -> u64 {
@@ -166,9 +183,14 @@ mod tests {
         let with = |change: fn(&mut ClusterSettings)| {
             let mut settings = ClusterSettings::default();
             change(&mut settings);
-            settings
-                .check()
-                .map_err(|error| error.split(' ').next().unwrap_or_default().to_owned())
+            settings.check().map_err(|error| {
+                error
+                    .to_string()
+                    .split(' ')
+                    .next()
+                    .unwrap_or_default()
+                    .to_owned()
+            })
         };
         let refused = |word: &str| Err(word.to_owned());
         assert_eq!(with(|_| {}), Ok(()));

@@ -23,13 +23,24 @@ pub struct CommandLine {
     pub operator: Option<char>,
 }
 
+/// Why a command cannot be split.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum SplitError {
+    /// A backslash has nothing to escape.
+    #[error("the command ends with a backslash")]
+    TrailingBackslash,
+    /// The text ends within quotes.
+    #[error("a quote of the command is not closed")]
+    OpenQuote,
+}
+
 /// Splits a text at white space, except within quotes and after backslashes.
-pub fn split(text: &str, dialect: Dialect) -> Result<Vec<String>, String> {
+pub fn split(text: &str, dialect: Dialect) -> Result<Vec<String>, SplitError> {
     parse(text, dialect).map(|line| line.words)
 }
 
 /// Splits a text as [`split`] does, and reports comments and operators.
-pub fn parse(text: &str, dialect: Dialect) -> Result<CommandLine, String> {
+pub fn parse(text: &str, dialect: Dialect) -> Result<CommandLine, SplitError> {
     let is_compose = dialect == Dialect::Compose;
     let starts_comment = |index: usize| {
         let stands_alone = text[index + 1..]
@@ -47,7 +58,7 @@ pub fn parse(text: &str, dialect: Dialect) -> Result<CommandLine, String> {
         match (closing, char) {
             (Some('"'), '"') | (Some('\''), '\'') => closing = None,
             (_, '\\') if closing != Some('\'') => {
-                let (_, escaped) = chars.next().ok_or("the command ends with a backslash")?;
+                let (_, escaped) = chars.next().ok_or(SplitError::TrailingBackslash)?;
                 word.get_or_insert_default().push(match escaped {
                     'n' if is_compose => '\n',
                     't' if is_compose => '\t',
@@ -82,7 +93,7 @@ pub fn parse(text: &str, dialect: Dialect) -> Result<CommandLine, String> {
         }
     }
     if closing.is_some() {
-        return Err("a quote of the command is not closed".to_owned());
+        return Err(SplitError::OpenQuote);
     }
     line.words.extend(word);
     Ok(line)

@@ -244,7 +244,9 @@ impl Write {
                 spec,
                 ..
             } => FileSpec::parse(*kind, spec).map(drop),
-            Self::UpdateCluster { cluster } => cluster.check().map_err(SpecError::Invalid),
+            Self::UpdateCluster { cluster } => cluster
+                .check()
+                .map_err(|error| SpecError::Invalid(error.to_string())),
             // The holder looks up and checks the spec that a rollback restores.
             Self::UpdateService { rollback: true, .. }
             | Self::UpdateObject {

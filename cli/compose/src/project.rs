@@ -347,7 +347,7 @@ fn split_command(
         .charge(line.split_whitespace().count() * budget::VALUE_BYTES)?;
     let legacy = words::parse(line, Dialect::Stack);
     let split = words::parse(line, Dialect::Compose).or_else(|_| legacy.clone());
-    let split = split.map_err(|reason| Fault::new(reason).within(field))?;
+    let split = split.map_err(|error| Fault::new(error.to_string()).within(field))?;
     let warn = |text: &str| reader.warn(format!("{key}: {field} {text}"));
     if let Some(operator) = split.operator {
         warn(&format!(

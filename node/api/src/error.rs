@@ -31,6 +31,8 @@ pub struct ApiError {
     pub status: StatusCode,
     /// The text for users; Docker's own words where Docker has them.
     pub message: String,
+    /// The cause, if handlers react to it. It is not sent.
+    pub(crate) cause: Option<KnownError>,
 }
 
 impl ApiError {
@@ -39,6 +41,7 @@ impl ApiError {
         Self {
             status,
             message: message.into(),
+            cause: None,
         }
     }
 
@@ -77,10 +80,15 @@ impl ApiError {
 
     /// Returns the error for a node that is in no cluster (503).
     pub fn not_in_cluster() -> Self {
-        Self::new(
-            StatusCode::SERVICE_UNAVAILABLE,
-            KnownError::NotInCluster.to_string(),
-        )
+        Self {
+            cause: Some(KnownError::NotInCluster),
+            ..Self::unavailable(KnownError::NotInCluster.to_string())
+        }
+    }
+
+    /// Returns true if the request failed because this node is in no cluster.
+    pub(crate) fn is_not_in_cluster(&self) -> bool {
+        self.cause == Some(KnownError::NotInCluster)
     }
 
     /// Returns the error for a node whose keys are sealed on its disk (503).

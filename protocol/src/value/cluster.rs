@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::NodeStatus;
 use crate::id::{ClusterId, NodeId};
 use crate::json;
-use crate::settings::ClusterSettings;
+use crate::settings::{ClusterSettings, SettingsError};
 use crate::spec::cluster::ClusterSpec;
 use crate::spec::node_loss::WAIT;
 use crate::time::WallTime;
@@ -116,12 +116,9 @@ impl ClusterObject {
     }
 
     /// Checks the settings; the error names the one that is out of range.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), SettingsError> {
         if self.shown.len() > SHOWN_BYTES_MAX {
-            return Err(format!(
-                "settings of {} bytes are larger than the limit of {SHOWN_BYTES_MAX}",
-                self.shown.len()
-            ));
+            return Err(SettingsError::TooLarge(self.shown.len(), SHOWN_BYTES_MAX));
         }
         self.settings.check()
     }

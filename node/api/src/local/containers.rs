@@ -125,7 +125,7 @@ impl Api {
         let text = "without Docker Engine a node runs containers only in a cluster: run 'shoal init', or join one";
         let manager = self.backend.container_manager().await;
         manager.map_err(|error| {
-            if error == ApiError::not_in_cluster() {
+            if error.is_not_in_cluster() {
                 ApiError::unavailable(text)
             } else {
                 error

@@ -45,7 +45,9 @@ impl Api {
                 .take(MATCHES_LISTED_MAX)
                 .map(describe)
                 .collect();
-            let ApiError { status, message } = ApiError::ambiguous("node", name, found.len());
+            let ApiError {
+                status, message, ..
+            } = ApiError::ambiguous("node", name, found.len());
             return Err(ApiError::new(
                 status,
                 format!("{message}: use one of {}", nodes.join(", ")),
@@ -113,7 +115,9 @@ fn ambiguous_task(name: &str, snapshot: &Snapshot, found: &[TaskView]) -> ApiErr
     if found.len() > names.len() {
         names.push("…".to_owned());
     }
-    let ApiError { status, message } = ApiError::ambiguous("task", name, found.len());
+    let ApiError {
+        status, message, ..
+    } = ApiError::ambiguous("task", name, found.len());
     ApiError::new(status, format!("{message}: {}", names.join(", ")))
 }
 

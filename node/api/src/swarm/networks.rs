@@ -391,8 +391,7 @@ impl Api {
         error: ApiError,
         request: Request,
     ) -> Result<Response, ApiError> {
-        let is_elsewhere =
-            error.status == StatusCode::NOT_FOUND || error == ApiError::not_in_cluster();
+        let is_elsewhere = error.status == StatusCode::NOT_FOUND || error.is_not_in_cluster();
         match self.engine_for(&request).filter(|_| is_elsewhere) {
             Some(engine) => engine.forward(request).await,
             None => Err(error),
@@ -416,7 +415,7 @@ impl Api {
             ..SnapshotQuery::default()
         };
         let mut networks = match self.backend.snapshot(selection).await {
-            Err(error) if error == ApiError::not_in_cluster() => Vec::new(),
+            Err(error) if error.is_not_in_cluster() => Vec::new(),
             snapshot => snapshot?.objects,
         };
         networks.retain(|network| render::network_matches(&render::network(network), &filters));

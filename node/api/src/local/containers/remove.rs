@@ -78,7 +78,7 @@ impl Api {
             .backend
             .container_manager()
             .await
-            .is_err_and(|error| error == ApiError::not_in_cluster())
+            .is_err_and(|error| error.is_not_in_cluster())
         {
             return Ok(self
                 .backend

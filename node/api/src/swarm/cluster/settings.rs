@@ -65,7 +65,7 @@ pub(super) fn to_json(shown: &ClusterSpec) -> String {
 }
 
 /// Returns an error in the form of Swarm's errors.
-pub(super) fn invalid(text: String) -> ApiError {
+pub(super) fn invalid(text: impl std::fmt::Display) -> ApiError {
     ApiError::invalid(format!("rpc error: code = InvalidArgument desc = {text}"))
 }
 

@@ -85,7 +85,7 @@ impl Scene {
             .voters
             .members
             .iter()
-            .filter(|voter| survivors.contains(voter))
+            .filter(|voter| survivors.contains(voter) && self.has_caught_up(**voter))
             .count();
         let keeps_quorum = voters >= self.voters.majority();
         let mut loss = Loss {
@@ -128,6 +128,12 @@ impl Scene {
         let report = task.node.and_then(|node| self.store.report(node, task.id));
         task.desired == TaskState::Running
             && report.is_none_or(|report| !report.state.is_terminal())
+    }
+
+    /// A new voter votes only once it has heard from a majority of the previous ones, which a loss may prevent.
+    fn has_caught_up(&self, voter: NodeId) -> bool {
+        let status = self.store.node_status(voter);
+        status.is_some_and(|status| status.votes >= self.voters.version)
     }
 }
 

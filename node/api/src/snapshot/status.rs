@@ -208,7 +208,7 @@ fn unreachable_voters(facts: &StatusFacts) -> Vec<String> {
 /// Returns how many of the responding voters may fail before writes are refused.
 fn losses_tolerated(facts: &StatusFacts) -> u64 {
     let answering = facts.voters.members.len() - unreachable_voters(facts).len();
-    answering.saturating_sub(facts.voters.majority()) as u64
+    answering.saturating_sub(new_voters(facts).len() + facts.voters.majority()) as u64
 }
 
 /// Returns the names of the responding voters that have not caught up with the previous voters yet.

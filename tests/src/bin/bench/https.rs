@@ -90,13 +90,13 @@ pub(crate) fn https(printer: &Printer, args: &LabArgs, rounds: usize) -> Result<
         &proxies,
         &idle.collect::<Result<Vec<_>>>()?,
     );
+    bench.compare("https-new", &proxies, |proxy| bench.handshakes(proxy))?;
+
+    // The tunnel takes its turn among the others, as the machine's speed drifts.
+    proxies.push(tunnel);
     bench.compare("https-h1", &proxies, |proxy| bench.h2load(proxy, HTTP1))?;
     bench.compare("https-h2", &proxies, |proxy| bench.h2load(proxy, HTTP2))?;
-    bench.compare("https-new", &proxies, |proxy| bench.handshakes(proxy))?;
-    bench.compare("https-h1", std::slice::from_ref(&tunnel), |proxy| {
-        bench.h2load(proxy, HTTP1)
-    })?;
-    bench.many_routes(&proxies[0], &tunnel)?;
+    bench.many_routes(&proxies[0], &proxies[proxies.len() - 1])?;
     eprintln!("load average {}", load_average());
     Ok(())
 }

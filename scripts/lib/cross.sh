@@ -43,3 +43,8 @@ prepare_cross_build() {
   export "CARGO_TARGET_${1^^}_UNKNOWN_LINUX_GNU_LINKER=$1-linux-gnu-gcc"
   eval "$(CC=$1-linux-gnu-gcc dpkg-architecture --host-arch "$architecture" --print-set)"
 }
+
+# Prints the oldest glibc with which these programs run. For another processor, dpkg would ask for this machine's own.
+glibc_needed() {
+  readelf --version-info "$@" | grep -oP 'Name: GLIBC_\K[0-9.]+' | sort --version-sort | tail -n 1
+}

@@ -268,6 +268,9 @@ pub trait ShoalBackend {
     /// Returns a copy of all that a forecast needs from this node's decisions.
     async fn scene(&self) -> Result<Scene, ApiError>;
 
+    /// Returns the nodes with which this one keeps a link although nothing uses it.
+    async fn neighbours(&self) -> Result<Vec<NodeId>, ApiError>;
+
     /// Returns whether a node may have the image with this digest or ID.
     async fn may_fetch_image(&self, node: NodeId, digest: String) -> Result<bool, ApiError>;
 

@@ -753,6 +753,10 @@ impl ShoalBackend for FakeBackend {
         Ok(())
     }
 
+    async fn neighbours(&self) -> Result<Vec<NodeId>, ApiError> {
+        Ok(Vec::new())
+    }
+
     async fn scene(&self) -> Result<shoal_control::forecast::Scene, ApiError> {
         Err(ApiError::unsupported("a forecast"))
     }

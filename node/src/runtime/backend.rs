@@ -593,6 +593,17 @@ impl ShoalBackend for NodeBackend {
         Ok(planned.await??)
     }
 
+    async fn neighbours(&self) -> Result<Vec<NodeId>, ApiError> {
+        self.read_control(|control, _| {
+            let topology = control.nodes().topology();
+            topology
+                .members()
+                .filter(|node| topology.are_linked(control.me(), *node))
+                .collect()
+        })
+        .await
+    }
+
     async fn scene(&self) -> Result<Scene, ApiError> {
         self.read_control(Control::scene).await
     }

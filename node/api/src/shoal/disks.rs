@@ -1,6 +1,5 @@
 //! `GET /shoal/disks`: the free space of each node's disk. It changes too often for the replicated state.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use axum::extract::State;
@@ -18,22 +17,19 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Answers for all nodes, or for this node alone if another node asks.
 ///
-/// Only nodes with a link are asked. A worker of a large cluster has few, and must not dial all others for each status.
+/// Only neighbours are asked. Otherwise each status would link a worker of a large cluster to all others.
 pub(super) async fn list(
     State(api): State<Api>,
     peer: Option<Extension<FromPeer>>,
 ) -> Result<Json<Vec<NodeDisk>>, ApiError> {
     let nodes = target_nodes(&api, peer.is_some()).await?;
-    let linked = match peer {
-        Some(_) => BTreeSet::new(),
-        None => linked_nodes(&api).await?,
-    };
+    let neighbours = api.backend.neighbours().await?;
 
     let deadline = Instant::now() + TIMEOUT;
     let disks = stream::iter(nodes).map(async |(node, is_me)| {
         let disk = if is_me {
             api.backend.disk_space()
-        } else if !linked.contains(&node.id.to_string()) {
+        } else if !neighbours.contains(&node.id) {
             None
         } else {
             match timeout_at(deadline, query_node(&api, &node, "/shoal/disks")).await {
@@ -50,12 +46,4 @@ pub(super) async fn list(
     let mut disks: Vec<NodeDisk> = disks.buffer_unordered(CONCURRENT_NODES_MAX).collect().await;
     disks.sort_by(|a, b| a.hostname.cmp(&b.hostname));
     Ok(Json(disks))
-}
-
-async fn linked_nodes(api: &Api) -> Result<BTreeSet<String>, ApiError> {
-    let nodes = api.backend.status().await?.nodes.into_iter();
-    Ok(nodes
-        .filter(|node| node.link.is_some())
-        .map(|node| node.id)
-        .collect())
 }

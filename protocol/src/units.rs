@@ -14,6 +14,23 @@ pub struct Bytes(pub u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NanoCpus(pub u64);
 
+/// Why a text is not a quantity.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum UnitError {
+    /// The text is no duration, or too long a one.
+    #[error("expected a duration such as 10s, 1m30s or 500ms")]
+    Duration,
+    /// The text is no size, or too large a one.
+    #[error("expected a size such as 512m or 1.5g")]
+    Size,
+    /// The text is no number of cores.
+    #[error("expected a number of cores such as 0.5 or 2")]
+    Cpus,
+    /// The number of cores has more than nine decimals.
+    #[error("value is too precise: the smallest unit is a billionth of a core")]
+    CpusTooPrecise,
+}
+
 const DURATION_UNITS: [(&str, u64); 8] = [
     ("ns", 1),
     ("us", 1000),
@@ -26,23 +43,23 @@ const DURATION_UNITS: [(&str, u64); 8] = [
 ];
 
 impl FromStr for Nanos {
-    type Err = String;
+    type Err = UnitError;
 
     /// Parses a duration. Source: Go, `time.ParseDuration`; negative durations are refused.
-    fn from_str(text: &str) -> Result<Self, String> {
-        let invalid = || "expected a duration such as 10s, 1m30s or 500ms".to_owned();
+    fn from_str(text: &str) -> Result<Self, UnitError> {
+        let invalid = UnitError::Duration;
         if text == "0" {
             return Ok(Self(0));
         }
         let mut rest = text;
         let mut total = 0u64;
         if rest.is_empty() {
-            return Err(invalid());
+            return Err(invalid);
         }
         while !rest.is_empty() {
             let digits = rest
                 .find(|char: char| !char.is_ascii_digit() && char != '.')
-                .ok_or_else(invalid)?;
+                .ok_or(invalid)?;
             let (value, tail) = rest.split_at(digits);
             let unit_end = tail
                 .find(|char: char| char.is_ascii_digit() || char == '.')
@@ -51,23 +68,23 @@ impl FromStr for Nanos {
             let (_, unit_nanos) = DURATION_UNITS
                 .into_iter()
                 .find(|(name, _)| *name == unit)
-                .ok_or_else(invalid)?;
-            let nanos = scale(value, unit_nanos).ok_or_else(invalid)?;
-            total = total.checked_add(nanos).ok_or_else(invalid)?;
+                .ok_or(invalid)?;
+            let nanos = scale(value, unit_nanos).ok_or(invalid)?;
+            total = total.checked_add(nanos).ok_or(invalid)?;
             rest = tail;
         }
         i64::try_from(total)
             .map(|_| Self(total))
-            .map_err(|_| invalid())
+            .map_err(|_| invalid)
     }
 }
 
 impl FromStr for Bytes {
-    type Err = String;
+    type Err = UnitError;
 
     /// Parses a size; units are powers of 1024. Source: docker/go-units, `RAMInBytes`.
-    fn from_str(text: &str) -> Result<Self, String> {
-        let invalid = || "expected a size such as 512m or 1.5g".to_owned();
+    fn from_str(text: &str) -> Result<Self, UnitError> {
+        let invalid = UnitError::Size;
         let lower = text.trim().to_ascii_lowercase();
         let digits = lower
             .find(|char: char| !char.is_ascii_digit() && char != '.')
@@ -80,28 +97,24 @@ impl FromStr for Bytes {
             "g" => 3,
             "t" => 4,
             "p" => 5,
-            _ => return Err(invalid()),
+            _ => return Err(invalid),
         };
-        let bytes = scale(value, 1024u64.pow(power)).ok_or_else(invalid)?;
+        let bytes = scale(value, 1024u64.pow(power)).ok_or(invalid)?;
         i64::try_from(bytes)
             .map(|_| Self(bytes))
-            .map_err(|_| invalid())
+            .map_err(|_| invalid)
     }
 }
 
 impl FromStr for NanoCpus {
-    type Err = String;
+    type Err = UnitError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, UnitError> {
         let fraction = text.split_once('.').map_or("", |(_, fraction)| fraction);
         if fraction.len() > 9 {
-            return Err(
-                "value is too precise: the smallest unit is a billionth of a core".to_owned(),
-            );
+            return Err(UnitError::CpusTooPrecise);
         }
-        scale(text, 1_000_000_000)
-            .map(Self)
-            .ok_or_else(|| "expected a number of cores such as 0.5 or 2".to_owned())
+        scale(text, 1_000_000_000).map(Self).ok_or(UnitError::Cpus)
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
-use shoal_protocol::http::labels::{self, PREFIX};
+use shoal_protocol::http::labels::{self, PREFIX, RouteError};
 use shoal_protocol::http::{RouteOptions, TlsMode};
 
 use crate::error::CliError;
@@ -32,18 +32,19 @@ impl FromStr for HttpFlag {
             RouteOptions::default()
                 .set(option, value)
                 .map(|()| (option.to_owned(), value.to_owned()))
+                .map_err(|error| error.to_string())
         };
         let options = parts.map(option).collect::<Result<_, _>>()?;
         Ok(Self {
-            name: route_name(name)?,
-            port: labels::parse_port(port)?,
+            name: route_name(name).map_err(|error| error.to_string())?,
+            port: labels::parse_port(port).map_err(|error| error.to_string())?,
             options,
         })
     }
 }
 
 /// Parses `NAME[/PATH]` into its normal form.
-pub(crate) fn route_name(text: &str) -> Result<String, String> {
+pub(crate) fn route_name(text: &str) -> Result<String, RouteError> {
     labels::parse_name(text).map(|(host, path)| host + &path)
 }
 

@@ -7,7 +7,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use crate::object::NAME_CHARS_MAX;
-use crate::units::Nanos;
+use crate::units::{Nanos, UnitError};
 
 /// Start of every label of a route.
 pub const PREFIX: &str = "shoal.http.";
@@ -77,6 +77,74 @@ pub enum BackendProtocol {
     Https,
 }
 
+/// A label that does not declare a valid route.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("label {label}: {source}")]
+pub struct RouteLabelError {
+    /// The whole name of the label.
+    pub label: String,
+    /// What is wrong with it.
+    pub source: RouteError,
+}
+
+/// Why a part of a route is refused, be it in a label or in a flag.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RouteError {
+    /// The text is not a port in its one accepted spelling.
+    #[error("'{0}' is not a port: expected the container's, from 1 to 65535")]
+    Port(String),
+    /// The text is not `HOST[/PATH]`.
+    #[error("'{}' is not a route: {remedy}", .text.escape_debug())]
+    Name {
+        /// The text as it was given.
+        text: String,
+        /// What to write instead.
+        remedy: &'static str,
+    },
+    /// A port has options, but no names.
+    #[error("port {0} has no names; add {PREFIX}{0}=NAME")]
+    NoNames(u16),
+    /// A wildcard needs another source of certificates.
+    #[error(
+        "ACME over HTTP cannot prove the wildcard {host}; set {PREFIX}{port}.tls to secret:NAME or internal"
+    )]
+    WildcardWithAcme {
+        /// The name with the wildcard.
+        host: String,
+        /// The port that it leads to.
+        port: u16,
+    },
+    /// Two routes have this host and path.
+    #[error("{0} is named twice; remove one")]
+    Duplicate(String),
+    /// No option has this name.
+    #[error(
+        "'{0}' is not an option: expected tls, protocol, hsts, timeout, sticky, canonical or strip-prefix"
+    )]
+    UnknownOption(String),
+    /// The value of `tls` is unknown.
+    #[error("'{0}' is not a source of certificates: expected auto, internal, secret:NAME or off")]
+    Tls(String),
+    /// The value of `protocol` is unknown.
+    #[error("'{0}' is not a protocol: expected http, h2c or https")]
+    Protocol(String),
+    /// The value of `sticky` is unknown.
+    #[error("expected cookie or off, not '{0}'")]
+    Sticky(String),
+    /// The value of `strip-prefix` is unknown.
+    #[error("expected true or false, not '{0}'")]
+    StripPrefix(String),
+    /// The value of `canonical` has a wildcard or a path.
+    #[error("expected one host name without a path")]
+    Canonical,
+    /// The value of `timeout` is zero.
+    #[error("expected a timeout above 0, such as 5m")]
+    ZeroTimeout,
+    /// The value of `hsts` or `timeout` is no duration.
+    #[error(transparent)]
+    Duration(#[from] UnitError),
+}
+
 /// Returns the labels that belong to routes.
 pub fn of_routes(labels: &Labels) -> impl Iterator<Item = (&String, &String)> {
     let from_prefix = labels.range::<str, _>((Bound::Included(PREFIX), Bound::Unbounded));
@@ -84,36 +152,38 @@ pub fn of_routes(labels: &Labels) -> impl Iterator<Item = (&String, &String)> {
 }
 
 /// Parses the routes of a service. The error names the label and the remedy.
-pub fn parse(labels: &Labels) -> Result<Vec<HttpRoute>, String> {
+pub fn parse(labels: &Labels) -> Result<Vec<HttpRoute>, RouteLabelError> {
     let mut ports: BTreeMap<u16, (&str, RouteOptions)> = BTreeMap::new();
     // A label sorts before those that it is a prefix of, so the names of a port come before its options.
     for (label, value) in of_routes(labels) {
-        let in_label = |reason| format!("label {label}: {reason}");
+        let in_label = |source| RouteLabelError {
+            label: label.clone(),
+            source,
+        };
         let mut parts = label[PREFIX.len()..].splitn(2, '.');
         let port = parse_port(parts.next().unwrap_or_default()).map_err(in_label)?;
         match (parts.next(), ports.get_mut(&port)) {
             (None, _) => drop(ports.insert(port, (value, RouteOptions::default()))),
             (Some(option), Some((_, options))) => options.set(option, value).map_err(in_label)?,
             (Some(_), None) => {
-                return Err(in_label(format!(
-                    "port {port} has no names; add {PREFIX}{port}=NAME"
-                )));
+                return Err(in_label(RouteError::NoNames(port)));
             }
         }
     }
     let mut routes = Vec::new();
     let mut seen = BTreeSet::new();
     for (port, (names, options)) in ports {
-        let in_label = |reason| format!("label {PREFIX}{port}: {reason}");
+        let in_label = |source| RouteLabelError {
+            label: format!("{PREFIX}{port}"),
+            source,
+        };
         for name in names.split(',') {
             let (host, path) = parse_name(name).map_err(in_label)?;
             if host.starts_with('*') && options.tls == TlsMode::Auto {
-                return Err(in_label(format!(
-                    "ACME over HTTP cannot prove the wildcard {host}; set {PREFIX}{port}.tls to secret:NAME or internal"
-                )));
+                return Err(in_label(RouteError::WildcardWithAcme { host, port }));
             }
             if !seen.insert((host.clone(), path.clone())) {
-                return Err(in_label(format!("{host}{path} is named twice; remove one")));
+                return Err(in_label(RouteError::Duplicate(host + &path)));
             }
             routes.push(HttpRoute {
                 host,
@@ -127,13 +197,13 @@ pub fn parse(labels: &Labels) -> Result<Vec<HttpRoute>, String> {
 }
 
 /// Parses a container's port. Only one spelling is accepted, so that two labels never mean the same port.
-pub fn parse_port(text: &str) -> Result<u16, String> {
+pub fn parse_port(text: &str) -> Result<u16, RouteError> {
     let port = text.parse().ok().filter(|_| !text.starts_with(['0', '+']));
-    port.ok_or_else(|| format!("'{text}' is not a port: expected the container's, from 1 to 65535"))
+    port.ok_or_else(|| RouteError::Port(text.to_owned()))
 }
 
 /// Parses `HOST[/PATH]` into the forms that [`HttpRoute`] has.
-pub fn parse_name(text: &str) -> Result<(String, String), String> {
+pub fn parse_name(text: &str) -> Result<(String, String), RouteError> {
     let text = text.trim();
     let (host, path) = text.split_at(text.find('/').unwrap_or(text.len()));
     let host = host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase();
@@ -174,10 +244,10 @@ pub fn parse_name(text: &str) -> Result<(String, String), String> {
     } else {
         return Ok((host, path.to_owned()));
     };
-    Err(format!(
-        "'{}' is not a route: {remedy}",
-        text.escape_debug()
-    ))
+    Err(RouteError::Name {
+        text: text.to_owned(),
+        remedy,
+    })
 }
 
 /// Returns the names of the secrets that have the certificates of these routes.
@@ -202,7 +272,7 @@ fn secret_of<'a>(label: &str, value: &'a str) -> Option<&'a str> {
 
 impl RouteOptions {
     /// Sets an option from the last part of its label, and its value.
-    pub fn set(&mut self, option: &str, value: &str) -> Result<(), String> {
+    pub fn set(&mut self, option: &str, value: &str) -> Result<(), RouteError> {
         let duration = || {
             value
                 .parse()
@@ -214,30 +284,26 @@ impl RouteOptions {
             ("protocol", "h2c") => self.protocol = BackendProtocol::H2c,
             ("protocol", "https") => self.protocol = BackendProtocol::Https,
             ("protocol", _) => {
-                return Err(format!(
-                    "'{value}' is not a protocol: expected http, h2c or https"
-                ));
+                return Err(RouteError::Protocol(value.to_owned()));
             }
             ("sticky", "cookie" | "off") => self.is_sticky = value == "cookie",
-            ("sticky", _) => return Err(format!("expected cookie or off, not '{value}'")),
+            ("sticky", _) => return Err(RouteError::Sticky(value.to_owned())),
             ("strip-prefix", "true" | "false") => self.strips_prefix = value == "true",
-            ("strip-prefix", _) => return Err(format!("expected true or false, not '{value}'")),
+            ("strip-prefix", _) => return Err(RouteError::StripPrefix(value.to_owned())),
             ("canonical", _) => {
                 let (host, path) = parse_name(value)?;
                 if host.starts_with('*') || !path.is_empty() {
-                    return Err("expected one host name without a path".to_owned());
+                    return Err(RouteError::Canonical);
                 }
                 self.canonical = Some(host);
             }
             ("hsts", _) => self.hsts = Some(duration()?),
             ("timeout", _) if duration()?.is_zero() => {
-                return Err("expected a timeout above 0, such as 5m".to_owned());
+                return Err(RouteError::ZeroTimeout);
             }
             ("timeout", _) => self.timeout = Some(duration()?),
             _ => {
-                return Err(format!(
-                    "'{option}' is not an option: expected tls, protocol, hsts, timeout, sticky, canonical or strip-prefix"
-                ));
+                return Err(RouteError::UnknownOption(option.to_owned()));
             }
         }
         Ok(())
@@ -245,9 +311,9 @@ impl RouteOptions {
 }
 
 impl FromStr for TlsMode {
-    type Err = String;
+    type Err = RouteError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, RouteError> {
         match (text, text.strip_prefix("secret:")) {
             ("auto", _) => Ok(Self::Auto),
             ("internal", _) => Ok(Self::Internal),
@@ -255,9 +321,7 @@ impl FromStr for TlsMode {
             (_, Some(name)) if (1..=NAME_CHARS_MAX).contains(&name.len()) => {
                 Ok(Self::Secret(name.to_owned()))
             }
-            _ => Err(format!(
-                "'{text}' is not a source of certificates: expected auto, internal, secret:NAME or off"
-            )),
+            _ => Err(RouteError::Tls(text.to_owned())),
         }
     }
 }
@@ -279,7 +343,7 @@ mod tests {
 
     use super::*;
 
-    fn parsed(labels: &str) -> Result<Vec<HttpRoute>, String> {
+    fn parsed(labels: &str) -> Result<Vec<HttpRoute>, RouteLabelError> {
         let pairs = labels.split(';').filter_map(|pair| pair.split_once('='));
         parse(
             &pairs
@@ -332,7 +396,7 @@ mod tests {
             ("80=a.com;80.strip-prefix=/api", "true or false"),
             ("80=a.com;80.canonical=*.a.com", "one host name"),
         ] {
-            let error = parsed(labels).unwrap_err();
+            let error = parsed(labels).unwrap_err().to_string();
             assert!(error.contains(remedy), "{labels}: {error}");
         }
     }

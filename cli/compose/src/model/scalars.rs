@@ -1,7 +1,7 @@
 //! Values that the merged tree has as texts, since `stack config` prints them so.
 
 use serde::Deserialize;
-use shoal_protocol::units::Nanos;
+use shoal_protocol::units::{Nanos, UnitError};
 
 #[derive(Debug, Clone, Copy, Default, Deserialize)]
 #[serde(try_from = "String")]
@@ -10,9 +10,9 @@ pub(crate) struct Duration {
 }
 
 impl TryFrom<String> for Duration {
-    type Error = String;
+    type Error = UnitError;
 
-    fn try_from(text: String) -> Result<Self, String> {
+    fn try_from(text: String) -> Result<Self, UnitError> {
         text.parse().map(|Nanos(nanos)| Self { nanos })
     }
 }

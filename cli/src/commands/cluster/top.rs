@@ -37,11 +37,10 @@ fn read_interval(text: &str) -> Result<Duration, String> {
         && text
             .bytes()
             .all(|byte| byte.is_ascii_digit() || byte == b'.');
-    let nanos: Nanos = if is_number {
-        format!("{text}s").parse()?
-    } else {
-        text.parse()?
-    };
+    let unit = if is_number { "s" } else { "" };
+    let nanos = format!("{text}{unit}")
+        .parse::<Nanos>()
+        .map_err(|error| error.to_string())?;
     let interval = Duration::from_nanos(nanos.0);
     if INTERVALS.contains(&interval) {
         Ok(interval)

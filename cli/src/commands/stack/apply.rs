@@ -8,7 +8,7 @@ use serde_json::Value;
 use shoal_protocol::Kind;
 use shoal_protocol::docker_api::{Created, File, FileBody, NetworkCreated, Service, Updated};
 use shoal_protocol::spec::ServiceSpec;
-use shoal_protocol::units::Nanos;
+use shoal_protocol::units::{Nanos, UnitError};
 
 use super::binds::{NewStorage, local};
 use super::build::Images;
@@ -72,7 +72,7 @@ impl ApplyArgs {
 }
 
 /// Parses a duration. A number alone means seconds, as for Compose's timeouts.
-fn duration(text: &str) -> Result<Duration, String> {
+fn duration(text: &str) -> Result<Duration, UnitError> {
     match text.parse::<u32>() {
         Ok(seconds) => Ok(Duration::from_secs(seconds.into())),
         Err(_) => text.parse().map(|Nanos(nanos)| Duration::from_nanos(nanos)),

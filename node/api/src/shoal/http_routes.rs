@@ -44,7 +44,8 @@ impl Api {
         }) {
             return Ok(());
         }
-        let routes = labels::parse(&spec.labels).map_err(ApiError::invalid)?;
+        let routes =
+            labels::parse(&spec.labels).map_err(|error| ApiError::invalid(error.to_string()))?;
         if routes.is_empty() {
             return Ok(());
         }

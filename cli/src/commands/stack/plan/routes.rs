@@ -111,7 +111,7 @@ pub(super) fn check(plan: &Plan, cluster: &Cluster) -> Vec<String> {
 }
 
 fn check_labels(spec: &ServiceSpec, plan: &Plan, cluster: &Cluster) -> Result<(), String> {
-    labels::parse(&spec.labels)?;
+    labels::parse(&spec.labels).map_err(|error| error.to_string())?;
     let is_new = |name: &str| {
         plan.new_files
             .iter()

@@ -13,10 +13,15 @@ impl Default for DetachKeys {
     }
 }
 
-impl FromStr for DetachKeys {
-    type Err = String;
+/// A text is not a sequence of keys.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("expected keys such as 'ctrl-p,ctrl-q' or 'ctrl-a,d'")]
+pub struct DetachKeysError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for DetachKeys {
+    type Err = DetachKeysError;
+
+    fn from_str(text: &str) -> Result<Self, DetachKeysError> {
         let key = |key: &str| match key.as_bytes() {
             [char] => Some(*char),
             // Control characters are the 32 codes that start with that of '@'.
@@ -31,8 +36,7 @@ impl FromStr for DetachKeys {
             _ => None,
         };
         let keys: Option<Vec<u8>> = text.split(',').map(key).collect();
-        keys.map(Self)
-            .ok_or_else(|| "expected keys such as 'ctrl-p,ctrl-q' or 'ctrl-a,d'".to_owned())
+        keys.map(Self).ok_or(DetachKeysError)
     }
 }
 

@@ -29,6 +29,29 @@ pub struct TcpEndpoint {
     pub port: Option<u16>,
 }
 
+/// Why a text is not the address of a daemon's API.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum EndpointError {
+    /// A socket's path is relative.
+    #[error("the path of a socket must be absolute, such as unix:///run/shoal/shoal.sock")]
+    RelativePath,
+    /// The text is an HTTP URL with this host.
+    #[error("expected unix://PATH or tcp://HOST[:PORT]: did you mean 'tcp://{0}'?")]
+    HttpUrl(String),
+    /// The text is a path without a scheme.
+    #[error("expected unix://PATH or tcp://HOST[:PORT]: did you mean 'unix://{0}'?")]
+    BarePath(String),
+    /// The scheme is one that only Docker has.
+    #[error("{0}:// is not supported; use unix://PATH or tcp://HOST[:PORT]")]
+    UnsupportedScheme(String),
+    /// The scheme is missing or unknown.
+    #[error("expected unix://PATH or tcp://HOST[:PORT]")]
+    UnknownScheme,
+    /// What follows `tcp://` is malformed.
+    #[error("expected tcp://HOST[:PORT], an IPv6 address in brackets")]
+    HostOrPort,
+}
+
 impl TcpEndpoint {
     /// Returns the port, or Docker's default for connections with or without TLS if none was named.
     pub fn port(&self, with_tls: bool) -> u16 {
@@ -58,35 +81,28 @@ impl fmt::Display for TcpEndpoint {
 }
 
 impl FromStr for Endpoint {
-    type Err = String;
+    type Err = EndpointError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, EndpointError> {
         match text.split_once("://") {
             Some(("unix", path)) if path.starts_with('/') => Ok(Self::Unix(PathBuf::from(path))),
-            Some(("unix", _)) => Err(
-                "the path of a socket must be absolute, such as unix:///run/shoal/shoal.sock"
-                    .to_owned(),
-            ),
+            Some(("unix", _)) => Err(EndpointError::RelativePath),
             Some(("tcp", rest)) => rest.parse().map(Self::Tcp),
-            Some(("http" | "https", rest)) => Err(format!(
-                "expected unix://PATH or tcp://HOST[:PORT]: did you mean 'tcp://{rest}'?"
-            )),
-            Some((scheme @ ("ssh" | "fd" | "npipe"), _)) => Err(format!(
-                "{scheme}:// is not supported; use unix://PATH or tcp://HOST[:PORT]"
-            )),
-            None if text.starts_with('/') => Err(format!(
-                "expected unix://PATH or tcp://HOST[:PORT]: did you mean 'unix://{text}'?"
-            )),
-            _ => Err("expected unix://PATH or tcp://HOST[:PORT]".to_owned()),
+            Some(("http" | "https", rest)) => Err(EndpointError::HttpUrl(rest.to_owned())),
+            Some((scheme @ ("ssh" | "fd" | "npipe"), _)) => {
+                Err(EndpointError::UnsupportedScheme(scheme.to_owned()))
+            }
+            None if text.starts_with('/') => Err(EndpointError::BarePath(text.to_owned())),
+            _ => Err(EndpointError::UnknownScheme),
         }
     }
 }
 
 impl FromStr for TcpEndpoint {
-    type Err = String;
+    type Err = EndpointError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let expected = || "expected tcp://HOST[:PORT], an IPv6 address in brackets".to_owned();
+    fn from_str(text: &str) -> Result<Self, EndpointError> {
+        let expected = || EndpointError::HostOrPort;
         let text = text.strip_suffix('/').unwrap_or(text);
         let (host, port) = match text.strip_prefix('[') {
             Some(rest) => {
@@ -170,7 +186,7 @@ mod tests {
             ("tcp://[h]:1", "an IPv6 address in brackets"),
             ("tcp://user@h", "expected tcp://HOST[:PORT]"),
         ] {
-            let error = text.parse::<Endpoint>().unwrap_err();
+            let error = text.parse::<Endpoint>().unwrap_err().to_string();
             assert!(error.contains(want), "{text}: {error}");
         }
     }

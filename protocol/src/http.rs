@@ -6,7 +6,7 @@ pub mod labels;
 mod settings;
 
 pub use labels::{BackendProtocol, HttpRoute, RouteOptions, TlsMode};
-pub use settings::{AcmeSettings, HttpSettings, LETS_ENCRYPT};
+pub use settings::{AcmeSettings, HttpSettings, HttpSettingsError, LETS_ENCRYPT};
 
 /// Node label that selects the nodes that serve routes: `true` or `false`.
 pub const FRONT_DOOR_LABEL: &str = "shoal.front-door";

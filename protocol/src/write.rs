@@ -6,7 +6,7 @@ use crate::id::{NodeId, ObjectId, ServiceId};
 use crate::level::Level;
 use crate::object::network::NetworkSpec;
 use crate::object::{FileSpec, Kind, Sealed};
-use crate::spec::{Availability, NodeSpec, ServiceSpec, SpecError};
+use crate::spec::{Availability, NodeSpec, ServiceSpec};
 use crate::time::WallTime;
 use crate::tls::TlsChange;
 use crate::token::Role;
@@ -244,9 +244,7 @@ impl Write {
                 spec,
                 ..
             } => FileSpec::parse(*kind, spec).map(drop),
-            Self::UpdateCluster { cluster } => cluster
-                .check()
-                .map_err(|error| SpecError::Invalid(error.to_string())),
+            Self::UpdateCluster { cluster } => return cluster.check().map_err(WriteError::invalid),
             // The holder looks up and checks the spec that a rollback restores.
             Self::UpdateService { rollback: true, .. }
             | Self::UpdateObject {
@@ -270,7 +268,7 @@ impl Write {
             | Self::UpdateVolumes { .. }
             | Self::RaiseLevel { .. } => Ok(()),
         };
-        checked.map_err(|error| WriteError::Invalid(error.to_string()))
+        checked.map_err(WriteError::invalid)
     }
 
     /// Returns the size of the user's data in bytes, for the limit on waiting writes.

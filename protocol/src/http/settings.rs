@@ -40,6 +40,29 @@ pub struct AcmeSettings {
     pub eab_secret: String,
 }
 
+/// Why the settings of front doors are refused.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum HttpSettingsError {
+    /// A trusted proxy is neither an address nor a range.
+    #[error("trusted proxy '{0}' is malformed: expected an address or a CIDR range")]
+    TrustedProxy(String),
+    /// The PROXY protocol is on, but nobody may use it.
+    #[error("only trusted proxies may use the PROXY protocol: set --trusted-proxies too")]
+    NoTrustedProxies,
+    /// The ACME directory is no HTTPS URL.
+    #[error("ACME directory '{0}' is malformed: expected a URL that begins with https://")]
+    Directory(String),
+    /// The contact is no email address.
+    #[error("ACME contact '{0}' is malformed: expected an email address")]
+    Contact(String),
+    /// The root has no certificate, or has a private key.
+    #[error("the ACME root is malformed: expected certificates in PEM format, and no key")]
+    Root,
+    /// Only one of the key ID and its secret is set.
+    #[error("external account binding is incomplete: set both --acme-eab-id and --acme-eab-secret")]
+    IncompleteBinding,
+}
+
 impl HttpSettings {
     /// Returns the trusted proxies, each as an address and a prefix length.
     pub fn trusted_ranges(&self) -> impl Iterator<Item = (IpAddr, u8)> {
@@ -49,21 +72,16 @@ impl HttpSettings {
     }
 
     /// Refuses settings that cannot work.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), HttpSettingsError> {
         if let Some(range) = self
             .trusted_proxies
             .iter()
             .find(|range| parse_range(range).is_none())
         {
-            return Err(format!(
-                "trusted proxy '{range}' is malformed: expected an address or a CIDR range"
-            ));
+            return Err(HttpSettingsError::TrustedProxy(range.clone()));
         }
         if self.proxy_protocol && self.trusted_proxies.is_empty() {
-            return Err(
-                "only trusted proxies may use the PROXY protocol: set --trusted-proxies too"
-                    .to_owned(),
-            );
+            return Err(HttpSettingsError::NoTrustedProxies);
         }
         self.acme.check()
     }
@@ -79,7 +97,7 @@ impl AcmeSettings {
         }
     }
 
-    fn check(&self) -> Result<(), String> {
+    fn check(&self) -> Result<(), HttpSettingsError> {
         let is_word =
             |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic());
         let is_email = self
@@ -93,22 +111,13 @@ impl AcmeSettings {
             .strip_prefix("https://")
             .is_some_and(is_word)
         {
-            Err(format!(
-                "ACME directory '{}' is malformed: expected a URL that begins with https://",
-                self.directory
-            ))
+            Err(HttpSettingsError::Directory(self.directory.clone()))
         } else if !self.email.is_empty() && !is_email {
-            Err(format!(
-                "ACME contact '{}' is malformed: expected an email address",
-                self.email
-            ))
+            Err(HttpSettingsError::Contact(self.email.clone()))
         } else if !self.root.is_empty() && !is_root {
-            Err(
-                "the ACME root is malformed: expected certificates in PEM format, and no key"
-                    .to_owned(),
-            )
+            Err(HttpSettingsError::Root)
         } else if self.eab_id.is_empty() != self.eab_secret.is_empty() {
-            Err("external account binding is incomplete: set both --acme-eab-id and --acme-eab-secret".to_owned())
+            Err(HttpSettingsError::IncompleteBinding)
         } else {
             Ok(())
         }
@@ -148,7 +157,10 @@ mod tests {
             (r#"{"ACME": {"Root": "root.pem"}}"#, "PEM format"),
             (r#"{"ACME": {"EABKeyID": "1"}}"#, "set both"),
         ] {
-            assert!(check(json).unwrap_err().contains(remedy), "{json}");
+            assert!(
+                check(json).unwrap_err().to_string().contains(remedy),
+                "{json}"
+            );
         }
     }
 }

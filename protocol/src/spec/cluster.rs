@@ -229,7 +229,7 @@ impl ClusterSpec {
         self.http
             .iter()
             .try_for_each(HttpSettings::check)
-            .map_err(SpecError::Invalid)?;
+            .map_err(|error| SpecError::Invalid(error.to_string()))?;
         let ca = &self.ca_config;
         for (is_given, what) in [
             (ca.external_cas.is_set, "an external CA (--external-ca) is"),

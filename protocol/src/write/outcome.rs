@@ -52,3 +52,11 @@ pub enum WriteError {
     #[serde(skip)]
     ShuttingDown,
 }
+
+impl WriteError {
+    /// Refuses a request as invalid. Only the text of the cause is kept, because this error travels between nodes in
+    /// a released format that has no room for more.
+    pub fn invalid(cause: impl std::error::Error) -> Self {
+        Self::Invalid(cause.to_string())
+    }
+}

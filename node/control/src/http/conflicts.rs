@@ -49,7 +49,7 @@ pub fn check_service(
     let routes = match labels::parse(&spec.labels) {
         Ok(routes) => routes,
         Err(_) if with_same_labels.is_some() => Vec::new(),
-        Err(error) => return Err(WriteError::Invalid(error.to_string())),
+        Err(error) => return Err(WriteError::invalid(error)),
     };
     if routes.is_empty() && spec.endpoint_spec.ports.is_empty() {
         return Ok(Vec::new());

@@ -151,8 +151,7 @@ fn is_abandoned(account: &Account, store: &Store) -> bool {
 pub fn renew(request: &RenewRequest, store: &Store) -> Result<Option<Write>, WriteError> {
     let mut changes = Vec::new();
     if !request.host.is_empty() {
-        let (host, _) = labels::parse_name(&request.host)
-            .map_err(|error| WriteError::Invalid(error.to_string()))?;
+        let (host, _) = labels::parse_name(&request.host).map_err(WriteError::invalid)?;
         let declared = Declared::new(store);
         let Some((_, site)) = declared.sites(store).find(|(_, site)| site.host == host) else {
             return Err(WriteError::NotFound(format!(

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use hyper::Uri;
+use hyper::http::uri::InvalidUri;
 use shoal_protocol::image::Reference;
 
 const HTTPS_PORT: u16 = 443;
@@ -15,14 +16,23 @@ const HTTP_PORT: u16 = 80;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InsecureRegistry(String);
 
-impl FromStr for InsecureRegistry {
-    type Err = String;
+/// Why a text does not name a registry.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum InsecureRegistryError {
+    /// The text has a scheme, a path or a prefix length.
+    #[error("'{0}' is not HOST[:PORT]: leave out the scheme; ranges are not supported")]
+    UrlOrRange(String),
+    /// No reference of an image can begin with the text.
+    #[error("'{0}' is not HOST[:PORT]")]
+    Malformed(String),
+}
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for InsecureRegistry {
+    type Err = InsecureRegistryError;
+
+    fn from_str(text: &str) -> Result<Self, InsecureRegistryError> {
         if text.contains("://") || text.contains('/') {
-            return Err(format!(
-                "'{text}' is not HOST[:PORT]: leave out the scheme; ranges are not supported"
-            ));
+            return Err(InsecureRegistryError::UrlOrRange(text.to_owned()));
         }
         // Accept everything that can precede an image's path.
         let is_host = |host: &str| {
@@ -36,7 +46,7 @@ impl FromStr for InsecureRegistry {
         if is_host(&with_port) || is_host(text) {
             Ok(Self(text.to_ascii_lowercase()))
         } else {
-            Err(format!("'{text}' is not HOST[:PORT]"))
+            Err(InsecureRegistryError::Malformed(text.to_owned()))
         }
     }
 }
@@ -50,6 +60,31 @@ pub struct Endpoint {
     pub port: Option<u16>,
     /// True if the host may have any certificate, or speak no TLS at all.
     pub is_insecure: bool,
+}
+
+/// Why an address that a host has sent is not followed. In the messages, "it" is that host.
+#[derive(Debug, thiserror::Error)]
+pub enum RedirectError {
+    /// The location is no URI.
+    #[error("it redirects to '{location}', which is not a valid address")]
+    Malformed {
+        /// The location as the host sent it.
+        location: String,
+        /// What is wrong with it.
+        source: InvalidUri,
+    },
+    /// The URI has no host.
+    #[error("{0} names no host")]
+    NoHost(Uri),
+    /// The URI has a user before its host.
+    #[error("it leads to {0}, which names a user")]
+    HasUser(Uri),
+    /// A secure endpoint leads to plain HTTP.
+    #[error("it leads to {0}, which is not encrypted")]
+    NotEncrypted(Uri),
+    /// The URI has another scheme, or none.
+    #[error("it leads to {0}, which is neither HTTPS nor HTTP")]
+    UnknownScheme(Uri),
 }
 
 impl Endpoint {
@@ -69,12 +104,12 @@ impl Endpoint {
     }
 
     /// Returns the endpoint of a URI that this one has sent. A secure endpoint must not lead to an insecure one.
-    pub fn for_uri(&self, uri: &Uri) -> Result<Self, String> {
+    pub fn for_uri(&self, uri: &Uri) -> Result<Self, RedirectError> {
         let authority = uri
             .authority()
-            .ok_or_else(|| format!("{uri} names no host"))?;
+            .ok_or_else(|| RedirectError::NoHost(uri.clone()))?;
         if authority.as_str().contains('@') {
-            return Err(format!("it leads to {uri}, which names a user"));
+            return Err(RedirectError::HasUser(uri.clone()));
         }
         let (host, port) = split(authority.as_str());
         // A host may spell out the port that its name leaves out.
@@ -102,18 +137,19 @@ impl Endpoint {
                 port: port.or(Some(HTTP_PORT)),
                 is_insecure: true,
             }),
-            Some("http") => Err(format!("it leads to {uri}, which is not encrypted")),
-            _ => Err(format!(
-                "it leads to {uri}, which is neither HTTPS nor HTTP"
-            )),
+            Some("http") => Err(RedirectError::NotEncrypted(uri.clone())),
+            _ => Err(RedirectError::UnknownScheme(uri.clone())),
         }
     }
 
     /// Returns the host and the path that a redirect of this host leads to.
-    pub fn resolve(&self, location: &str) -> Result<(Self, String), String> {
+    pub fn resolve(&self, location: &str) -> Result<(Self, String), RedirectError> {
         let uri: Uri = location
             .parse()
-            .map_err(|_| format!("it redirects to '{location}', which is not a valid address"))?;
+            .map_err(|source| RedirectError::Malformed {
+                location: location.to_owned(),
+                source,
+            })?;
         let path = uri
             .path_and_query()
             .map_or("/", |path| path.as_str())

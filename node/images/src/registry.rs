@@ -24,7 +24,7 @@ use tokio::sync::OnceCell;
 use self::circuit_breaker::CircuitBreaker;
 use self::client::{Pool, Response};
 pub(crate) use self::download::{Download, DownloadState};
-pub use self::mirror::{Mirror, RegistrySettings};
+pub use self::mirror::{Mirror, MirrorError, RegistrySettings};
 use self::retry::{DOCUMENT, LAYER, Retries, RetryPolicy};
 use crate::manifest;
 pub(crate) use crate::manifest::Document;

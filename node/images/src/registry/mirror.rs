@@ -31,15 +31,16 @@ impl Mirror {
     }
 }
 
-impl FromStr for Mirror {
-    type Err = String;
+/// A text is not the URL of a mirror.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("expected https://HOST[:PORT] or http://HOST[:PORT], without a user or a path")]
+pub struct MirrorError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let invalid = || {
-            "expected https://HOST[:PORT] or http://HOST[:PORT], without a user or a path"
-                .to_owned()
-        };
-        let uri: Uri = text.parse().map_err(|_| invalid())?;
+impl FromStr for Mirror {
+    type Err = MirrorError;
+
+    fn from_str(text: &str) -> Result<Self, MirrorError> {
+        let uri: Uri = text.parse().map_err(|_| MirrorError)?;
         let has_path = uri.path_and_query().is_some_and(|path| path != "/");
         let host = uri
             .authority()
@@ -51,7 +52,7 @@ impl FromStr for Mirror {
                     is_plain: scheme == "http",
                 })
             }
-            _ => Err(invalid()),
+            _ => Err(MirrorError),
         }
     }
 }

@@ -207,7 +207,7 @@ impl Repository<'_> {
                 let request = request.map_err(|reason| self.invalid(reason))?;
                 let endpoint = host
                     .for_uri(request.uri())
-                    .map_err(|reason| self.invalid(reason))?;
+                    .map_err(|error| self.invalid(error.to_string()))?;
                 let (response, _) = self
                     .follow_redirects(&endpoint, request, self.registries.document)
                     .await?;
@@ -268,7 +268,7 @@ impl Repository<'_> {
             let location = location::resolve(response.scheme.as_str(), &path, &location);
             (endpoint, path) = endpoint
                 .resolve(&location)
-                .map_err(|reason| self.invalid(reason))?;
+                .map_err(|error| self.invalid(error.to_string()))?;
         }
         Err(self.invalid(format!("it redirects more than {REDIRECTS_MAX} times")))
     }

@@ -65,7 +65,7 @@ impl Repository<'_> {
         let (endpoint, target) = self
             .endpoint
             .resolve(&location)
-            .map_err(|reason| self.invalid(reason))?;
+            .map_err(|error| self.invalid(error.to_string()))?;
         let separator = if target.contains('?') { '&' } else { '?' };
         let mut request = Request::put(format!(
             "{target}{separator}digest={}",

@@ -114,7 +114,7 @@ impl Member {
             .map_err(|error| AccessError::NotYet(error.to_string()))?;
         let table = self.ingress.http_tables().borrow().clone();
         let certificate = authorize_key(self.control.store(), &table, node, site, id)
-            .map_err(AccessError::NotYet)?;
+            .map_err(|error| AccessError::NotYet(error.to_string()))?;
         let key = keyring.open(Purpose::Tls(site), &certificate.key);
         let key = key.map_err(|error| AccessError::NotYet(error.to_string()))?;
         Ok(Zeroizing::new(

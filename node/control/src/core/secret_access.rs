@@ -40,7 +40,7 @@ pub fn authorize(
     let template = template.ok_or_else(|| {
         AccessError::NotYet(format!("the template of task {task} has not arrived yet"))
     })?;
-    let template = plan::read(template).map_err(AccessError::Refused)?;
+    let template = plan::read(template).map_err(|error| AccessError::Refused(error.to_string()))?;
     let names_it = template
         .container_spec
         .files()

@@ -172,6 +172,17 @@ pub(crate) fn routed_ports(
         .collect()
 }
 
+/// Why a node does not get a private key. Either may change as records arrive.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum KeyAccessError {
+    /// The node of this name serves no routes.
+    #[error("node {0} is no front door")]
+    NoFrontDoor(String),
+    /// No site with a route has this certificate.
+    #[error("the certificate has not arrived yet, or was replaced")]
+    NoCertificate,
+}
+
 /// Returns a certificate if `node` may have its private key. Only front doors get keys, and only those of sites
 /// with a route in `table`. The caller has to know `node` from an authenticated connection.
 pub fn authorize_key<'a>(
@@ -180,12 +191,9 @@ pub fn authorize_key<'a>(
     node: NodeId,
     site: Key,
     id: u128,
-) -> Result<&'a Certificate, String> {
+) -> Result<&'a Certificate, KeyAccessError> {
     if !front_doors(store).contains(&node) {
-        return Err(format!(
-            "node {} is no front door",
-            store.hostname_or_id(node)
-        ));
+        return Err(KeyAccessError::NoFrontDoor(store.hostname_or_id(node)));
     }
     let site = store.site(site).filter(|site| {
         table
@@ -196,7 +204,7 @@ pub fn authorize_key<'a>(
     let certificate = site
         .and_then(|site| site.certificate.as_ref())
         .filter(|it| it.id == id);
-    certificate.ok_or_else(|| "the certificate has not arrived yet, or was replaced".to_owned())
+    certificate.ok_or(KeyAccessError::NoCertificate)
 }
 
 /// Returns each route with its service and its tasks.

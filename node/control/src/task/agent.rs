@@ -564,7 +564,7 @@ impl Entry {
             Call::Prepare => {
                 let planned = match self.wanted.as_ref().zip(template) {
                     Some((wanted, template)) => plan::container_plan(task, wanted, template, node),
-                    None => Err("failed to read the task's template".to_owned()),
+                    None => Err(plan::PlanError::NoTemplate),
                 };
                 match planned {
                     Ok(plan) => {
@@ -583,7 +583,7 @@ impl Entry {
                     }
                     Err(error) => {
                         self.life.call = None;
-                        self.life.fail(TaskState::Rejected, &error, now);
+                        self.life.fail(TaskState::Rejected, &error.to_string(), now);
                         None
                     }
                 }

@@ -7,9 +7,9 @@ use std::time::Duration;
 use shoal_protocol::spec::templates::{self, TaskContext};
 use shoal_protocol::spec::{
     ContainerSpec, FileReference, Limits, Mount, PortConfig, PublishMode, STOP_GRACE_NANOS_DEFAULT,
-    TaskTemplate, Transport, validate,
+    SpecError, TaskTemplate, Transport, validate,
 };
-use shoal_protocol::{ObjectId, TaskId};
+use shoal_protocol::{Kind, ObjectId, TaskId};
 
 use super::{Assignment, ContainerPlan, NodeIdentity, PlannedFile, PreStop};
 
@@ -36,6 +36,29 @@ pub const LABEL_NETWORKS: &str = "shoal.task.networks";
 pub const LABEL_SERVICE: &str = "com.docker.swarm.service.id";
 /// Label with the ID of the task, as Docker sets it.
 pub const LABEL_TASK: &str = "com.docker.swarm.task.id";
+
+/// Why a task cannot be resolved for the driver.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum PlanError {
+    /// The template is invalid, is not supported by this version, or cannot be filled in on this node.
+    #[error(transparent)]
+    Spec(#[from] SpecError),
+    /// A reference to a secret or config lacks a valid ID or target.
+    #[error("malformed {} reference", .kind.name())]
+    MalformedReference {
+        /// What it refers to.
+        kind: Kind,
+    },
+    /// The assignment has no template.
+    #[error("failed to read the task's template")]
+    NoTemplate,
+    /// The assignment lacks the service's name and labels, for this reason.
+    #[error("{0}")]
+    NoService(String),
+    /// The assignment lacks the task's network addresses, for this reason.
+    #[error("{0}")]
+    NoAddresses(String),
+}
 
 /// Parses the value of [`LABEL_NETWORKS`].
 pub fn networks(label: &str) -> BTreeMap<ObjectId, Ipv4Addr> {
@@ -88,9 +111,12 @@ pub fn container_plan(
     wanted: &Assignment,
     template: &TaskTemplate,
     node: &NodeIdentity,
-) -> Result<ContainerPlan, String> {
-    let service = wanted.annotations.as_ref().map_err(Clone::clone)?;
-    let attachments = wanted.attachments.clone()?;
+) -> Result<ContainerPlan, PlanError> {
+    let service = wanted
+        .annotations
+        .as_ref()
+        .map_err(|reason| PlanError::NoService(reason.clone()))?;
+    let attachments = wanted.attachments.clone().map_err(PlanError::NoAddresses)?;
     let name = format!("{}.{}.{task}", service.name, wanted.slot);
     let context = TaskContext {
         service_id: wanted.service.to_string(),
@@ -104,8 +130,7 @@ pub fn container_plan(
         task_name: name.clone(),
         slot: wanted.slot.to_string(),
     };
-    let spec =
-        templates::expand(&template.container_spec, &context).map_err(|error| error.to_string())?;
+    let spec = templates::expand(&template.container_spec, &context)?;
     let mut env = spec.env.clone();
     env.extend(wanted.generic.variables());
     env.extend([
@@ -174,8 +199,8 @@ pub fn container_plan(
 }
 
 /// Parses a stored template. The error names what this version does not support.
-pub fn read(json: &str) -> Result<TaskTemplate, String> {
-    let template = validate::read_template(json).map_err(|error| error.to_string())?;
+pub fn read(json: &str) -> Result<TaskTemplate, PlanError> {
+    let template = validate::read_template(json)?;
     template
         .container_spec
         .files()
@@ -184,18 +209,15 @@ pub fn read(json: &str) -> Result<TaskTemplate, String> {
 }
 
 /// Resolves the reference to a secret or config.
-fn file(reference: FileReference<'_>) -> Result<PlannedFile, String> {
+fn file(reference: FileReference<'_>) -> Result<PlannedFile, PlanError> {
     let FileReference {
         kind,
         id,
         name,
         file,
     } = reference;
-    let malformed = || format!("malformed {} reference", kind.name());
-    let (uid, gid, mode) = file
-        .ok_or_else(malformed)?
-        .owner_and_mode()
-        .map_err(|error| error.to_string())?;
+    let malformed = || PlanError::MalformedReference { kind };
+    let (uid, gid, mode) = file.ok_or_else(malformed)?.owner_and_mode()?;
     let id = id.parse().map_err(|_| malformed())?;
     let target = file.map(|file| file.name.clone()).unwrap_or_default();
     let path = reference.path().ok_or_else(malformed)?;

@@ -233,7 +233,11 @@ impl Tasks {
             return Some(cached);
         }
         let json = store.template(service, task)?;
-        Some(plan::read(json).map(Arc::new))
+        Some(
+            plan::read(json)
+                .map(Arc::new)
+                .map_err(|error| error.to_string()),
+        )
     }
 
     /// Returns whether a task must not be started yet. A container that runs already keeps running.

@@ -87,7 +87,12 @@ impl CliError {
 
     /// Returns true if the daemon answered with this error, also where a command has added context to it.
     pub(crate) fn is(&self, known: KnownError) -> bool {
-        KnownError::parse(&self.to_string()) == Some(known)
+        self.known() == Some(known)
+    }
+
+    /// Returns the daemon's error if it is one that clients react to.
+    pub(crate) fn known(&self) -> Option<KnownError> {
+        KnownError::parse(&self.to_string())
     }
 
     /// Returns true for the answers of a daemon that is too old for a route. Its read-only sockets forbid the route.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use shoal_protocol::TaskState;
-use shoal_protocol::docker_api::{Service, Task};
+use shoal_protocol::docker_api::{CompletedRollback, Service, Task};
 use shoal_protocol::spec::{ModeKind, RestartCondition, ServiceSpec};
 use shoal_protocol::value::UpdateState;
 use tokio::sync::Semaphore;
@@ -334,11 +334,9 @@ fn monitor(service: &Service, state: Option<UpdateState>) -> Duration {
 /// was seen.
 fn rolled_back(state: Option<UpdateState>, intent: Intent, message: &str) -> Option<String> {
     let is_unexpected = state == Some(UpdateState::RollbackCompleted) && intent == Intent::Update;
-    is_unexpected.then(|| {
-        message
-            .strip_prefix("rollback completed: ")
-            .unwrap_or(message)
-            .to_owned()
+    is_unexpected.then(|| match CompletedRollback::parse(message) {
+        CompletedRollback::AfterFailure(reason) => reason.to_owned(),
+        CompletedRollback::Unexplained => message.to_owned(),
     })
 }
 

@@ -19,6 +19,7 @@ mod object;
 mod reachability;
 mod service;
 mod stats;
+mod status_text;
 mod swarm;
 mod task;
 mod upgrade;
@@ -45,6 +46,7 @@ pub use stats::{
     BlockIo, BlockIoStats, ContainerStats, CpuStats, CpuUsage, InterfaceStats, MemoryStats,
     PidsStats, Throttling,
 };
+pub use status_text::{CompletedRollback, TaskBlocker};
 pub use swarm::{Info, JoinTokens, LocalNodeState, Peer, Swarm, SwarmInfo, TlsInfo};
 pub use task::{
     ContainerStatus, Driver, PortStatus, Task, TaskNetwork, TaskNetworkAttachment, TaskNetworkSpec,

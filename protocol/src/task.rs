@@ -5,9 +5,6 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Start of the error of a task whose container runs, but accepts no connection on the port of a route.
-pub const NOT_LISTENING: &str = "listens on ";
-
 /// The state of a task. A task only moves forward through the states, in the order of the variants.
 ///
 /// Source: Docker Engine API v1.50, `TaskState`.

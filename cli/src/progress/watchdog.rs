@@ -8,9 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use shoal_protocol::TaskState;
-use shoal_protocol::docker_api::Task;
+use shoal_protocol::docker_api::{Task, TaskBlocker};
 use shoal_protocol::spec::RestartCondition;
-use shoal_protocol::task::NOT_LISTENING;
 
 use super::{newest_by_slot, remark, slot_key};
 
@@ -22,8 +21,6 @@ const GRACE: Duration = Duration::from_secs(10);
 const GRACE_WITH_OTHERS: Duration = Duration::from_secs(45);
 /// The same for a task that waits for its data, whose node may be rebooting, or that is overdue to listen.
 const GRACE_FOR_DATA: Duration = Duration::from_secs(120);
-/// Swarm's words for a task that fits on no node. Source: SwarmKit, `scheduler.noSuitableNode`.
-const NO_SUITABLE_NODE: &str = "no suitable node";
 
 /// The limits that all waits of one deployment share.
 pub(crate) struct Watchdog {
@@ -103,7 +100,8 @@ impl Watchdog {
         let is_blocked = |task: &Task| match task.status.state {
             // With a timeout, the user has said how slow a start may be.
             TaskState::Starting => {
-                !self.has_timeout() && task.status.err.starts_with(NOT_LISTENING)
+                !self.has_timeout()
+                    && TaskBlocker::parse(&task.status.err) == Some(TaskBlocker::NotListening)
             }
             state => state == TaskState::Pending && !task.status.err.is_empty(),
         };
@@ -138,7 +136,7 @@ impl Watchdog {
                 "its tasks end with status 0 again and again; if it is to run once, set 'restart: \"no\"'".to_owned(),
             ),
             TaskState::Starting => (GRACE_FOR_DATA, format!("a task {error} (--timeout waits longer)")),
-            _ if error.starts_with(NO_SUITABLE_NODE) => (GRACE, error.clone()),
+            _ if TaskBlocker::parse(error) == Some(TaskBlocker::NoSuitableNode) => (GRACE, error.clone()),
             _ => (GRACE_FOR_DATA, error.clone()),
         };
         (stalled >= grace).then_some(reason)

@@ -11,6 +11,7 @@
 
 use std::time::Duration;
 
+use shoal_protocol::docker_api::CompletedRollback;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::{FailureAction, UpdateConfig};
 use shoal_protocol::value::{Progress, UpdateState};
@@ -279,12 +280,12 @@ fn continue_update(input: &Input<'_>, progress: &Progress, dirty: &[Dirty]) -> S
             (false, _) => (UpdateState::Completed, "update completed".to_owned()),
             (true, MANUAL_ROLLBACK) => (
                 UpdateState::RollbackCompleted,
-                "rollback completed".to_owned(),
+                CompletedRollback::Unexplained.to_string(),
             ),
             // Keep the reason for the rollback, since the user may not have seen it yet.
             (true, why) => (
                 UpdateState::RollbackCompleted,
-                format!("rollback completed: {why}"),
+                CompletedRollback::AfterFailure(why).to_string(),
             ),
         };
         return store(Progress {

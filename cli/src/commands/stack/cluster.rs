@@ -226,7 +226,7 @@ pub(super) async fn has_data(
     let Err(error) = client.post::<_, Value>(&path, &body).await else {
         return Ok(true);
     };
-    match KnownError::parse(&error.to_string()) {
+    match error.known() {
         Some(KnownError::OutOfSequence) => Ok(true),
         Some(KnownError::ImmutableData) => Ok(false),
         Some(_) | None => Err(CliError::Failed(format!(

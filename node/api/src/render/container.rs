@@ -392,7 +392,7 @@ fn state(container: &ContainerInfo) -> Value {
         "Running": matches!(container_state(container), "running" | "paused" | "restarting"),
         "Paused": container.is_paused,
         "Restarting": container_state(container) == "restarting",
-        "OOMKilled": error == shoal_containers::embedded::bundle::OUT_OF_MEMORY,
+        "OOMKilled": state.is_oom_killed(),
         "Dead": false,
         "Pid": pid,
         "ExitCode": code,

@@ -137,3 +137,14 @@ pub enum ContainerState {
         ended: WallTime,
     },
 }
+
+impl ContainerState {
+    /// The error that a supervisor records if the kernel killed processes for lack of memory. It is never reworded:
+    /// supervisors of released versions outlive an upgrade, and their records have only this text.
+    pub(crate) const OUT_OF_MEMORY: &'static str = "out of memory";
+
+    /// Returns true if a container of the embedded driver has ended after it ran out of memory.
+    pub fn is_oom_killed(&self) -> bool {
+        matches!(self, Self::Exited { error, .. } if error == Self::OUT_OF_MEMORY)
+    }
+}

@@ -135,9 +135,6 @@ pub struct ProcessState {
     pub started: WallTime,
 }
 
-/// The text of [`ExitRecord::error`] if the kernel killed processes of the container for lack of memory.
-pub const OUT_OF_MEMORY: &str = "out of memory";
-
 /// Exit code of a program that was killed for a system call of another architecture: 128 + SIGSYS.
 pub const SIGSYS_CODE: i32 = 159;
 /// The text of [`ExitRecord::error`] with this code.

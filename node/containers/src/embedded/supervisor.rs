@@ -37,12 +37,12 @@ use self::security::{capabilities, seccomp};
 use self::stdio::{output, setup};
 use self::termination::Termination;
 use super::bundle::{
-    Bundle, BundleDir, CONNECTED, KILLED_CODE, OUT_OF_MEMORY, ProcessState, Progress, SIGSYS_CODE,
-    SIGSYS_MESSAGE,
+    Bundle, BundleDir, CONNECTED, KILLED_CODE, ProcessState, Progress, SIGSYS_CODE, SIGSYS_MESSAGE,
 };
 use super::process::sealed_exe::{self, SealedExe};
 use super::{cgroup, process};
 use crate::clock::wall_now;
+use crate::driver::inventory::ContainerState;
 
 pub mod check;
 pub mod error;
@@ -130,7 +130,7 @@ fn supervise(directory: &BundleDir) -> Result<(), SuperviseError> {
         .map(|policy| health::Monitor::new(directory, &bundle.cgroup, policy));
     let recorded = match wait(pid, streams, &mut termination, health) {
         Ok(code) if cgroup::out_of_memory_kills(&bundle.cgroup) > 0 => {
-            directory.write_exit(code, OUT_OF_MEMORY)
+            directory.write_exit(code, ContainerState::OUT_OF_MEMORY)
         }
         Ok(code) if termination.has_begun() => directory.write_shutdown_exit(code),
         Ok(code @ SIGSYS_CODE) => directory.write_exit(code, SIGSYS_MESSAGE),

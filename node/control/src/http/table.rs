@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use shoal_protocol::docker_api::TaskBlocker;
 use shoal_protocol::http::{HttpRoute, HttpSettings};
 use shoal_protocol::spec::{OnNodeLoss, PublishMode, ServiceSpec, validate};
-use shoal_protocol::task::NOT_LISTENING;
 use shoal_protocol::tls::{Certificate, Issuer};
 use shoal_protocol::token::Role;
 use shoal_protocol::value::SlotTask;
@@ -269,7 +269,7 @@ fn upstream(
                 suspect: health(node) != Health::Alive,
             };
 
-            if report.error.starts_with(NOT_LISTENING) {
+            if TaskBlocker::parse(&report.error) == Some(TaskBlocker::NotListening) {
                 upstream.not_listening =
                     Some(format!("task {} {}", backend.name, one_line(&report.error)));
                 last_resort.insert(task.id, backend.clone());

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use shoal_protocol::NodeId;
+use shoal_protocol::docker_api::TaskBlocker;
 use shoal_protocol::spec::constraint::ConstraintKey;
 use shoal_protocol::spec::{Availability, Constraint, Platform, PortConfig};
 use shoal_protocol::token::Role;
@@ -61,7 +62,7 @@ impl From<Filter> for Refusals {
 impl fmt::Display for Refusals {
     /// Explains the refusals in Docker's words, the most frequent reason first. Source: SwarmKit, `Pipeline.Explain`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("no suitable node")?;
+        write!(f, "{}", TaskBlocker::NoSuitableNode)?;
         let mut counts: Vec<(Filter, usize)> = self
             .counts
             .iter()

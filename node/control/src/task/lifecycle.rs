@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use shoal_protocol::docker_api::TaskBlocker;
 use shoal_protocol::record::SlotName;
-use shoal_protocol::task::NOT_LISTENING;
 use shoal_protocol::units::human_size;
 use shoal_protocol::value::TaskReport;
 use shoal_protocol::{Now, ServiceId, TaskState, Time, WallTime};
@@ -196,7 +196,7 @@ impl Lifecycle {
     }
 
     fn apply_readiness(&mut self, now: Now) {
-        if self.status.error.starts_with(NOT_LISTENING) {
+        if TaskBlocker::parse(&self.status.error) == Some(TaskBlocker::NotListening) {
             self.status.error.clear();
         }
         if self.container != Container::Running {

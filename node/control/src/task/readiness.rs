@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use shoal_protocol::Time;
-use shoal_protocol::task::NOT_LISTENING;
+use shoal_protocol::docker_api::TaskBlocker;
 
 /// Time after which it is a problem that a task listens elsewhere, and that it listens nowhere.
 const ELSEWHERE_PATIENCE: Duration = Duration::from_secs(10);
@@ -95,9 +95,9 @@ impl Readiness {
 }
 
 fn diagnose(port: u16, listeners: &[SocketAddr], waited: Duration) -> Option<String> {
+    let listens_on = TaskBlocker::NotListening;
     if listeners.is_empty() {
-        let text =
-            format!("{NOT_LISTENING}no port; the label says {port}; see 'shoal service logs'");
+        let text = format!("{listens_on}no port; the label says {port}; see 'shoal service logs'");
         return (waited >= NOWHERE_PATIENCE).then_some(text);
     }
     if waited < ELSEWHERE_PATIENCE {
@@ -119,7 +119,7 @@ fn diagnose(port: u16, listeners: &[SocketAddr], waited: Duration) -> Option<Str
         .map(ToString::to_string)
         .collect();
     Some(format!(
-        "{NOT_LISTENING}{}; the label says {port}; {remedy}",
+        "{listens_on}{}; the label says {port}; {remedy}",
         shown.join(", ")
     ))
 }

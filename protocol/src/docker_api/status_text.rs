@@ -1,0 +1,98 @@
+//! The texts in the status of a task or an update that nodes and clients react to.
+//!
+//! Docker's API and the released records have a message there, but no code. So the words here are part of both
+//! formats: they are written and read by these types alone, and are never reworded.
+
+use std::fmt;
+
+/// What keeps a task from running. It is displayed as the start of the task's error, which details may follow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TaskBlocker {
+    /// The task fits on no node. Source: SwarmKit, `scheduler.noSuitableNode`.
+    NoSuitableNode,
+    /// The container runs, but accepts no connection on the port of a route.
+    NotListening,
+}
+
+impl TaskBlocker {
+    /// Recognises the error of a task.
+    pub fn parse(error: &str) -> Option<Self> {
+        [Self::NoSuitableNode, Self::NotListening]
+            .into_iter()
+            .find(|blocker| error.starts_with(blocker.prefix()))
+    }
+
+    fn prefix(self) -> &'static str {
+        match self {
+            Self::NoSuitableNode => "no suitable node",
+            Self::NotListening => "listens on ",
+        }
+    }
+}
+
+impl fmt::Display for TaskBlocker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.prefix())
+    }
+}
+
+/// The message of an update whose rollback is over.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CompletedRollback<'a> {
+    /// No reason is given, as when a user asked for the rollback.
+    Unexplained,
+    /// The update had failed for this reason.
+    AfterFailure(&'a str),
+}
+
+impl<'a> CompletedRollback<'a> {
+    /// Reads the message of an update in the state `rollback_completed`.
+    pub fn parse(message: &'a str) -> Self {
+        match message.strip_prefix("rollback completed: ") {
+            Some(reason) => Self::AfterFailure(reason),
+            None => Self::Unexplained,
+        }
+    }
+}
+
+impl fmt::Display for CompletedRollback<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unexplained => f.write_str("rollback completed"),
+            Self::AfterFailure(reason) => write!(f, "rollback completed: {reason}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn task_errors_of_released_daemons_are_recognised() {
+        for (error, want) in [
+            (
+                "no suitable node (1 node not ready)",
+                Some(TaskBlocker::NoSuitableNode),
+            ),
+            ("listens on no port", Some(TaskBlocker::NotListening)),
+            ("task: non-zero exit (1)", None),
+        ] {
+            assert_eq!(TaskBlocker::parse(error), want, "{error}");
+        }
+    }
+
+    #[test]
+    fn rollbacks_are_read_and_written_as_released_daemons_do() {
+        for (message, rollback) in [
+            ("rollback completed", CompletedRollback::Unexplained),
+            (
+                "rollback completed: a: b",
+                CompletedRollback::AfterFailure("a: b"),
+            ),
+        ] {
+            assert_eq!(CompletedRollback::parse(message), rollback);
+            assert_eq!(rollback.to_string(), message);
+        }
+    }
+}

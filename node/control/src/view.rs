@@ -369,7 +369,7 @@ impl View {
         if let Some(suspicion) = self.suspicion_mut(node)
             && suspicion.request == request
         {
-            suspicion.record_direct(false);
+            suspicion.record_direct_failure();
             suspicion.is_refused = outcome == ProbeOutcome::Refused;
             self.evaluate_suspect(node, now);
         }

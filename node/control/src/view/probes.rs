@@ -152,7 +152,6 @@ impl View {
 
         match suspicion.outcome(now) {
             RoundOutcome::Waiting => {}
-            RoundOutcome::Reachable => self.mark_alive(node, now),
             RoundOutcome::Inconclusive => self.start_probe_round(node, now),
             RoundOutcome::ReachableByOthers => {
                 if !suspicion.is_reached_by_others {

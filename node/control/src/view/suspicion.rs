@@ -26,8 +26,6 @@ const UNCONFIRMED_ROUNDS: u32 = 2;
 pub(super) enum RoundOutcome {
     /// Some results are missing and may still arrive.
     Waiting,
-    /// The suspect answers this node.
-    Reachable,
     /// The suspect answers others, but not this node.
     ReachableByOthers,
     /// The results prove nothing yet, so another round is needed.
@@ -61,9 +59,9 @@ pub(super) struct Suspicion {
     pub(super) waits_out_grace: bool,
     /// Number of rounds in which this node's own probe failed, including the present one.
     failures: u32,
-    /// Whether this node's own probe of the present round reached the suspect; `None` until its result arrives.
-    direct: Option<bool>,
-    /// The same for the probe of each helper.
+    /// True if this node's own probe of the present round has failed. One that succeeds ends the suspicion.
+    has_direct_failed: bool,
+    /// Whether each helper's probe of the present round reached the suspect; `None` until its result arrives.
     helpers: BTreeMap<NodeId, Option<bool>>,
 }
 
@@ -82,7 +80,7 @@ impl Suspicion {
             has_hung_up: false,
             waits_out_grace: false,
             failures: 0,
-            direct: None,
+            has_direct_failed: false,
             helpers: BTreeMap::new(),
         }
     }
@@ -99,7 +97,7 @@ impl Suspicion {
         self.deadline = now + timeout + ROUND_MARGIN;
         self.is_refused = false;
         self.waits_out_grace = false;
-        self.direct = None;
+        self.has_direct_failed = false;
         self.next_round_at = None;
         self.is_idle = false;
         self.helpers = helpers.into_iter().map(|helper| (helper, None)).collect();
@@ -116,7 +114,7 @@ impl Suspicion {
     pub(super) fn next_step(&self, suspicion_min: Duration) -> Time {
         match self.next_round_at {
             Some(at) => at,
-            None if self.direct.is_some() => self.since + suspicion_min,
+            None if self.has_direct_failed => self.since + suspicion_min,
             None => self.deadline,
         }
     }
@@ -126,11 +124,11 @@ impl Suspicion {
         self.failures > 1
     }
 
-    /// Records the result of this node's own probe.
-    pub(super) fn record_direct(&mut self, alive: bool) {
-        if self.direct.is_none() {
-            self.direct = Some(alive);
-            self.failures += u32::from(!alive);
+    /// Records that this node's own probe has failed.
+    pub(super) fn record_direct_failure(&mut self) {
+        if !self.has_direct_failed {
+            self.has_direct_failed = true;
+            self.failures += 1;
         }
     }
 
@@ -149,13 +147,13 @@ impl Suspicion {
     pub(super) fn outcome(&mut self, now: Time) -> RoundOutcome {
         let is_over = self.deadline <= now;
         if is_over {
-            self.record_direct(false);
+            self.record_direct_failure();
         }
 
-        match self.direct {
-            None => RoundOutcome::Waiting,
-            Some(true) => RoundOutcome::Reachable,
-            Some(false) => self.outcome_of_helpers(is_over),
+        if self.has_direct_failed {
+            self.outcome_of_helpers(is_over)
+        } else {
+            RoundOutcome::Waiting
         }
     }
 

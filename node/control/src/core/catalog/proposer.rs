@@ -367,7 +367,13 @@ impl Proposer {
         } else {
             let log =
                 self.request_log_record(origin, &planned.written, empty.at.stamp, replica.store());
-            records.extend(log.ok());
+            match log {
+                Ok(record) => records.push(record),
+                // The answers' warnings may outgrow a record. The write itself is valid, so it goes ahead.
+                Err(error) => {
+                    tracing::error!(from = %origin.node, %error, "failed to log a request; a duplicate of it may be carried out again");
+                }
+            }
             Purpose::Request(origin, planned.written)
         };
         self.propose(purpose, Proposal { records, ..empty });

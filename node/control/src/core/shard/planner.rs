@@ -130,7 +130,8 @@ impl Planner {
             };
             let memory = self.memory.entry(service).or_default();
             let plan = stored.plan(&mut cluster, memory, &mut || TaskId(random.random()), now);
-            self.deadlines.extend(plan.wake.map(|wake| (service, wake)));
+            let wake = plan.wake;
+            self.deadlines.extend(wake.map(|wake| (service, wake)));
             outbox.telemetry.counts.services_planned += 1;
 
             let mut writer = ShardWriter::new(lease, epoch, leadership, replica);
@@ -151,8 +152,9 @@ impl Planner {
             }
             if let Some(rollback) = rollback_request(store, service) {
                 reconciled.rollbacks.push(rollback);
+                let retry = now.time + ROLLBACK_RETRY_INTERVAL;
                 self.deadlines
-                    .insert(service, now.time + ROLLBACK_RETRY_INTERVAL);
+                    .insert(service, wake.map_or(retry, |wake| wake.min(retry)));
             }
         }
         reconciled

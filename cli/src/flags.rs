@@ -8,6 +8,7 @@ pub(crate) mod networks;
 pub(crate) mod optional;
 pub(crate) mod placement;
 pub(crate) mod ports;
+pub(crate) mod process;
 mod schedule;
 pub(crate) mod secrets;
 pub(crate) mod security;

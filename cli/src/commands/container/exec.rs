@@ -1,13 +1,11 @@
 //! `shoal exec`: `docker exec` for the tasks of all nodes. Source: docker/cli, `cli/command/container/exec.go`.
 
-use std::path::PathBuf;
-
 use serde_json::{Value, json};
 use shoal_protocol::detach_keys::DetachKeys;
 
 use crate::client::{Client, escape};
 use crate::error::CliError;
-use crate::flags::service;
+use crate::flags::process::{EnvArgs, ProcessArgs};
 use crate::session::{self, Session};
 use crate::short_names;
 use crate::terminal;
@@ -21,12 +19,8 @@ pub(crate) struct ExecArgs {
     /// Override the key sequence for detaching from the command [default: ctrl-p,ctrl-q]
     #[arg(long, value_name = "KEYS")]
     detach_keys: Option<DetachKeys>,
-    /// Set environment variables
-    #[arg(short, long, value_name = "NAME=VALUE")]
-    env: Vec<String>,
-    /// Read in a file of environment variables
-    #[arg(long, value_name = "FILE")]
-    env_file: Vec<PathBuf>,
+    #[command(flatten)]
+    env: EnvArgs,
     /// Keep STDIN open even if not attached
     #[arg(short, long)]
     interactive: bool,
@@ -36,24 +30,8 @@ pub(crate) struct ExecArgs {
     /// Allocate a pseudo-TTY
     #[arg(short, long)]
     tty: bool,
-    /// Username or UID (format: "<name|uid>[:<group|gid>]")
-    #[arg(
-        short,
-        long,
-        default_value = "",
-        hide_default_value = true,
-        value_name = "USER"
-    )]
-    user: String,
-    /// Working directory inside the container
-    #[arg(
-        short,
-        long,
-        default_value = "",
-        hide_default_value = true,
-        value_name = "DIR"
-    )]
-    workdir: String,
+    #[command(flatten)]
+    process: ProcessArgs,
     /// Task name (SERVICE.SLOT) or ID, container ID, or name of a service for its first running task
     #[arg(value_name = "TASK")]
     task: String,
@@ -69,11 +47,7 @@ pub(crate) struct ExecArgs {
 
 /// Runs a program in a task's container and ends with its exit status.
 pub(crate) async fn run(client: &Client, args: ExecArgs) -> Result<(), CliError> {
-    let mut env = Vec::new();
-    for file in &args.env_file {
-        env.extend(service::env_from_file(file)?);
-    }
-    env.extend(service::env_from_flags(&args.env)?);
+    let env = args.env.read()?;
     let task = short_names::any_replica(client, &args.task).await?;
     let typed = args.interactive && !args.detach;
     session::check_input(typed, args.tty)?;
@@ -85,8 +59,8 @@ pub(crate) async fn run(client: &Client, args: ExecArgs) -> Result<(), CliError>
         "Tty": args.tty,
         "ConsoleSize": size,
         "Privileged": args.privileged,
-        "User": args.user,
-        "WorkingDir": args.workdir,
+        "User": args.process.user,
+        "WorkingDir": args.process.workdir,
         "Env": env,
         "Cmd": args.command,
     });

@@ -1,6 +1,5 @@
 //! The command `shoal run`: runs a program once, as a job with one task, on whichever node fits.
 
-use std::path::PathBuf;
 use std::time::Instant;
 
 use shoal_compose::NAMESPACE_LABEL;
@@ -19,6 +18,7 @@ use crate::error::CliError;
 use crate::filter::{Filter, query};
 use crate::flags::mounts::{self, MountFlag};
 use crate::flags::networks::{self, NetworkFlag};
+use crate::flags::process::{EnvArgs, ProcessArgs};
 use crate::flags::secrets::{self, FileFlag};
 use crate::flags::service;
 use crate::output::print;
@@ -50,33 +50,13 @@ pub(crate) struct RunArgs {
     /// Allocate a pseudo-TTY
     #[arg(short, long)]
     tty: bool,
-    /// Set environment variables
-    #[arg(short, long, value_name = "NAME=VALUE")]
-    env: Vec<String>,
-    /// Read in a file of environment variables
-    #[arg(long, value_name = "FILE")]
-    env_file: Vec<PathBuf>,
+    #[command(flatten)]
+    env: EnvArgs,
     /// Overwrite the default ENTRYPOINT of the image
     #[arg(long, value_name = "PROGRAM")]
     entrypoint: Option<String>,
-    /// Username or UID (format: "<name|uid>[:<group|gid>]")
-    #[arg(
-        short,
-        long,
-        default_value = "",
-        hide_default_value = true,
-        value_name = "USER"
-    )]
-    user: String,
-    /// Working directory inside the container
-    #[arg(
-        short,
-        long,
-        default_value = "",
-        hide_default_value = true,
-        value_name = "DIR"
-    )]
-    workdir: String,
+    #[command(flatten)]
+    process: ProcessArgs,
     /// Placement constraints (e.g. node.labels.zone==a)
     #[arg(long, value_name = "EXPRESSION")]
     constraint: Vec<String>,
@@ -242,8 +222,8 @@ fn build(args: &RunArgs, base: ServiceSpec) -> Result<ServiceSpec, CliError> {
         container.args.clone_from(&args.args);
     }
     for (field, flag) in [
-        (&mut container.user, &args.user),
-        (&mut container.dir, &args.workdir),
+        (&mut container.user, &args.process.user),
+        (&mut container.dir, &args.process.workdir),
     ] {
         if !flag.is_empty() {
             field.clone_from(flag);
@@ -262,14 +242,7 @@ fn build(args: &RunArgs, base: ServiceSpec) -> Result<ServiceSpec, CliError> {
             .labels
             .insert(AWAIT_CLIENT.to_owned(), true.to_string());
     }
-    for file in &args.env_file {
-        service::change_env(&mut container.env, &[], &service::env_from_file(file)?);
-    }
-    service::change_env(
-        &mut container.env,
-        &[],
-        &service::env_from_flags(&args.env)?,
-    );
+    service::change_env(&mut container.env, &[], &args.env.read()?);
     mounts::change(&mut container.mounts, &[], &args.mount)?;
     Ok(spec)
 }

@@ -1,7 +1,5 @@
 //! The command `shoal service create`.
 
-use std::path::PathBuf;
-
 use clap::ValueEnum;
 use shoal_protocol::Kind;
 use shoal_protocol::docker_api::Created;
@@ -20,6 +18,7 @@ use crate::flags::mounts::{self, MountFlag};
 use crate::flags::networks::{self, NetworkFlag};
 use crate::flags::placement::NewPlacementArgs;
 use crate::flags::ports::Publish;
+use crate::flags::process::EnvArgs;
 use crate::flags::secrets::{self, FileFlag};
 use crate::flags::service::{self, SpecArgs};
 use crate::output::print;
@@ -41,12 +40,8 @@ pub(crate) struct CreateArgs {
     /// Serve a container port by HTTPS under a name (NAME[/PATH]:PORT[,tls=…,protocol=…,hsts=…,timeout=…])
     #[arg(long, value_name = "ROUTE")]
     http: Vec<HttpFlag>,
-    /// Set environment variables
-    #[arg(short, long, value_name = "NAME=VALUE")]
-    env: Vec<String>,
-    /// Read in a file of environment variables
-    #[arg(long, value_name = "FILE")]
-    env_file: Vec<PathBuf>,
+    #[command(flatten)]
+    env: EnvArgs,
     /// Service labels
     #[arg(short, long, value_name = "NAME=VALUE")]
     label: Vec<String>,
@@ -171,14 +166,7 @@ fn build(args: CreateArgs) -> Result<ServiceSpec, CliError> {
     let container = &mut template.container_spec;
     container.image = args.image;
     container.args = args.args;
-    for file in &args.env_file {
-        service::change_env(&mut container.env, &[], &service::env_from_file(file)?);
-    }
-    service::change_env(
-        &mut container.env,
-        &[],
-        &service::env_from_flags(&args.env)?,
-    );
+    service::change_env(&mut container.env, &[], &args.env.read()?);
     service::change_labels(&mut container.labels, &[], &args.container_label);
     mounts::change(&mut container.mounts, &[], &args.mount)?;
     args.settings.apply(container);

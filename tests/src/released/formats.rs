@@ -102,6 +102,7 @@ pub fn all() -> Result<Vec<String>> {
     record(&mut lines, |_| Key::LEVEL, Value::Level)?;
     record(&mut lines, |_| Key::ALERTS, Value::Alerts)?;
     record(&mut lines, TlsRecord::key, Value::Tls)?;
+    record(&mut lines, |_| Key::provisional(node), Value::Provisional)?;
     let template = |json: &String| Key::template(service, TemplateRef::hash_of(json));
     record(&mut lines, template, |value: String| Value::Template(value))?;
     Ok(lines)

@@ -18,12 +18,24 @@ use crate::shoal::run;
 pub mod formats;
 pub mod populate;
 pub mod sample;
+pub mod since_0_4;
 pub mod surface;
 
 /// The passphrase of the backups in `tests/released/`.
 pub const PASSPHRASE: &str = "released";
 
 const TAR_WAIT: Duration = Duration::from_secs(60);
+
+/// What a record holds. Each variant includes those before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Contents {
+    /// The cluster's objects and volumes, but no image.
+    Objects,
+    /// The image of its services, on both nodes.
+    LoadedImage,
+    /// A pulled image, and the rest of [`since_0_4`].
+    Since0_4,
+}
 
 /// A released version, as its folder tells.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,6 +64,15 @@ impl Release {
             .unwrap_or_default()
             .to_string_lossy()
             .into_owned()
+    }
+
+    /// Returns what its record has to hold. That is everything, unless the release is named here.
+    pub fn contents(&self) -> Contents {
+        match self.commit().as_str() {
+            "c7ddfca" | "147022e" | "f75c736" | "e5d2c45" => Contents::Objects,
+            "984fa14" => Contents::LoadedImage,
+            _ => Contents::Since0_4,
+        }
     }
 
     /// Returns the lines of one of its texts.

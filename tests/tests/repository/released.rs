@@ -4,13 +4,18 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::io::Read;
 
 use anyhow::{Context, Result, bail, ensure};
+use sha2::{Digest, Sha256};
 use shoal_identity::Backup;
+use shoal_images::ImageStore;
 use shoal_node::disk;
 use shoal_protocol::value::Value;
 use shoal_protocol::{Key, Record};
-use shoal_tests::released::{PASSPHRASE, Release, formats};
+use shoal_tests::lab::IMAGE;
+use shoal_tests::released::since_0_4::PULLED_IMAGE;
+use shoal_tests::released::{Contents, PASSPHRASE, Release, formats};
 
 /// Commits that count as released, with what they lack.
 const RELEASED: [(&str, &[&str]); 5] = [
@@ -119,6 +124,77 @@ fn data_directories_and_backups_of_released_versions_open_whole() -> Result<()> 
         }
     }
     Ok(())
+}
+
+#[test]
+fn images_of_released_versions_open_whole() -> Result<()> {
+    for release in releases()? {
+        for index in [1, 2] {
+            check_images(&release, index)
+                .with_context(|| format!("{}, node {index}", release.commit()))?;
+        }
+    }
+    Ok(())
+}
+
+fn check_images(release: &Release, index: usize) -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    release.unpack(index, dir.path())?;
+    let store = ImageStore::open(dir.path(), &BTreeSet::new())?;
+
+    if release.contents() >= Contents::LoadedImage {
+        check_blobs(&store, IMAGE)?;
+    } else {
+        ensure!(store.details(IMAGE).is_err(), "it has an image after all");
+    }
+    if release.contents() >= Contents::Since0_4 && index == 1 {
+        check_blobs(&store, PULLED_IMAGE)?;
+        check_manifest(&store, PULLED_IMAGE)?;
+    }
+    Ok(())
+}
+
+/// Saves an image, and fails unless its configuration and each layer come out with their digests.
+fn check_blobs(store: &ImageStore, image: &str) -> Result<()> {
+    let mut saved = Vec::new();
+    store.write_archive(&store.export(&[image.to_owned()])?, &mut saved)?;
+    let mut digests = BTreeSet::new();
+    for entry in tar::Archive::new(saved.as_slice()).entries()? {
+        let mut bytes = Vec::new();
+        entry?.read_to_end(&mut bytes)?;
+        digests.insert(digest(&bytes));
+    }
+
+    let details = store.details(image)?;
+    ensure!(
+        digests.contains(&details.info.id),
+        "the configuration of {image} has changed"
+    );
+    ensure!(!details.layers.is_empty(), "{image} has no layer");
+    for (layer, _) in &details.layers {
+        ensure!(digests.contains(layer), "{layer} of {image} has changed");
+    }
+    Ok(())
+}
+
+/// Fails unless other nodes could get the registry's manifest of an image from this store.
+fn check_manifest(store: &ImageStore, image: &str) -> Result<()> {
+    let references = store.details(image)?.info.digests;
+    let pinned = references.first().and_then(|name| name.split_once('@'));
+    let (_, wanted) = pinned.with_context(|| format!("{image} has no digest"))?;
+
+    let documents = store.documents(wanted).unwrap_or_default();
+    ensure!(
+        documents
+            .iter()
+            .any(|text| digest(text.as_bytes()) == wanted),
+        "the manifest of {image} is gone"
+    );
+    Ok(())
+}
+
+fn digest(bytes: &[u8]) -> String {
+    format!("sha256:{}", hex::encode(Sha256::digest(bytes)))
 }
 
 #[test]

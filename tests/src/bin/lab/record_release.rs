@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use shoal_tests::lab::{Driver, Guard, Lab, LabConfig};
-use shoal_tests::released::{PASSPHRASE, Release, formats, populate, surface};
+use shoal_tests::released::{Contents, PASSPHRASE, Release, formats, populate, since_0_4, surface};
 use shoal_tests::wait::wait_until;
 
 const START_WAIT: Duration = Duration::from_secs(60);
@@ -51,6 +51,10 @@ pub(crate) fn run(dir: &Path, args: &Args) -> Result<()> {
         populate::fill_since_0_3(&lab)?;
     }
     write("surface.txt", surface::of(&lab)?.into_iter().collect())?;
+    // This comes after the surface, which must not have the events and metrics of a pull: a restarted daemon lacks them.
+    if release.contents() >= Contents::Since0_4 {
+        since_0_4::fill(&lab)?;
+    }
     write("stored.txt", surface::stored(&lab)?.into_iter().collect())?;
     let passphrase = lab.config.dir.join("passphrase");
     fs::write(&passphrase, PASSPHRASE)?;

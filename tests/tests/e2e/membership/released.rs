@@ -4,7 +4,7 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use shoal_tests::lab::Driver;
-use shoal_tests::released::{Release, populate, surface};
+use shoal_tests::released::{Contents, Release, populate, since_0_4, surface};
 use shoal_tests::wait::wait_until;
 
 use crate::{WAIT, check, cluster};
@@ -16,7 +16,11 @@ const CORRECTED: [(&str, &str); 1] = [(
 )];
 
 fn open(release: &Release) -> Result<()> {
-    let cluster = cluster(2, Driver::Embedded, |config| config.managers = 1)?;
+    let cluster = cluster(2, Driver::Embedded, |config| {
+        config.managers = 1;
+        // The archived logs are as old as the release.
+        config.flags.push("--log-retention=off".to_owned());
+    })?;
     let manager = cluster.node(1);
     let result = (|| {
         for node in cluster.nodes() {
@@ -25,7 +29,7 @@ fn open(release: &Release) -> Result<()> {
         }
         wait_until("both nodes are ready", WAIT, || cluster.all_ready())?;
         // The records of releases before 0.3 hold no images. Their services name a tag, so today's image serves.
-        if manager.shoal().json(&["image", "ls"])?.is_empty() {
+        if release.contents() < Contents::LoadedImage {
             cluster.load_image()?;
         }
         populate::settle(&cluster)?;
@@ -56,6 +60,10 @@ fn open(release: &Release) -> Result<()> {
             );
             Ok(true)
         })?;
+
+        if release.contents() >= Contents::Since0_4 {
+            since_0_4::check(&cluster)?;
+        }
         Ok(())
     })();
     check(&cluster, result).with_context(|| release.commit())

@@ -17,6 +17,7 @@ use crate::{CREATE, PUBLISHED, START_WAIT, WAIT, check, cluster, seeded};
 
 mod stacks;
 mod standby;
+mod workloads;
 
 /// The releases that share a cluster with this version.
 const V0_1: &str = "147022e";

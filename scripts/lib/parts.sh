@@ -187,9 +187,12 @@ run_workflow() {
   fi
 }
 
-part crates "advisories, each program alone as 'cargo install' builds it, and rustdoc"
+part crates "licences, advisories, each program alone as 'cargo install' builds it, and rustdoc"
 run_crates() {
   local program
+  need_cargo_deny
+  # For a crate whose manifest names no licence, such as rust-criu, cargo-deny checks the file LICENSE.
+  stage licences cargo deny --locked check --allow no-license-field licenses
   stage advisories check_advisories
   # In a build of the workspace, a package also gets the features that only others ask for.
   for program in shoal-node shoal-cli; do

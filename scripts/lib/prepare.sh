@@ -4,6 +4,7 @@
 # shellcheck shell=bash disable=SC2154
 
 RUFF=ruff==0.17.8
+CARGO_DENY_VERSION=0.19.0
 
 need_ruff() {
   local venv=$PWD/target/tools/$RUFF
@@ -22,6 +23,21 @@ need_actionlint() {
   if ! command -v actionlint >/dev/null && command -v micromamba >/dev/null; then
     loudly "installing actionlint from conda-forge into target/tools"
     micromamba create --quiet --yes --no-deps --prefix "$prefix" --channel conda-forge actionlint
+  fi
+}
+
+# conda-forge has cargo-deny prebuilt. Without micromamba it is compiled, which takes minutes.
+need_cargo_deny() {
+  local prefix=$PWD/target/tools/cargo-deny-$CARGO_DENY_VERSION
+  PATH=$PATH:$prefix/bin
+  if command -v cargo-deny >/dev/null; then
+    return
+  elif command -v micromamba >/dev/null; then
+    loudly "installing cargo-deny from conda-forge into target/tools"
+    micromamba create --quiet --yes --no-deps --prefix "$prefix" --channel conda-forge "cargo-deny=$CARGO_DENY_VERSION"
+  else
+    loudly "installing cargo-deny from crates.io into target/tools"
+    cargo install --locked --root "$prefix" "cargo-deny@$CARGO_DENY_VERSION"
   fi
 }
 

@@ -1,5 +1,5 @@
-//! Checks that the licence of every dependency permits its use, and that our packages share their dependencies'
-//! versions.
+//! Checks that the list of licences and the bill of materials are true, and that our packages share their dependencies'
+//! versions. Which licences are allowed is in `deny.toml`.
 
 #![expect(clippy::unwrap_used, reason = "what helps tests may fail as tests do")]
 
@@ -7,40 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 
 use serde_json::Value;
-
-/// Licences that an Apache-2.0 program may include.
-const ALLOWED: [&str; 14] = [
-    "0BSD",
-    "Apache-2.0",
-    "Apache-2.0 WITH LLVM-exception",
-    "BSD-2-Clause",
-    "BSD-3-Clause",
-    "BSL-1.0",
-    "CC0-1.0",
-    "CDLA-Permissive-2.0",
-    "ISC",
-    "MIT",
-    "Unicode-3.0",
-    "Unlicense",
-    "Zlib",
-    "bzip2-1.0.6",
-];
-
-/// Packages with another licence, and the reason why they may be used.
-const EXCEPTIONS: [(&str, &str); 3] = [
-    (
-        "attohttpc",
-        "not built: resolved for a feature of libp2p that is not enabled",
-    ),
-    (
-        "pathrs",
-        "MPL-2.0: linked unmodified, its files stay under their licence",
-    ),
-    (
-        "rust-criu",
-        "MIT, in its LICENSE file instead of its manifest",
-    ),
-];
 
 /// Upper bound on the packages that are built in more than one version, through our dependencies. Only lower it.
 const DUPLICATES_MAX: usize = 40;
@@ -81,60 +47,6 @@ fn resolved(metadata: &Value) -> Vec<&Value> {
         .iter()
         .filter(|package| nodes.contains(text(package, "id")))
         .collect()
-}
-
-/// Returns true if allowed licences alone satisfy an SPDX expression of `OR`, `AND` and parentheses.
-fn is_allowed(expression: &str) -> bool {
-    let expression = expression.replace('/', " OR ");
-    let expression = expression.trim();
-    let mut depth = 0usize;
-    for operator in [" OR ", " AND "] {
-        for (at, character) in expression.char_indices() {
-            match character {
-                '(' => depth += 1,
-                ')' => depth = depth.saturating_sub(1),
-                ' ' if depth == 0 && expression[at..].starts_with(operator) => {
-                    let left = &expression[..at];
-                    let right = &expression[at + operator.len()..];
-                    return match operator {
-                        " OR " => is_allowed(left) || is_allowed(right),
-                        _ => is_allowed(left) && is_allowed(right),
-                    };
-                }
-                _ => {}
-            }
-        }
-    }
-    match expression
-        .strip_prefix('(')
-        .and_then(|inner| inner.strip_suffix(')'))
-    {
-        Some(inner) => is_allowed(inner),
-        None => ALLOWED.contains(&expression),
-    }
-}
-
-#[test]
-fn every_licence_is_allowed() {
-    let metadata = metadata();
-    let refused: Vec<String> = resolved(&metadata)
-        .iter()
-        .filter(|package| !is_allowed(text(package, "license")))
-        .filter(|package| {
-            !EXCEPTIONS
-                .iter()
-                .any(|(name, _)| *name == text(package, "name"))
-        })
-        .map(|package| {
-            format!(
-                "{} {}: '{}'",
-                text(package, "name"),
-                text(package, "version"),
-                text(package, "license")
-            )
-        })
-        .collect();
-    assert!(refused.is_empty(), "\n{}", refused.join("\n"));
 }
 
 /// Path of the list that the daemon prints.
@@ -284,21 +196,4 @@ fn duplicates_do_not_grow() {
         "{} duplicates, at most {DUPLICATES_MAX}",
         several.len()
     );
-}
-
-#[test]
-fn expressions_are_understood() {
-    for (expression, want) in [
-        ("MIT", true),
-        ("MIT OR GPL-3.0", true),
-        ("MIT/Apache-2.0", true),
-        ("MIT AND GPL-3.0", false),
-        ("(MIT OR GPL-3.0) AND Unicode-3.0", true),
-        ("(GPL-2.0 OR GPL-3.0) AND Unicode-3.0", false),
-        ("Apache-2.0 WITH LLVM-exception OR GPL-3.0", true),
-        ("GPL-3.0", false),
-        ("", false),
-    ] {
-        assert_eq!(is_allowed(expression), want, "{expression}");
-    }
 }

@@ -5,7 +5,7 @@
 //! 1.1 (layout, manifest, configuration) and Docker image specification 1.2.
 
 use std::fs;
-use std::io::Write;
+use std::io::{Read, Write};
 use std::path::Path;
 
 use anyhow::{Context, Result, anyhow};
@@ -26,6 +26,26 @@ pub fn run(binary: &Path, output: &Path) -> Result<()> {
     fs::File::create(&partial).and_then(|mut file| file.write_all(&archive))?;
     fs::rename(&partial, output)?;
     Ok(())
+}
+
+/// Returns a larger version of an archive that [`run`] wrote: its program has `padding` at its end, and still runs.
+pub fn padded(archive: &[u8], padding: &[u8]) -> Result<Vec<u8>> {
+    let layer = last_file(archive)?;
+    let mut program = last_file(&layer)?;
+    program.extend_from_slice(padding);
+
+    let architecture = architecture(&program).map_err(|error| anyhow!(error))?;
+    pack(REPOSITORY, &program, architecture)
+}
+
+fn last_file(archive: &[u8]) -> Result<Vec<u8>> {
+    let mut archive = tar::Archive::new(archive);
+    let mut bytes = Vec::new();
+    for entry in archive.entries()? {
+        bytes.clear();
+        entry?.read_to_end(&mut bytes)?;
+    }
+    Ok(bytes)
 }
 
 /// Returns Docker's name for the architecture of an ELF program. Refuses a program that needs a loader, because the
@@ -182,6 +202,16 @@ mod tests {
         );
         assert!(architecture(&elf(8, 1)).is_err());
         assert!(architecture(b"#!/bin/sh").is_err());
+    }
+
+    #[test]
+    fn padding_goes_to_the_end_of_the_program() {
+        let archive = pack(REPOSITORY, &elf(62, 1), "amd64").unwrap();
+        let longer = [elf(62, 1), vec![7; 3]].concat();
+        assert_eq!(
+            padded(&archive, &[7; 3]).unwrap(),
+            pack(REPOSITORY, &longer, "amd64").unwrap()
+        );
     }
 
     #[test]

@@ -356,7 +356,7 @@ fn file_in_volume(node: Node<'_>, volume: &str) -> Result<PathBuf> {
 }
 
 /// Returns bytes that no compression makes fewer.
-fn noise(bytes: u64) -> Result<Vec<u8>> {
+pub fn noise(bytes: u64) -> Result<Vec<u8>> {
     let mut noise = Vec::new();
     File::open("/dev/urandom")?
         .take(bytes)

@@ -3,13 +3,12 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Write;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use shoal_tests::http;
-use shoal_tests::lab::{IMAGE, Lab, Node, repository};
+use shoal_tests::lab::{IMAGE, Lab, Node};
 use shoal_tests::shoal;
 use shoal_tests::wait::wait_until;
 
@@ -18,8 +17,15 @@ use super::{LabArgs, Printer, five_nodes};
 /// Timeout of a request to the API.
 const API_WAIT: Duration = Duration::from_secs(10);
 
-/// Timeout of the scheduler's example, including its build.
-const EXAMPLE_WAIT: Duration = Duration::from_secs(1200);
+/// Timeout until all tasks of a service are assigned.
+const ASSIGN_WAIT: Duration = Duration::from_secs(60);
+
+/// Number of tasks of a large service, and of the clusters in which one is created.
+const MANY_TASKS: usize = 1_000;
+const MANY_ROUNDS: usize = 5;
+
+/// Pause between two lists of its tasks, which would otherwise take the processor from the scheduler.
+const MANY_PAUSE: Duration = Duration::from_millis(10);
 
 /// Number of services that are created one after another.
 const ASSIGN_ROUNDS: usize = 20;
@@ -43,37 +49,6 @@ const API_PATHS: [&str; 7] = [
     "/metrics",
 ];
 
-/// Measures the scheduler alone by running its example. Each result is a line of its output that ends with `a second`.
-pub(crate) fn placement(printer: &Printer) -> Result<()> {
-    let mut command = Command::new("cargo");
-    let profile = std::env::var("SHOAL_BENCH_PROFILE").unwrap_or_else(|_| "dev".to_owned());
-    command
-        .current_dir(repository())
-        .args(["run", "--quiet", "--profile", &profile]);
-    command.args(["--package", "shoal-control", "--example", "placement"]);
-    let printed = shoal::run(command, EXAMPLE_WAIT)?.success()?;
-    let mut figures = 0;
-    for line in printed.lines() {
-        let Some(value) = line
-            .strip_suffix(" a second")
-            .and_then(|line| line.rsplit(' ').next())
-        else {
-            continue;
-        };
-        let what = line.split(':').next().unwrap_or_default().replace(' ', "-");
-        printer.figure(
-            &format!("placement-{what}"),
-            value.parse().with_context(|| line.to_owned())?,
-            "per s",
-            1,
-            None,
-        );
-        figures += 1;
-    }
-    ensure!(figures > 0, "the example printed no figure: {printed}");
-    Ok(())
-}
-
 /// Measures the time from sending `POST /services/create` until the same node lists ten assigned tasks. Also measures
 /// an fsync, for comparison. The nodes reject the tasks, as ten containers that start on the same processors would
 /// delay the answers by ten times as long.
@@ -82,42 +57,56 @@ pub(crate) fn assign(printer: &Printer, args: &LabArgs) -> Result<()> {
     let mut took_ms = Vec::new();
     for round in 0..ASSIGN_ROUNDS {
         let name = format!("assign-{round}");
-        let start = Instant::now();
-        let mount = json!({"Type": "bind", "Source": "/nowhere", "Target": "/data"});
-        create_with(
-            &lab,
-            &name,
-            10,
-            json!({"ContainerSpec": {"Image": IMAGE, "Mounts": [mount]}}),
-        )?;
-        let path = format!(
-            "/tasks?filters={}",
-            http::encoded(&json!({"service": {&name: true}}).to_string())
-        );
-        loop {
-            let tasks = get(&lab, &path)?;
-            let tasks = tasks.as_array().context("tasks are not a list")?;
-            let assigned = tasks
-                .iter()
-                .filter(|task| !shoal::text(task, "NodeID").is_empty());
-            let assigned = assigned
-                .filter_map(|task| task["Slot"].as_u64())
-                .collect::<BTreeSet<_>>()
-                .len();
-            if assigned == 10 {
-                break;
-            }
-            ensure!(
-                start.elapsed() < API_WAIT,
-                "only {assigned} tasks were assigned"
-            );
-        }
-        took_ms.push(start.elapsed().as_secs_f64() * 1000.0);
+        took_ms.push(assign_ms(&lab, &name, 10, Duration::ZERO)?);
         remove(&lab, &name)?;
     }
     printer.spread("assign-10", &took_ms, "ms", &[]);
     printer.spread("fsync", &fsyncs_ms(&lab)?, "ms", &[]);
     Ok(())
+}
+
+/// Measures the same as [`assign`] for a large service. Each round has a new cluster, as the last one is still busy
+/// with rejecting its tasks.
+pub(crate) fn assign_many(printer: &Printer, args: &LabArgs) -> Result<()> {
+    let mut took_ms = Vec::new();
+    for _ in 0..MANY_ROUNDS {
+        let lab = five_nodes(args)?;
+        // A new cluster may not have a holder for each lease yet.
+        std::thread::sleep(Duration::from_secs(3));
+        took_ms.push(assign_ms(&lab, "many", MANY_TASKS, MANY_PAUSE)?);
+    }
+
+    printer.spread(&format!("assign-{MANY_TASKS}"), &took_ms, "ms", &[]);
+    Ok(())
+}
+
+/// Creates a service whose tasks cannot start, and returns the time until each slot has one on a node.
+fn assign_ms(lab: &Lab, name: &str, replicas: usize, pause: Duration) -> Result<f64> {
+    let mount = json!({"Type": "bind", "Source": "/nowhere", "Target": "/data"});
+    let template = json!({"ContainerSpec": {"Image": IMAGE, "Mounts": [mount]}});
+    let filters = http::encoded(&json!({"service": {name: true}}).to_string());
+
+    let start = Instant::now();
+    create_with(lab, name, replicas, template)?;
+    loop {
+        let tasks = get(lab, &format!("/tasks?filters={filters}"))?;
+        let tasks = tasks.as_array().context("tasks are not a list")?;
+        let assigned: BTreeSet<u64> = tasks
+            .iter()
+            .filter(|task| !shoal::text(task, "NodeID").is_empty())
+            .filter_map(|task| task["Slot"].as_u64())
+            .collect();
+        if assigned.len() == replicas {
+            return Ok(start.elapsed().as_secs_f64() * 1000.0);
+        }
+
+        ensure!(
+            start.elapsed() < ASSIGN_WAIT,
+            "only {} tasks were assigned",
+            assigned.len()
+        );
+        std::thread::sleep(pause);
+    }
 }
 
 /// Measures `GET /services?status=true`, the request of `service ls`, while the cluster has 1,000 tasks in ten

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::{Parser, ValueEnum};
+use regex::Regex;
 use serde_json::json;
 use shoal_tests::lab::{Driver, Guard, Lab, LabConfig, hosts};
 use shoal_tests::wait::parse_duration;
@@ -26,11 +27,14 @@ mod ingress;
 mod links;
 mod load;
 mod networks;
+mod placement;
+mod pull;
 mod rollout;
 mod standby;
 mod swarm;
 mod thousand;
 mod throughput;
+mod volume_move;
 mod watch;
 
 use alarms::Disturbance;
@@ -63,6 +67,9 @@ struct Args {
     /// Directory for screenshots taken by 'watch'; none are taken if omitted
     #[arg(long, value_name = "DIRECTORY")]
     pictures: Option<PathBuf>,
+    /// Only the volumes of 'rounds' whose names match: 20000-files, 200000-files, 300mb, 3000mb
+    #[arg(long, value_name = "REGEX")]
+    volumes: Option<Regex>,
     /// Only remove what a killed run left in the directory
     #[arg(long)]
     down: bool,
@@ -78,6 +85,8 @@ enum Name {
     Placement,
     /// Time from the creation of a service until its ten tasks are assigned
     Assign,
+    /// The same for a service of 1,000 tasks
+    AssignMany,
     /// Time to list services with 1,000 tasks through the API
     Ls,
     /// Memory, CPU and traffic of five nodes with one service of ten
@@ -98,6 +107,10 @@ enum Name {
     LoadUpdate,
     /// Time to scale from 10 to 100 running containers
     Scale,
+    /// Time until five nodes run an image of 100 MB that only a registry has
+    Pull,
+    /// Time to move a volume over a fast link: one large file, and many small ones
+    VolumeMove,
     /// Cost of `shoal top` and of the web page for a daemon in a cluster of 20 nodes with 200 tasks
     Watch,
     /// Time until all tasks of a killed node are replaced and answer
@@ -271,8 +284,9 @@ fn run(args: &Args) -> Result<()> {
         .map_or(Name::value_variants().to_vec(), |name| vec![name]);
     for name in names {
         match name {
-            Name::Placement => control::placement(&printer)?,
+            Name::Placement => placement::placement(&printer),
             Name::Assign => control::assign(&printer, &lab)?,
+            Name::AssignMany => control::assign_many(&printer, &lab)?,
             Name::Ls => control::ls(&printer, &lab)?,
             Name::Idle => idle::idle(&printer, &lab)?,
             Name::Memory => idle::memory(&printer, &lab)?,
@@ -283,6 +297,8 @@ fn run(args: &Args) -> Result<()> {
             Name::Update => rollout::update(&printer, &lab, args.swarm)?,
             Name::LoadUpdate => rollout::load_update(&printer, &lab)?,
             Name::Scale => rollout::scale(&printer, &lab, args.swarm)?,
+            Name::Pull => pull::pull(&printer, &lab)?,
+            Name::VolumeMove => volume_move::volume_move(&printer, &lab)?,
             Name::Watch => watch::watch(&printer, &lab, args.pictures.as_deref())?,
             Name::FailoverCrash => failover(Loss::Crash)?,
             Name::FailoverCutKill => failover(Loss::CutThenKill)?,
@@ -298,7 +314,7 @@ fn run(args: &Args) -> Result<()> {
             Name::Networks => networks::networks(&printer, &lab, &args.networks)?,
             Name::Links => links::links(&printer, &lab, &args.links)?,
             Name::Database => database::database(&printer, &lab, args.swarm > 0)?,
-            Name::Rounds => standby::rounds(&printer, &lab)?,
+            Name::Rounds => standby::rounds(&printer, &lab, args.volumes.as_ref())?,
             Name::Standby => standby::standby(&printer, &lab)?,
             Name::LoadKill => load::under_load(&printer, &lab, Loss::Crash)?,
             Name::LoadCut => load::under_load(&printer, &lab, Loss::Cut)?,

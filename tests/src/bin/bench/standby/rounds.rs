@@ -5,7 +5,8 @@ use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
+use regex::Regex;
 use shoal_protocol::docker_api::StandbyStatus;
 use shoal_tests::lab::Lab;
 use shoal_tests::standby::{copies, daemon_counter, read_bytes, wait_for_copies};
@@ -31,7 +32,7 @@ struct Volume {
     busy_megabytes: u64,
 }
 
-pub(crate) fn rounds(printer: &Printer, args: &LabArgs) -> Result<()> {
+pub(crate) fn rounds(printer: &Printer, args: &LabArgs, only: Option<&Regex>) -> Result<()> {
     let many = [20_000, 200_000].map(|files| Volume {
         files,
         busy_megabytes: 1,
@@ -40,16 +41,25 @@ pub(crate) fn rounds(printer: &Printer, args: &LabArgs) -> Result<()> {
         files: 0,
         busy_megabytes,
     });
+
+    let is_chosen = |volume: &Volume| only.is_none_or(|pattern| pattern.is_match(&volume.name()));
+    let many: Vec<Volume> = many.into_iter().filter(is_chosen).collect();
+    let large: Vec<Volume> = large.into_iter().filter(is_chosen).collect();
+    ensure!(
+        !many.is_empty() || !large.is_empty(),
+        "no volume matches --volumes: see --help for their names"
+    );
+
     for kind in setting("SHOAL_STANDBY_FS", "ext4,xfs").split(',') {
-        compare(printer, args, kind, many)?;
-        compare(printer, args, kind, large)?;
+        compare(printer, args, kind, &many)?;
+        compare(printer, args, kind, &large)?;
     }
     Ok(())
 }
 
-fn compare(printer: &Printer, args: &LabArgs, kind: &str, volumes: [Volume; 2]) -> Result<()> {
+fn compare(printer: &Printer, args: &LabArgs, kind: &str, volumes: &[Volume]) -> Result<()> {
     let mut tenth: Option<[f64; 4]> = None;
-    for volume in volumes {
+    for &volume in volumes {
         let lab = cluster_on(args, kind, volume.busy_megabytes)?;
         let values = start(&lab.0, volume).and_then(|()| measure(&lab.0));
         let values = values.inspect_err(|_| lab.print_logs())?;

@@ -29,6 +29,7 @@ mod load;
 mod networks;
 mod placement;
 mod pull;
+mod report;
 mod rollout;
 mod standby;
 mod swarm;
@@ -43,7 +44,7 @@ use alarms::Disturbance;
 #[derive(Debug, Parser)]
 #[command(name = "bench")]
 struct Args {
-    /// Benchmark to run; all if omitted
+    /// Benchmark to run; all but 'report' if omitted
     #[arg(value_enum)]
     name: Option<Name>,
     /// Output format
@@ -77,10 +78,14 @@ struct Args {
     links: links::Options,
     #[command(flatten)]
     networks: networks::Options,
+    #[command(flatten)]
+    report: report::Options,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Name {
+    /// Measure for an hour, beside the peers and the last release, and write the tables of the documentation
+    Report,
     /// Placements per second of the scheduler alone, on 1,000 nodes
     Placement,
     /// Time from the creation of a service until its ten tasks are assigned
@@ -279,11 +284,16 @@ fn run(args: &Args) -> Result<()> {
         return down(&lab);
     }
     let failover = |loss| failover::compare(&printer, &lab, loss, args.rounds, args.swarm);
-    let names = args
-        .name
-        .map_or(Name::value_variants().to_vec(), |name| vec![name]);
+
+    let mut names = Name::value_variants().to_vec();
+    match args.name {
+        Some(name) => names = vec![name],
+        None => names.retain(|name| *name != Name::Report),
+    }
+
     for name in names {
         match name {
+            Name::Report => report::report(&lab, &args.report)?,
             Name::Placement => placement::placement(&printer),
             Name::Assign => control::assign(&printer, &lab)?,
             Name::AssignMany => control::assign_many(&printer, &lab)?,

@@ -119,7 +119,7 @@ pub(crate) fn measure(ways: &[Route], kind: Kind, rounds: usize) -> Result<Vec<M
 }
 
 /// Returns the time that all processors have spent in programs, the kernel and interrupts. Source: proc_stat(5).
-fn busy_seconds() -> Result<f64> {
+pub(crate) fn busy_seconds() -> Result<f64> {
     const TICKS_PER_SECOND: f64 = 100.0;
     let text = std::fs::read_to_string("/proc/stat")?;
     let ticks: Vec<f64> = text

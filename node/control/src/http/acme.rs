@@ -385,9 +385,11 @@ fn next_operation(
     }
 
     if let Some(certificate) = &site.certificate {
-        // A certificate is revoked only once another has replaced it.
+        // A certificate is revoked only once another has replaced it. A renewal that is due comes first, as the CA may
+        // fail the revocation for ever.
         if let Some(chain) = &site.revoke
             && *chain != certificate.chain
+            && now < site.renew_at
         {
             return (Duration::ZERO, Operation::Revoke(chain.clone()));
         }

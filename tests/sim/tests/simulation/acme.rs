@@ -392,6 +392,30 @@ fn a_renewal_window_is_asked_for_again_soon_and_each_attempt_names_the_old_certi
 }
 
 #[test]
+fn a_revocation_that_keeps_failing_holds_up_no_renewal() {
+    let mut world = World::new(11, NAME);
+    world.ca.revocation_failure = Some(Failure {
+        problem: None,
+        detail: "503 Service Unavailable".to_owned(),
+        retry_after: Some(DAY),
+    });
+    world.run_for(HOUR);
+
+    let request = RenewRequest {
+        host: NAME.to_owned(),
+        revoke: true,
+        ..RenewRequest::default()
+    };
+    let write = maintenance::renew(&request, world.store()).unwrap();
+    assert!(world.write(write.unwrap()));
+    world.run_for(DAY);
+    assert_eq!(world.ca.certificates.len(), 2);
+
+    world.run_for(DAY * 65);
+    assert_eq!(world.ca.certificates.len(), 3);
+}
+
+#[test]
 fn a_staging_ca_replaces_no_live_certificate() {
     let mut world = World::new(10, NAME);
     world.run_for(DAY * 2);

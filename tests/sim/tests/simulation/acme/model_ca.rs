@@ -28,6 +28,8 @@ pub struct ModelCa {
     pub limited_requests: usize,
     /// The answer to orders for names that begin with `bad`.
     pub trouble: Option<Failure>,
+    /// The answer to revocations.
+    pub revocation_failure: Option<Failure>,
     /// Number of requests for a renewal window that are still to get no answer.
     pub window_outages: usize,
     /// Number of orders that named the certificate which they replace.
@@ -165,7 +167,11 @@ impl ModelCa {
                     retry_after: None,
                 })
             }
-            Operation::UpdateContact | Operation::Revoke(_) => {
+            Operation::Revoke(_) => Err(self
+                .revocation_failure
+                .clone()
+                .expect("nobody asked for a revocation")),
+            Operation::UpdateContact => {
                 panic!("nobody asked for {:?}", call.operation)
             }
         }

@@ -181,6 +181,18 @@ address_towards() {
 
 source_address() { ip -o route get "$1" 2>/dev/null | sed -n 's/.* src \([^ ]*\).*/\1/p'; }
 
+# Removes what all daemons of a machine share in its kernel, unless one still has a bridge. IP forwarding and the policy
+# that guards it stay, as other programs may have come to rely on them.
+remove_rules() {
+  ! grep -q '^ *shl-' /proc/net/dev || return 0
+  for handle in $(nft --handle list chain ip filter FORWARD 2>/dev/null | sed -n 's/.*ifname "shl-\*" .*accept # handle //p'); do
+    nft delete rule ip filter FORWARD handle "$handle"
+  done
+  if grep -qs '^shoal-container ' /sys/kernel/security/apparmor/profiles; then
+    printf shoal-container >/sys/kernel/security/apparmor/.remove
+  fi
+}
+
 # Removes what an installation has added. Volumes stay unless $1 is "delete".
 uninstall() {
   data=$(data_dir)
@@ -189,6 +201,7 @@ uninstall() {
     ! systemctl cat $unit >/dev/null 2>&1 || systemctl disable --quiet --now $unit
   done
   remove_data "$data" "$1"
+  remove_rules
   remove_programs
   systemctl daemon-reload
   ! getent group shoal >/dev/null || groupdel shoal || echo "kept the group shoal"

@@ -38,6 +38,8 @@ strip -o "$STORY_DIR/bin/shoald" "$SHOAL_BIN_DIR/shoald"
 export PATH=$STORY_DIR/bin:$PATH DOCKER_CONFIG=$STORY_DIR/docker
 unset SHOAL_HOST SHOAL_CONTEXT DOCKER_HOST
 mount -t tmpfs tmpfs /run
+# The machines share this kernel, whose AppArmor profile 'machine rm' must not unload.
+[ ! -e /sys/kernel/security/apparmor/.remove ] || mount --bind /dev/null /sys/kernel/security/apparmor/.remove
 ip link set lo up
 ip link add switch up type bridge
 ip address add 192.0.2.254/24 dev switch

@@ -72,7 +72,8 @@ fn a_node_works_behind_firewalls() -> Result<()> {
 #[ignore = "needs root and an emulator"]
 fn a_node_works_beside_docker_engine() -> Result<()> {
     let flags = ["--with", "docker.io,iptables,python3"];
-    story("containers", &flags, &[package(".deb")?])
+    let script = repository().join("cli/src/commands/machine/remote.sh");
+    story("containers", &flags, &[package(".deb")?, script])
 }
 
 #[test]

@@ -203,6 +203,7 @@ uninstall() {
   remove_data "$data" "$1"
   remove_rules
   remove_programs
+  clean_engine "$1"
   systemctl daemon-reload
   ! getent group shoal >/dev/null || groupdel shoal || echo "kept the group shoal"
   rm -rf --one-file-system /etc/shoal $cache
@@ -228,6 +229,27 @@ remove_data() {
   fi
   find "$1/" -mindepth 1 -delete
   [ -L "$1" ] || mountpoint -q "$1" || rmdir "$1"
+}
+
+engine() { timeout 300 docker --host unix:///var/run/docker.sock "$@"; }
+
+# Removes from Docker Engine what only shoal can have put there: the images that it built, and standby copies if $1 is
+# "delete". Any other volume may be older than shoal, so it is only named.
+clean_engine() {
+  volumes=$(engine volume ls --quiet 2>/dev/null) || return 0
+  for image in $(engine image ls --format '{{.Repository}}:{{.Tag}}' | grep -E ':shoal-[0-9a-f]{12}$'); do
+    engine image rm "$image" >/dev/null 2>&1 || echo "kept the image $image, which Docker Engine did not remove"
+  done
+
+  kept=
+  for volume in $volumes; do
+    if [ "$1" = delete ] && echo "$volume" | grep -qxE 'standby-[0-9a-f]{32}'; then
+      engine volume rm "$volume" >/dev/null
+    else
+      kept="$kept $volume"
+    fi
+  done
+  [ -z "$kept" ] || echo "kept these volumes of Docker Engine:$kept; 'docker volume rm' deletes them"
 }
 
 remove_programs() {

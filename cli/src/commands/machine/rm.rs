@@ -25,7 +25,7 @@ mod evacuate;
     after_long_help = "Volumes that were not moved stay on the machine's disk. After a failure, run the command again."
 )]
 pub(crate) struct RmArgs {
-    /// Delete the volumes and standby copies that are left in /var/lib/shoal
+    /// Delete the standby copies, and the volumes that are left in /var/lib/shoal
     #[arg(long)]
     delete_data: bool,
     /// Go on although tasks or volumes cannot move; on the last machine, end the cluster

@@ -49,7 +49,7 @@ pub(super) struct SocketInfo {
     /// The smoothed round-trip time, which includes delayed acknowledgements.
     pub(super) round_trip: Duration,
     pub(super) segments: Segments,
-    /// True if data waits for the congestion window.
+    /// True if data is unsent or not acknowledged. Whatever is written next arrives only after it and its repairs.
     pub(super) has_backlog: bool,
     /// Time since the last acknowledgement; zero if no data waits for one.
     pub(super) ack_wait: Duration,
@@ -142,7 +142,7 @@ impl Sockets {
                     .saturating_sub(info.tcpi_dsack_dups)
                     .saturating_sub(info.tcpi_retransmits.into()),
             },
-            has_backlog: info.tcpi_notsent_bytes > 0,
+            has_backlog: !is_delivered,
             ack_wait: Duration::from_millis(if is_delivered {
                 0
             } else {

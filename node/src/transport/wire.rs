@@ -136,8 +136,10 @@ pub(super) async fn write<T: Serialize>(
     message: &T,
 ) -> io::Result<()> {
     let frame = Zeroizing::new(codec::encode(message).map_err(io::Error::other)?);
-    stream.write_all(&length(&frame)).await?;
-    stream.write_all(&frame).await?;
+
+    // Two writes would become two packets, and the loss of either would delay the message.
+    let whole = Zeroizing::new([&length(&frame), frame.as_slice()].concat());
+    stream.write_all(&whole).await?;
     stream.flush().await
 }
 

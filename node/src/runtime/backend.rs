@@ -9,6 +9,7 @@ use async_trait::async_trait;
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::Response;
+use shoal_api::snapshot::NodeState;
 use shoal_api::snapshot::source::Source;
 use shoal_api::snapshot::status::{LeaseFacts, LinkFacts, NodeFacts, StatusFacts, with_findings};
 use shoal_api::{
@@ -54,7 +55,7 @@ use zeroize::Zeroizing;
 use super::command::{Command, LoopEnded, LoopHandle, MembershipError};
 use super::member::Member;
 use super::node_state::node_state;
-use super::peer_api::call_peer;
+use super::peer_api::{call_peer, call_ready_peer};
 use super::readiness::NotReadyReason;
 use super::shells::Shells;
 use crate::transport::PeerInfo;
@@ -112,6 +113,12 @@ impl NodeBackend {
             .read_control(move |control, now| control.map(|control| look(control, now)))
             .await;
         seen.map_err(ended)?.ok_or_else(ApiError::not_in_cluster)
+    }
+
+    async fn is_ready(&self, node: NodeId) -> bool {
+        self.read_control(move |control, _| node_state(control, node) == NodeState::Ready)
+            .await
+            .unwrap_or(false)
     }
 
     async fn shells(&self) -> Result<Shells, ApiError> {
@@ -345,7 +352,13 @@ impl ProxyBackend for NodeBackend {
     }
 
     async fn forward(&self, node: NodeId, request: Request) -> Result<Response, ApiError> {
-        call_peer(&self.shells().await?.transport, node, request).await
+        let transport = self.shells().await?.transport;
+
+        // A listing names the node that it could not ask, and must not be held up by it.
+        if request.method().is_safe() {
+            return call_peer(&transport, node, request).await;
+        }
+        call_ready_peer(&transport, node, request, || self.is_ready(node)).await
     }
 }
 

@@ -1,5 +1,8 @@
 //! The node-to-node HTTP API: its client, its server, and the allowlist of routes that peers may call.
 
+use std::fmt::Display;
+use std::time::{Duration, Instant};
+
 use axum::Router;
 use axum::extract::Request;
 use axum::http::Method;
@@ -7,10 +10,16 @@ use axum::response::{IntoResponse, Response};
 use hyper_util::rt::TokioIo;
 use shoal_api::server::listen;
 use shoal_api::{ApiError, FromPeer};
+use shoal_control::dialer::HANDSHAKE_TIMEOUT;
 use shoal_protocol::NodeId;
 use shoal_protocol::token::Role;
 
 use crate::transport::{PeerStream, TransportHandle};
+
+/// Time for which a request waits for a link: as long as a handshake may take.
+const LINK_WAIT_MAX: Duration = HANDSHAKE_TIMEOUT;
+
+const LINK_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Sends a request to the API of another node. Returns as soon as the response begins.
 pub(super) async fn call_peer(
@@ -18,16 +27,49 @@ pub(super) async fn call_peer(
     node: NodeId,
     request: Request,
 ) -> Result<Response, ApiError> {
-    let unreachable = |error: &dyn std::fmt::Display| {
-        ApiError::unavailable(format!("node {node} cannot be reached: {error}"))
-    };
     let stream = transport
         .open_api(node)
         .await
-        .map_err(|error| unreachable(&error))?;
+        .map_err(|error| unreachable(node, &error))?;
+    send_request(stream, node, request).await
+}
+
+/// Like [`call_peer`], but waits for a link to the node as long as `is_ready` says so, up to [`LINK_WAIT_MAX`].
+///
+/// A node is ready without a link while its daemon restarts, or when it has answered a probe and is still being dialled.
+pub(super) async fn call_ready_peer<F: Future<Output = bool>>(
+    transport: &TransportHandle,
+    node: NodeId,
+    request: Request,
+    is_ready: impl Fn() -> F,
+) -> Result<Response, ApiError> {
+    let deadline = Instant::now() + LINK_WAIT_MAX;
+    loop {
+        let error = match transport.open_api(node).await {
+            Ok(stream) => return send_request(stream, node, request).await,
+            Err(error) => error,
+        };
+        if Instant::now() >= deadline || !is_ready().await {
+            return Err(unreachable(node, &error));
+        }
+
+        tracing::debug!(%node, %error, "waiting for a link to a node that is ready");
+        tokio::time::sleep(LINK_RETRY_INTERVAL).await;
+    }
+}
+
+fn unreachable(node: NodeId, error: &dyn Display) -> ApiError {
+    ApiError::unavailable(format!("node {node} cannot be reached: {error}"))
+}
+
+async fn send_request(
+    stream: PeerStream,
+    node: NodeId,
+    request: Request,
+) -> Result<Response, ApiError> {
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
         .await
-        .map_err(|error| unreachable(&error))?;
+        .map_err(|error| unreachable(node, &error))?;
     tokio::spawn(async move {
         // A failure of the connection shows in the response's body.
         let _ = connection.with_upgrades().await;
@@ -35,7 +77,7 @@ pub(super) async fn call_peer(
     let response = sender
         .send_request(request)
         .await
-        .map_err(|error| unreachable(&error))?;
+        .map_err(|error| unreachable(node, &error))?;
     Ok(response.map(axum::body::Body::new))
 }
 

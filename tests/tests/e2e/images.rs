@@ -2,6 +2,7 @@
 
 mod build;
 mod built_code;
+mod load;
 mod pruning;
 pub(crate) mod registry;
 mod spares;

@@ -30,12 +30,16 @@ pub fn run(binary: &Path, output: &Path) -> Result<()> {
 
 /// Returns a larger version of an archive that [`run`] wrote: its program has `padding` at its end, and still runs.
 pub fn padded(archive: &[u8], padding: &[u8]) -> Result<Vec<u8>> {
-    let layer = last_file(archive)?;
-    let mut program = last_file(&layer)?;
+    let mut program = program_of(archive)?;
     program.extend_from_slice(padding);
 
     let architecture = architecture(&program).map_err(|error| anyhow!(error))?;
     pack(REPOSITORY, &program, architecture)
+}
+
+/// Returns the program in an archive that [`run`] wrote.
+pub fn program_of(archive: &[u8]) -> Result<Vec<u8>> {
+    last_file(&last_file(archive)?)
 }
 
 fn last_file(archive: &[u8]) -> Result<Vec<u8>> {

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 use shoal_tests::lab::repository;
+use shoal_tests::pack_image;
 
 /// Texts and their replacements, in the order in which they are applied.
 #[derive(Debug, Clone, Default)]
@@ -22,6 +23,11 @@ impl Machine {
         let total = meminfo.split_whitespace().nth(1).context("no MemTotal")?;
         let memory = total.parse::<u64>()? * 1024;
 
+        // The demo image is compiled here, so its size depends on the compiler.
+        let archive = fs::read(repository().join("target/demo/whoami.tar"))?;
+        let image = pack_image::program_of(&archive)?.len();
+        let megabytes = image as f64 / 1e6;
+
         let paths = vec![
             (cluster.display().to_string(), "<cluster>"),
             (repository().display().to_string(), "<repository>"),
@@ -35,6 +41,15 @@ impl Machine {
             (format!(" {cpus} {memory}"), " <cpus> <memory>"),
             (memory.to_string(), "<memory>"),
             (gibibytes(memory), "<memory>"),
+            (format!("Size = {image}"), "Size = <image size>"),
+            (
+                format!("ago  {}MB", significant(megabytes, 3)),
+                "ago  <image size>",
+            ),
+            (
+                format!("Images  1  1  {}MB", significant(megabytes, 4)),
+                "Images  1  1  <image size>",
+            ),
         ];
         Ok(Self { paths, sizes })
     }
@@ -60,10 +75,13 @@ fn replace(rules: &[(String, &str)], text: &str) -> String {
 
 /// Formats a size as Docker's client does, with four significant digits.
 fn gibibytes(bytes: u64) -> String {
-    let size = bytes as f64 / f64::from(1 << 30);
-    let decimals = 4_usize.saturating_sub(size.trunc().to_string().len());
-    let digits = format!("{size:.decimals$}");
-    format!("{}GiB", digits.trim_end_matches('0').trim_end_matches('.'))
+    format!("{}GiB", significant(bytes as f64 / f64::from(1 << 30), 4))
+}
+
+fn significant(size: f64, digits: usize) -> String {
+    let decimals = digits.saturating_sub(size.trunc().to_string().len());
+    let text = format!("{size:.decimals$}");
+    text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
 #[cfg(test)]

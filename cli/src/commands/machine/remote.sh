@@ -236,7 +236,11 @@ engine() { timeout 300 docker --host unix:///var/run/docker.sock "$@"; }
 # Removes from Docker Engine what only shoal can have put there: the images that it built, and standby copies if $1 is
 # "delete". Any other volume may be older than shoal, so it is only named.
 clean_engine() {
-  volumes=$(engine volume ls --quiet 2>/dev/null) || return 0
+  if ! volumes=$(engine volume ls --quiet 2>/dev/null); then
+    [ ! -d /var/lib/docker/volumes ] || echo "kept all volumes and images of Docker Engine, which does not answer"
+    return 0
+  fi
+
   for image in $(engine image ls --format '{{.Repository}}:{{.Tag}}' | grep -E ':shoal-[0-9a-f]{12}$'); do
     engine image rm "$image" >/dev/null 2>&1 || echo "kept the image $image, which Docker Engine did not remove"
   done

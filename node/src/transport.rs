@@ -35,7 +35,7 @@ use zeroize::Zeroizing;
 use shoal_identity::{Membership, NodeKey};
 
 mod activity;
-mod backpressure;
+mod batching;
 mod behaviour;
 mod bypass;
 mod circuits;

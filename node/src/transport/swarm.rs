@@ -15,7 +15,7 @@ use tokio::io::Interest;
 use tokio::time::timeout;
 
 use super::TransportError;
-use super::backpressure::WithBackpressure;
+use super::batching::WithBatching;
 use super::behaviour::Streams;
 use super::circuits::Circuits;
 use super::handshake_limits::HandshakeLimits;
@@ -77,7 +77,7 @@ pub(super) fn build_swarm(
         .or_transport(circuits)
         .upgrade(Version::V1Lazy)
         .authenticate(noise)
-        .multiplex(WithBackpressure(yamux))
+        .multiplex(WithBatching(yamux))
         .timeout(HANDSHAKE_TIMEOUT)
         .boxed();
     let limits = connection_limits::ConnectionLimits::default()

@@ -11,12 +11,13 @@ const SEARCHED: u64 = 260;
 
 const PARTS: u64 = 4;
 
+fn replayed_seed() -> Option<u64> {
+    std::env::var("SHOAL_SEED").ok()?.parse().ok()
+}
+
 /// Returns the seeds to run: those of a part, or only `SHOAL_SEED` if it is set.
 fn seeds(part: u64) -> Vec<u64> {
-    match std::env::var("SHOAL_SEED")
-        .ok()
-        .and_then(|seed| seed.parse().ok())
-    {
+    match replayed_seed() {
         Some(seed) => vec![seed],
         None => (0..SEEDS).filter(|seed| seed % PARTS == part).collect(),
     }
@@ -108,14 +109,20 @@ fn upgrades_in_any_order_restart_nothing() {
     assert!(upgraded > 0 && back > 0, "the run proves nothing");
 }
 
-/// Runs seeds until one has a violation, and returns that.
-fn first_violation(faults: Faults) -> Option<String> {
-    (0..SEARCHED).find_map(|seed| {
+/// Returns true if some seed has a violation with this text. `SHOAL_SEED` is tried first.
+///
+/// Other violations are passed over, as a missing rule can do harm in several ways: a lease that is granted twice with
+/// one epoch may also leave its second holder unable to write.
+fn finds_violation(faults: Faults, text: &str) -> bool {
+    let mut seeds = replayed_seed().into_iter().chain(0..SEARCHED);
+    seeds.any(|seed| {
         let options = Options {
             faults,
             ..Options::new(seed, 3 + (seed % 7) as usize)
         };
-        workload::run(options).violations.into_iter().next()
+        let violations = workload::run(options).violations;
+        println!("seed {seed}: {violations:?}");
+        violations.iter().any(|violation| violation.contains(text))
     })
 }
 
@@ -125,8 +132,10 @@ fn without_repair_documents_stay_apart() {
         no_repair: true,
         ..Faults::default()
     };
-    let violation = first_violation(faults).expect("lost messages must show");
-    assert!(violation.contains("not settled"), "{violation}");
+    assert!(
+        finds_violation(faults, "not settled"),
+        "lost messages must show"
+    );
 }
 
 #[test]
@@ -143,6 +152,8 @@ fn without_a_restarted_voters_wait_two_nodes_hold_a_lease() {
         no_rollback_detection: true,
         ..Faults::default()
     };
-    let violation = first_violation(faults).expect("a forgotten grant must show");
-    assert!(violation.contains("lease"), "{violation}");
+    assert!(
+        finds_violation(faults, "lease"),
+        "a forgotten grant must show"
+    );
 }

@@ -107,6 +107,8 @@ run_shard-2() {
 
 part shard-3 'emulated machines, and the proofs that checks of models can fail'
 run_shard-3() {
+  # A release is tested with the packages that it ships.
+  local package_profile=dist
   run_selected --profile shard-3
 }
 

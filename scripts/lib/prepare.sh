@@ -51,6 +51,12 @@ build_programs() {
   export SHOAL_BIN_DIR
 }
 
+# Builds the packages, and lets the tests run the programs that are in them.
+build_packages() {
+  scripts/package --all
+  SHOAL_BIN_DIR=$(bin_dir)
+}
+
 # Builds an image of Debian's packages, or of a Dockerfile in tests/images.
 build_image() {
   if [ -d "tests/images/$1" ]; then
@@ -162,7 +168,7 @@ prepare_machine() {
   need journalctl systemd
   prepare_tutorial
   need_newest_client
-  SHOAL_PROFILE=dev stage 'build the packages' scripts/package --all
+  SHOAL_PROFILE=${package_profile:-dev} stage 'build the packages' build_packages
   build_release 147022e
   build_release e5d2c459
 }

@@ -273,6 +273,7 @@ pub fn list_names(directory: &OwnedFd) -> io::Result<Vec<Vec<u8>>> {
         }
     }
     names.sort();
+    names.dedup(); // a name that is removed and made again meanwhile can be read twice
     Ok(names)
 }
 

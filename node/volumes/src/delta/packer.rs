@@ -60,6 +60,9 @@ pub(crate) struct Packer<'a, W: Write> {
     scope: Scope,
     /// By inode, the changed paths of files that have or had several.
     linked: BTreeMap<u64, BTreeSet<Vec<u8>>>,
+    /// The receiver's files that the archive patches or links to. No later entry may remove or replace one, or the
+    /// archive could not be unpacked a second time.
+    pinned: BTreeSet<Vec<u8>>,
     /// The directories that need an entry at the end.
     touched: BTreeSet<Vec<u8>>,
     /// What is left for [`Packer::finish`], so that frozen writers do not wait for it.
@@ -107,6 +110,7 @@ impl<'a, W: Write> Packer<'a, W> {
             snapshot: base,
             scope: Scope::default(),
             linked: BTreeMap::new(),
+            pinned: BTreeSet::new(),
             touched: BTreeSet::new(),
             clones: Vec::new(),
             costly_shadows: Vec::new(),

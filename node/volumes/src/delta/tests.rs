@@ -379,6 +379,54 @@ fn samples_find_each_kind_of_damage() {
     }
 }
 
+/// An archive whose first write lets a writer change the volume.
+struct Interrupted<F> {
+    archive: Vec<u8>,
+    change: Option<F>,
+}
+
+impl<F: FnOnce()> Write for Interrupted<F> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if let Some(change) = self.change.take() {
+            change();
+        }
+        self.archive.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[test]
+fn an_archive_unpacks_twice_although_a_file_was_renamed_after_its_patch() {
+    let mut pair = Pair::new();
+    fs::write(pair.from("file"), "old").unwrap();
+    fs::create_dir(pair.from("later")).unwrap();
+    pair.send();
+    fs::write(pair.from("file"), "new").unwrap();
+
+    let volume = pair.from("");
+    let mut out = Interrupted {
+        archive: Vec::new(),
+        change: Some(|| {
+            fs::hard_link(volume.join("file"), volume.join("later/one")).unwrap();
+            fs::rename(volume.join("file"), volume.join("later/two")).unwrap();
+        }),
+    };
+    let base = pair.snapshot.clone();
+    let mut packer = Packer::new(&volume, base, Purpose::Live, None, &mut out).unwrap();
+    packer.capture(Scope::everything()).unwrap();
+    pair.snapshot = packer.finish().unwrap().snapshot;
+
+    for _ in 0..2 {
+        unpack_volume(&*out.archive, &pair.to(""), false).unwrap();
+    }
+    assert_eq!(fs::read(pair.to("later/two")).unwrap(), b"new");
+    pair.send();
+    assert!(!pair.to("file").exists());
+}
+
 /// Counts flushes.
 struct Flushes(usize);
 

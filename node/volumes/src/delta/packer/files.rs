@@ -312,6 +312,9 @@ impl<W: Write> Packer<'_, W> {
             io::Read::chain(&head[..], &patch.blocks[..]),
         )?;
 
+        if changed.base.is_some() {
+            self.pinned.insert(changed.path.clone());
+        }
         self.changed_bytes += length.max(BLOCK_BYTES as u64);
         patch.is_new = false;
         patch.blocks.clear();

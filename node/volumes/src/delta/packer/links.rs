@@ -46,6 +46,9 @@ impl<W: Write> Packer<'_, W> {
         let mut names = Vec::new();
         for path in paths {
             self.keep_time()?;
+            if self.pinned.contains(&path) {
+                continue; // if a writer has changed it since it was sent, the next pass looks at it
+            }
             if let Some(file) = self.open_if_same(&path, inode)? {
                 opened.get_or_insert(file);
                 names.push(path);
@@ -87,6 +90,7 @@ impl<W: Write> Packer<'_, W> {
             self.out
                 .link(header(&status, EntryType::Link, 0), &path, &first)?;
         }
+        self.pinned.insert(first);
         Ok(())
     }
 

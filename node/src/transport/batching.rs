@@ -161,6 +161,8 @@ impl<C: AsyncWrite + Unpin> AsyncWrite for Batched<C> {
 mod tests {
     use futures::io::BufWriter;
     use futures::{AsyncWriteExt, FutureExt};
+    use tokio::io::AsyncReadExt;
+    use tokio_util::compat::TokioAsyncReadCompatExt;
 
     use super::*;
 
@@ -189,6 +191,20 @@ mod tests {
             sent_frames.push(connection.inner.get_ref().len() / FRAME.len());
         }
         assert_eq!(sent_frames, [0, 0, 0, 4, 4, 4, 4, 8, 8]);
+    }
+
+    #[tokio::test]
+    async fn nothing_is_taken_while_a_batch_waits_for_the_socket() {
+        let (socket, mut far) = tokio::io::duplex(FRAME.len() / 2);
+        let mut connection = Batched::new(BufWriter::with_capacity(256 << 10, socket.compat()));
+        connection.write_all(&FRAME).await.unwrap();
+        for _ in 0..2 {
+            assert!(connection.flush().now_or_never().is_none());
+        }
+        assert!(connection.write(b"more").now_or_never().is_none());
+
+        far.read_exact(&mut [0; FRAME.len() / 2]).await.unwrap();
+        assert_eq!(connection.write(b"more").await.unwrap(), 4);
     }
 
     #[test]

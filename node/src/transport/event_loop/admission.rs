@@ -370,8 +370,8 @@ impl EventLoop {
         let is_probe = purpose == Purpose::Probe && peer.is_ok();
         if is_probe {
             self.report_path(id);
-            self.emit(node, TransportEvent::DataReceived { from: node });
         }
+
         let (state, refusal) = match (purpose, peer) {
             (Purpose::Probe, peer) => (State::Closing, peer.err()),
             // A certificate can only be refreshed on a link, and this connection carries none.
@@ -390,6 +390,13 @@ impl EventLoop {
                 }
             }
         };
+        // The other node takes either answer for a sign of life, so this one must do the same. A node with a new
+        // address is refused for as long as its young link seems to work, and nothing else of it arrives.
+        let is_duplicate = purpose == Purpose::Link && refusal == Some(Refusal::Duplicate);
+        if is_probe || is_duplicate {
+            self.emit(node, TransportEvent::DataReceived { from: node });
+        }
+
         self.set_state(
             id,
             state,

@@ -39,6 +39,42 @@ async fn data_in_a_tunnel_is_a_sign_of_life() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_connection_that_is_refused_as_a_duplicate_is_a_sign_of_life() {
+    let cluster = TestCluster::new();
+    let mut nodes = [
+        cluster.node(Role::Manager).await,
+        cluster.node(Role::Manager).await,
+    ];
+    nodes.sort_by_key(|node| node.id);
+    let [mut lower, mut higher] = nodes;
+    link(&mut lower, &mut higher).await;
+    let first = lower.handle.shared.link(higher.id).unwrap().connection;
+
+    // As if it had lost the link's address, which the other end cannot know.
+    higher
+        .handle
+        .shared
+        .link(lower.id)
+        .unwrap()
+        .set_obsolete(true);
+    let outcome = higher
+        .handle
+        .probe(lower.id, lower.address(), DEADLINE)
+        .await;
+
+    assert_eq!(outcome, ProbeOutcome::Answered);
+    assert_eq!(
+        lower.handle.shared.link(higher.id).unwrap().connection,
+        first
+    );
+    lower
+        .expect("a sign of life", |event| {
+            matches!(event, TransportEvent::DataReceived { .. }).then_some(())
+        })
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stalled_link_is_replaced_and_keeps_its_tunnels() {
     let cluster = TestCluster::new();
     let mut a = cluster.node(Role::Manager).await;

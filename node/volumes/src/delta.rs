@@ -110,6 +110,9 @@ fn open_file(directory: &OwnedFd, name: &[u8]) -> io::Result<Option<(File, Stat)
 
 /// Turns the error for a name that was removed or replaced into `None`.
 fn unless_gone<T>(result: Result<T, impl Into<io::Error>>) -> io::Result<Option<T>> {
+    #[cfg(test)]
+    tests::interleaving::yield_to_writer();
+
     match result.map_err(Into::into) {
         Err(error) if is_gone(&error) => Ok(None),
         other => other.map(Some),

@@ -14,6 +14,7 @@ use shoal_images::archive::pack;
 
 use super::*;
 
+pub(super) mod interleaving;
 mod tracking;
 
 struct Pair {

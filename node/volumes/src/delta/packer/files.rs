@@ -103,23 +103,20 @@ impl<W: Write> Packer<'_, W> {
             self.forget(path);
         }
         if status.st_nlink > 1 || version.is_some_and(|version| version.link != Link::Only) {
-            self.linked
-                .entry(inode)
-                .or_default()
-                .insert(path.to_owned());
+            self.defer_linked(path, status);
             return Ok(());
         }
 
         match open_file(directory, split(path).1)? {
-            Some((file, status)) if status.st_nlink == 1 => {
-                self.changed_file(file, status, path, version.cloned(), Link::Only)
+            // It has got a second name just now. The change log has only that one, so this one must not be forgotten.
+            Some((_, status)) if status.st_nlink > 1 => self.defer_linked(path, &status),
+            Some((file, status)) => {
+                self.changed_file(file, status, path, version.cloned(), Link::Only)?;
             }
-            // It has changed since it was listed, so the next pass looks at it.
-            Some(_) | None => {
-                self.forget(path);
-                Ok(())
-            }
+            // The name has changed since it was listed, so the next pass looks at it.
+            None => self.forget(path),
         }
+        Ok(())
     }
 
     /// Sends the changes of a file. One that has only this name may be sent from a clone, after the thaw.

@@ -17,6 +17,13 @@ use crate::delta::{absolute, join, open_file, split, unless_gone};
 use crate::error::Context;
 
 impl<W: Write> Packer<'_, W> {
+    /// Leaves a changed name for [`Packer::linked_files`].
+    pub(super) fn defer_linked(&mut self, path: &[u8], status: &Stat) {
+        let inode = self.inode(status);
+        let paths = self.linked.entry(inode).or_default();
+        paths.insert(path.to_owned());
+    }
+
     pub(super) fn linked_files(&mut self) -> io::Result<()> {
         let mut files = std::mem::take(&mut self.linked);
         if files.is_empty() {

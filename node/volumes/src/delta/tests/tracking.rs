@@ -143,19 +143,46 @@ fn churn(volume: &Path, random: &mut StdRng) -> io::Result<()> {
     }
 }
 
+fn rounds(usual: u64) -> u64 {
+    match std::env::var_os("SHOAL_MORE_SEEDS") {
+        Some(_) => usual * 30,
+        None => usual,
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn changes_between_the_lookups_of_a_pass_are_all_found() {
+    for kind in ["ext4", "xfs"] {
+        let mut tracked = Tracked::on(kind);
+        for round in 0..rounds(600) {
+            let volume = tracked.pair.from("");
+            let mut random = StdRng::seed_from_u64(round);
+            for _ in 0..10 {
+                let _ = churn(&volume, &mut random);
+            }
+
+            // A calm writer leaves a missed change as it is, and a busy one makes several in a row.
+            let activity = *[0.1, 0.4, 0.8].choose(&mut random).unwrap();
+            let writer = move || {
+                while random.random_bool(activity) {
+                    let _ = churn(&volume, &mut random);
+                }
+            };
+            interleaving::with_writer(writer, || tracked.pass(Purpose::Live));
+            tracked.freeze(&format!("{kind}, round {round}"));
+        }
+    }
+}
+
 #[test]
 #[ignore = "needs root"]
 fn random_changes_are_all_found_without_a_walk() {
-    let rounds = if std::env::var_os("SHOAL_MORE_SEEDS").is_some() {
-        10_000
-    } else {
-        300
-    };
     for kind in ["ext4", "xfs"] {
         let mut tracked = Tracked::on(kind);
         let volume = tracked.pair.from("");
         let mut random = StdRng::seed_from_u64(1);
-        for round in 0..rounds {
+        for round in 0..rounds(300) {
             std::thread::scope(|scope| {
                 scope.spawn(|| {
                     for _ in 0..random.random_range(0..60) {

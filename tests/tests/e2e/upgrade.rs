@@ -23,6 +23,7 @@ mod workloads;
 const V0_1: &str = "147022e";
 const V0_2: &str = "e5d2c459";
 const V0_3: &str = "984fa14";
+const V0_4: &str = "5a561b2";
 
 /// The first release. It shares no cluster with other versions.
 const FIRST: &str = "c7ddfca";
@@ -195,6 +196,12 @@ fn check_requests(
         requests.len()
     );
     Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_cluster_of_0_4_is_upgraded_in_the_same_way() -> Result<()> {
+    upgrade_from(V0_4, Level(5))
 }
 
 #[test]

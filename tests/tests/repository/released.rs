@@ -18,13 +18,14 @@ use shoal_tests::released::since_0_4::PULLED_IMAGE;
 use shoal_tests::released::{Contents, PASSPHRASE, Release, formats};
 
 /// Commits that count as released, with what they lack.
-const RELEASED: [(&str, &[&str]); 5] = [
+const RELEASED: [(&str, &[&str]); 6] = [
     // Its messages are not spoken any more: its daemons are all stopped for the upgrade.
     ("c7ddfca", &["formats.txt", "handshakes.txt", "backup"]),
     ("147022e", &[]),
     ("f75c736", &[]),
     ("e5d2c45", &[]),
     ("984fa14", &[]),
+    ("5a561b2", &[]),
 ];
 
 const FILES: [&str; 7] = [

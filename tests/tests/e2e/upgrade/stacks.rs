@@ -15,7 +15,7 @@ const FILE: &str = "services:
 
 #[test]
 #[ignore = "needs root"]
-fn a_stack_of_the_last_release_keeps_its_tasks_and_its_data() -> Result<()> {
+fn a_stack_of_0_3_keeps_its_tasks_and_its_data() -> Result<()> {
     let old = released_programs(V0_3)?;
     let cluster = cluster(2, Driver::Embedded, |config| {
         config.bin_dir = old;

@@ -1,4 +1,4 @@
-//! A route, a standby copy and a schedule of the last release, which work after each step of an upgrade and of the way
+//! A route, a standby copy and a schedule of version 0.3, which work after each step of an upgrade and of the way
 //! back.
 
 use std::fs;

@@ -118,6 +118,16 @@ compile() {
   cargo build --profile "${SHOAL_PROFILE:-dev}" "${flags[@]}" "$@" >&2
 }
 
+# The flags of Cargo for the decisions and the simulator with all their tests, which are slow without optimisation.
+SIMULATOR=(--package shoal-control --package shoal-sim --features shoal-sim/long)
+
+# Builds the optimised simulator, and prints its path.
+build_simulator() {
+  cargo build --manifest-path "$root/Cargo.toml" --target-dir "$(dirname "$(bin_dir)")" \
+    --profile sim "${SIMULATOR[@]}" --bin sim >&2 &&
+    echo "$(SHOAL_PROFILE=sim bin_dir)/sim"
+}
+
 # Builds these programs, unless SHOAL_BIN_DIR already says where they are.
 need_programs() {
   [ -n "${SHOAL_BIN_DIR:-}" ] || SHOAL_BIN_DIR=$("$root/scripts/build" "$@")

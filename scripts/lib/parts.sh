@@ -3,8 +3,8 @@
 # The profiles in .config/nextest.toml say which tests a level or a shard has. A new test needs no entry here.
 # shellcheck shell=bash disable=SC2034,SC2154 # it shares its variables with scripts/test and stages.sh
 
-CI_PARTS=(lints unit central stories)
-UNPRIVILEGED=(quick lints unit unprivileged simulation compose workflow crates models seeds seeds-large)
+CI_PARTS=(lints unit simulation central stories)
+UNPRIVILEGED=(quick lints unit unprivileged simulation proofs compose workflow crates models seeds seeds-large)
 
 parts=()
 as_user=()
@@ -49,10 +49,10 @@ run_lints() {
   need shellcheck shellcheck
   need_ruff
   check_style
-  stage clippy cargo clippy --workspace --all-targets -- --deny warnings
+  stage clippy cargo clippy --workspace --all-targets --features shoal-sim/long -- --deny warnings
 }
 
-part unit "what 'cargo test' runs: unit and property tests, simulations, rules of the repository"
+part unit "what 'cargo test' runs: unit and property tests, and rules of the repository"
 run_unit() {
   # In a user namespace root's files belong to an ordinary user, who has none of root's privileges.
   local as_user=(unshare --map-user=1000 --map-group=1000)
@@ -84,14 +84,14 @@ run_central() {
   run_ignored --profile central
 }
 
-part stories 'the tutorial, a promotion, ACME, a schedule, a relay, packet paths, Docker, an upgrade, chaos'
+part stories 'the tutorial, the install page, a promotion, ACME, a schedule, a relay, packet paths, Docker, an upgrade, chaos'
 run_stories() {
   build_tests
   prepare_stories
   run_ignored --profile stories
 }
 
-part shard-1 'clusters: membership, services, containers, networks and HTTPS; the dependencies and workflows'
+part shard-1 'clusters: membership, services, containers, networks and HTTPS; the manual; the dependencies and workflows'
 run_shard-1() {
   run_workflow
   run_crates
@@ -110,14 +110,21 @@ run_shard-3() {
   # A release is tested with the packages that it ships.
   local package_profile=dist
   run_selected --profile shard-3
+  run_proofs
 }
 
 # Subjects. Their tests are all in a level or a shard.
 
-part simulation 'the simulated clusters'
+part simulation 'all simulations and model checks, with optimised decisions'
 run_simulation() {
-  build_tests
-  stage tests nextest --workspace -E 'package(shoal-sim)'
+  need_nextest
+  stage tests nextest --cargo-profile sim "${SIMULATOR[@]}"
+}
+
+part proofs 'the proofs that the checks of models can fail'
+run_proofs() {
+  need_nextest
+  stage proofs nextest --cargo-profile sim "${SIMULATOR[@]}" --profile proofs --run-ignored only
 }
 
 part embedded 'the embedded driver, and unit tests that need root'
@@ -147,7 +154,8 @@ subject databases 'volumes that move, and PostgreSQL while machines fail'
 subject standby 'standby copies of three databases while nodes are killed, full disks, frozen tasks'
 subject schedules 'schedules, rebalancing and alerts'
 subject backups "the manual's backups with restic to S3 and SFTP, and the way back"
-subject tutorial 'the commands of the tutorial and their output, on three machines in namespaces'
+subject manual "the commands of the manual's pages and their output, on machines in namespaces"
+part tutorial 'the same for the tutorial alone' "$(e2e ^manual::story::tutorial)"
 subject images 'registries, shared layers, pruning, and starts that fail'
 subject page 'the web page in a browser'
 part programs 'a dozen well-known programs outlive updates, reboots and drains' "$(e2e '^programs::[a-z_]+$')"

@@ -53,11 +53,15 @@ has_nextest() {
   cargo nextest --version >/dev/null 2>&1
 }
 
-build_tests() {
+need_nextest() {
   if ! has_nextest; then
     loudly "no cargo-nextest: installing it"
     cargo install --locked cargo-nextest
   fi
+}
+
+build_tests() {
+  need_nextest
   stage 'build the tests' compile --tests
 }
 
@@ -107,7 +111,7 @@ run_selected() {
 check_profiles() {
   local profile wrong
   list_ignored | sort >"$scratch/ignored"
-  for profile in central stories shard-{1,2,3} ungated; do
+  for profile in central stories shard-{1,2,3} proofs ungated; do
     list_ignored --profile "$profile"
   done | sort >"$scratch/in-profiles"
   wrong=$(comm -3 "$scratch/ignored" "$scratch/in-profiles")

@@ -77,29 +77,30 @@ new_seed() {
 
 part models 'tool: proofs that the checks can fail, and new cases for the properties'
 run_models() {
-  local pure='package(/^shoal-(protocol|control|identity|sim)$/)'
-  build_tests
-  run_ignored -E "$pure"
+  local pure=(--cargo-profile sim "${SIMULATOR[@]}" --package=shoal-{protocol,identity})
+  run_proofs
   PROPTEST_RNG_SEED=$(new_seed)
   export PROPTEST_RNG_SEED
   echo "replay: SHOAL_SEED=$PROPTEST_RNG_SEED scripts/test models"
-  SHOAL_MORE_SEEDS=1 stage 'all decisions' nextest --workspace -E "$pure"
-  PROPTEST_CASES=20000 stage '20,000 cases for each property of plans' nextest --workspace orchestrator::
+  SHOAL_MORE_SEEDS=1 stage 'all decisions' nextest "${pure[@]}"
+  PROPTEST_CASES=20000 stage '20,000 cases for each property of plans' nextest "${pure[@]}" orchestrator::
 }
 
 part seeds 'tool: simulated clusters with new seeds'
 run_seeds() {
-  stage build compile --bin sim
+  local simulator
+  simulator=$(build_simulator)
   for scenario in rivals storm cuts upgrades clocks operator; do
-    stage "$scenario" "$(bin_dir)/sim" "$(new_seed)" --scenario "$scenario" --seconds "$(share 6)"
+    stage "$scenario" "$simulator" "$(new_seed)" --scenario "$scenario" --seconds "$(share 6)"
   done
 }
 
 part seeds-large 'tool: the same with 40 to 300 nodes'
 run_seeds-large() {
-  stage build compile --bin sim
+  local simulator
+  simulator=$(build_simulator)
   for scenario in storm outage; do
-    stage "$scenario" "$(bin_dir)/sim" "$(new_seed)" --scenario "$scenario" --seconds "$(share 2)" --nodes 40 --up-to 300
+    stage "$scenario" "$simulator" "$(new_seed)" --scenario "$scenario" --seconds "$(share 2)" --nodes 40 --up-to 300
   done
 }
 
@@ -107,7 +108,7 @@ part chaos 'tool: malformed requests and faults in a real cluster, with new seed
 run_chaos() {
   prepare_nodes
   stage 'malformed requests' lab fuzz --seed "$(new_seed)" --for "$(share 5)s"
-  stage 'five nodes' lab up 5
+  stage 'five peers' lab up 5 --peers
   for fault in kill cut pause churn; do
     stage "$fault" lab chaos "$fault" --seed "$(new_seed)" --for "$(share 5)s"
   done

@@ -13,6 +13,7 @@ mod disk_rollback;
 mod stray_lineages;
 
 #[test]
+#[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
 fn an_idle_node_wakes_once_for_pings_and_leases() {
     for last_activity in (5_000..6_000).step_by(130) {
         let mut control = single_manager(NodeStatus::default());

@@ -144,6 +144,7 @@ fn a_node_that_refuses_is_dialled_rarely_until_certificates_change() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
 fn failed_attempts_are_rate_limited_across_members() {
     let everybody = |count: u128| {
         (2..count + 2)

@@ -169,7 +169,7 @@ pub(super) fn check_orderable(host: &str, directory: &str) -> Result<(), String>
 
 /// Returns the registered domain of a name, by the Public Suffix List.
 pub(super) fn domain(host: &str) -> &str {
-    psl::domain_str(host).unwrap_or(host)
+    shoal_public_suffix::registered_domain(host).unwrap_or(host)
 }
 
 /// Returns true for Let's Encrypt's staging environment, whose certificates no browser trusts.

@@ -456,6 +456,7 @@ fn leases_are_spread_over_all_nodes() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
 fn no_lease_has_two_holders_whatever_goes_wrong() {
     let mut total = Counts::default();
     for seed in seeds(60) {
@@ -532,6 +533,7 @@ fn the_first_node_holds_everything_at_once() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
 fn shard_leases_move_to_settled_nodes_and_stay_there() {
     for seed in seeds(10) {
         let mut cluster = settled(seed, 3 + u128::from(seed % 3));
@@ -565,6 +567,7 @@ fn the_catalog_lease_stays_with_its_holder_when_a_manager_of_higher_rank_returns
 }
 
 #[test]
+#[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
 fn when_a_node_dies_others_hold_its_leases_right_after_they_end() {
     let mut slowest = Duration::ZERO;
     for seed in seeds(20) {
@@ -601,6 +604,7 @@ fn a_holder_that_leaves_hands_all_leases_over_at_once() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
 fn no_lease_is_lost_while_voters_are_added() {
     for seed in seeds(20) {
         let mut cluster = Cluster::new(seed, 5, Faults::default());
@@ -627,6 +631,7 @@ fn no_lease_is_lost_while_voters_are_added() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
 fn a_voter_that_restarts_interrupts_nobody_elses_lease() {
     for seed in seeds(10) {
         let mut cluster = settled(seed, 3);

@@ -603,6 +603,7 @@ fn any_step() -> impl Strategy<Value = Step> {
 proptest! {
     /// A slot whose task waits for a lost node never gets a second task, whatever fails and whichever holder plans.
     #[test]
+    #[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
     fn no_slot_runs_twice_with_the_wait_policy(steps in proptest::collection::vec(any_step(), 0..60)) {
         let mut world = World::new(4, &node_loss::with_label(1, "a", "shoal.on-node-loss", "wait"));
         for step in steps {
@@ -624,6 +625,7 @@ proptest! {
 
     /// With stop-first order, no planned change makes a slot run twice, even if nodes are slow to act.
     #[test]
+    #[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
     fn with_stop_first_no_slot_runs_twice_unless_a_node_fails(
         steps in proptest::collection::vec(any_step(), 0..60),
         prepares: bool,
@@ -656,6 +658,7 @@ proptest! {
     /// After any sequence of events a plan that was applied leaves nothing to do, and once events stop the desired
     /// tasks run.
     #[test]
+    #[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
     fn plans_are_idempotent_and_converge(steps in proptest::collection::vec(any_step(), 0..60), global: bool) {
         converges(steps, global)?;
     }

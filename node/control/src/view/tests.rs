@@ -12,6 +12,7 @@ fn id(number: u128) -> NodeId {
 }
 
 #[test]
+#[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
 fn loss_and_pauses_alone_never_lead_to_a_verdict() {
     let mut suspicions = 0;
     for seed in 0..20 {

@@ -626,6 +626,7 @@ const BROKEN: [BrokenRule; 10] = [
 ];
 
 #[test]
+#[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
 fn no_interleaving_gives_two_histories_or_carries_out_what_was_refused() {
     let model = Catalog {
         broken: BrokenRule::Nothing,
@@ -652,6 +653,7 @@ fn no_interleaving_gives_two_histories_or_carries_out_what_was_refused() {
 /// Any voter may be recovered at any moment, up to two of them, while the others continue. A live majority may also
 /// start a new lineage.
 #[test]
+#[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
 fn recoveries_never_mix_two_histories() {
     let model = Catalog {
         broken: BrokenRule::Nothing,

@@ -396,6 +396,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
     fn virtual_addresses_are_given_out_in_turn() {
         let (mut control, mut disk) = with_network(r#"{"Name":"ov","Driver":"overlay"}"#);
         let mut given = Vec::new();

@@ -509,6 +509,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
     fn a_standalone_container_has_its_address_as_long_as_it_exists() {
         let mut node = Node::new();
         assert_eq!(node.reserve(1, &[NETWORK]), Some(Ok(vec![address(2)])));

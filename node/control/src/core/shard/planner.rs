@@ -314,6 +314,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
     fn a_service_that_cannot_be_read_keeps_its_tasks_until_it_is_removed() {
         let mut control = single_manager(NodeStatus::default());
         let mut disk = Disk::default();

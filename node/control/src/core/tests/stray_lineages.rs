@@ -61,6 +61,7 @@ fn connect_restored(control: &mut Control, ms: u64) {
 }
 
 #[test]
+#[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
 fn a_live_cluster_ignores_a_restored_backup() {
     let mut control = single_manager(NodeStatus::default());
     let mut disk = Disk::default();

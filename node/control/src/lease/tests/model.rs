@@ -380,6 +380,7 @@ const BOTH: OneLease = OneLease {
 };
 
 #[test]
+#[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
 fn no_interleaving_gives_a_lease_to_two() {
     for model in [DELAYS, RESTARTS, BOTH] {
         let checker = model.checker().spawn_bfs().join();

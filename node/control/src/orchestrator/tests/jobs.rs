@@ -196,6 +196,7 @@ proptest! {
     /// After any sequence of completions, failures, drains and scaling, the limit of concurrent tasks on live nodes
     /// holds, no slot is done twice, and in the end all slots are done.
     #[test]
+    #[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
     fn a_job_keeps_its_limit_and_completes(
         completions in 1u32..7,
         concurrent in 1u32..4,

@@ -604,6 +604,7 @@ impl World {
 
 proptest! {
     #[test]
+    #[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
     fn a_task_has_all_of_its_volumes_after_any_move(incidents in prop::collection::vec(incident(), 1..12)) {
         let version = |replicas, image: usize, volumes| with_volumes(replicas, &image.to_string(), &VOLUMES[..volumes], "");
         let mut volumes = 2;

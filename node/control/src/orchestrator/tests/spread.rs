@@ -191,6 +191,7 @@ proptest! {
     /// The numbers of tasks in the zones, and in the racks of each zone, differ by at most one, at first and after
     /// scaling.
     #[test]
+    #[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
     fn replicas_are_spread_evenly_after_scaling_up_or_down(
         places in proptest::collection::vec((0usize..3, 0usize..3), 1..8),
         first in 0u32..20,

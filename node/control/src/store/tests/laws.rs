@@ -68,6 +68,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
+    #[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
     fn the_store_obeys_the_laws([a, b, c] in histories()) {
         let a = Store::of(&a);
         let b = Store::of(&b);
@@ -76,6 +77,7 @@ proptest! {
     }
 
     #[test]
+    #[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
     fn any_order_of_arrival_gives_the_same_state(
         (there, elsewhere) in proptest::collection::vec(records(), 0..24)
             .prop_flat_map(|records| (Just(records.clone()), Just(records).prop_shuffle()))
@@ -90,6 +92,7 @@ proptest! {
     }
 
     #[test]
+    #[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
     fn digests_kept_up_to_date_equal_digests_of_the_whole_state(
         records in proptest::collection::vec(records(), 0..40), prune: bool
     ) {
@@ -148,6 +151,7 @@ impl Document for StampAlone {
 }
 
 #[test]
+#[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
 fn the_checker_finds_what_broken_merges_break() {
     fn finds<D: Document>() -> bool {
         let mut runner = TestRunner::deterministic();

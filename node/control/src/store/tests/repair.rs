@@ -76,6 +76,7 @@ proptest! {
     /// Each write reaches only some replicas at once, in any order and possibly twice, and replicas sweep at any time.
     /// Anti-entropy has to bring them together.
     #[test]
+    #[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
     fn replicas_agree_after_deltas_and_repair(
         writes in proptest::collection::vec((records(), any::<u8>(), any::<u8>()), 1..60)
     ) {
@@ -134,6 +135,7 @@ fn equal_states_exchange_no_records() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
 fn large_states_take_several_rounds_of_bounded_frames() {
     let mut full = Store::new();
     let spec = format!(r#"{{"Name":"{}"}}"#, "x".repeat(100 * 1024));

@@ -85,6 +85,7 @@ fn a_running_container_keeps_its_address_from_one_that_was_only_created() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
 fn a_task_that_failed_to_start_keeps_its_address_until_it_has_surely_ended() {
     let mut control = single_manager(NodeStatus::default());
     let mut disk = Disk::default();
@@ -166,6 +167,7 @@ fn a_task_that_failed_to_start_keeps_its_address_until_it_has_surely_ended() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
 fn a_task_is_prepared_once_the_record_of_its_service_is_here() {
     let mut control = single_manager(NodeStatus::default());
     let mut disk = Disk::default();
@@ -297,6 +299,7 @@ fn prepared_with(order: [usize; 3], seconds: [u64; 3]) -> Vec<Vec<String>> {
 }
 
 #[test]
+#[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
 fn records_in_any_order_end_in_the_same_container() {
     let want = [vec![], vec![], vec![format!("web.1.{}", TaskId(1))]];
     for order in [

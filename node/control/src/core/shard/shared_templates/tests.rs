@@ -124,6 +124,7 @@ fn bytes(control: &Control) -> (usize, usize) {
 
 /// Shows the sizes with `--no-capture`.
 #[test]
+#[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
 fn a_task_takes_few_bytes_whatever_its_template_is() {
     let mut earlier = boot(status());
     earlier.records.retain(|record| record.key != Key::LEVEL);
@@ -153,6 +154,7 @@ fn a_task_takes_few_bytes_whatever_its_template_is() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
 fn templates_are_shared_once_all_nodes_know_them() {
     let mut earlier = boot(status());
     earlier.records.retain(|record| record.key != Key::LEVEL);
@@ -240,6 +242,7 @@ fn a_template_is_not_written_for_a_slot_that_is_refused() {
 
 /// The earlier holder's disk is gone, and no other node got the template.
 #[test]
+#[cfg_attr(not(feature = "long"), ignore = "slow without optimisation")]
 fn a_new_holder_writes_a_lost_template_again() {
     let mut control = single_manager(status());
     let mut disk = Disk::default();

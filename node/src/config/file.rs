@@ -13,9 +13,10 @@ use std::path::{Path, PathBuf};
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command, FromArgMatches};
+use shoal_protocol::units::Bytes;
 use toml::de::{DeTable, DeValue};
 
-use super::Config;
+use super::{Config, Retention};
 
 /// Configuration file that is read if it exists and no other one is named.
 pub const FILE_DEFAULT: &str = "/etc/shoal/shoald.toml";
@@ -247,7 +248,22 @@ fn is_boolean(argument: &Arg) -> bool {
 }
 
 fn is_number(argument: &Arg) -> bool {
-    argument.get_value_parser().type_id() == TypeId::of::<u64>()
+    let integers = [
+        TypeId::of::<u8>(),
+        TypeId::of::<u16>(),
+        TypeId::of::<u32>(),
+        TypeId::of::<u64>(),
+        TypeId::of::<usize>(),
+    ];
+    integers
+        .iter()
+        .any(|integer| argument.get_value_parser().type_id() == *integer)
+}
+
+/// Returns true for sizes and times, which have a unit unless they are 0 or a number of bytes.
+fn is_quantity(argument: &Arg) -> bool {
+    let parsed = argument.get_value_parser().type_id();
+    parsed == TypeId::of::<Bytes>() || parsed == TypeId::of::<Retention>()
 }
 
 fn is_list(argument: &Arg) -> bool {
@@ -270,10 +286,16 @@ fn arguments(argument: &Arg, value: &DeValue<'_>) -> Result<Vec<String>, String>
             _ => vec![format!("--{key}={on}")],
         }),
         other if is_boolean(argument) => Err(wrong("true or false", other)),
-        DeValue::Integer(number) if is_number(argument) => match number.as_str().parse::<u64>() {
-            Ok(whole) if number.radix() == 10 => Ok(vec![format!("--{key}={whole}")]),
-            _ => Err(wrong("a whole number", value)),
-        },
+        DeValue::Integer(number) if is_number(argument) || is_quantity(argument) => {
+            match number.as_str().parse::<u64>() {
+                Ok(whole) if number.radix() == 10 => Ok(vec![format!("--{key}={whole}")]),
+                _ => Err(wrong("a whole number", value)),
+            }
+        }
+        // Version 0.4.0 took some numbers only in quotes.
+        DeValue::String(text) if is_number(argument) && text.parse::<u64>().is_ok() => {
+            Ok(vec![format!("--{key}={text}")])
+        }
         other if is_number(argument) => Err(wrong("a whole number", other)),
         DeValue::Array(values) if is_list(argument) => values
             .iter()
@@ -352,11 +374,9 @@ impl Loaded {
                     .into_iter()
                     .collect()
             } else if is_number(argument) {
-                self.matches
-                    .get_one::<u64>(id)
-                    .map(u64::to_string)
-                    .into_iter()
-                    .collect()
+                let raw = self.matches.get_raw(id).into_iter().flatten();
+                let numbers = raw.filter_map(|value| value.to_str()?.parse::<u64>().ok());
+                numbers.map(|number| number.to_string()).collect()
             } else {
                 let raw = self.matches.get_raw(id).into_iter().flatten();
                 raw.map(|value| quoted(&value.to_string_lossy())).collect()
@@ -492,6 +512,44 @@ mod tests {
             (second.config.tls, second.config.driver),
             (true, first.config.driver)
         );
+    }
+
+    #[test]
+    fn every_number_is_read_with_or_without_quotes_and_printed_without() {
+        let peer = "join = 'seeds.example'\ncluster-secret-file = 'secret'";
+        let command = Config::command();
+        // Chosen by the help, so that a flag of an integer type that `is_number` lacks fails here.
+        let has_number = |argument: &&Arg| {
+            let names = argument.get_value_names().unwrap_or_default();
+            names
+                .iter()
+                .any(|name| ["N", "NODES", "PERCENT", "PORT", "SECONDS"].contains(&name.as_str()))
+        };
+        let keys: Vec<_> = settings(&command)
+            .filter(has_number)
+            .filter_map(Arg::get_long)
+            .collect();
+        assert!(keys.contains(&"bootstrap-expect") && keys.contains(&"wireguard-port"));
+
+        for key in keys {
+            for value in ["7", "'7'"] {
+                let text = format!("{key} = {value}\n{peer}");
+                let printed = loaded(&text, &[], &[]).unwrap().effective();
+                assert!(
+                    printed.contains(&format!("{key} = 7 #")),
+                    "{text}\n{printed}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn a_size_or_a_time_of_zero_needs_no_quotes() {
+        let config = loaded("log-archive-size = 0\nimage-retention = 0", &[], &[])
+            .unwrap()
+            .config;
+        assert_eq!(config.log_archive_size.0, 0);
+        assert_eq!(config.image_retention, Retention(None));
     }
 
     #[test]

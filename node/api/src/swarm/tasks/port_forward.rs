@@ -3,6 +3,7 @@
 //! The connection goes to the task's address, not to its loopback, which many databases trust without a password.
 
 use std::io;
+use std::net::IpAddr;
 use std::num::NonZeroU16;
 use std::time::Duration;
 
@@ -12,6 +13,8 @@ use axum::response::Response;
 use serde::Deserialize;
 use shoal_network::overlay::connect_from;
 use shoal_protocol::TaskState;
+use shoal_protocol::value::TaskReport;
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::proxy;
@@ -48,25 +51,14 @@ async fn connect_locally(
     if task.state() != TaskState::Running {
         return Err(proxy::not_running(&name, &task));
     }
-    let Some((pid, address)) = task
-        .report
-        .and_then(|report| Some((report.pid, report.address?)))
-    else {
+    let Some(report) = task.report.filter(|report| report.address.is_some()) else {
         let text =
             format!("task {name} has no address: it is unhealthy, or has no network of its own");
         return Err(ApiError::new(StatusCode::CONFLICT, text));
     };
 
-    let connect = async {
-        let stream = timeout(
-            CONNECT_TIMEOUT,
-            connect_from(pid, (address, port.get()).into()),
-        )
-        .await??;
-        stream.set_nodelay(true)?;
-        io::Result::Ok(stream)
-    };
-    match connect.await {
+    let connected = timeout(CONNECT_TIMEOUT, connect_to_task(&report, port.get())).await;
+    match connected.unwrap_or_else(|elapsed| Err(elapsed.into())) {
         Ok(stream) => Ok(client.accept(stream)),
         Err(error) => Err(ApiError::new(
             StatusCode::CONFLICT,
@@ -75,4 +67,23 @@ async fn connect_locally(
             ),
         )),
     }
+}
+
+/// Connects from inside a task to the first of its addresses at which it listens.
+///
+/// Its addresses in networks come first. A task that has some usually lacks the address by which its node reaches it,
+/// because the router translates that one.
+async fn connect_to_task(report: &TaskReport, port: u16) -> io::Result<TcpStream> {
+    let in_networks = report.networks.values().copied().map(IpAddr::V4);
+    let mut first_error = None;
+    for address in in_networks.chain(report.address) {
+        match connect_from(report.pid, (address, port).into()).await {
+            Ok(stream) => {
+                stream.set_nodelay(true)?;
+                return Ok(stream);
+            }
+            Err(error) => first_error = first_error.or(Some(error)),
+        }
+    }
+    Err(first_error.unwrap_or_else(|| io::ErrorKind::AddrNotAvailable.into()))
 }

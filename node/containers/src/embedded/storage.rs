@@ -114,6 +114,7 @@ impl Storage {
         let data_dir = data_dir
             .canonicalize()
             .map_err(failed("failed to find the data directory"))?;
+        volumes::empty_trash(&data_dir);
         let containers = data_dir.join("containers");
         let bundles = bundle::list(&containers).map_err(failed("failed to list containers"))?;
         let used = bundles

@@ -20,6 +20,10 @@ use crate::embedded::error::blocking;
 use crate::embedded::volumes::device::Device;
 use crate::embedded::volumes::{DIRECTORY, VolumeDir, VolumeRecord};
 
+/// Name of the directory for removed volumes. It is among the volumes, which may have a file system of their own, since
+/// a rename cannot leave that. No volume can have this name.
+const TRASH: &str = ".trash";
+
 #[async_trait]
 impl Volumes for Storage {
     async fn volumes(&self, sizes: bool) -> Result<Vec<VolumeInfo>, DriverError> {
@@ -160,8 +164,29 @@ impl Volumes for Storage {
     }
 }
 
-/// Moves a volume out of the directory of all volumes, atomically. Returns its new path, or the reason why it stays. If
-/// the files are not deleted there, the next start of the daemon removes them as a leftover.
+/// Deletes the removed volumes that an earlier run of the daemon has left. That may take minutes, so it happens in the
+/// background.
+pub(super) fn empty_trash(data_dir: &Path) {
+    let Ok(entries) = fs::read_dir(data_dir.join(DIRECTORY).join(TRASH)) else {
+        return;
+    };
+    let leftovers: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
+    if leftovers.is_empty() {
+        return;
+    }
+
+    tracing::info!(
+        count = leftovers.len(),
+        "deleting the files of removed volumes"
+    );
+    std::thread::spawn(move || {
+        for leftover in leftovers {
+            discard(&leftover);
+        }
+    });
+}
+
+/// Moves a volume to the trash, atomically. Returns its new path, or the reason why it stays.
 fn move_to_trash(
     volumes: &Path,
     containers: &Path,
@@ -183,10 +208,13 @@ fn move_to_trash(
     if !users.is_empty() {
         return Ok(Err(VolumeRemoval::InUse(users)));
     }
+
+    let trash = volumes.join(TRASH);
     let since = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
-    let trash = containers.join(format!("removed-volume-{since}"));
-    fs::rename(&volume.0, &trash)?;
-    Ok(Ok(trash))
+    let removed = trash.join(since.to_string());
+    fs::create_dir_all(&trash)?;
+    fs::rename(&volume.0, &removed)?;
+    Ok(Ok(removed))
 }
 
 fn list_volumes(directory: &Path, sizes: bool) -> io::Result<Vec<VolumeInfo>> {
@@ -272,8 +300,8 @@ mod tests {
             );
         }
         let taken = move_to_trash(&volumes, &containers, "a").unwrap().unwrap();
-        assert!(taken.join("_data/b").is_dir() && taken.parent() == Some(&containers));
-        assert_eq!(fs::read_dir(&volumes).unwrap().count(), 0);
+        assert!(taken.join("_data/b").is_dir() && taken.starts_with(&volumes));
+        assert!(list_volumes(&volumes, false).unwrap().is_empty());
     }
 
     #[test]

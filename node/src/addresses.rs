@@ -63,6 +63,24 @@ impl Addresses {
             .ok_or("could not find the system's IP address - specify one with --advertise-addr")?;
         Ok(Self { listen, advertised })
     }
+
+    /// Returns true if an address leads to this node. The advertised one counts even if no interface has it, because a
+    /// machine behind NAT may be unable to reach itself there.
+    pub fn leads_here(&self, address: SocketAddr, machine: &Machine) -> bool {
+        if address == self.advertised || address == self.listen {
+            return true;
+        }
+        self.listen.ip().is_unspecified()
+            && address.port() == self.listen.port()
+            && machine.has(address.ip())
+    }
+}
+
+impl Machine {
+    /// Returns true if an address belongs to this machine.
+    pub fn has(&self, ip: IpAddr) -> bool {
+        ip.is_loopback() || self.interfaces.iter().any(|(_, own)| *own == ip)
+    }
 }
 
 /// Reads an IP address or the name of an interface. The port is that of `default` unless the text has one. Returns
@@ -121,6 +139,33 @@ mod tests {
     use clap::Parser;
 
     use super::*;
+
+    #[test]
+    fn every_address_on_which_the_node_listens_leads_to_it() {
+        let machine = Machine {
+            interfaces: [("public", "192.0.2.1"), ("private", "10.0.0.1")]
+                .map(|(name, ip)| (name.to_owned(), ip.parse().unwrap()))
+                .to_vec(),
+            ..Machine::default()
+        };
+        for (listen, seed, want) in [
+            ("0.0.0.0:2377", "10.0.0.1:2377", true),
+            ("0.0.0.0:2377", "127.0.1.1:2377", true),
+            ("0.0.0.0:2377", "203.0.113.1:2377", true),
+            ("0.0.0.0:2377", "10.0.0.2:2377", false),
+            ("0.0.0.0:7001", "127.0.0.1:7001", true),
+            ("0.0.0.0:7001", "127.0.0.1:7002", false),
+            ("127.0.0.1:2377", "127.0.0.1:2377", true),
+            ("127.0.0.1:2377", "127.0.0.2:2377", false),
+        ] {
+            let addresses = Addresses {
+                listen: listen.parse().unwrap(),
+                advertised: "203.0.113.1:2377".parse().unwrap(),
+            };
+            let got = addresses.leads_here(seed.parse().unwrap(), &machine);
+            assert_eq!(got, want, "{seed} with {listen}");
+        }
+    }
 
     #[test]
     fn given_addresses_override_the_daemons_flags() {

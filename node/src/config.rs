@@ -19,7 +19,9 @@ use shoal_protocol::units::{Bytes, Nanos};
 
 use shoal_api::server::listen::TlsFiles;
 
+pub mod credentials;
 pub mod file;
+pub mod preflight;
 
 /// Default port for connections between nodes; the same as in Docker Swarm.
 pub const PORT_DEFAULT: u16 = 2377;
@@ -133,7 +135,8 @@ pub struct Config {
         value_name = "IP:PORT")]
     pub listen_addr: SocketAddr,
 
-    /// Advertised address [default: the listen address, or the address of the default route]
+    /// Advertised address [default: the listen address; or else the address from which a peer reaches its seeds, or
+    /// that of the default route]
     #[arg(long, env = "SHOALD_ADVERTISE_ADDR", value_name = "IP[:PORT]")]
     pub advertise_addr: Option<Address>,
 
@@ -568,6 +571,11 @@ impl Config {
             host.to_string().replace("/var/run/", "/run/")
                 == self.docker_host.replace("/var/run/", "/run/")
         })
+    }
+
+    /// Returns the path of the file with this node's ID, which exists while the node is in a cluster.
+    pub fn node_id_file(&self) -> PathBuf {
+        self.data_dir.join("node-id")
     }
 
     /// Returns the labels by key.

@@ -8,7 +8,7 @@ use clap::CommandFactory;
 use shoal_api::server::listen::Tls;
 use shoal_containers::embedded::shutdown::stop_all;
 use shoal_node::config::file::{LoadError, Loaded, load};
-use shoal_node::config::{Config, LogFormat, ShowConfig};
+use shoal_node::config::{Config, LogFormat, ShowConfig, preflight};
 use shoal_node::{log_targets, main_thread};
 use shoal_volumes::standby::{freezer, watchdog};
 use tracing_subscriber::EnvFilter;
@@ -149,9 +149,14 @@ fn show(loaded: &Loaded, wants_text: bool) -> ExitCode {
     }
     if wants_text && !loaded.is_check() {
         print(loaded.effective());
-    } else {
-        eprintln!("configuration OK");
+        return ExitCode::SUCCESS;
     }
+
+    if let Err(error) = preflight::check(config) {
+        eprintln!("shoald: {:#}", anyhow::Error::new(error));
+        return ExitCode::from(2);
+    }
+    eprintln!("configuration OK");
     ExitCode::SUCCESS
 }
 

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -18,7 +17,6 @@ use shoal_api::{self, DockerProxy, EventBus, InitOptions, Metrics};
 use shoal_containers::driver::Capacity;
 use shoal_containers::embedded::LazyStorage;
 use shoal_containers::log_archive::LogArchive;
-use shoal_identity::PeerSecret;
 use shoal_network::systemd;
 use shoal_protocol::Time;
 use shoal_protocol::value::NodeStatus;
@@ -28,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use crate::addresses::{Addresses, Machine};
-use crate::config::Config;
+use crate::config::{Config, credentials};
 use crate::dedicated_runtime::DedicatedRuntime;
 use crate::disk::{self, Disk, Loaded};
 use crate::ingress::Forwarders;
@@ -61,6 +59,7 @@ mod shutdown;
 mod spare_images;
 mod standalone;
 mod standby_checks;
+mod volume_disk;
 mod volume_sources;
 
 use command::{Command, LoopHandle, TracedCommand};
@@ -152,6 +151,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         status,
         is_locked,
         missing,
+        may_found: config.bootstrap_expect.is_some(),
         storage: storage.clone(),
         is_output_open,
         log_archive: log_archive.clone(),
@@ -220,16 +220,6 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     outcome?;
     tracing::info!("ended; tasks keep running and are adopted at the next start");
     Ok(())
-}
-
-/// Reads a token or a secret from a file, as any editor saves it.
-fn read_text(file: &Path) -> anyhow::Result<String> {
-    let failed = || format!("failed to read {}", file.display());
-    let bytes = std::fs::read(file).with_context(failed)?;
-    Ok(shoal_protocol::text::decode(&bytes)
-        .with_context(failed)?
-        .trim()
-        .to_owned())
 }
 
 /// Returns the store of images and volumes, which is opened on first use.
@@ -323,6 +313,10 @@ impl Daemon {
     /// Begins or resumes the membership that the configuration or the disk asks for.
     async fn enter_cluster(&mut self, loaded: Loaded) -> anyhow::Result<()> {
         let is_member = loaded.cluster.is_some();
+        if !is_member && let Some(file) = self.config.cluster_secret_file.clone() {
+            return Ok(self.join_as_peer(file)?);
+        }
+
         self.addresses = addresses::choose(&self.config, &self.settings, is_member)
             .map_err(anyhow::Error::msg)?;
         if is_member {
@@ -332,14 +326,9 @@ impl Daemon {
             self.init(InitOptions::default(), None)
                 .await
                 .map_err(|error| anyhow::anyhow!("{error}"))
-        } else if let Some(file) = &self.config.cluster_secret_file {
-            let secret = PeerSecret::from_text(&read_text(file)?)
-                .with_context(|| format!("failed to read {}", file.display()))?;
-            self.join_as_peer(secret);
-            Ok(())
         } else {
-            let token = self.token()?;
-            Ok(self.join(&token, None)?)
+            self.join(credentials::token(&self.config)?, None);
+            Ok(())
         }
     }
 
@@ -350,16 +339,8 @@ impl Daemon {
             return self.resume(stored).await;
         }
         tracing::warn!("this node's certificate has expired: joining again as the same member");
-        let token = self.token()?;
-        Ok(self.join(&token, Some(stored))?)
-    }
-
-    fn token(&self) -> anyhow::Result<String> {
-        match (&self.config.token, &self.config.token_file) {
-            (Some(token), _) => Ok(token.clone()),
-            (None, Some(file)) => read_text(file),
-            (None, None) => anyhow::bail!("--join needs --token or --token-file"),
-        }
+        self.join(credentials::token(&self.config)?, Some(stored));
+        Ok(())
     }
 
     /// Handles one input. Returns false when the daemon has to exit.

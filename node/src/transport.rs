@@ -16,7 +16,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -63,7 +63,7 @@ pub(crate) mod wire;
 pub use self::join_messages::{JOIN_PEERS_MAX, JoinRefusal, JoinReply, JoinRequest, Renewed};
 pub(crate) use event_loop::outdated_message;
 pub use join::{DECISION_TIMEOUT, JoinError, RenewError, resolve};
-pub use peer::{PeerRequest, PeerResponse, Seed, Standing};
+pub use peer::{PeerRequest, PeerResponse, Seed, SeedError, Standing};
 pub use secret::{SecretError, SecretKind};
 pub use silence::Patience;
 pub use stream::PeerStream;
@@ -77,6 +77,9 @@ pub const PORT_DEFAULT: u16 = 2377;
 /// Timeout for opening a stream to a linked node.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Time for which a call from another cluster is reported. Members dial a missing member more often than that.
+const FOREIGN_CALL_MEMORY: Duration = Duration::from_secs(30);
+
 /// Upper bound on commands that wait for the event loop. Callers wait while there are more.
 const COMMANDS_MAX: usize = 256;
 
@@ -86,7 +89,8 @@ pub struct TransportConfig {
     pub key: NodeKey,
     /// Address to listen on. Port 0 lets the system choose.
     pub listen: SocketAddr,
-    /// Address at which other nodes reach this one. Port 0 stands for the port that it listens on.
+    /// Address at which other nodes reach this one. Port 0 stands for the port that it listens on. The IP address
+    /// is unspecified while the node has not chosen one.
     pub advertise: SocketAddr,
     /// This node's membership, if it is in a cluster; see also [`TransportHandle::set_membership`].
     pub membership: Option<Membership>,
@@ -155,6 +159,11 @@ pub enum TransportEvent {
         request: PeerRequest,
         /// Receives the answer.
         reply: oneshot::Sender<PeerResponse>,
+    },
+    /// A node that claims to be a member of a cluster has dialled this one, which is in none.
+    MemberCalled {
+        /// The source address of the connection, with the port that the node advertises.
+        address: SocketAddr,
     },
     /// A linked node wants a new certificate. Reported only on managers.
     Renew {
@@ -289,6 +298,12 @@ impl TransportHandle {
     /// Returns the address that other nodes are told to dial.
     pub fn advertise_address(&self) -> SocketAddr {
         self.shared.advertise
+    }
+
+    /// Returns the address of a member of another cluster that has dialled this node recently.
+    pub fn foreign_caller(&self) -> Option<IpAddr> {
+        let (address, called) = (*self.shared.foreign_caller.lock())?;
+        (called.elapsed() < FOREIGN_CALL_MEMORY).then_some(address)
     }
 
     /// Returns a node if it is linked.

@@ -1,8 +1,9 @@
-//! Decides whether a peer that is in no cluster founds one. `docs/design/peers.md` has the reasons.
+//! Decides whether a peer that is in no cluster creates one. `docs/design/peers.md` has the reasons.
 //!
-//! Each peer asks all of its seeds again and again, and tells those that ask which nodes it found there. A cluster is
-//! founded only if *every* seed answers that it is in none, and has found the same nodes. The one with the lowest ID
-//! does it, and the others then find a member among their seeds.
+//! Each peer polls all of its seeds, and tells the peers that poll it which nodes it found there. A cluster is created
+//! only if *every* seed answers that it is in none and has found the same nodes, and no member of an existing cluster
+//! is calling. Of the seeds with `bootstrap-expect`, the one with the lowest ID creates it. The others then find a
+//! member among their seeds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -17,6 +18,16 @@ pub const FOUNDERS_MIN: usize = 2;
 /// cluster on the strength of this one's answer.
 const SEED_MEMORY: Duration = Duration::from_secs(60);
 
+/// Time for which the founder listens before it creates a cluster. It is longer than the longest backoff with which
+/// members [dial](crate::dialer) a missing member.
+const LISTEN_PERIOD: Duration = Duration::from_secs(6);
+
+/// Time for which a contact with a member of an existing cluster prevents the creation of another.
+const MEMBER_MEMORY: Duration = Duration::from_secs(30);
+
+/// Upper bound on the members that are remembered. One is enough to prevent a cluster, so more are ignored.
+const MEMBERS_MAX: usize = 8;
+
 /// What was found at the address of a seed, if it is no member of a cluster with the same secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
@@ -28,14 +39,26 @@ pub enum Answer {
         node: NodeId,
         /// What [`Founding::found`] returns there.
         found: BTreeSet<NodeId>,
+        /// True if the node has `bootstrap-expect`.
+        may_found: bool,
     },
     /// Nothing that can be relied on, and why. There may be a cluster.
     Unknown(String),
 }
 
-/// The reason why a peer does not found a cluster now.
+/// The reason why a peer does not create a cluster now.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Wait {
+    /// A member of a cluster has called this node, or has answered it.
+    #[error(
+        "not creating a cluster, because the node at {address} is a member of an existing one; to join that cluster, \
+         use its cluster secret, and run 'shoal recover' there if it has lost its quorum; to start a new cluster, run \
+         'shoal leave --force' there or stop its daemon, and restart this one"
+    )]
+    Member {
+        /// Its address.
+        address: SocketAddr,
+    },
     /// A seed may be in a cluster.
     #[error("waiting for the seed {address}: {reason}")]
     Seed {
@@ -45,22 +68,53 @@ pub enum Wait {
         reason: String,
     },
     /// The seeds are too few.
-    #[error("waiting for {expected} founders, of which the seeds lead to {found}")]
+    #[error(
+        "waiting for {expected} seeds (bootstrap-expect), but the addresses in 'join' lead to {found}; check \
+         'join', and that advertise-addr is not the address of another seed"
+    )]
     Founders {
         /// Number of nodes at the addresses of the seeds.
         found: usize,
         /// Number of founders that was asked for.
         expected: usize,
     },
-    /// A seed has not found the same nodes.
-    #[error("waiting for the seed {address} to find the same founders; all need the same seeds")]
+    /// A seed has an obstacle of its own.
+    #[error(
+        "waiting for the seed {address}, which is waiting too; run 'shoal node ls' there to see why"
+    )]
+    Blocked {
+        /// Its address.
+        address: SocketAddr,
+    },
+    /// A seed has found other nodes.
+    #[error(
+        "waiting for the seed {address}, which has found other seeds; give all nodes the same 'join', and run \
+         'shoal node ls' there"
+    )]
     Agreement {
         /// Its address.
         address: SocketAddr,
     },
+    /// No seed may create a cluster.
+    #[error(
+        "no seed is in a cluster, and none has bootstrap-expect; set it in the seeds' shoald.toml and restart them"
+    )]
+    NoFounder,
     /// Another node is the founder.
-    #[error("waiting for a seed with bootstrap-expect to found the cluster")]
-    Founder,
+    #[error(
+        "waiting for the seed {address} to create the cluster; if that takes more than ten seconds, run \
+         'shoal node ls' there to see why"
+    )]
+    Founder {
+        /// Its address.
+        address: SocketAddr,
+    },
+    /// This node is the founder, but its name no longer resolves to it.
+    #[error("waiting for the names in 'join' to resolve to this node again")]
+    NotASeed,
+    /// This node is the founder, and has only just started.
+    #[error("all seeds are up; listening for members of an existing cluster before creating one")]
+    Listening,
 }
 
 /// A peer's search for its cluster.
@@ -69,85 +123,155 @@ pub struct Founding {
     me: NodeId,
     /// The number of founders; `None` if this node only joins.
     expected: Option<usize>,
+    started: Time,
     /// The addresses of the seeds, each with the time at which it was last resolved.
     seeds: BTreeMap<SocketAddr, Time>,
     resolved_at: Time,
+    /// The addresses of members of existing clusters, each with the time of the last contact.
+    members: BTreeMap<SocketAddr, Time>,
     found: BTreeSet<NodeId>,
 }
 
 impl Founding {
     /// Begins the search of the node `me`.
-    pub fn new(me: NodeId, expected: Option<usize>) -> Self {
+    pub fn new(me: NodeId, expected: Option<usize>, now: Time) -> Self {
         Self {
             me,
             expected,
+            started: now,
             seeds: BTreeMap::new(),
-            resolved_at: Time(0),
+            resolved_at: now,
+            members: BTreeMap::new(),
             found: BTreeSet::new(),
         }
     }
 
-    /// Takes the addresses to which all seeds resolve now, and returns those to ask.
+    /// Records a contact with a node that claims to be a member of a cluster. The claim is not verified: the member
+    /// may be behind NAT, or its cluster may have a newer secret.
+    pub fn on_member(&mut self, address: SocketAddr, now: Time) {
+        if self.members.len() < MEMBERS_MAX || self.members.contains_key(&address) {
+            self.members.insert(address, now);
+        }
+        self.found.clear();
+    }
+
+    /// Takes the addresses to which all seeds resolve now. Returns the addresses to ask: the seeds, and the members
+    /// that have called.
     pub fn begin_round(
         &mut self,
         resolved: impl IntoIterator<Item = SocketAddr>,
         now: Time,
-    ) -> Vec<SocketAddr> {
+    ) -> BTreeSet<SocketAddr> {
         self.resolved_at = now;
         self.seeds
             .extend(resolved.into_iter().map(|address| (address, now)));
         self.seeds
             .retain(|_, resolved| now.since(*resolved) < SEED_MEMORY);
-        self.seeds.keys().copied().collect()
+        self.members
+            .retain(|_, contact| now.since(*contact) < MEMBER_MEMORY);
+
+        self.seeds
+            .keys()
+            .chain(self.members.keys())
+            .copied()
+            .collect()
     }
 
-    /// Takes the answer of each of those addresses. Succeeds if this node has to found the cluster, before it answers
+    /// Takes the answer of each of those addresses. Succeeds if this node has to create the cluster, before it answers
     /// anybody else.
-    pub fn end_round(&mut self, answers: &BTreeMap<SocketAddr, Answer>) -> Result<(), Wait> {
+    pub fn end_round(
+        &mut self,
+        answers: &BTreeMap<SocketAddr, Answer>,
+        now: Time,
+    ) -> Result<(), Wait> {
         self.found.clear();
-        let mut found = BTreeSet::new();
-        for &address in self.seeds.keys() {
-            let unknown = |reason: &str| Wait::Seed {
-                address,
-                reason: reason.to_owned(),
-            };
-            found.insert(match answers.get(&address) {
-                Some(Answer::Me) => self.me,
-                Some(Answer::Waiting { node, .. }) => *node,
-                Some(Answer::Unknown(reason)) => return Err(unknown(reason)),
-                None => return Err(unknown("it was not asked")),
-            });
-        }
-        self.found = found;
+        self.found = self.nodes_at_seeds(answers)?;
 
-        let expected = self.expected.ok_or(Wait::Founder)?.max(FOUNDERS_MIN);
-        if self.found.len() < expected {
-            return Err(Wait::Founders {
-                found: self.found.len(),
-                expected,
-            });
-        }
-        let differs = |answer: &Answer| matches!(answer, Answer::Waiting { found, .. } if *found != self.found);
-        if let Some((&address, _)) = answers.iter().find(|(_, answer)| differs(answer)) {
-            return Err(Wait::Agreement { address });
+        let expected = self.expected.unwrap_or(0).max(FOUNDERS_MIN);
+        if self.expected.is_some() && self.found.len() < expected {
+            let found = self.found.len();
+            return Err(Wait::Founders { found, expected });
         }
 
-        let mut present = self
-            .seeds
-            .iter()
-            .filter(|(_, resolved)| **resolved == self.resolved_at);
-        let is_seed = present.any(|(address, _)| answers.get(address) == Some(&Answer::Me));
-        let is_founder = is_seed && self.found.first() == Some(&self.me);
-        if is_founder {
-            Ok(())
-        } else {
-            Err(Wait::Founder)
+        let (founder, address) = self.founder(answers).ok_or(Wait::NoFounder)?;
+        self.check_agreement(answers)?;
+        if founder != self.me {
+            return Err(Wait::Founder { address });
         }
+        if !self.is_seed_now(answers) {
+            return Err(Wait::NotASeed);
+        }
+        if now.since(self.started) < LISTEN_PERIOD {
+            return Err(Wait::Listening);
+        }
+        Ok(())
     }
 
-    /// Returns the nodes at all seeds, as of the last round; empty if any seed was in doubt.
+    /// Returns the nodes at all seeds, as of the last round; empty if there may be a cluster.
     pub fn found(&self) -> &BTreeSet<NodeId> {
         &self.found
+    }
+
+    /// Returns the nodes at all seeds, unless there may be a cluster.
+    fn nodes_at_seeds(
+        &self,
+        answers: &BTreeMap<SocketAddr, Answer>,
+    ) -> Result<BTreeSet<NodeId>, Wait> {
+        let mut found = BTreeSet::new();
+        for &address in self.seeds.keys() {
+            let reason = match answers.get(&address) {
+                Some(Answer::Me) => {
+                    found.insert(self.me);
+                    continue;
+                }
+                Some(Answer::Waiting { node, .. }) => {
+                    found.insert(*node);
+                    continue;
+                }
+                Some(Answer::Unknown(reason)) => reason.clone(),
+                None => "it was not asked".to_owned(),
+            };
+            return Err(Wait::Seed { address, reason });
+        }
+
+        match self.members.keys().next() {
+            Some(&address) => Err(Wait::Member { address }),
+            None => Ok(found),
+        }
+    }
+
+    /// Returns the seed with the lowest ID among those that may create a cluster.
+    fn founder(&self, answers: &BTreeMap<SocketAddr, Answer>) -> Option<(NodeId, SocketAddr)> {
+        let candidates = answers.iter().filter_map(|(address, answer)| match answer {
+            Answer::Me => self.expected.map(|_| (self.me, *address)),
+            Answer::Waiting {
+                node, may_found, ..
+            } => may_found.then_some((*node, *address)),
+            Answer::Unknown(_) => None,
+        });
+        candidates.min()
+    }
+
+    fn check_agreement(&self, answers: &BTreeMap<SocketAddr, Answer>) -> Result<(), Wait> {
+        for (&address, answer) in answers {
+            let Answer::Waiting { found, .. } = answer else {
+                continue;
+            };
+            if found.is_empty() {
+                return Err(Wait::Blocked { address });
+            }
+            if *found != self.found {
+                return Err(Wait::Agreement { address });
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns true if a seed has resolved to this node in this round, and not only in an earlier one.
+    fn is_seed_now(&self, answers: &BTreeMap<SocketAddr, Answer>) -> bool {
+        self.seeds.iter().any(|(address, resolved)| {
+            *resolved == self.resolved_at && answers.get(address) == Some(&Answer::Me)
+        })
     }
 }
 
@@ -202,11 +326,14 @@ mod tests {
             {
                 Machine::Off(Some(cluster)) | Machine::Member(cluster) => Machine::Member(cluster),
                 Machine::Off(None) => {
-                    let founding = Founding::new(NodeId(self.random.random()), Some(self.expected));
+                    // The first machine always has `bootstrap-expect`.
+                    let may_found = at == 0 || self.random.random_bool(0.7);
+                    let expected = may_found.then_some(self.expected);
+                    let founding = Founding::new(NodeId(self.random.random()), expected, self.now);
                     self.begin_round(Box::new(founding))
                 }
                 Machine::Seeking(mut founding, mut left, mut answers) => match left.pop() {
-                    None if founding.end_round(&answers).is_ok() => {
+                    None if founding.end_round(&answers, self.now).is_ok() => {
                         self.clusters += 1;
                         Machine::Member(self.clusters)
                     }
@@ -222,6 +349,7 @@ mod tests {
                             Machine::Seeking(other, ..) => Answer::Waiting {
                                 node: other.me,
                                 found: other.found().clone(),
+                                may_found: other.expected.is_some(),
                             },
                             Machine::Member(cluster) => {
                                 return self.machines[at] = Machine::Member(*cluster);
@@ -236,7 +364,7 @@ mod tests {
 
         fn begin_round(&self, mut founding: Box<Founding>) -> Machine {
             let left = founding.begin_round(self.seeds.iter().copied().map(address), self.now);
-            Machine::Seeking(founding, left, BTreeMap::new())
+            Machine::Seeking(founding, Vec::from_iter(left), BTreeMap::new())
         }
 
         fn cluster_of(&self, at: usize) -> Option<usize> {
@@ -282,63 +410,101 @@ mod tests {
         }
     }
 
+    const LATER: Time = Time(10_000);
+
+    fn waiting(node: u128, found: &[u128], may_found: bool) -> Answer {
+        Answer::Waiting {
+            node: NodeId(node),
+            found: found.iter().copied().map(NodeId).collect(),
+            may_found,
+        }
+    }
+
+    /// Runs a round of a node at the first of two seeds.
+    fn round(founding: &mut Founding, other: Answer, now: Time) -> Result<(), Wait> {
+        founding.begin_round([address(1), address(2)], now);
+        let answers = BTreeMap::from([(address(1), Answer::Me), (address(2), other)]);
+        founding.end_round(&answers, now)
+    }
+
     #[test]
     fn a_peer_says_what_it_waits_for() {
-        let all = BTreeSet::from([NodeId(1), NodeId(2)]);
-        let waiting = |found: &BTreeSet<NodeId>| Answer::Waiting {
-            node: NodeId(2),
-            found: found.clone(),
-        };
+        let address = address(2);
+        let too_few = |found, expected| Err(Wait::Founders { found, expected });
+        let reason = "off".to_owned();
         for (expected, answer, want) in [
-            (Some(2), waiting(&all), Ok(())),
-            (None, waiting(&all), Err(Wait::Founder)),
+            (Some(2), waiting(6, &[5, 6], true), Ok(())),
+            (Some(2), waiting(4, &[4, 5], false), Ok(())),
             (
-                Some(3),
-                waiting(&all),
-                Err(Wait::Founders {
-                    found: 2,
-                    expected: 3,
-                }),
+                Some(2),
+                waiting(4, &[4, 5], true),
+                Err(Wait::Founder { address }),
             ),
             (
-                Some(1),
-                Answer::Me,
-                Err(Wait::Founders {
-                    found: 1,
-                    expected: 2,
-                }),
+                None,
+                waiting(6, &[5, 6], true),
+                Err(Wait::Founder { address }),
+            ),
+            (None, waiting(6, &[5, 6], false), Err(Wait::NoFounder)),
+            (Some(3), waiting(6, &[5, 6], true), too_few(2, 3)),
+            (Some(1), Answer::Me, too_few(1, 2)),
+            (
+                Some(2),
+                waiting(6, &[], true),
+                Err(Wait::Blocked { address }),
             ),
             (
                 Some(2),
-                waiting(&BTreeSet::new()),
-                Err(Wait::Agreement {
-                    address: address(2),
-                }),
+                waiting(6, &[6, 7], true),
+                Err(Wait::Agreement { address }),
             ),
             (
                 Some(2),
-                Answer::Unknown("off".into()),
-                Err(Wait::Seed {
-                    address: address(2),
-                    reason: "off".into(),
-                }),
+                Answer::Unknown(reason.clone()),
+                Err(Wait::Seed { address, reason }),
             ),
         ] {
-            let mut founding = Founding::new(NodeId(1), expected);
-            founding.begin_round([address(1), address(2)], Time(0));
-            let answers = BTreeMap::from([(address(1), Answer::Me), (address(2), answer)]);
-            assert_eq!(founding.end_round(&answers), want);
+            let mut founding = Founding::new(NodeId(5), expected, Time(0));
+            assert_eq!(
+                round(&mut founding, answer.clone(), LATER),
+                want,
+                "{answer:?}"
+            );
         }
     }
 
     #[test]
+    fn no_cluster_is_created_while_a_member_of_another_calls() {
+        let other = || waiting(6, &[5, 6], true);
+        let mut founding = Founding::new(NodeId(5), Some(2), Time(0));
+        assert_eq!(
+            round(&mut founding, other(), Time(5_300)),
+            Err(Wait::Listening)
+        );
+
+        founding.on_member(address(4), Time(5_400));
+        assert!(
+            founding.found().is_empty(),
+            "the other seeds have to wait too"
+        );
+        assert!(founding.begin_round([], LATER).contains(&address(4)));
+        let called = Err(Wait::Member {
+            address: address(4),
+        });
+        assert_eq!(round(&mut founding, other(), Time(35_000)), called);
+        assert!(founding.found().is_empty());
+
+        assert_eq!(round(&mut founding, other(), Time(36_000)), Ok(()));
+    }
+
+    #[test]
     fn an_address_that_leaves_the_seeds_is_asked_for_another_minute() {
-        let mut founding = Founding::new(NodeId(1), Some(2));
+        let mut founding = Founding::new(NodeId(1), Some(2), Time(0));
         founding.begin_round([address(1), address(2)], Time(0));
         assert_eq!(founding.begin_round([address(1)], Time(59_000)).len(), 2);
         assert_eq!(
             founding.begin_round([address(1)], Time(60_000)),
-            [address(1)]
+            BTreeSet::from([address(1)])
         );
     }
 }

@@ -55,6 +55,11 @@ impl PeerSecret {
         hmac::verify(&self.key(), &message(from, to), &proof.0).is_ok()
     }
 
+    /// Returns a text that identifies the secret without revealing it.
+    pub fn fingerprint(&self) -> String {
+        hex::encode(hmac::sign(&self.key(), b"shoal secret fingerprint 1"))
+    }
+
     fn key(&self) -> hmac::Key {
         hmac::Key::new(hmac::HMAC_SHA256, &self.0)
     }

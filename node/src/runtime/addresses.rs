@@ -24,6 +24,9 @@ const ADVERTISE: &str = "advertise-addr";
 const RESOLVED: &str = "addresses";
 /// The setting with the daemon's address flags of that time. If the flags have changed since, they take precedence.
 const FLAGS: &str = "address-flags";
+/// The setting with the IP address of the seed through which a peer entered its cluster, unless the default route leads
+/// there. The route to it takes the place of the default route. The peer's own address may change, so it is not stored.
+const SEED: &str = "seed-address";
 
 /// Interval at which the machine's addresses and routes are read even if the kernel reports no change.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
@@ -54,7 +57,39 @@ pub(super) fn choose(
     settings: &BTreeMap<String, String>,
     is_member: bool,
 ) -> Result<Addresses, String> {
-    choose_on(machine::addresses(), config, settings, is_member)
+    choose_on(routed_to_seed(settings), config, settings, is_member)
+}
+
+/// Returns the address that a peer had in the private network of its seeds, if that network is not up. Without it, the
+/// peer would advertise the address of its default route.
+pub(super) fn missing_private_address(
+    config: &Config,
+    settings: &BTreeMap<String, String>,
+) -> Option<IpAddr> {
+    let seed: IpAddr = settings.get(SEED)?.parse().ok()?;
+    let previous = resolved(settings)?.advertised.ip();
+    let machine = machine::addresses();
+    if config.advertised(None).is_some() || machine.has(previous) {
+        return None;
+    }
+
+    let source = machine::source_address(seed);
+    (source.is_none() || source == machine.route).then_some(previous)
+}
+
+/// Returns the machine's addresses, with the route to the stored seed in place of the default route.
+fn routed_to_seed(settings: &BTreeMap<String, String>) -> Machine {
+    let mut machine = machine::addresses();
+    let seed = settings.get(SEED).and_then(|text| text.parse().ok());
+    let Some(source) = seed.and_then(machine::source_address) else {
+        return machine;
+    };
+
+    // A seed on loopback may be the end of a tunnel, and says nothing about how other machines reach this one.
+    if !source.is_loopback() || machine.route.is_none() {
+        machine.route = Some(source);
+    }
+    machine
 }
 
 fn choose_on(
@@ -113,7 +148,7 @@ impl Daemon {
         &mut self,
         given: AddressOptions,
     ) -> Result<(), MembershipError> {
-        let chosen = Addresses::choose(&given, &self.config, &machine::addresses());
+        let chosen = Addresses::choose(&given, &self.config, &routed_to_seed(&self.settings));
         self.addresses = chosen.map_err(MembershipError::Invalid)?;
         let AddressOptions { listen, advertise } = given;
         for (name, text) in [
@@ -126,23 +161,38 @@ impl Daemon {
         Ok(())
     }
 
+    /// Chooses the addresses of a new peer. By default it advertises the one from which it reaches `seed`.
+    pub(super) fn choose_addresses_towards(&mut self, seed: IpAddr) -> Result<(), MembershipError> {
+        let is_by_default = machine::source_address(seed) == machine::default_route_address();
+        let stored = if is_by_default {
+            String::new()
+        } else {
+            seed.to_string()
+        };
+        self.settings.insert(SEED.to_owned(), stored);
+
+        self.choose_addresses(AddressOptions::default())?;
+        tracing::info!(%seed, advertised = %self.addresses.advertised, "chose the address to advertise");
+        Ok(())
+    }
+
     /// Reports the machine's changed addresses and routes to the cluster.
     ///
     /// The advertised address is kept as long as the machine has it, because a VPN may take over the default route
-    /// without reaching any other node. The transport and gossip keep the address from the daemon's start and reconnect
-    /// by themselves.
+    /// without reaching any other node. The exception is a peer whose private network comes up after it has stopped
+    /// waiting for it. The
+    /// transport and gossip keep the address from the daemon's start and reconnect by themselves.
     pub(super) async fn handle_network_change(&mut self) {
         let machine = self.machine.borrow_and_update().clone();
         if self.member.is_none() {
             return;
         }
-        let has = |ip: IpAddr| machine.interfaces.iter().any(|(_, own)| *own == ip);
         let before = self.addresses.advertised;
         let chosen = choose(&self.config, &self.settings, true).map(|chosen| chosen.advertised);
         if let Ok(now) = chosen
             && now != before
-            && has(now.ip())
-            && !has(before.ip())
+            && machine.has(now.ip())
+            && (!machine.has(before.ip()) || self.is_own_route_to_seed(now.ip(), &machine))
         {
             tracing::warn!(%before, %now, "this machine's address has changed");
             self.addresses.advertised = now;
@@ -160,16 +210,16 @@ impl Daemon {
         }
     }
 
+    /// Returns true if a peer reaches its seed from `source`, and not by the default route.
+    fn is_own_route_to_seed(&self, source: IpAddr, machine: &Machine) -> bool {
+        let has_seed = self.settings.get(SEED).is_some_and(|seed| !seed.is_empty());
+        has_seed && machine.route != Some(source)
+    }
+
     /// Stores the chosen addresses, for a start at which they cannot be determined.
     pub(super) async fn store_addresses(&mut self) {
         let Addresses { listen, advertised } = self.addresses;
-        let ip = advertised.ip();
-        if !ip.is_loopback()
-            && !machine::addresses()
-                .interfaces
-                .iter()
-                .any(|(_, own)| *own == ip)
-        {
+        if !machine::addresses().has(advertised.ip()) {
             tracing::warn!(%advertised, "no interface has the advertised address; make sure that it is forwarded to this node");
         }
         let resolved = format!("{listen} {advertised}");
@@ -188,7 +238,7 @@ impl Daemon {
 
     /// Removes the stored addresses, at the end of a membership.
     pub(super) fn forget_addresses(&mut self) {
-        for name in [LISTEN, ADVERTISE, FLAGS, RESOLVED] {
+        for name in [LISTEN, ADVERTISE, FLAGS, RESOLVED, SEED] {
             self.settings.insert(name.to_owned(), String::new());
         }
     }

@@ -68,6 +68,8 @@ pub struct Own {
     pub is_locked: Arc<AtomicBool>,
     /// What this node waits for before it takes part in its cluster.
     pub missing: NotReadyReason,
+    /// True if this node may create a cluster by itself, with `bootstrap-expect`.
+    pub may_found: bool,
     /// The node's images and volumes.
     pub storage: Arc<LazyStorage>,
     /// True if every worker may read the output of the node's tasks.
@@ -261,6 +263,14 @@ impl SystemBackend for NodeBackend {
     }
 }
 
+/// Returns the warning for a seed that may have created its cluster while an earlier one was not calling.
+fn second_cluster_warning(caller: std::net::IpAddr) -> String {
+    format!(
+        "a member of another cluster, at {caller}, keeps calling this node; if the seeds were reinstalled, there are \
+         two clusters now: run 'shoal leave --force' on the nodes of the one that you do not want"
+    )
+}
+
 #[async_trait]
 impl SnapshotBackend for NodeBackend {
     async fn snapshot(&self, want: SnapshotQuery) -> Result<Snapshot, ApiError> {
@@ -294,6 +304,10 @@ impl SnapshotBackend for NodeBackend {
         shells_say.local("setup", shells.driver.setup_failure());
         shells_say.local("containers", shells.driver.damage_warnings());
         shells_say.notes.extend(shells.driver.limitation());
+        if self.own.may_found {
+            let caller = shells.transport.foreign_caller();
+            shells_say.local("second-cluster", caller.map(second_cluster_warning));
+        }
         let certificate = *shells.certificate.borrow();
         let peers = shells.transport.peers();
         let links = self

@@ -25,21 +25,26 @@ pub fn architecture() -> String {
 
 /// Returns the source address of this machine's default route, of IPv4 if it has both; `None` without a route.
 ///
-/// Connecting a datagram socket sends nothing. The destinations are reserved for documentation (RFC 5737, RFC 3849).
+/// The destinations are reserved for documentation (RFC 5737, RFC 3849).
 pub fn default_route_address() -> Option<IpAddr> {
-    let source = |any: IpAddr, destination: IpAddr| {
-        let socket = UdpSocket::bind((any, 0)).ok()?;
-        socket.connect((destination, 9)).ok()?;
-        let ip = socket.local_addr().ok()?.ip();
-        let is_link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
-        (!ip.is_unspecified() && !is_link_local).then_some(ip)
+    source_address(Ipv4Addr::new(192, 0, 2, 1).into())
+        .or_else(|| source_address(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1).into()))
+}
+
+/// Returns the address from which this machine reaches `destination`; `None` without a route.
+pub fn source_address(destination: IpAddr) -> Option<IpAddr> {
+    let any: IpAddr = match destination {
+        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
-    source(Ipv4Addr::UNSPECIFIED.into(), [192, 0, 2, 1].into()).or_else(|| {
-        source(
-            Ipv6Addr::UNSPECIFIED.into(),
-            Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1).into(),
-        )
-    })
+
+    // Connecting a datagram socket selects a route, and sends nothing.
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect((destination, 9)).ok()?;
+    let ip = socket.local_addr().ok()?.ip();
+
+    let is_link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+    (!ip.is_unspecified() && !is_link_local).then_some(ip)
 }
 
 /// Returns a note if the machine reaches the world by IPv6 alone, as only IPv4 is masqueraded.

@@ -47,6 +47,7 @@ use crate::ingress::{self, CONNECTIONS_MAX, Ingress, IngressConfig, IngressHandl
 use crate::transport::{self, TransportConfig, TransportEvent, TransportHandle};
 
 mod autolock;
+mod departure;
 mod founding;
 mod join;
 mod leave;

@@ -1,6 +1,7 @@
-//! Delays the start of a member until its prerequisites are ready: the listen address and the Docker Engine.
+//! Delays the start of a member until its prerequisites are ready: the disk of its volumes, the listen address and the
+//! Docker Engine.
 //!
-//! Either may come up after the daemon, at boot or during an engine upgrade. Meanwhile the API is served and reports
+//! Each may come up after the daemon, at boot or during an engine upgrade. Meanwhile the API is served and reports
 //! what is missing.
 
 use std::collections::BTreeMap;
@@ -15,12 +16,15 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::driver_choice;
-use super::{Daemon, addresses};
+use super::{Daemon, addresses, volume_disk};
 use crate::config::Config;
 use crate::disk::Loaded;
 
 /// Time between two attempts.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Time that a peer waits for the private network of its seeds, which may also be gone for good.
+const PRIVATE_NETWORK_WAIT: Duration = Duration::from_secs(60);
 
 /// Time between two log lines about an attempt that keeps failing.
 const LOG_INTERVAL: Duration = Duration::from_secs(600);
@@ -85,15 +89,30 @@ struct Prerequisites {
     config: Config,
     settings: BTreeMap<String, String>,
     is_member: bool,
+    started: Instant,
 }
 
 impl Prerequisites {
     async fn check(&self) -> Result<(), String> {
-        let addresses = addresses::choose(&self.config, &self.settings, self.is_member)?;
-        if let Err(error) = TcpListener::bind(addresses.listen).await {
+        volume_disk::check(&self.config.data_dir).map_err(|error| error.to_string())?;
+        if self.started.elapsed() < PRIVATE_NETWORK_WAIT
+            && let Some(address) = addresses::missing_private_address(&self.config, &self.settings)
+        {
             return Err(format!(
-                "failed to listen on {}: {error}; listen-addr in /etc/shoal/shoald.toml names the address",
-                addresses.listen
+                "its private network, in which it had {address}, is not up; after {} s it uses its default route instead",
+                PRIVATE_NETWORK_WAIT.as_secs()
+            ));
+        }
+
+        // A new peer needs no default route: it chooses its address when it has reached a seed.
+        let listen = if !self.is_member && self.config.cluster_secret_file.is_some() {
+            self.config.listen_addr
+        } else {
+            addresses::choose(&self.config, &self.settings, self.is_member)?.listen
+        };
+        if let Err(error) = TcpListener::bind(listen).await {
+            return Err(format!(
+                "failed to listen on {listen}: {error}; listen-addr in /etc/shoal/shoald.toml names the address"
             ));
         }
         let address = self
@@ -115,7 +134,6 @@ impl Prerequisites {
     }
 
     async fn wait(self, missing: NotReadyReason) {
-        let started = Instant::now();
         let mut warnings = ThrottledLog::default();
         while let Err(reason) = self.check().await {
             warnings.log(&reason);
@@ -126,7 +144,7 @@ impl Prerequisites {
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
         let _ = systemd::notify("STATUS=");
-        tracing::info!(waited = ?started.elapsed(), "this node's prerequisites are ready");
+        tracing::info!(waited = ?self.started.elapsed(), "this node's prerequisites are ready");
     }
 }
 
@@ -139,6 +157,7 @@ impl Daemon {
             config: self.config.clone(),
             settings: self.settings.clone(),
             is_member,
+            started: Instant::now(),
         };
         let Err(reason) = prerequisites.check().await else {
             return self.enter_cluster(loaded).await;

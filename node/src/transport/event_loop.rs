@@ -24,15 +24,14 @@ use tokio::time::Instant as TokioInstant;
 
 use super::behaviour::OpenReply;
 use super::circuits::Circuits;
-use super::handshake::Outcome;
-use super::link::{Link, Peer};
+use super::handshake::{Greeting, Outcome};
+use super::link::Link;
 use super::multiaddr::{multiaddr, public_key, relay_of, socket_address};
 use super::rate_limiter::RateLimiter;
 use super::state::{Admission, SharedState};
 use super::stream::PeerStream;
 use super::swarm::{Behaviour, BehaviourEvent, build_swarm};
-use super::wire::Purpose;
-use super::{Refusal, TransportConfig, TransportError, TransportEvent};
+use super::{TransportConfig, TransportError, TransportEvent};
 
 mod admission;
 mod bypass;
@@ -110,8 +109,7 @@ enum TaskEvent {
     /// The first message of a handshake from a node that dialled. It has to be answered on the stream.
     InboundHandshake {
         connection: ConnectionId,
-        purpose: Purpose,
-        peer: Result<Peer, Refusal>,
+        greeting: Greeting,
         stream: PeerStream,
     },
     /// The control stream that this node opened.
@@ -217,9 +215,14 @@ pub(super) fn start(
             source: io::Error::other(error),
         })?;
     // 0.0.0.0 is the default, also of Docker's clients, so it has to cover the address that others are told to dial.
-    if listen.ip() == Ipv4Addr::UNSPECIFIED && advertise.is_ipv6() {
+    // A peer that has not chosen its address yet may be called by either protocol.
+    if listen.ip() == Ipv4Addr::UNSPECIFIED
+        && (advertise.is_ipv6() || advertise.ip().is_unspecified())
+    {
         let address = SocketAddr::from((Ipv6Addr::UNSPECIFIED, listen.port()));
-        if let Err(error) = swarm.listen_on(multiaddr(address)) {
+        if let Err(error) = swarm.listen_on(multiaddr(address))
+            && advertise.is_ipv6()
+        {
             tracing::warn!(%address, ?error, "failed to listen on IPv6; advertise an IPv4 address instead");
         }
     }
@@ -378,10 +381,9 @@ impl EventLoop {
             }
             TaskEvent::InboundHandshake {
                 connection,
-                purpose,
-                peer,
+                greeting,
                 stream,
-            } => self.on_inbound_handshake(connection, purpose, peer, stream),
+            } => self.on_inbound_handshake(connection, greeting, stream),
             TaskEvent::Control {
                 connection,
                 stream,

@@ -72,12 +72,23 @@ pub(super) async fn initiate(
     }
 }
 
+/// The first message of a handshake, after verification.
+#[derive(Debug)]
+pub(super) struct Greeting {
+    pub(super) purpose: Purpose,
+    /// The port that the caller advertises.
+    pub(super) port: u16,
+    pub(super) peer: Result<Peer, Refusal>,
+    /// True if the caller is refused because it belongs to another cluster.
+    pub(super) is_foreign: bool,
+}
+
 /// Reads the first message of a handshake from the node that dialled, and verifies it. Does not answer yet.
 pub(super) async fn read_hello(
     shared: &SharedState,
     public_key: &[u8; 32],
     stream: &mut PeerStream,
-) -> io::Result<(Purpose, Result<Peer, Refusal>)> {
+) -> io::Result<Greeting> {
     let hello: Hello = timeout(HANDSHAKE_TIMEOUT, wire::read(stream)).await??;
     let theirs = hello.introduction;
     let peer = shared
@@ -88,7 +99,12 @@ pub(super) async fn read_hello(
             advertise: theirs.advertise,
             dialled: false,
         });
-    Ok((hello.purpose, peer))
+    Ok(Greeting {
+        purpose: hello.purpose,
+        port: theirs.advertise.port(),
+        is_foreign: peer.is_err() && shared.is_foreign(&theirs.certificate, public_key),
+        peer,
+    })
 }
 
 /// Answers a handshake with this node's own certificate or with a refusal.

@@ -25,10 +25,12 @@ use super::{TransportEvent, TransportHandle, join, protocols, request_decision};
 /// What a seed tells a node that has proved the secret. Its `Debug` form hides the token.
 #[derive(Serialize, Deserialize)]
 pub enum Standing {
-    /// It is in no cluster, and has found these nodes at its own seeds.
+    /// It is in no cluster, and has found these nodes at its own seeds. It may create a cluster.
     Waiting(BTreeSet<NodeId>),
     /// It is a manager, and this is the managers' join token.
     Member(String),
+    /// As `Waiting`, but it has no `bootstrap-expect`, and leaves the creation of the cluster to another seed.
+    JoinsOnly(BTreeSet<NodeId>),
 }
 
 impl fmt::Debug for Standing {
@@ -36,6 +38,7 @@ impl fmt::Debug for Standing {
         match self {
             Self::Waiting(found) => f.debug_tuple("Waiting").field(found).finish(),
             Self::Member(_) => f.write_str("Member(…)"),
+            Self::JoinsOnly(found) => f.debug_tuple("JoinsOnly").field(found).finish(),
         }
     }
 }
@@ -65,7 +68,9 @@ impl PeerRequest {
         if secret.verify(&self.proof, &self.from, &self.to) {
             PeerResponse::Proved(secret.prove(&self.to, &self.from), standing)
         } else {
-            PeerResponse::Refused("it has another cluster secret".to_owned())
+            let reason = "it has another cluster secret; copy the same secret file to all nodes, or print the current \
+                          one with 'shoal cluster-secret' on a member";
+            PeerResponse::Refused(reason.to_owned())
         }
     }
 }
@@ -80,21 +85,27 @@ pub enum Seed {
     Worker(Vec<SocketAddr>),
 }
 
+/// The reason why nothing is known of a seed.
+#[derive(Debug, thiserror::Error)]
+pub enum SeedError {
+    /// There was no connection.
+    #[error("no daemon answers there ({})", .0.kind())]
+    Unreachable(io::Error),
+    /// The node refused to answer, or its answer was invalid.
+    #[error(transparent)]
+    Exchange(io::Error),
+}
+
 impl TransportHandle {
-    /// Asks the node at an address. The error says why nothing is known of it.
-    pub async fn ask_seed(&self, address: SocketAddr, secret: &PeerSecret) -> io::Result<Seed> {
-        // A machine behind NAT may not reach itself by its public address.
-        if address == self.advertise_address() {
-            return Ok(Seed::Me);
-        }
+    /// Asks the node at an address.
+    pub async fn ask_seed(
+        &self,
+        address: SocketAddr,
+        secret: &PeerSecret,
+    ) -> Result<Seed, SeedError> {
         let (peer, connection) = match self.connect(address).await {
             Err(error) if error.kind() == OWN_ADDRESS => return Ok(Seed::Me),
-            Err(error) => {
-                return Err(io::Error::new(
-                    error.kind(),
-                    format!("no daemon answers there ({})", error.kind()),
-                ));
-            }
+            Err(error) => return Err(SeedError::Unreachable(error)),
             Ok(connected) => connected,
         };
 
@@ -127,7 +138,9 @@ impl TransportHandle {
         };
         let answer = timeout(HELLO_TIMEOUT * 2, exchange).await;
         let _ = self.commands.send(Command::Close { connection }).await;
-        answer?
+        answer
+            .unwrap_or_else(|elapsed| Err(elapsed.into()))
+            .map_err(SeedError::Exchange)
     }
 }
 
@@ -153,9 +166,9 @@ pub(super) async fn serve(
                 request,
                 reply,
             });
-            decision
-                .await
-                .unwrap_or_else(|| PeerResponse::Refused("it is joining a cluster".to_owned()))
+            decision.await.unwrap_or_else(|| {
+                PeerResponse::Refused("it is busy, or is joining a cluster".to_owned())
+            })
         }
     };
 

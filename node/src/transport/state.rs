@@ -1,14 +1,15 @@
 //! The transport's shared state: the table of links, the admission policy, and pending changes for the event loop.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Instant;
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use shoal_control::core::Trust as ReplicatedTrust;
 use shoal_control::dialer::Relays;
 use shoal_control::links::LinkSample;
-use shoal_identity::{Certificate, Membership, Trust};
+use shoal_identity::{Certificate, CertificateError, Membership, Trust};
 use shoal_network::fair_semaphore::FairSemaphore;
 use shoal_protocol::{Level, NodeId, WallTime};
 use tokio::sync::Notify;
@@ -40,6 +41,8 @@ pub(super) struct SharedState {
     pub(super) sockets: Sockets,
     /// The size of the largest IP packet to each node behind a path MTU black hole.
     pub(super) packet_limits: Mutex<BTreeMap<NodeId, u16>>,
+    /// The last member of another cluster that has dialled this node, and when.
+    pub(super) foreign_caller: Mutex<Option<(IpAddr, Instant)>>,
     links: RwLock<BTreeMap<NodeId, Arc<Link>>>,
     admission: RwLock<Admission>,
     pending: Mutex<PendingChanges>,
@@ -141,6 +144,7 @@ impl SharedState {
             accepted: FairSemaphore::new(STREAMS),
             sockets: Sockets::default(),
             packet_limits: Mutex::default(),
+            foreign_caller: Mutex::default(),
             links: RwLock::default(),
             admission: RwLock::new(admission),
             pending: Mutex::default(),
@@ -165,6 +169,14 @@ impl SharedState {
         trust
             .verify(certificate, public_key, (self.clock)())
             .map_err(|error| Refusal::Certificate(error.to_string()))
+    }
+
+    /// Returns true if a certificate names another cluster than this node's.
+    pub(super) fn is_foreign(&self, certificate: &[u8], public_key: &[u8; 32]) -> bool {
+        self.admission().credentials().is_some_and(|(_, trust)| {
+            let verified = trust.verify(certificate, public_key, (self.clock)());
+            matches!(verified, Err(CertificateError::WrongCluster))
+        })
     }
 
     /// Returns this node's part of a handshake; `None` outside of a cluster.

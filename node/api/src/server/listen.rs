@@ -3,6 +3,7 @@
 //! Every client that is admitted may do everything, unless the socket is read-only: the API gives the rights of root.
 //! So a TCP port either requires client certificates or listens on a loopback address.
 
+use std::net::ToSocketAddrs;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -96,6 +97,19 @@ pub enum ApiListener {
 }
 
 impl ApiListener {
+    /// Fails if [`ApiListener::open`] could never succeed. Opens nothing, since a daemon may be serving the endpoint.
+    pub fn check(endpoint: &Endpoint, tls: Option<&Tls>) -> Result<(), ListenError> {
+        match endpoint {
+            Endpoint::Unix(path) => UnixSocket::check_path(path).map(drop),
+            Endpoint::Tcp(tcp) => {
+                match (tcp.host.as_str(), tcp.port(tls.is_some())).to_socket_addrs() {
+                    Ok(found) => TcpSocket::choose_address(tcp, found.collect(), tls).map(drop),
+                    Err(_) => Ok(()), // the daemon retries until the name resolves
+                }
+            }
+        }
+    }
+
     /// Opens a socket or port; `tls` is for ports only. Logs a warning if every user of this machine can change the
     /// cluster.
     pub async fn open(
@@ -153,6 +167,12 @@ impl Drop for SocketFile {
     }
 }
 
+fn temporary_path(socket: &Path) -> PathBuf {
+    let mut path = socket.as_os_str().to_owned();
+    path.push(format!(".{}", std::process::id()));
+    path.into()
+}
+
 impl UnixSocket {
     /// Opens a socket. Replaces a file that a dead daemon left behind.
     pub fn bind(path: &Path, read_only: bool) -> Result<Self, ListenError> {
@@ -163,22 +183,15 @@ impl UnixSocket {
         if let Some(parent) = path.parent() {
             fs::create_dir_all(parent).map_err(failed)?;
         }
-        match fs::symlink_metadata(path) {
-            Ok(metadata) if !metadata.file_type().is_socket() => {
-                return Err(ListenError::NotASocket(path.to_owned()));
-            }
-            Ok(_) => match std::os::unix::net::UnixStream::connect(path) {
+        if Self::check_path(path)? {
+            match std::os::unix::net::UnixStream::connect(path) {
                 Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {}
                 Ok(_) => return Err(ListenError::InUse(path.to_owned())),
                 Err(error) => return Err(failed(error)),
-            },
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(failed(error)),
+            }
         }
         // The socket is created under a temporary name and renamed, so that it never exists with other permissions.
-        let mut temporary = path.as_os_str().to_owned();
-        temporary.push(format!(".{}", std::process::id()));
-        let temporary = SocketFile(temporary.into());
+        let temporary = SocketFile(temporary_path(path));
         let listener = UnixListener::bind(&temporary.0).map_err(failed)?;
         if let Some(group) = group_id(if read_only { READ_ONLY_GROUP } else { GROUP }) {
             std::os::unix::fs::chown(&temporary.0, None, Some(group)).map_err(failed)?;
@@ -192,6 +205,23 @@ impl UnixSocket {
             read_only,
             connection_permits: FairSemaphore::new(CONNECTION_LIMITS),
         })
+    }
+
+    /// Fails if there can be no socket at a path. Returns true if there is one already.
+    fn check_path(path: &Path) -> Result<bool, ListenError> {
+        let failed = |source| ListenError::Failed {
+            path: path.to_owned(),
+            source,
+        };
+        // The kernel limits the length of the path.
+        std::os::unix::net::SocketAddr::from_pathname(temporary_path(path)).map_err(failed)?;
+
+        match fs::symlink_metadata(path) {
+            Ok(metadata) if metadata.file_type().is_socket() => Ok(true),
+            Ok(_) => Err(ListenError::NotASocket(path.to_owned())),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            Err(error) => Err(failed(error)),
+        }
     }
 
     /// Serves the API until `shutdown` resolves and the requests in progress are answered.

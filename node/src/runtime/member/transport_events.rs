@@ -103,6 +103,8 @@ impl Member {
                 self.shells.overlay.receive(from, Box::new(stream))
             }
             TransportEvent::Api { from, stream } => self.serve_peer(from, stream),
+            // This call came before the node had joined. The caller tries again.
+            TransportEvent::MemberCalled { .. } => {}
             TransportEvent::Refused {
                 address,
                 reason,

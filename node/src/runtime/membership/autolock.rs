@@ -126,6 +126,7 @@ impl Daemon {
             ),
         }
         secrets::clear(node, &BTreeSet::new());
+        super::departure::record(&self.config);
         self.delete_cluster_data()
             .await
             .map_err(|error| failed(error.into()))?;

@@ -1,9 +1,11 @@
 //! Looks for the cluster of a peer among its seeds, and answers the other peers that do the same. It ends when it has
-//! a join token, or when [`shoal_control::founding`] decides that this node founds the cluster.
+//! a join token, or when [`shoal_control::founding`] decides that this node creates the cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::net::SocketAddr;
 use std::ops::ControlFlow::{self, Break, Continue};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -14,9 +16,13 @@ use shoal_protocol::NodeId;
 use shoal_protocol::token::JoinToken;
 use tokio::sync::mpsc;
 
-use crate::runtime::clock;
+use crate::addresses::{Addresses, Machine};
+use crate::config::credentials;
 use crate::runtime::readiness::NotReadyReason;
-use crate::transport::{self, Seed, Standing, TransportEvent, TransportHandle};
+use crate::runtime::{clock, machine};
+use crate::transport::{
+    self, PeerResponse, Seed, SeedError, Standing, TransportEvent, TransportHandle,
+};
 
 /// Pause between two rounds of questions. Seeds allow an address one failed attempt a second.
 const ROUND_PAUSE: Duration = Duration::from_secs(1);
@@ -27,20 +33,30 @@ const ADDRESSES_MAX: usize = 64;
 /// Upper bound on the managers that are asked of those which one worker names.
 const MANAGERS_MAX: usize = 3;
 
-/// The configuration of a peer.
+/// The configuration of a peer, and what it remembers from one search to the next.
 #[derive(Clone)]
 pub(super) struct Peer {
-    pub(super) secret: PeerSecret,
+    /// The file with the cluster secret. Each round reads it again, so that an operator can correct it.
+    pub(super) secret_file: PathBuf,
     /// The number of founders; `None` if this node only joins.
     pub(super) expected: Option<usize>,
+    /// The manager that an earlier search has found. A node that has seen its cluster never creates another.
+    pub(super) last_manager: Option<SocketAddr>,
 }
 
 /// The end of a search.
 pub(super) enum Found {
-    /// A manager at this address has given this node the token.
-    Cluster(SocketAddr, JoinToken),
-    /// No seed is in a cluster, and this node has to found one.
-    Nothing,
+    /// A manager has given this node a token.
+    Cluster {
+        manager: SocketAddr,
+        token: JoinToken,
+    },
+    /// No seed is in a cluster, and this node has to create one.
+    Nothing {
+        /// Another seed, which has answered.
+        seed: SocketAddr,
+        secret: PeerSecret,
+    },
 }
 
 /// A search in progress.
@@ -52,6 +68,15 @@ pub(super) struct Search<'a> {
     pub(super) reason: &'a NotReadyReason,
 }
 
+/// The side of a search that answers other nodes.
+struct Responder<'a> {
+    founding: Founding,
+    may_found: bool,
+    /// The cluster secret of this round; `None` if its file could not be read.
+    secret: Option<PeerSecret>,
+    events: &'a mut mpsc::Receiver<TransportEvent>,
+}
+
 impl Search<'_> {
     /// Asks the seeds until there is an outcome. `events` are those of the transport.
     pub(super) async fn run(
@@ -59,73 +84,86 @@ impl Search<'_> {
         me: NodeId,
         events: &mut mpsc::Receiver<TransportEvent>,
     ) -> Found {
-        let mut founding = Founding::new(me, self.peer.expected);
+        let expected = self.peer.expected;
+        let mut responder = Responder {
+            founding: Founding::new(me, expected, clock::now().time),
+            may_found: expected.is_some(),
+            secret: None,
+            events,
+        };
+
         loop {
-            let (resolved, unresolved) = self
-                .while_answering(self.resolve(), &founding, events)
-                .await;
-            let addresses = founding.begin_round(resolved, clock::now().time);
-            let mut answers = match self
-                .while_answering(self.ask_all(addresses), &founding, events)
-                .await
-            {
-                Continue(answers) => answers,
+            let obstacle = match self.round(&mut responder).await {
                 Break(found) => return found,
+                Continue(obstacle) => obstacle,
             };
-
-            // There may be a cluster behind a name that does not resolve.
-            if unresolved.is_some() {
-                answers.clear();
+            if self.reason.get().as_ref() != Some(&obstacle) {
+                tracing::info!("{obstacle}");
+                self.reason.set(Some(obstacle));
             }
-            let Err(wait) = founding.end_round(&answers) else {
-                tracing::info!(
-                    founders = founding.found().len(),
-                    "no seed is in a cluster; founding one"
-                );
-                return Found::Nothing;
-            };
-
-            let reason = unresolved.unwrap_or_else(|| wait.to_string());
-            if self.reason.get().as_ref() != Some(&reason) {
-                tracing::info!("{reason}");
-                self.reason.set(Some(reason));
-            }
-            self.while_answering(tokio::time::sleep(ROUND_PAUSE), &founding, events)
+            responder
+                .answer_during(tokio::time::sleep(ROUND_PAUSE))
                 .await;
         }
     }
 
-    /// Waits for `work`, and answers other peers meanwhile.
-    async fn while_answering<T>(
-        &self,
-        work: impl Future<Output = T>,
-        founding: &Founding,
-        events: &mut mpsc::Receiver<TransportEvent>,
-    ) -> T {
-        let mut work = std::pin::pin!(work);
-        loop {
-            tokio::select! {
-                done = &mut work => return done,
-                Some(event) = events.recv() => {
-                    if let TransportEvent::Peer { request, reply } = event {
-                        let _ = reply.send(request.answer(&self.peer.secret, Standing::Waiting(founding.found().clone())));
-                    }
-                }
-            }
+    /// Asks each seed once. Returns the outcome, or what prevents one.
+    async fn round(&self, responder: &mut Responder<'_>) -> ControlFlow<Found, String> {
+        let secret = credentials::secret(&self.peer.secret_file);
+        responder.secret = secret.as_ref().ok().cloned();
+        let secret = match secret {
+            Ok(secret) => secret,
+            Err(error) => return Continue(error.to_string()),
+        };
+        if let Some(manager) = self.peer.last_manager {
+            responder.founding.on_member(manager, clock::now().time);
         }
+
+        // Interfaces may come up after the daemon, so they are read in each round too.
+        let machine = machine::addresses();
+        let (resolved, unresolved) = responder.answer_during(self.resolve(&machine)).await;
+        let addresses = responder.founding.begin_round(resolved, clock::now().time);
+        let asked = self.ask_all(addresses, &secret, &machine);
+        let mut answers = responder.answer_during(asked).await?;
+
+        // There may be a cluster behind a name that does not resolve.
+        if unresolved.is_some() {
+            answers.clear();
+        }
+        if let Err(wait) = responder.founding.end_round(&answers, clock::now().time) {
+            return Continue(unresolved.unwrap_or_else(|| wait.to_string()));
+        }
+
+        let founders = responder.founding.found().len();
+        tracing::info!(founders, "no seed is in a cluster; creating one");
+        let others = answers
+            .into_iter()
+            .filter(|(_, answer)| *answer != Answer::Me);
+        let seed = others
+            .map(|(address, _)| address)
+            .min_by_key(|address| address.ip().is_loopback())
+            .expect("a cluster has at least two founders");
+        Break(Found::Nothing { seed, secret })
     }
 
     /// Returns the addresses of the seeds, and why any of them has none.
-    async fn resolve(&self) -> (Vec<SocketAddr>, Option<String>) {
-        let is_ipv4 = self.transport.advertise_address().is_ipv4();
+    async fn resolve(&self, machine: &Machine) -> (Vec<SocketAddr>, Option<String>) {
+        let mut own = self.transport.advertise_address().ip();
+        if own.is_unspecified() {
+            own = machine.route.unwrap_or(own);
+        }
+
         let mut addresses = Vec::new();
         let mut unresolved = None;
         for seed in self.seeds {
             match transport::resolve(seed).await {
                 Ok(mut found) => {
                     // A name may also have addresses of a family on which the nodes do not listen.
-                    if found.iter().any(|address| address.is_ipv4() == is_ipv4) {
-                        found.retain(|address| address.is_ipv4() == is_ipv4);
+                    if found
+                        .iter()
+                        .any(|address| address.is_ipv4() == own.is_ipv4())
+                    {
+                        found.retain(|address| address.is_ipv4() == own.is_ipv4());
                     }
                     addresses.extend(found);
                 }
@@ -142,32 +180,70 @@ impl Search<'_> {
     /// Returns the answers of all seeds, or breaks off with the first cluster that one of them leads to.
     async fn ask_all(
         &self,
-        addresses: Vec<SocketAddr>,
+        addresses: BTreeSet<SocketAddr>,
+        secret: &PeerSecret,
+        machine: &Machine,
     ) -> ControlFlow<Found, BTreeMap<SocketAddr, Answer>> {
-        let ask = |address| async move { (address, self.ask(address).await) };
-        let mut asked: FuturesUnordered<_> =
-            addresses.into_iter().take(ADDRESSES_MAX).map(ask).collect();
+        let own = Addresses {
+            listen: self.transport.listen_address(),
+            advertised: self.transport.advertise_address(),
+        };
+        let has_own_seed = addresses
+            .iter()
+            .any(|address| own.leads_here(*address, machine));
+
         let mut answers = BTreeMap::new();
+        let mut asked = FuturesUnordered::new();
+        for address in addresses.into_iter().take(ADDRESSES_MAX) {
+            if own.leads_here(address, machine) {
+                answers.insert(address, Answer::Me);
+            } else {
+                asked.push(async move { (address, self.ask(address, secret).await) });
+            }
+        }
+
         while let Some((address, answer)) = asked.next().await {
-            answers.insert(address, answer?);
+            let answer = match answer {
+                Ok(answer) => answer?,
+                Err(SeedError::Exchange(error)) => Answer::Unknown(error.to_string()),
+                Err(SeedError::Unreachable(error)) => {
+                    let may_be_own = !has_own_seed && self.peer.expected.is_some();
+                    Answer::Unknown(explain_unreachable(&error, address, may_be_own))
+                }
+            };
+            answers.insert(address, answer);
         }
         Continue(answers)
     }
 
-    async fn ask(&self, address: SocketAddr) -> ControlFlow<Found, Answer> {
-        let managers = match self.transport.ask_seed(address, &self.peer.secret).await {
-            Ok(Seed::Me) => return Continue(Answer::Me),
-            Ok(Seed::Peer(node, Standing::Waiting(found))) => {
-                return Continue(Answer::Waiting { node, found });
-            }
-            Ok(Seed::Peer(_, Standing::Member(token))) => return with_token(address, &token),
-            Ok(Seed::Worker(managers)) => managers,
-            Err(error) => return Continue(Answer::Unknown(error.to_string())),
+    async fn ask(
+        &self,
+        address: SocketAddr,
+        secret: &PeerSecret,
+    ) -> Result<ControlFlow<Found, Answer>, SeedError> {
+        let (node, found, may_found) = match self.transport.ask_seed(address, secret).await? {
+            Seed::Me => return Ok(Continue(Answer::Me)),
+            Seed::Worker(managers) => return Ok(self.ask_managers(managers, secret).await),
+            Seed::Peer(_, Standing::Member(token)) => return Ok(with_token(address, &token)),
+            Seed::Peer(node, Standing::Waiting(found)) => (node, found, true),
+            Seed::Peer(node, Standing::JoinsOnly(found)) => (node, found, false),
         };
+        Ok(Continue(Answer::Waiting {
+            node,
+            found,
+            may_found,
+        }))
+    }
 
+    /// Asks the managers that a worker has named.
+    async fn ask_managers(
+        &self,
+        managers: Vec<SocketAddr>,
+        secret: &PeerSecret,
+    ) -> ControlFlow<Found, Answer> {
         for manager in managers.into_iter().take(MANAGERS_MAX) {
             if let Ok(Seed::Peer(_, Standing::Member(token))) =
-                self.transport.ask_seed(manager, &self.peer.secret).await
+                self.transport.ask_seed(manager, secret).await
             {
                 return with_token(manager, &token);
             }
@@ -178,9 +254,61 @@ impl Search<'_> {
     }
 }
 
-fn with_token(address: SocketAddr, token: &str) -> ControlFlow<Found, Answer> {
+impl Responder<'_> {
+    /// Waits for `work`, and answers other nodes meanwhile.
+    async fn answer_during<T>(&mut self, work: impl Future<Output = T>) -> T {
+        let mut work = std::pin::pin!(work);
+        loop {
+            tokio::select! {
+                done = &mut work => return done,
+                Some(event) = self.events.recv() => self.handle(event),
+            }
+        }
+    }
+
+    fn handle(&mut self, event: TransportEvent) {
+        if let TransportEvent::MemberCalled { address } = event {
+            return self.founding.on_member(address, clock::now().time);
+        }
+        let TransportEvent::Peer { request, reply } = event else {
+            return;
+        };
+
+        let found = self.founding.found().clone();
+        let response = match &self.secret {
+            Some(secret) if self.may_found => request.answer(secret, Standing::Waiting(found)),
+            Some(secret) => request.answer(secret, Standing::JoinsOnly(found)),
+            None => PeerResponse::Refused("it cannot read its cluster secret".to_owned()),
+        };
+        let _ = reply.send(response);
+    }
+}
+
+/// Returns the cause and the remedy for a seed that cannot be reached. `may_be_own` is true if this node could be a
+/// seed, but has none of their addresses.
+fn explain_unreachable(error: &io::Error, address: SocketAddr, may_be_own: bool) -> String {
+    let port = address.port();
+    let mut text = match error.kind() {
+        io::ErrorKind::ConnectionRefused => format!(
+            "no daemon answers there (connection refused); start shoald there with the same 'join', and open TCP port {port}"
+        ),
+        io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable => format!(
+            "no daemon answers there ({}); check the address, and that the machine and its network are up",
+            error.kind()
+        ),
+        _ => format!(
+            "no daemon answers there; check the address, that the machine is up, and that TCP port {port} is open"
+        ),
+    };
+    if may_be_own {
+        text.push_str("; if NAT forwards that address to this machine, set it as advertise-addr");
+    }
+    text
+}
+
+fn with_token(manager: SocketAddr, token: &str) -> ControlFlow<Found, Answer> {
     match token.parse() {
-        Ok(token) => Break(Found::Cluster(address, token)),
+        Ok(token) => Break(Found::Cluster { manager, token }),
         Err(error) => Continue(Answer::Unknown(format!("its answer is {error}"))),
     }
 }

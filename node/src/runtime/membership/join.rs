@@ -1,16 +1,19 @@
 //! Joins a cluster: new nodes with a token or the cluster secret, and members whose certificate has expired.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_identity::{Membership, NodeKey, PeerSecret};
+use shoal_identity::{Membership, NodeKey};
 use shoal_protocol::spec::Availability;
-use shoal_protocol::token::{InvalidToken, JoinToken};
+use shoal_protocol::token::JoinToken;
 use tokio::sync::{mpsc, oneshot};
 
 use super::founding::{Found, Peer, Search};
-use super::{InitialState, StoredState, wall_clock};
+use super::{InitialState, StoredState, departure, wall_clock};
+use crate::config::credentials::{self, CredentialError};
 use crate::runtime::Daemon;
 use crate::runtime::command::{MembershipError, Reply};
 use crate::runtime::member::EVENTS_MAX;
@@ -47,8 +50,10 @@ struct Attempt {
 #[derive(Clone)]
 enum Credential {
     Token(JoinToken),
-    /// The cluster secret, for which a manager gives the node a token.
+    /// The cluster secret, with which the node searches for a manager that gives it a token.
     Secret(Peer),
+    /// The token that the manager at this address has given for the cluster secret.
+    Invitation(Peer, SocketAddr, JoinToken),
 }
 
 /// How an attempt has succeeded.
@@ -58,8 +63,8 @@ enum Entry {
         mpsc::Receiver<TransportEvent>,
         Box<JoinReply>,
     ),
-    /// There is no cluster yet, and this node founds it with this secret.
-    Founds(PeerSecret),
+    /// The search of this peer has ended.
+    Searched(Peer, Found),
 }
 
 /// The result of an attempt to join.
@@ -81,7 +86,7 @@ struct Failure {
 
 impl Attempt {
     async fn run(
-        &mut self,
+        &self,
         config: TransportConfig,
         reason: &NotReadyReason,
     ) -> Result<Entry, Failure> {
@@ -90,8 +95,9 @@ impl Attempt {
             .await
             .map_err(|error| Failure::new(&error))?;
 
-        let (seeds, token) = match &mut self.credential {
-            Credential::Token(token) => (self.seeds.clone(), token.clone()),
+        let (seeds, token) = match &self.credential {
+            Credential::Token(token) => (self.seeds.clone(), token),
+            Credential::Invitation(_, manager, token) => (vec![manager.to_string()], token),
             Credential::Secret(peer) => {
                 let search = Search {
                     peer,
@@ -99,19 +105,14 @@ impl Attempt {
                     transport: &transport,
                     reason,
                 };
-                let Found::Cluster(address, token) =
-                    search.run(self.key.node_id(), &mut receiver).await
-                else {
-                    transport.shutdown().await;
-                    return Ok(Entry::Founds(peer.secret.clone()));
-                };
-                // A node that has seen a cluster never founds another.
-                peer.expected = None;
-                (vec![address.to_string()], token)
+                let found = search.run(self.key.node_id(), &mut receiver).await;
+                // The next step starts the transport again, with the address that the node then advertises.
+                transport.shutdown().await;
+                return Ok(Entry::Searched(peer.clone(), found));
             }
         };
 
-        match transport.join(&seeds, &token, self.availability).await {
+        match transport.join(&seeds, token, self.availability).await {
             Ok(joined) => Ok(Entry::Admitted(transport, receiver, Box::new(joined))),
             Err(error) => {
                 transport.shutdown().await;
@@ -199,13 +200,8 @@ impl Daemon {
 
     /// Starts to join for the flag `--join`, and retries until that succeeds. With `stored`, the node returns as the
     /// same member.
-    pub(in crate::runtime) fn join(
-        &mut self,
-        token: &str,
-        stored: Option<StoredState>,
-    ) -> Result<(), InvalidToken> {
+    pub(in crate::runtime) fn join(&mut self, token: JoinToken, stored: Option<StoredState>) {
         let seeds = self.config.join.clone();
-        let token = token.parse()?;
         let key = stored
             .as_ref()
             .map_or_else(NodeKey::generate, |stored| stored.key.clone());
@@ -223,16 +219,28 @@ impl Daemon {
             None,
             Duration::ZERO,
         );
-        Ok(())
     }
 
-    /// Starts to look for the cluster that has this secret, and joins or founds it.
-    pub(in crate::runtime) fn join_as_peer(&mut self, secret: PeerSecret) {
-        let expected = self.config.bootstrap_expect;
+    /// Starts to look for the cluster whose secret is in a file, and joins or creates it. A node that has left that
+    /// cluster stays outside.
+    pub(in crate::runtime) fn join_as_peer(
+        &mut self,
+        secret_file: PathBuf,
+    ) -> Result<(), CredentialError> {
+        let secret = credentials::secret(&secret_file)?;
+        if departure::prevents_joining(&self.config, &secret) {
+            return Ok(());
+        }
+
+        let peer = Peer {
+            secret_file,
+            expected: self.config.bootstrap_expect,
+            last_manager: None,
+        };
         let attempt = Attempt {
             key: NodeKey::generate(),
             seeds: self.config.join.clone(),
-            credential: Credential::Secret(Peer { secret, expected }),
+            credential: Credential::Secret(peer),
             availability: Availability::Active,
             stored: None,
             retries: true,
@@ -241,14 +249,25 @@ impl Daemon {
             .missing()
             .set(Some("looking for its seeds".to_owned()));
         self.spawn_join(attempt, None, Duration::ZERO);
+        Ok(())
     }
 
-    fn spawn_join(&mut self, mut attempt: Attempt, reply: Option<Reply>, delay: Duration) {
+    fn spawn_join(&mut self, attempt: Attempt, reply: Option<Reply>, delay: Duration) {
         let (sender, result) = oneshot::channel();
+        let (listen, advertise) = match attempt.credential {
+            Credential::Token(_) | Credential::Invitation(..) => {
+                (self.addresses.listen, self.addresses.advertised)
+            }
+            // Unless one is configured, the address to advertise follows from the search.
+            Credential::Secret(_) => {
+                let listen = self.config.listen_addr;
+                (listen, self.config.advertised(None).unwrap_or(listen))
+            }
+        };
         let config = TransportConfig {
             key: attempt.key.clone(),
-            listen: self.addresses.listen,
-            advertise: self.addresses.advertised,
+            listen,
+            advertise,
             membership: None,
             clock: wall_clock,
         };
@@ -269,69 +288,134 @@ impl Daemon {
     /// Handles the result of an attempt to join.
     pub(in crate::runtime) async fn handle_join_result(&mut self, joined: JoinResult) {
         let JoinResult {
-            mut attempt,
+            attempt,
             outcome,
             reply,
         } = joined;
-        if matches!(attempt.credential, Credential::Secret(_)) {
-            let failure = outcome
-                .as_ref()
-                .err()
-                .map(|failure| format!("failed to join: {}", failure.reason));
-            self.pending_start.missing().set(failure);
-        }
+        let is_peer = !matches!(attempt.credential, Credential::Token(_));
+
         let result = match outcome {
-            Ok(Entry::Founds(secret)) => {
-                self.init(shoal_api::InitOptions::default(), Some(secret))
+            Ok(Entry::Searched(peer, found)) => self.finish_search(attempt, peer, found).await,
+            Ok(Entry::Admitted(transport, events, answer)) => {
+                self.start_admitted(attempt, *answer, (transport, events))
                     .await
             }
-            Ok(Entry::Admitted(handle, receiver, answer)) => {
-                let Attempt {
-                    key, seeds, stored, ..
-                } = attempt;
-                match initial_state(key, *answer, stored, seeds, (handle, receiver)) {
-                    Ok(start) => self
-                        .start_member(start, true)
-                        .await
-                        .map_err(|error| MembershipError::Failed(format!("{error:#}"))),
-                    Err(error) => Err(error),
-                }
-            }
-            Err(Failure {
-                reason,
-                is_banned,
-                is_final,
-            }) => {
-                tracing::warn!(%reason, "failed to join");
-                // Resume without the token: managers admit a node that they still list. Also, the certificate may only
-                // have seemed expired because of a wrong clock.
-                let can_resume = |stored: &mut Arc<StoredState>| {
-                    is_final || stored.needs_token().is_ok_and(|needed| !needed)
-                };
-                if let Some(stored) = attempt.stored.take_if(can_resume).and_then(Arc::into_inner) {
-                    let resumed = self.resume(stored).await;
-                    return log_failure(
-                        resumed.map_err(|error| MembershipError::Failed(format!("{error:#}"))),
-                    );
-                }
-                if attempt.retries {
-                    // An earlier attempt was admitted without this node knowing it, and then removed. So the node needs
-                    // a new identity.
-                    let needs_new_key = is_banned && attempt.stored.is_none();
-                    let key = if needs_new_key {
-                        NodeKey::generate()
-                    } else {
-                        attempt.key
-                    };
-                    self.spawn_join(Attempt { key, ..attempt }, None, RETRY_DELAY);
-                }
-                Err(MembershipError::Invalid(reason))
-            }
+            Err(failure) => self.handle_failure(attempt, failure).await,
         };
+
+        if is_peer {
+            self.show_progress_of_peer(&result);
+        }
         if let Some(reply) = reply {
             let _ = reply.send(result);
         } else if self.pending_join.is_none() {
             log_failure(result);
+        }
+    }
+
+    /// Joins the cluster that a peer has found, or creates one.
+    async fn finish_search(
+        &mut self,
+        attempt: Attempt,
+        mut peer: Peer,
+        found: Found,
+    ) -> Result<(), MembershipError> {
+        match found {
+            Found::Nothing { seed, secret } => {
+                self.choose_addresses_towards(seed.ip())?;
+                self.init(shoal_api::InitOptions::default(), Some(secret))
+                    .await
+            }
+            Found::Cluster { manager, token } => {
+                self.choose_addresses_towards(manager.ip())?;
+                peer.last_manager = Some(manager);
+                let credential = Credential::Invitation(peer, manager, token);
+                self.spawn_join(
+                    Attempt {
+                        credential,
+                        ..attempt
+                    },
+                    None,
+                    Duration::ZERO,
+                );
+                Ok(())
+            }
+        }
+    }
+
+    async fn start_admitted(
+        &mut self,
+        attempt: Attempt,
+        answer: JoinReply,
+        transport: (TransportHandle, mpsc::Receiver<TransportEvent>),
+    ) -> Result<(), MembershipError> {
+        let start = initial_state(
+            attempt.key,
+            answer,
+            attempt.stored,
+            attempt.seeds,
+            transport,
+        )?;
+        self.start_member(start, true)
+            .await
+            .map_err(|error| MembershipError::Failed(format!("{error:#}")))
+    }
+
+    /// Resumes the stored membership, retries, or gives up.
+    async fn handle_failure(
+        &mut self,
+        mut attempt: Attempt,
+        failure: Failure,
+    ) -> Result<(), MembershipError> {
+        tracing::warn!(reason = %failure.reason, "failed to join");
+
+        // Resume without the token: managers admit a node that they still list. Also, the certificate may only have
+        // seemed expired because of a wrong clock.
+        let can_resume = |stored: &mut Arc<StoredState>| {
+            failure.is_final || stored.needs_token().is_ok_and(|needed| !needed)
+        };
+        if let Some(stored) = attempt.stored.take_if(can_resume).and_then(Arc::into_inner) {
+            let resumed = self.resume(stored).await;
+            return resumed.map_err(|error| MembershipError::Failed(format!("{error:#}")));
+        }
+        if !attempt.retries {
+            return Err(MembershipError::Invalid(failure.reason));
+        }
+
+        // An earlier attempt was admitted without this node knowing it, and then removed. So the node needs a new
+        // identity.
+        if failure.is_banned && attempt.stored.is_none() {
+            attempt.key = NodeKey::generate();
+        }
+        let mut reason = failure.reason;
+        attempt.credential = match attempt.credential {
+            // The operator may have corrected the token's file.
+            Credential::Token(token) => {
+                Credential::Token(credentials::token(&self.config).unwrap_or(token))
+            }
+            Credential::Secret(peer) => Credential::Secret(peer),
+            Credential::Invitation(peer, manager, _) => {
+                reason = format!(
+                    "the existing cluster at {manager} has not admitted it: {reason}; if that cluster has lost its \
+                     quorum for good, run 'shoal recover' there"
+                );
+                Credential::Secret(peer)
+            }
+        };
+        self.spawn_join(attempt, None, RETRY_DELAY);
+        Err(MembershipError::Invalid(reason))
+    }
+
+    /// Updates the reason that the API gives while a peer is in no cluster.
+    fn show_progress_of_peer(&self, result: &Result<(), MembershipError>) {
+        let reason = self.pending_start.missing();
+        match result {
+            Ok(()) if self.pending_join.is_some() => {}
+            Ok(()) => reason.set(None),
+            Err(error) if self.pending_join.is_some() => {
+                reason.set(Some(format!("failed to join: {error}")))
+            }
+            Err(error) => reason.set(Some(format!("{error}; fix that, and restart shoald"))),
         }
     }
 }

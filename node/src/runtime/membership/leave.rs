@@ -9,6 +9,7 @@ use shoal_protocol::token::Role;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
+use super::departure;
 use crate::runtime::command::{LoopHandle, MembershipError, Reply};
 use crate::runtime::{Daemon, shells};
 
@@ -168,6 +169,7 @@ impl Daemon {
     /// Deletes the cluster's data from the disk, now that nothing of it runs.
     pub(in crate::runtime) async fn finish_leave(&mut self) {
         let reply = self.leave.take_reply();
+        departure::record(&self.config);
         if let Err(error) = self.delete_cluster_data().await {
             tracing::error!(%error, "failed to remove the cluster's data from the disk");
         }

@@ -12,7 +12,7 @@ use shoal_protocol::catalog::HistoryReport;
 use shoal_protocol::codec;
 use shoal_protocol::record::Record;
 
-use super::InitialState;
+use super::{InitialState, departure};
 use crate::disk::{Batch, DiskError, KnownPeer, Loaded};
 use crate::runtime::{Daemon, clock};
 
@@ -102,9 +102,10 @@ impl Daemon {
     ) -> anyhow::Result<()> {
         if is_new {
             self.store_membership(start).await?;
+            departure::forget(&self.config);
         }
         self.store_addresses().await;
-        let file = self.config.data_dir.join("node-id");
+        let file = self.config.node_id_file();
         std::fs::write(file, format!("{}\n", start.key.node_id()))
             .context("failed to write node-id")
     }
@@ -153,7 +154,7 @@ impl Daemon {
             ..Batch::default()
         };
         self.disk.write(batch).await?;
-        let _ = std::fs::remove_file(self.config.data_dir.join("node-id"));
+        let _ = std::fs::remove_file(self.config.node_id_file());
         shoal_containers::driver::sent_files::clear(&self.config.data_dir, &Default::default());
         self.log_archive.prune(|_| false);
         if let Err(error) = crate::certificates::key_cache::clear(&self.config.data_dir) {

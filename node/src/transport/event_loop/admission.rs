@@ -17,7 +17,7 @@ use super::connection::{Connection, State};
 use super::dial::{self, Dial};
 use super::{ADMISSION_TIMEOUT, EventLoop, TaskEvent};
 use crate::transport::behaviour::Inbound;
-use crate::transport::handshake::{self, Outcome};
+use crate::transport::handshake::{self, Greeting, Outcome};
 use crate::transport::handshake_limits::{self, Unadmitted};
 use crate::transport::link::{Link, Peer, Watch};
 use crate::transport::protocols::{CONTROL, HELLO, JOIN, LEASES, PEER, level_of, names};
@@ -186,10 +186,9 @@ impl EventLoop {
                 tokio::spawn(async move {
                     let event = match handshake::read_hello(&shared, &public_key, &mut stream).await
                     {
-                        Ok((purpose, peer)) => TaskEvent::InboundHandshake {
+                        Ok(greeting) => TaskEvent::InboundHandshake {
                             connection: id,
-                            purpose,
-                            peer,
+                            greeting,
                             stream,
                         },
                         Err(_) => TaskEvent::Close(id),
@@ -358,10 +357,15 @@ impl EventLoop {
     pub(super) fn on_inbound_handshake(
         &mut self,
         id: ConnectionId,
-        purpose: Purpose,
-        peer: Result<Peer, Refusal>,
+        greeting: Greeting,
         mut stream: PeerStream,
     ) {
+        let Greeting {
+            purpose,
+            port,
+            peer,
+            is_foreign,
+        } = greeting;
         let Some(connection) = self.connections.get(&id) else {
             return;
         };
@@ -370,6 +374,13 @@ impl EventLoop {
         let is_probe = purpose == Purpose::Probe && peer.is_ok();
         if is_probe {
             self.report_path(id);
+        }
+        if is_foreign {
+            *self.shared.foreign_caller.lock() = Some((source.ip(), Instant::now()));
+        }
+        if matches!(peer, Err(Refusal::NotInCluster)) {
+            let address = SocketAddr::new(source.ip(), port);
+            self.emit(node, TransportEvent::MemberCalled { address });
         }
 
         let (state, refusal) = match (purpose, peer) {

@@ -95,7 +95,8 @@ async fn serve_refresh(
     events: &mpsc::Sender<TransportEvent>,
     stream: &mut PeerStream,
 ) -> io::Result<()> {
-    let (purpose, peer) = handshake::read_hello(shared, public_key, stream).await?;
+    let handshake::Greeting { purpose, peer, .. } =
+        handshake::read_hello(shared, public_key, stream).await?;
     if purpose != Purpose::Refresh {
         return handshake::reply(shared, Some(Refusal::Duplicate), stream).await;
     }

@@ -64,8 +64,7 @@ pub struct TcpSocket {
 }
 
 impl TcpSocket {
-    /// Opens a port. A host name stands for its first IPv4 address or, without one, for its first address, as in
-    /// Docker.
+    /// Opens a port.
     pub(super) async fn bind(
         endpoint: &TcpEndpoint,
         tls: Option<&Tls>,
@@ -79,12 +78,27 @@ impl TcpSocket {
         let found = tokio::net::lookup_host((endpoint.host.as_str(), port))
             .await
             .map_err(failed)?;
-        let found: Vec<SocketAddr> = found.collect();
-        let address = found
-            .iter()
-            .find(|address| address.is_ipv4())
-            .or(found.first());
-        let address = *address.ok_or_else(|| failed(io::ErrorKind::AddrNotAvailable.into()))?;
+        let address = Self::choose_address(endpoint, found.collect(), tls)?;
+
+        let tls = tls.map(|tls| TlsAcceptor::from(tls.config.clone()));
+        Self::listen(address, tls, read_only).await.map_err(failed)
+    }
+
+    /// Chooses among the addresses that were `found` for an endpoint: the first of IPv4, or else the first, as Docker
+    /// does. Fails if the API must not be served there.
+    pub(super) fn choose_address(
+        endpoint: &TcpEndpoint,
+        found: Vec<SocketAddr>,
+        tls: Option<&Tls>,
+    ) -> Result<SocketAddr, ListenError> {
+        let ipv4 = found.iter().find(|address| address.is_ipv4());
+        let Some(&address) = ipv4.or(found.first()) else {
+            return Err(ListenError::Tcp {
+                endpoint: endpoint.clone(),
+                source: io::ErrorKind::AddrNotAvailable.into(),
+            });
+        };
+
         if !may_serve(address.ip(), tls) {
             return Err(ListenError::Unauthenticated {
                 endpoint: endpoint.clone(),
@@ -92,8 +106,7 @@ impl TcpSocket {
                 with_tls: tls.is_some(),
             });
         }
-        let tls = tls.map(|tls| TlsAcceptor::from(tls.config.clone()));
-        Self::listen(address, tls, read_only).await.map_err(failed)
+        Ok(address)
     }
 
     async fn listen(

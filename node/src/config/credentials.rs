@@ -1,0 +1,61 @@
+//! Reads the join token or the cluster secret that the configuration names.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use shoal_identity::{InvalidPeerSecret, PeerSecret};
+use shoal_protocol::token::{InvalidToken, JoinToken};
+
+use super::Config;
+
+/// Number of bytes that are read of a file. No token or secret is that long, so a longer file is found invalid.
+const FILE_BYTES_MAX: u64 = 4096;
+
+/// The reason why the configuration gives no token or secret.
+#[derive(Debug, thiserror::Error)]
+pub enum CredentialError {
+    #[error("--join needs --token or --token-file")]
+    NoToken,
+    #[error("failed to read {}: {error}", path.display())]
+    Unreadable { path: PathBuf, error: io::Error },
+    #[error(transparent)]
+    Token(#[from] InvalidToken),
+    #[error("failed to read {}: {error}", path.display())]
+    Secret {
+        path: PathBuf,
+        error: InvalidPeerSecret,
+    },
+}
+
+/// Returns the token of `--token` or `--token-file`.
+pub fn token(config: &Config) -> Result<JoinToken, CredentialError> {
+    match (&config.token, &config.token_file) {
+        (Some(token), _) => Ok(token.parse()?),
+        (None, Some(file)) => Ok(read_text(file)?.parse()?),
+        (None, None) => Err(CredentialError::NoToken),
+    }
+}
+
+/// Returns the cluster secret in a file.
+pub fn secret(file: &Path) -> Result<PeerSecret, CredentialError> {
+    PeerSecret::from_text(&read_text(file)?).map_err(|error| CredentialError::Secret {
+        path: file.to_owned(),
+        error,
+    })
+}
+
+/// Reads a line of text, as any editor saves it.
+fn read_text(path: &Path) -> Result<String, CredentialError> {
+    let unreadable = |error| CredentialError::Unreadable {
+        path: path.to_owned(),
+        error,
+    };
+
+    let mut bytes = Vec::new();
+    File::open(path)
+        .and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes))
+        .map_err(unreadable)?;
+    let text = shoal_protocol::text::decode(&bytes).map_err(|error| unreadable(error.into()))?;
+    Ok(text.trim().to_owned())
+}

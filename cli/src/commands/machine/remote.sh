@@ -200,6 +200,7 @@ uninstall() {
   for unit in shoald shoal-containers; do
     ! systemctl cat $unit >/dev/null 2>&1 || systemctl disable --quiet --now $unit
   done
+  erase_secret
   remove_data "$data" "$1"
   remove_rules
   remove_programs
@@ -208,6 +209,19 @@ uninstall() {
   ! getent group shoal >/dev/null || groupdel shoal || echo "kept the group shoal"
   rm -rf --one-file-system /etc/shoal $cache
   rm -rf --one-file-system /run/shoal 2>/dev/null || echo "kept /run/shoal, which is in use, until the next boot"
+}
+
+# Overwrites the cluster secret before the machine is given up. A file outside of /etc/shoal may be shared with others.
+erase_secret() {
+  secret=$(shoald config 2>/dev/null | sed -n 's/^cluster-secret-file = "\([^"]*\)".*/\1/p')
+  [ -f "$secret" ] || return 0
+  case $(realpath "$secret") in
+    /etc/shoal/*)
+      shred -u "$secret" 2>/dev/null || rm -f "$secret"
+      echo "erased the cluster secret in $secret"
+      ;;
+    *) echo "kept $secret, which has the cluster secret; delete it yourself" ;;
+  esac
 }
 
 remove_data() {

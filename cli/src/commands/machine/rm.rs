@@ -11,7 +11,7 @@ use super::cluster::Cluster;
 use super::host::Host;
 use crate::client::{Client, Remote, Target, escape};
 use crate::commands::node;
-use crate::commands::swarm::leave;
+use crate::commands::swarm::{cluster_secret, leave};
 use crate::commands::volume::left_behind;
 use crate::context::{Context, ContextStore, KnownMachine};
 use crate::error::CliError;
@@ -141,6 +141,9 @@ async fn demote(client: &Client, host: &Host) -> Result<(), CliError> {
         host.shell.report(
             "demoted; the cluster's keys and join tokens are replaced, so make a new backup",
         );
+        if cluster_secret::exists(client).await {
+            cluster_secret::warn_of_former_manager(&host.shell.name);
+        }
     }
 
     host.wait(async || {

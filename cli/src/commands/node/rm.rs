@@ -1,9 +1,11 @@
 //! The command `shoal node rm`.
 
 use shoal_protocol::docker_api::Node;
+use shoal_protocol::token::Role;
 
 use crate::client::{Client, escape};
 use crate::commands::for_each;
+use crate::commands::swarm::cluster_secret;
 use crate::commands::volume::left_behind;
 use crate::error::CliError;
 use crate::output::print;
@@ -24,12 +26,20 @@ pub(crate) async fn run(client: &Client, args: RmArgs) -> Result<(), CliError> {
     let query = if args.force { "?force=1" } else { "" };
     for_each(&args.nodes, async |name| {
         let path = format!("/nodes/{}", escape(name));
-        let warnings = match client.get::<Node>(&path).await {
-            Ok(node) => left_behind(client, &node.id).await,
-            Err(_) => Vec::new(), // the removal reports what is wrong
+        let (warnings, is_manager) = match client.get::<Node>(&path).await {
+            Ok(node) => (
+                left_behind(client, &node.id).await,
+                node.spec.role == Role::Manager,
+            ),
+            Err(_) => (Vec::new(), false), // the removal reports what is wrong
         };
+        let has_secret = is_manager && cluster_secret::exists(client).await;
+
         client.delete(&format!("{path}{query}")).await?;
         warnings.iter().for_each(|warning| eprintln!("{warning}"));
+        if has_secret {
+            cluster_secret::warn_of_former_manager(name);
+        }
         print(&format!("{name}\n"))
     })
     .await

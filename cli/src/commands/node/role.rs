@@ -4,6 +4,7 @@ use shoal_protocol::json::variant_name;
 use shoal_protocol::token::Role;
 
 use crate::client::Client;
+use crate::commands::swarm::cluster_secret;
 use crate::error::CliError;
 use crate::output::print;
 
@@ -26,6 +27,8 @@ pub(crate) async fn run(client: &Client, args: RoleArgs, role: Role) -> Result<(
             ))?;
             continue;
         }
+        // A manager that demotes itself can no longer look the secret up afterwards.
+        let has_secret = role == Role::Worker && cluster_secret::exists(client).await;
         node.spec.role = role;
         super::write(client, &node).await?;
         print(&match role {
@@ -36,6 +39,9 @@ pub(crate) async fn run(client: &Client, args: RoleArgs, role: Role) -> Result<(
             eprintln!(
                 "The cluster's keys are being replaced, which ends earlier join tokens. `shoal status` warns if that fails."
             );
+        }
+        if has_secret {
+            cluster_secret::warn_of_former_manager(name);
         }
     }
     Ok(())

@@ -53,6 +53,20 @@ pub(crate) async fn read(client: &Client) -> Result<Option<String>, CliError> {
     }
 }
 
+/// Returns true if the cluster is known to have a secret. For callers that must not fail because of this question.
+pub(crate) async fn exists(client: &Client) -> bool {
+    matches!(read(client).await, Ok(Some(_)))
+}
+
+/// Tells the user that a former manager knows the cluster secret. It is not replaced unasked, because machines that
+/// are provisioned with it could no longer join.
+pub(crate) fn warn_of_former_manager(name: &str) {
+    eprintln!(
+        "Note: {name} has had the cluster secret, with which any machine can join as a manager. Unless you still \
+         trust it and its disk, run 'shoal cluster-secret --rotate'."
+    );
+}
+
 /// Gives the cluster a new secret, and returns it.
 pub(crate) async fn rotate(client: &Client) -> Result<String, CliError> {
     upgrade::require_level(client, Level::PEERS, "a cluster secret").await?;

@@ -129,7 +129,7 @@ impl ActiveFault<'_> {
 
 /// Promotes or demotes a node that began as a manager, through any node. If none accepts that, the roles stay.
 fn change_role(lab: &Lab, at: usize, verb: &str) {
-    let name = format!("n{}", at.min(lab.config.managers));
+    let name = format!("n{}", at.min(lab.config.manager_count()));
     lab.nodes().any(|node| {
         node.shoal()
             .run(&["node", verb, &name])

@@ -4,6 +4,8 @@
 //! behind a switch, so that its cable can be cut; a network can have one such test cluster at a time. With `loopback`,
 //! node *i* has the address 127.0.0.*i* in the network namespace of the process that started it.
 //!
+//! By default the nodes start as users start them: as peers, from one `shoald.toml`, and without address flags.
+//!
 //! A test cluster's state is in its directory. So any process can open it, and [`Lab::down`] removes everything, even
 //! if the process that created it has crashed.
 
@@ -42,6 +44,9 @@ pub const NODES_MAX: usize = 200;
 
 /// The port on which nodes talk to each other.
 pub const PORT: u16 = 2377;
+
+/// Upper bound on the seeds of peers.
+const SEEDS_MAX: usize = 3;
 
 /// Reference of the demo image.
 pub const IMAGE: &str = "shoal/whoami:latest";
@@ -107,8 +112,9 @@ pub struct LabConfig {
     pub dir: PathBuf,
     /// Number of nodes, at least 1.
     pub nodes: usize,
-    /// Number of managers: the first nodes are managers, the others workers.
-    pub managers: usize,
+    /// `None` for peers, which start from one `shoald.toml`. Otherwise the first nodes are this many managers and the
+    /// others are workers, which join with tokens.
+    pub managers: Option<usize>,
     /// Container driver of all nodes.
     pub driver: Driver,
     /// Place of the nodes in the machine's network.
@@ -124,21 +130,22 @@ pub struct LabConfig {
     /// The nodes that are behind a router, each with the way in which that translates at first.
     #[serde(default)]
     pub nat: BTreeMap<usize, Nat>,
-    /// If set, all nodes are peers with one configuration, and this many of the first ones are its seeds and founders.
+    /// True if the names of the network namespaces are private to the process that made them, and end with it. Those
+    /// that another process sees belong to another test cluster.
     #[serde(default)]
-    pub founders: Option<usize>,
+    pub is_apart: bool,
     /// Further flags of every daemon.
     #[serde(default)]
     pub flags: Vec<String>,
 }
 
 impl LabConfig {
-    /// Describes a test cluster in namespaces with at most three managers.
+    /// Describes a test cluster of peers in namespaces.
     pub fn new(dir: impl Into<PathBuf>, nodes: usize, driver: Driver) -> Result<Self> {
         Ok(Self {
             dir: dir.into(),
             nodes,
-            managers: nodes.min(3),
+            managers: None,
             driver,
             layout: Layout::Namespaces,
             docker_host: None,
@@ -146,15 +153,30 @@ impl LabConfig {
             bare: false,
             mesh_limit: None,
             nat: BTreeMap::new(),
-            founders: None,
+            is_apart: false,
             flags: Vec::new(),
         })
     }
 
-    /// Makes all nodes peers, of which up to three found the cluster.
-    pub fn make_peers(&mut self) {
-        self.managers = self.nodes;
-        self.founders = Some(self.nodes.min(3));
+    /// Asks for Swarm's roles instead of peers: up to three managers, and workers.
+    pub fn with_roles(mut self) -> Self {
+        self.use_roles();
+        self
+    }
+
+    /// As [`LabConfig::with_roles`], in place.
+    pub fn use_roles(&mut self) {
+        self.managers = Some(self.nodes.min(3));
+    }
+
+    /// Returns true if the nodes start as peers.
+    pub fn has_peers(&self) -> bool {
+        self.managers.is_none() && !self.bare
+    }
+
+    /// Returns the number of nodes that are managers at first. All peers are.
+    pub fn manager_count(&self) -> usize {
+        self.managers.unwrap_or(self.nodes)
     }
 
     fn validate(&self) -> Result<()> {
@@ -164,12 +186,12 @@ impl LabConfig {
                 self.nodes
             );
         }
-        if self.managers == 0 || self.managers > self.nodes {
+        if !(1..=self.nodes).contains(&self.manager_count()) {
             bail!(
                 "{} nodes have 1 to {} managers, not {}",
                 self.nodes,
                 self.nodes,
-                self.managers
+                self.manager_count()
             );
         }
         if let Some(index) = self
@@ -263,8 +285,9 @@ impl Lab {
         for node in lab.nodes() {
             fs::create_dir_all(node.data_dir())?;
         }
-        if lab.config.founders.is_some() {
+        if lab.config.has_peers() {
             write_new_secret(&lab.secret_file())?;
+            fs::write(lab.settings_file(), lab.peer_settings())?;
         }
         if lab.config.layout.has_namespaces() {
             network::SHOAL.up(lab.config.nodes)?;
@@ -314,7 +337,7 @@ impl Lab {
 
     /// Starts the first daemon, and then all others, which join it; peers start all at once. Does not wait for them.
     pub fn start_all(&self) -> Result<()> {
-        if self.config.founders.is_some() {
+        if self.config.has_peers() {
             return self.nodes().try_for_each(Node::start);
         }
 
@@ -430,7 +453,7 @@ impl Lab {
             results.push(node.stop_shaper());
         }
         results.push(engine::down(self));
-        if self.config.layout.has_namespaces() {
+        if self.config.layout.has_namespaces() && !self.config.is_apart {
             results.push(network::SHOAL.down());
         }
         for node in self.nodes() {
@@ -471,6 +494,29 @@ impl Lab {
         for node in self.running() {
             let _ = node.shoal().run_within(&["leave", "--force"], LIMIT);
         }
+    }
+
+    /// Returns the `shoald.toml` of all peers.
+    pub fn settings_file(&self) -> PathBuf {
+        self.config.dir.join("shoald.toml")
+    }
+
+    /// Returns the text of that file: the three lines of the manual, with the first nodes as seeds.
+    fn peer_settings(&self) -> String {
+        if self.config.nodes == 1 {
+            return "init = true\n".to_owned();
+        }
+
+        let seeds: Vec<String> = self
+            .nodes()
+            .take(SEEDS_MAX)
+            .map(|node| node.address().to_string())
+            .collect();
+        format!(
+            "join = {seeds:?}\nbootstrap-expect = {}\ncluster-secret-file = {:?}\n",
+            seeds.len(),
+            self.secret_file()
+        )
     }
 
     /// Returns the file with the cluster secret that all peers are given.

@@ -103,7 +103,7 @@ fn show(lab: &Lab, index: usize, args: &[&str]) -> Result<()> {
 /// of the steps that this machine could not run.
 pub fn walk(lab: &Lab, archive: &Path, is_verbose: bool) -> Result<Vec<&'static str>> {
     ensure!(
-        lab.config.nodes == 3 && lab.config.founders.is_some(),
+        lab.config.nodes == 3 && lab.config.has_peers(),
         "the walk needs three peers"
     );
     let report = &mut Report {
@@ -129,12 +129,12 @@ pub fn walk(lab: &Lab, archive: &Path, is_verbose: bool) -> Result<Vec<&'static 
 }
 
 fn form(lab: &Lab, report: &mut Report) -> Result<()> {
+    report.detail("$ cat shoald.toml");
+    for line in std::fs::read_to_string(lab.settings_file())?.lines() {
+        report.detail(line);
+    }
     for node in lab.nodes() {
-        report.detail(&format!(
-            "n{}$ shoald {}",
-            node.index,
-            node.cluster_flags().join(" ")
-        ));
+        report.detail(&format!("n{}$ shoald --config shoald.toml", node.index));
         node.start()?;
     }
     let took = wait_until("three ready nodes on each node", MOVE_WAIT, || {
@@ -145,7 +145,7 @@ fn form(lab: &Lab, report: &mut Report) -> Result<()> {
         report.run(lab, index, &["node", "ls"])?;
     }
     report.step(
-        "Three daemons with the same flags find each other: each node sees three ready nodes.",
+        "Three daemons with the same shoald.toml find each other: each node sees three ready nodes.",
     );
     show(lab, 1, &["node", "ls"])
 }

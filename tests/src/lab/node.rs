@@ -41,7 +41,7 @@ impl Node<'_> {
 
     /// Returns true if the node joins as a manager.
     pub fn is_manager(self) -> bool {
-        self.index <= self.lab.config.managers
+        self.index <= self.lab.config.manager_count()
     }
 
     /// Returns the directory of all the node's files.
@@ -52,6 +52,14 @@ impl Node<'_> {
     /// Returns the daemon's data directory.
     pub fn data_dir(self) -> PathBuf {
         self.dir().join("data")
+    }
+
+    /// Makes the directory of the node's volumes a mount point, as a disk of their own does: no rename can leave it.
+    pub fn separate_volumes(self) -> Result<()> {
+        let volumes = self.data_dir().join("volumes");
+        fs::create_dir_all(&volumes)?;
+        rustix::mount::mount_bind(&volumes, &volumes)
+            .with_context(|| format!("mount {}", volumes.display()))
     }
 
     /// Returns the path of the daemon's API socket.
@@ -270,19 +278,19 @@ impl Node<'_> {
 
     fn arguments(self, port: u16) -> Result<Vec<String>> {
         let config = &self.lab.config;
-        // Behind NAT a daemon is told nothing about its addresses, as by a user who sets no flags.
-        let address = if self.is_behind_nat() {
-            Ipv4Addr::UNSPECIFIED.into()
-        } else {
-            self.address()
-        };
         let text = |path: PathBuf| path.to_string_lossy().into_owned();
+        // No daemon of a test reads the configuration of this machine's daemon.
+        let settings = if config.has_peers() {
+            self.lab.settings_file()
+        } else {
+            PathBuf::from("/dev/null")
+        };
+
+        // The nodes share a file system and a host name, which separate machines would not.
         let mut arguments: Vec<String> = [
-            // The test's daemons do not read the configuration of this machine's daemon.
-            ("--config", "/dev/null".to_owned()),
+            ("--config", text(settings)),
             ("--data-dir", text(self.data_dir())),
             ("--host", format!("unix://{}", text(self.socket()))),
-            ("--listen-addr", SocketAddr::new(address, port).to_string()),
             ("--hostname", format!("n{}", self.index)),
             ("--driver", config.driver.name().to_owned()),
             (
@@ -293,9 +301,8 @@ impl Node<'_> {
         .into_iter()
         .flat_map(|(flag, value)| [flag.to_owned(), value])
         .collect();
-        if !self.is_behind_nat() {
-            arguments.extend(["--advertise-addr".to_owned(), address.to_string()]);
-        }
+
+        arguments.extend(self.address_flags(port));
         if let Some(host) = engine::docker_host(self) {
             arguments.extend(["--docker-host".to_owned(), host]);
         }
@@ -309,20 +316,26 @@ impl Node<'_> {
         Ok(arguments)
     }
 
-    /// Returns the flags with which the daemon gets into the cluster.
-    pub fn cluster_flags(self) -> Vec<String> {
+    /// Returns the flags that tell the daemon its addresses. Peers need them only if they share one network.
+    fn address_flags(self, port: u16) -> Vec<String> {
         let config = &self.lab.config;
-        let seed = |index| SocketAddr::new(self.lab.node(index).address(), PORT).to_string();
-        if config.bare {
-            return Vec::new();
+        if self.is_behind_nat() || (config.has_peers() && config.layout.has_namespaces()) {
+            let listen = SocketAddr::from((Ipv4Addr::UNSPECIFIED, port));
+            return Vec::from_iter((port != PORT).then(|| format!("--listen-addr={listen}")));
         }
-        if let Some(founders) = config.founders {
-            let seeds: Vec<String> = (1..=founders).map(seed).collect();
-            return vec![
-                format!("--join={}", seeds.join(",")),
-                format!("--bootstrap-expect={founders}"),
-                format!("--cluster-secret-file={}", self.lab.secret_file().display()),
-            ];
+
+        let address = self.address();
+        vec![
+            format!("--listen-addr={}", SocketAddr::new(address, port)),
+            format!("--advertise-addr={address}"),
+        ]
+    }
+
+    /// Returns the flags with which a manager or a worker gets into the cluster.
+    fn cluster_flags(self) -> Vec<String> {
+        let config = &self.lab.config;
+        if config.bare || config.has_peers() {
+            return Vec::new();
         }
         if self.index == 1 {
             return vec!["--init".to_owned()];
@@ -334,7 +347,10 @@ impl Node<'_> {
             "worker"
         };
         vec![
-            format!("--join={}", seed(1)),
+            format!(
+                "--join={}",
+                SocketAddr::new(self.lab.node(1).address(), PORT)
+            ),
             format!("--token-file={}", self.lab.token_file(role).display()),
         ]
     }

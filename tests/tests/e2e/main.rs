@@ -106,8 +106,18 @@ fn cluster(nodes: usize, driver: Driver, change: impl FnOnce(&mut LabConfig)) ->
     })
 }
 
+/// Returns a running cluster of peers, with the demo image.
 fn formed(nodes: usize) -> Result<Cluster> {
-    let cluster = cluster(nodes, Driver::Embedded, |_| {})?;
+    formed_as(nodes, |_| {})
+}
+
+/// Returns a running cluster of up to three managers, and workers. Of two managers, the first is the voter.
+fn formed_with_roles(nodes: usize) -> Result<Cluster> {
+    formed_as(nodes, LabConfig::use_roles)
+}
+
+fn formed_as(nodes: usize, change: impl FnOnce(&mut LabConfig)) -> Result<Cluster> {
+    let cluster = cluster(nodes, Driver::Embedded, change)?;
     cluster.form()?;
     cluster.load_image()?;
     Ok(cluster)

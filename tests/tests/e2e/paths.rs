@@ -190,7 +190,7 @@ fn with_cluster(
     test: impl FnOnce(&Lab) -> Result<()>,
 ) -> Result<()> {
     let cluster = cluster(nodes, Driver::Embedded, |config| {
-        config.managers = 1;
+        config.managers = Some(1);
         change(config);
     })?;
     cluster.form()?;

@@ -56,7 +56,7 @@ fn chosen() -> Result<Vec<&'static str>> {
 /// Runs the programs one after the other, and prints for how many seconds each did not answer. A failure does not keep
 /// the others from being tried.
 fn outlive(driver: Driver, names: &[&str]) -> Result<()> {
-    let cluster = cluster(3, driver, |config| config.managers = 1)?;
+    let cluster = cluster(3, driver, |config| config.managers = Some(1))?;
     cluster.form()?;
     let mut rows = vec![row("seconds away", &STEPS)];
     let mut failures = Vec::new();
@@ -114,7 +114,7 @@ fn row(name: &str, cells: &[impl AsRef<str>]) -> String {
 #[test]
 #[ignore = "needs root"]
 fn a_database_moves_to_a_node_without_its_image_as_it_moves_to_others() -> Result<()> {
-    let cluster = cluster(3, Driver::Embedded, |config| config.managers = 1)?;
+    let cluster = cluster(3, Driver::Embedded, |config| config.managers = Some(1))?;
     cluster.form()?;
     check(&cluster, far_from_its_image(&cluster))
 }

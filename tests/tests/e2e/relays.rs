@@ -64,7 +64,7 @@ fn gossip_tells_nodes_behind_one_to_one_nat_where_to_dial() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn gossip_finds_a_worker_that_relays_to_the_only_manager() -> Result<()> {
-    let lab = cluster(3, Driver::Embedded, |config| config.managers = 1)?;
+    let lab = cluster(3, Driver::Embedded, |config| config.managers = Some(1))?;
     scenario(&lab, || {
         lab.node(3).set_link(Link {
             block_node: Some(1),
@@ -78,7 +78,7 @@ fn gossip_finds_a_worker_that_relays_to_the_only_manager() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn a_machine_on_a_lan_gets_a_new_address_and_keeps_its_tasks() -> Result<()> {
-    let lab = cluster(3, Driver::Embedded, |config| config.managers = 1)?;
+    let lab = cluster(3, Driver::Embedded, |config| config.managers = Some(1))?;
     scenario(&lab, || {
         let requests = Requests::start(&deploy(&lab)?)?;
         let tasks = evidence::containers(&lab);
@@ -98,7 +98,7 @@ fn a_machine_on_a_lan_gets_a_new_address_and_keeps_its_tasks() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn status_names_links_that_are_slow_or_lossy_or_drop_large_packets() -> Result<()> {
-    let lab = cluster(3, Driver::Embedded, |config| config.managers = 1)?;
+    let lab = cluster(3, Driver::Embedded, |config| config.managers = Some(1))?;
     scenario(&lab, || {
         // Without UDP, the overlay's packets take the link.
         lab.node(3).set_link(Link {
@@ -165,7 +165,7 @@ fn an_older_worker_has_no_path_until_it_is_upgraded() -> Result<()> {
 
 fn behind_nats(nat: Nat, change: impl FnOnce(&mut LabConfig)) -> Result<Cluster> {
     cluster(3, Driver::Embedded, |config| {
-        config.managers = 1;
+        config.managers = Some(1);
         config.nat = [(2, nat), (3, nat)].into();
         change(config);
     })

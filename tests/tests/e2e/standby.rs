@@ -21,7 +21,8 @@ mod failover;
 const WRITER: &str = "while :; do echo >>/data/rows; echo >>/log/rows; busybox usleep 20000; done";
 
 fn three_nodes(driver: Driver) -> Result<Cluster> {
-    let cluster = cluster(3, driver, |config| config.managers = 1)?;
+    let cluster = cluster(3, driver, |config| config.managers = Some(1))?;
+    cluster.node(3).separate_volumes()?;
     cluster.form()?;
     Ok(cluster)
 }
@@ -302,7 +303,7 @@ fn lose_daemon_while_frozen(lab: &Lab) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn a_full_disk_on_the_standby_harms_no_task_there() -> Result<()> {
-    let cluster = cluster(3, Driver::Embedded, |config| config.managers = 1)?;
+    let cluster = cluster(3, Driver::Embedded, |config| config.managers = Some(1))?;
     let volumes = cluster.node(3).data_dir().join("volumes");
     fs::create_dir(&volumes)?;
     // 4 MiB more than the reserve. Taking the cluster down unmounts it.

@@ -221,7 +221,10 @@ fn upgrade_from(release: &str, level: Level) -> Result<()> {
     let mut random = seeded()?;
     let old = released_programs(release)?;
     let new = bin_dir()?;
-    let cluster = cluster(5, Driver::Embedded, |config| config.bin_dir = old.clone())?;
+    let cluster = cluster(5, Driver::Embedded, |config| {
+        config.use_roles();
+        config.bin_dir = old.clone();
+    })?;
     let out = tempfile::tempdir()?;
     let result = (|| {
         cluster.form()?;
@@ -335,7 +338,10 @@ fn stays_out(lab: &Lab, old: &Path) -> Result<()> {
 fn a_cluster_of_the_first_version_is_upgraded_at_once() -> Result<()> {
     let old = released_programs(FIRST)?;
     let new = bin_dir()?;
-    let cluster = cluster(3, Driver::Embedded, |config| config.bin_dir = old)?;
+    let cluster = cluster(3, Driver::Embedded, |config| {
+        config.use_roles();
+        config.bin_dir = old;
+    })?;
     let result = (|| {
         cluster.form()?;
         cluster.load_image()?;

@@ -1,13 +1,13 @@
 //! The walk of the demo, with either driver.
 
 use anyhow::{Result, ensure};
-use shoal_tests::lab::{Driver, LabConfig, repository};
+use shoal_tests::lab::{Driver, repository};
 use shoal_tests::walk::walk;
 
 use crate::{check, cluster};
 
 fn walk_on(driver: Driver) -> Result<()> {
-    let cluster = cluster(3, driver, LabConfig::make_peers)?;
+    let cluster = cluster(3, driver, |_| {})?;
     let image = repository().join("target/demo/whoami.tar");
     let result = walk(&cluster, &image, true).and_then(|skipped| {
         ensure!(skipped.is_empty(), "failed to run {skipped:?}");

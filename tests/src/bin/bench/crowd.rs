@@ -25,7 +25,9 @@ const WINDOW: Duration = Duration::from_secs(30);
 const WAIT: Duration = Duration::from_secs(300);
 
 pub(crate) fn crowd(printer: &Printer, args: &LabArgs) -> Result<()> {
-    let lab = Guard(Lab::create(LabConfig::new(&args.dir, NODES, args.driver)?)?);
+    let lab = Guard(Lab::create(
+        LabConfig::new(&args.dir, NODES, args.driver)?.with_roles(),
+    )?);
     network::SHOAL.introduce(NODES)?;
     printer.figure("crowd-join", join(&lab)?.as_secs_f64(), "s", 1, None);
     lab.load_image()?;
@@ -61,8 +63,8 @@ pub(crate) fn crowd(printer: &Printer, args: &LabArgs) -> Result<()> {
 pub(crate) fn peers(printer: &Printer, args: &LabArgs) -> Result<()> {
     for (name, are_peers) in [("roles", false), ("peers", true)] {
         let mut config = LabConfig::new(&args.dir, PEERS, args.driver)?;
-        if are_peers {
-            config.make_peers();
+        if !are_peers {
+            config.use_roles();
         }
         let lab = Guard(Lab::create(config)?);
         network::SHOAL.introduce(PEERS)?;

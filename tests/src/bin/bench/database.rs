@@ -133,7 +133,7 @@ pub(crate) fn database(printer: &Printer, args: &LabArgs, with_swarm: bool) -> R
     };
     let directory = Shared::create()?;
     let lab = Guard(Lab::create(LabConfig {
-        managers: 1,
+        managers: Some(1),
         ..LabConfig::new(&args.dir, HOSTS, args.driver)?
     })?);
     lab.form()?;

@@ -26,7 +26,9 @@ const NEWS_WAIT: Duration = Duration::from_secs(10);
 /// Measures clusters of all sizes one after another, each with a service of ten replicas.
 pub(crate) fn growth(printer: &Printer, args: &LabArgs) -> Result<()> {
     for nodes in NODES {
-        let lab = Guard(Lab::create(LabConfig::new(&args.dir, nodes, args.driver)?)?);
+        let lab = Guard(Lab::create(
+            LabConfig::new(&args.dir, nodes, args.driver)?.with_roles(),
+        )?);
         let start = Instant::now();
         lab.form()?;
         printer.figure(

@@ -60,7 +60,9 @@ pub(crate) fn https(printer: &Printer, args: &LabArgs, rounds: usize) -> Result<
             maximum,
         },
     )?;
-    let lab = Guard(Lab::create(LabConfig::new(&args.dir, 2, args.driver)?)?);
+    let lab = Guard(Lab::create(
+        LabConfig::new(&args.dir, 2, args.driver)?.with_roles(),
+    )?);
     let bench = Bench {
         lab: &lab,
         client: deploy(&lab)?,

@@ -24,7 +24,9 @@ const REPLICAS: &str = "2";
 
 /// Measures all ways and prints their rates with the ratio to HAProxy.
 pub(crate) fn ingress(printer: &Printer, args: &LabArgs) -> Result<()> {
-    let lab = Guard(Lab::create(LabConfig::new(&args.dir, 2, args.driver)?)?);
+    let lab = Guard(Lab::create(
+        LabConfig::new(&args.dir, 2, args.driver)?.with_roles(),
+    )?);
     lab.form()?;
     lab.load_image()?;
     let node = lab.node(1);

@@ -162,14 +162,14 @@ impl Row {
     ) -> Result<()> {
         stand_apart()?;
         let pair = LabConfig {
-            managers: 1,
+            managers: Some(1),
             ..LabConfig::new(dir, 2, args.driver)?
         };
         let (config, near, far, rate) = match self.table {
             Table::Faults => (
                 LabConfig {
                     nodes: 3,
-                    managers: 3,
+                    managers: Some(3),
                     ..pair
                 },
                 2,

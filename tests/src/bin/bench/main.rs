@@ -236,7 +236,9 @@ pub(crate) fn median(sorted: &[f64]) -> f64 {
 
 /// Creates the test cluster of most benchmarks: three managers and two workers.
 pub(crate) fn five_nodes(args: &LabArgs) -> Result<Guard> {
-    let lab = Guard(Lab::create(LabConfig::new(&args.dir, 5, args.driver)?)?);
+    let lab = Guard(Lab::create(
+        LabConfig::new(&args.dir, 5, args.driver)?.with_roles(),
+    )?);
     lab.form()?;
     lab.load_image()?;
     Ok(lab)

@@ -64,7 +64,7 @@ pub(crate) struct Options {
 /// Measures all ways and prints their rates, for shoal's with the ratios to the others.
 pub(crate) fn networks(printer: &Printer, args: &LabArgs, options: &Options) -> Result<()> {
     let lab = Guard(Lab::create(LabConfig {
-        managers: 1,
+        managers: Some(1),
         ..LabConfig::new(&args.dir, 3, args.driver)?
     })?);
     lab.form()?;

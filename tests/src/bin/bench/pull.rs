@@ -34,7 +34,7 @@ pub(crate) fn pull(printer: &Printer, args: &LabArgs) -> Result<()> {
     let mut sent_mb = Vec::new();
     for _ in 0..ROUNDS {
         let lab = Guard(Lab::create(LabConfig {
-            managers: 1,
+            managers: Some(1),
             flags: vec![format!("--insecure-registry={address}")],
             ..LabConfig::new(&args.dir, NODES, Driver::Embedded)?
         })?);

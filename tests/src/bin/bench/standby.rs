@@ -63,7 +63,7 @@ fn setting(name: &str, default: &str) -> String {
 /// Forms a cluster of a manager, and of two workers with room for a volume of this size on a kind of file system.
 fn cluster_on(args: &LabArgs, kind: &str, megabytes: u64) -> Result<Guard> {
     let lab = Guard(Lab::create(LabConfig {
-        managers: 1,
+        managers: Some(1),
         ..LabConfig::new(&args.dir, 3, Driver::Embedded)?
     })?);
     for node in lab.nodes().skip(1).filter(|_| kind != "host") {

@@ -29,7 +29,7 @@ pub(crate) fn volume_move(printer: &Printer, args: &LabArgs) -> Result<()> {
         let mut seconds = Vec::new();
         for _ in 0..ROUNDS {
             let lab = Guard(Lab::create(LabConfig {
-                managers: 1,
+                managers: Some(1),
                 ..LabConfig::new(&args.dir, 2, args.driver)?
             })?);
             lab.form()?;

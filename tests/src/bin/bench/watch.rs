@@ -35,7 +35,9 @@ const WAIT: Duration = Duration::from_secs(180);
 /// Measures the daemon of one node without clients, then with `shoal top`, then with the web page. Saves screenshots in
 /// `pictures` if it is set.
 pub(crate) fn watch(printer: &Printer, args: &LabArgs, pictures: Option<&Path>) -> Result<()> {
-    let lab = Guard(Lab::create(LabConfig::new(&args.dir, NODES, args.driver)?)?);
+    let lab = Guard(Lab::create(
+        LabConfig::new(&args.dir, NODES, args.driver)?.with_roles(),
+    )?);
     lab.form()?;
     lab.load_image()?;
     let node = lab.node(1);

@@ -16,7 +16,7 @@ use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use shoal_tests::faults::{Fault, RunArgs};
-use shoal_tests::lab::{IMAGE, Lab, LabConfig, Node};
+use shoal_tests::lab::{IMAGE, Lab, Node};
 use shoal_tests::wait::wait_until;
 
 mod caller;
@@ -225,9 +225,11 @@ impl Run {
         .map(drop)
     }
 
-    /// Returns the numbers of answers by one way, for each worker that called and each other worker.
+    /// Returns the numbers of answers by one way, for each worker that called and each other worker. Among peers, the
+    /// nodes from the fourth on stand in for workers.
     fn between_workers(&self, way: Route) -> Vec<u64> {
-        let workers = || self.lab.config.managers + 1..=self.lab.config.nodes;
+        let first = self.lab.config.managers.unwrap_or(3) + 1;
+        let workers = || first..=self.lab.config.nodes;
         let seen = self.seen();
         let pairs = workers().flat_map(|from| {
             workers()
@@ -264,7 +266,7 @@ impl Run {
             let called = random.random_range(0..self.services);
             let manager = self
                 .lab
-                .node(random.random_range(1..=self.lab.config.managers));
+                .node(random.random_range(1..=self.lab.config.manager_count()));
             self.call(way, caller, called, manager);
         }
     }
@@ -322,9 +324,8 @@ impl Run {
 
     /// Causes one random fault or update, and waits until the cluster is healthy again.
     fn break_something(&self, random: &mut StdRng) -> Result<()> {
-        let LabConfig {
-            nodes, managers, ..
-        } = self.lab.config;
+        let nodes = self.lab.config.nodes;
+        let managers = self.lab.config.manager_count();
         // Fewer than three managers cannot spare one.
         let first = if managers < 3 { managers + 1 } else { 1 };
         let victim = self.lab.node(random.random_range(first..=nodes));

@@ -190,16 +190,16 @@ impl Run {
     fn kill_majority(&mut self) -> Result<()> {
         let lab = self.lab.clone();
         ensure!(
-            lab.config.managers >= 3,
+            lab.config.manager_count() >= 3,
             "killing most managers needs at least three"
         );
         let with_tasks = lab.nodes().filter(|node| !node.tasks().is_empty());
         let spared = with_tasks
             .choose(&mut self.rng)
             .context("no node runs a task")?;
-        let others = (1..=lab.config.managers).filter(|index| *index != spared.index);
+        let others = (1..=lab.config.manager_count()).filter(|index| *index != spared.index);
         let victims =
-            BTreeSet::from_iter(others.sample(&mut self.rng, lab.config.managers / 2 + 1));
+            BTreeSet::from_iter(others.sample(&mut self.rng, lab.config.manager_count() / 2 + 1));
 
         for victim in &victims {
             lab.node(*victim).crash()?;

@@ -1,9 +1,13 @@
-//! `scripts/demo`: runs the walk of [`shoal_tests::walk`] on this machine, with nodes on 127.0.0.1 to 127.0.0.3.
+//! `scripts/demo`: runs the walk of [`shoal_tests::walk`] on this machine.
+//!
+//! Each node gets a network namespace, as it would have a machine. Otherwise the nodes share this machine's network on
+//! 127.0.0.1 to 127.0.0.3, and each has to be told its address.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use shoal_tests::isolation::stand_apart;
 use shoal_tests::lab::{Driver, Guard, Lab, LabConfig, Layout};
 use shoal_tests::walk;
 
@@ -26,6 +30,9 @@ pub(crate) struct Args {
     /// Leave the nodes running at the end
     #[arg(long)]
     keep: bool,
+    /// Put the nodes on 127.0.0.1 to 127.0.0.3
+    #[arg(long)]
+    loopback: bool,
     /// Print every command with its output
     #[arg(long)]
     verbose: bool,
@@ -39,8 +46,13 @@ pub(crate) fn run(dir: &Path, args: &Args) -> Result<()> {
         args.image.display()
     );
     let mut config = LabConfig::new(dir, 3, args.driver)?;
-    config.layout = Layout::Loopback;
-    config.make_peers();
+    // Nodes that stay have to be reachable from the user's shell, and Docker's containers from the nodes.
+    if args.loopback || args.keep || args.driver == Driver::Docker {
+        config.layout = Layout::Loopback;
+    } else {
+        stand_apart()?;
+        config.is_apart = true;
+    }
     config.docker_host = (args.driver == Driver::Docker).then(|| args.docker_host.clone());
     let lab = Guard(Lab::create(config)?);
     let result = walk::walk(&lab, &args.image, args.verbose);

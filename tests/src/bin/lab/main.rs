@@ -164,9 +164,9 @@ fn run(args: Args) -> Result<ExitCode> {
             nat,
         } => {
             let mut config = LabConfig::new(&args.dir, n, driver)?;
-            config.managers = managers.unwrap_or(config.managers);
-            if peers {
-                config.make_peers();
+            if !peers {
+                config.use_roles();
+                config.managers = managers.or(config.managers);
             }
             (config.bare, config.mesh_limit) = (bare, mesh_limit);
             config.nat = nat.into_iter().collect();

@@ -29,7 +29,7 @@ pub(crate) fn run(dir: &Path, args: &Args) -> Result<()> {
     let write =
         |name: &str, lines: Vec<String>| fs::write(release.dir.join(name), lines.join("\n") + "\n");
     let mut config = LabConfig::new(dir, 2, Driver::Embedded)?;
-    config.managers = 1;
+    config.managers = Some(1);
     match &args.programs {
         Some(programs) => config.bin_dir = fs::canonicalize(programs)?,
         // Only this build knows its own formats.

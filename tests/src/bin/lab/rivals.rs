@@ -171,7 +171,7 @@ fn compete(lab: &Lab, args: &Args, client: u64, end: Instant, attempts: &Mutex<V
         if Instant::now() >= end {
             return;
         }
-        let node = random.random_range(1..=lab.config.managers);
+        let node = random.random_range(1..=lab.config.manager_count());
         let object = random.random_range(0..OBJECTS);
         let tag = format!("c{client}.{count}");
         if let Some(attempt) = change(lab, args.equal, node, object, tag) {

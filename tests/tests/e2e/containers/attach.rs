@@ -31,7 +31,7 @@ struct User<'a> {
 }
 
 fn interact(driver: Driver) -> Result<()> {
-    let lab = cluster(2, driver, |config| config.managers = 1)?;
+    let lab = cluster(2, driver, |config| config.managers = Some(1))?;
     lab.form()?;
     let work = || {
         let image = TestImage::build()?;

@@ -25,7 +25,7 @@ fn a_user_copies_files_and_ends_containers() -> Result<()> {
 }
 
 fn by_hand(driver: Driver) -> Result<()> {
-    let lab = cluster(2, driver, |config| config.managers = 1)?;
+    let lab = cluster(2, driver, |config| config.managers = Some(1))?;
     lab.form()?;
     let work = || {
         let manager = lab.node(1).shoal();

@@ -74,7 +74,7 @@ fn by_dockers_client(lab: &Lab) -> Result<()> {
 }
 
 fn from_afar(driver: Driver) -> Result<()> {
-    let cluster = cluster(2, driver, |config| config.managers = 1)?;
+    let cluster = cluster(2, driver, |config| config.managers = Some(1))?;
     cluster.form()?;
     let work = || {
         idle(&cluster, 2, "far")?;

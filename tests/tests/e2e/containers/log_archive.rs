@@ -19,7 +19,7 @@ const CRASH: &str =
 #[ignore = "needs root"]
 fn a_crash_loop_keeps_its_first_log_and_stays_within_the_limit() -> Result<()> {
     let cluster = cluster(2, Driver::Embedded, |config| {
-        config.managers = 1;
+        config.managers = Some(1);
         config.flags = vec![format!("--log-archive-size={ARCHIVE_BYTES}")];
     })?;
     cluster.form()?;

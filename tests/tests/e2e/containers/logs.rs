@@ -167,7 +167,9 @@ fn numbers(text: &str) -> Numbers {
 
 /// Creates a cluster of four nodes. The last one runs no task.
 fn prepared(managers: usize) -> Result<crate::Cluster> {
-    let cluster = cluster(ASKED, Driver::Embedded, |config| config.managers = managers)?;
+    let cluster = cluster(ASKED, Driver::Embedded, |config| {
+        config.managers = Some(managers)
+    })?;
     cluster.form()?;
     cluster.load_image()?;
     Ok(cluster)

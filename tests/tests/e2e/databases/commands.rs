@@ -23,7 +23,7 @@ struct Shop<'a> {
 }
 
 fn one_manager(nodes: usize) -> Result<Cluster> {
-    let cluster = cluster(nodes, Driver::Embedded, |config| config.managers = 1)?;
+    let cluster = cluster(nodes, Driver::Embedded, |config| config.managers = Some(1))?;
     cluster.form()?;
     Ok(cluster)
 }
@@ -287,7 +287,7 @@ mod docker {
     #[test]
     #[ignore = "needs root and Docker Engine"]
     fn the_volume_of_an_image_outlives_its_task() -> Result<()> {
-        let cluster = cluster(3, Driver::Docker, |config| config.managers = 1)?;
+        let cluster = cluster(3, Driver::Docker, |config| config.managers = Some(1))?;
         cluster.form()?;
         check(&cluster, keep_image_volume(&cluster))
     }

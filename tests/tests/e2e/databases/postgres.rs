@@ -258,7 +258,7 @@ fn a_database_on_a_shared_directory_never_runs_twice() -> Result<()> {
 /// Starts the database with the commands below a heading of docs/databases.md, and its client, then runs `body`. The
 /// client is on node 1, the database on one of the others.
 fn on(heading: &str, directory: &str, body: impl FnOnce(&Trial<'_>) -> Result<()>) -> Result<()> {
-    let cluster = cluster(3, Driver::Embedded, |config| config.managers = 1)?;
+    let cluster = cluster(3, Driver::Embedded, |config| config.managers = Some(1))?;
     cluster.form()?;
     cluster.load_packages(PACKAGES[0], &PACKAGES[1..])?;
     let trial = Trial {

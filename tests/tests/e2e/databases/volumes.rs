@@ -299,7 +299,8 @@ mod central {
     #[test]
     #[ignore = "needs root"]
     fn a_volume_is_whole_on_one_node_whichever_dies() -> Result<()> {
-        let cluster = cluster(3, Driver::Embedded, |config| config.managers = 1)?;
+        let cluster = cluster(3, Driver::Embedded, |config| config.managers = Some(1))?;
+        cluster.node(2).separate_volumes()?;
         cluster.form()?;
         check(
             &cluster,
@@ -314,7 +315,7 @@ mod twin {
     #[test]
     #[ignore = "needs root and Docker Engine"]
     fn volumes_move_with_engines() -> Result<()> {
-        let cluster = cluster(3, Driver::Docker, |config| config.managers = 1)?;
+        let cluster = cluster(3, Driver::Docker, |config| config.managers = Some(1))?;
         cluster.form()?;
         check(&cluster, moved(&cluster))
     }

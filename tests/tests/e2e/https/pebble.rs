@@ -27,7 +27,9 @@ pub(super) fn with_pebble(
     config: Value,
     test: impl FnOnce(&mut Pebble<'_>) -> Result<()>,
 ) -> Result<()> {
-    let lab = cluster(3, Driver::Embedded, |config| config.managers = managers)?;
+    let lab = cluster(3, Driver::Embedded, |config| {
+        config.managers = Some(managers)
+    })?;
     let site = Site {
         lab: &lab,
         name: "www",

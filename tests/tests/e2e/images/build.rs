@@ -22,7 +22,7 @@ services:
 #[test]
 #[ignore = "needs root and buildah"]
 fn built_images_reach_all_nodes_and_later_ones() -> Result<()> {
-    let cluster = cluster(3, Driver::Embedded, |config| config.managers = 1)?;
+    let cluster = cluster(3, Driver::Embedded, |config| config.managers = Some(1))?;
     check(&cluster, ship(&cluster))
 }
 
@@ -132,7 +132,7 @@ mod twin {
     #[test]
     #[ignore = "needs root, buildah and Docker Engine"]
     fn built_images_reach_all_nodes_and_later_ones_on_the_docker_driver() -> Result<()> {
-        let cluster = cluster(3, Driver::Docker, |config| config.managers = 1)?;
+        let cluster = cluster(3, Driver::Docker, |config| config.managers = Some(1))?;
         check(&cluster, ship(&cluster))
     }
 }

@@ -8,7 +8,7 @@ use crate::{check, cluster};
 #[test]
 #[ignore = "needs root"]
 fn an_image_waits_for_the_link_to_a_ready_node() -> Result<()> {
-    let lab = cluster(2, Driver::Embedded, |config| config.managers = 1)?;
+    let lab = cluster(2, Driver::Embedded, |config| config.managers = Some(1))?;
     lab.form()?;
     check(&lab, load_during_a_restart(&lab))
 }

@@ -1,7 +1,7 @@
 //! A failover needs no registry: a second node keeps each service's image, and hands it on.
 
 use anyhow::{Context, Result, ensure};
-use shoal_tests::lab::{Driver, IMAGE, Lab, LabConfig, Node, repository};
+use shoal_tests::lab::{Driver, IMAGE, Lab, Node, repository};
 use shoal_tests::wait::wait_until;
 
 use super::registry::Registry;
@@ -11,7 +11,7 @@ use crate::{CREATE, PUBLISHED, WAIT, check, cluster, wait_well};
 #[test]
 #[ignore = "needs root"]
 fn a_service_outlives_its_registry_and_then_its_nodes() -> Result<()> {
-    let cluster = cluster(5, Driver::Embedded, LabConfig::make_peers)?;
+    let cluster = cluster(5, Driver::Embedded, |_| {})?;
     cluster.form()?;
     check(&cluster, without_registry(&cluster))
 }
@@ -44,7 +44,7 @@ fn without_registry(lab: &Lab) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn an_image_that_was_loaded_on_one_node_outlives_it() -> Result<()> {
-    let cluster = cluster(3, Driver::Embedded, LabConfig::make_peers)?;
+    let cluster = cluster(3, Driver::Embedded, |_| {})?;
     cluster.form()?;
     check(&cluster, loaded_once(&cluster))
 }

@@ -111,7 +111,7 @@ fn every_obstacle_leaves_the_running_task_alone() -> Result<()> {
 
 fn meet_all(driver: Driver) -> Result<()> {
     let cluster = cluster(2, driver, |config| {
-        config.managers = 1;
+        config.managers = Some(1);
         // Otherwise the other node would not need the registry.
         config.flags.push("--image-sharing=false".to_owned());
     })?;

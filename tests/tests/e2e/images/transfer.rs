@@ -21,7 +21,7 @@ fn an_image_is_saved_and_pushed_and_the_cluster_pulls_it_once() -> Result<()> {
     let sizes = std::env::var("SHOAL_SHARING").unwrap_or_else(|_| "5,4".to_owned());
     let (nodes, megabytes) = sizes.split_once(',').unwrap_or_default();
     let lab = cluster(nodes.parse()?, Driver::Embedded, |config| {
-        config.managers = 1
+        config.managers = Some(1)
     })?;
     lab.form()?;
     check(&lab, share(&lab, megabytes.parse::<usize>()? * 1_000_000))

@@ -110,7 +110,8 @@ fn a_link_drops_what_it_is_told_to_and_delays_the_rest() -> Result<()> {
 #[ignore = "needs root"]
 fn routers_let_in_what_their_kind_allows_and_change_their_address() -> Result<()> {
     let lab = cluster(3, Driver::Embedded, |config| {
-        config.nat = [(2, Nat::Masquerade), (3, Nat::OneToOne)].into()
+        config.use_roles();
+        config.nat = [(2, Nat::Masquerade), (3, Nat::OneToOne)].into();
     })?;
     let public = Host::new(lab.node(1))?;
     let home = Host::new(lab.node(2))?;

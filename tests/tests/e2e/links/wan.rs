@@ -129,7 +129,7 @@ fn with_far_manager(link: Link, test: impl FnOnce(Testbed<'_>) -> Result<()>) ->
 
 fn with_worker_behind_nat(link: Link, test: impl FnOnce(Testbed<'_>) -> Result<()>) -> Result<()> {
     let lab = cluster(2, Driver::Embedded, |config| {
-        config.managers = 1;
+        config.managers = Some(1);
         config.nat = [(2, Nat::Masquerade)].into();
     })?;
     lab.node(2).set_link(link)?;

@@ -14,7 +14,7 @@ use shoal_tests::lab::{IMAGE, Lab, Node};
 use shoal_tests::shoal::{Output, run_with, text};
 use shoal_tests::wait::wait_until;
 
-use crate::{CREATE, PUBLISHED, START_WAIT, WAIT, check, formed, wait_well};
+use crate::{CREATE, PUBLISHED, START_WAIT, WAIT, check, formed_with_roles, wait_well};
 
 const LOCKED: &str = "Swarm is encrypted and needs to be unlocked before it can be used.";
 const COMMAND_WAIT: Duration = Duration::from_secs(30);
@@ -25,7 +25,7 @@ const FILE_BYTES_MAX: u64 = 64 << 20;
 #[test]
 #[ignore = "needs root"]
 fn a_locked_managers_disk_opens_nothing_without_the_key() -> Result<()> {
-    let cluster = formed(4)?;
+    let cluster = formed_with_roles(4)?;
     check(
         &cluster,
         locked(&cluster)

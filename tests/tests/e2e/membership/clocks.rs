@@ -12,7 +12,7 @@ use shoal_tests::lab::{Lab, Node};
 use shoal_tests::shoal;
 use shoal_tests::wait::wait_until;
 
-use crate::{START_WAIT, WAIT, check, formed, serve, wait_well};
+use crate::{START_WAIT, WAIT, check, formed_with_roles, serve, wait_well};
 
 /// Time after which all nodes have to be linked again once the clocks are right.
 const WHOLE_WAIT: Duration = Duration::from_secs(30);
@@ -92,7 +92,7 @@ const CASES: [Case; 5] = [
 #[test]
 #[ignore = "needs root"]
 fn wrong_clocks_lock_nobody_out() -> Result<()> {
-    let cluster = formed(4)?;
+    let cluster = formed_with_roles(4)?;
     check(&cluster, locked_out(&cluster))
 }
 

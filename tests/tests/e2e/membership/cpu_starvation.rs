@@ -8,7 +8,7 @@ use shoal_tests::lab::Lab;
 use shoal_tests::wait::wait_until;
 
 use crate::cgroups::Group;
-use crate::{check, formed, serve};
+use crate::{check, formed_with_roles, serve};
 
 /// Duration of each shortage.
 const HUNGRY: Duration = Duration::from_secs(60);
@@ -57,7 +57,7 @@ fn starved_daemons_are_linked_once_they_have_a_core() -> Result<()> {
     let &[nodes, tasks, rounds] = numbers.as_slice() else {
         anyhow::bail!("SHOAL_STARVED={text}: not three numbers")
     };
-    let cluster = formed(nodes)?;
+    let cluster = formed_with_roles(nodes)?;
     check(&cluster, starve(&cluster, tasks, rounds))
 }
 

@@ -111,7 +111,7 @@ fn writes_survive(lab: &Lab) -> Result<()> {
             );
             Ok(())
         })?;
-        // Never node 1: it is started with --init, so it would create a new cluster.
+        // Never node 1, through which the lost node is removed.
         let loser = lab.node(2 + round % 2);
         let lost = loser.id()?;
         lose_data(loser)?;
@@ -124,7 +124,6 @@ fn writes_survive(lab: &Lab) -> Result<()> {
         wait_until("the lost node's keys are replaced", WAIT, || {
             Ok(lab.node(1).shoal().ok(&["ca"])? != root)
         })?;
-        lab.record_tokens(lab.node(1))?;
         wait_until("three voters are in place again", WAIT, || {
             let status = lab.node(1).shoal().status()?;
             let voters = status["Voters"].as_array().cloned().unwrap_or_default();

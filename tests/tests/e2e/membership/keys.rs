@@ -20,7 +20,7 @@ use shoal_tests::wait::wait_until;
 
 use crate::networks::overlay::object;
 use crate::services::secrets::wall;
-use crate::{CREATE, PUBLISHED, START_WAIT, WAIT, check, formed, wait_well};
+use crate::{CREATE, PUBLISHED, START_WAIT, WAIT, check, formed_with_roles, wait_well};
 
 const HIDDEN: &str = "hidden-before-the-keys-were-replaced";
 
@@ -29,7 +29,7 @@ const HIDDEN: &str = "hidden-before-the-keys-were-replaced";
 #[test]
 #[ignore = "needs root"]
 fn replaced_keys_open_nothing_and_drop_no_link() -> Result<()> {
-    let cluster = formed(6)?;
+    let cluster = formed_with_roles(6)?;
     check(&cluster, replaced(&cluster))
 }
 
@@ -158,7 +158,7 @@ fn replaced(lab: &Lab) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn a_node_that_was_off_while_all_its_managers_were_demoted_comes_back() -> Result<()> {
-    let cluster = formed(5)?;
+    let cluster = formed_with_roles(5)?;
     check(&cluster, demoted_meanwhile(&cluster))
 }
 

@@ -26,7 +26,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 #[test]
 #[ignore = "needs root"]
 fn a_worker_answers_alone() -> Result<()> {
-    let cluster = cluster(4, Driver::Embedded, |config| config.managers = 3)?;
+    let cluster = cluster(4, Driver::Embedded, |config| config.managers = Some(3))?;
     cluster.form()?;
     cluster.load_image()?;
     check(&cluster, worker_answers(&cluster))
@@ -85,7 +85,7 @@ fn reads_work(worker: Node<'_>) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn a_worker_keeps_its_link_to_a_manager_that_stands_still() -> Result<()> {
-    let cluster = cluster(2, Driver::Embedded, |config| config.managers = 1)?;
+    let cluster = cluster(2, Driver::Embedded, |config| config.managers = Some(1))?;
     cluster.form()?;
     check(&cluster, keeps_link(&cluster))
 }
@@ -309,7 +309,7 @@ mod central {
     #[test]
     #[ignore = "needs root"]
     fn a_holder_that_stood_still_changes_nothing() -> Result<()> {
-        let cluster = cluster(5, Driver::Embedded, |config| config.managers = 3)?;
+        let cluster = cluster(5, Driver::Embedded, |config| config.managers = Some(3))?;
         cluster.form()?;
         cluster.load_image()?;
         check(&cluster, late_holder(&cluster))

@@ -7,26 +7,19 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use shoal_tests::lab::process::remove_directory;
-use shoal_tests::lab::{Driver, IMAGE, Lab, LabConfig, Node, write_new_secret};
+use shoal_tests::lab::{Driver, IMAGE, Lab, Node, write_new_secret};
 use shoal_tests::shoal::text;
 use shoal_tests::wait::wait_until;
 use shoal_tests::{always, evidence};
 
 use crate::scripts::{command, run};
-use crate::{CREATE, Cluster, PUBLISHED, WAIT, check, cluster, serve, wait_well};
+use crate::{CREATE, PUBLISHED, WAIT, check, cluster, formed, serve, wait_well};
 
 /// Timeout for replacing a voter, or for what the nodes do once they have given up waiting for a quorum.
 const LONG_WAIT: Duration = Duration::from_secs(150);
 
-fn peers(nodes: usize) -> Result<Cluster> {
-    let cluster = cluster(nodes, Driver::Embedded, LabConfig::make_peers)?;
-    cluster.form()?;
-    cluster.load_image()?;
-    Ok(cluster)
-}
-
 /// Waits until a node that is in no cluster gives these words as its reason.
-fn waits_for(node: Node<'_>, words: &str) -> Result<()> {
+pub(super) fn waits_for(node: Node<'_>, words: &str) -> Result<()> {
     wait_until(&format!("n{} says '{words}'", node.index), WAIT, || {
         let output = node.shoal().run(&["node", "ls"])?;
         ensure!(output.stderr.contains(words), "{output:?}");
@@ -35,19 +28,19 @@ fn waits_for(node: Node<'_>, words: &str) -> Result<()> {
     Ok(())
 }
 
-fn cluster_ids(lab: &Lab) -> Result<BTreeSet<String>> {
+pub(super) fn cluster_ids(lab: &Lab) -> Result<BTreeSet<String>> {
     let id = |node: Node<'_>| Ok(text(&node.shoal().status()?, "Cluster").to_owned());
     lab.running().map(id).collect()
 }
 
-fn wait_ready(lab: &Lab) -> Result<()> {
+pub(super) fn wait_ready(lab: &Lab) -> Result<()> {
     wait_until("all nodes are ready", LONG_WAIT, || lab.all_ready()).map(drop)
 }
 
 #[test]
 #[ignore = "needs root"]
 fn machines_with_one_configuration_form_one_cluster_in_any_order() -> Result<()> {
-    let cluster = cluster(5, Driver::Embedded, LabConfig::make_peers)?;
+    let cluster = cluster(5, Driver::Embedded, |_| {})?;
     check(&cluster, one_cluster(&cluster))
 }
 
@@ -91,7 +84,7 @@ fn one_cluster(lab: &Lab) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn only_the_present_secret_admits_a_peer() -> Result<()> {
-    let cluster = cluster(4, Driver::Embedded, LabConfig::make_peers)?;
+    let cluster = cluster(4, Driver::Embedded, |_| {})?;
     check(&cluster, replace_the_secret(&cluster))
 }
 
@@ -140,7 +133,7 @@ fn replace_the_secret(lab: &Lab) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn seven_peers_die_one_by_one() -> Result<()> {
-    let cluster = peers(7)?;
+    let cluster = formed(7)?;
     check(&cluster, one_by_one(&cluster))
 }
 
@@ -192,7 +185,7 @@ fn one_by_one(lab: &Lab) -> Result<()> {
 #[ignore = "needs root"]
 fn the_forecast_knows_what_the_other_node_lacks() -> Result<()> {
     let cluster = cluster(2, Driver::Embedded, |config| {
-        config.managers = 1;
+        config.managers = Some(1);
         config.flags.push("--image-sharing=false".to_owned());
     })?;
     cluster.form()?;
@@ -242,7 +235,7 @@ fn keeps_quorum(asked: Node<'_>, lost: usize) -> Result<bool> {
 #[test]
 #[ignore = "needs root"]
 fn the_site_answers_when_most_peers_are_killed() -> Result<()> {
-    let cluster = peers(3)?;
+    let cluster = formed(3)?;
     let mut chaos = command(cluster.config.bin_dir.join("lab"))?;
     chaos.arg("--dir").arg(&cluster.config.dir);
     check(
@@ -257,7 +250,7 @@ mod story {
     #[test]
     #[ignore = "needs root"]
     fn one_of_two_peers_covers_for_the_other_as_forecast() -> Result<()> {
-        let cluster = peers(2)?;
+        let cluster = formed(2)?;
         check(&cluster, cover(&cluster))
     }
 }

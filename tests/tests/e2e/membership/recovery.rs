@@ -10,7 +10,9 @@ use shoal_tests::lab::{Driver, IMAGE, Lab, PORT, repository};
 use shoal_tests::shoal::{Shoal, text};
 use shoal_tests::wait::wait_until;
 
-use crate::{CREATE, PUBLISHED, START_WAIT, WAIT, check, cluster, formed, serve, wait_well};
+use crate::{
+    CREATE, PUBLISHED, START_WAIT, WAIT, check, cluster, formed_with_roles, serve, wait_well,
+};
 
 /// Upper bound on the time until a recovered cluster accepts writes.
 const RECOVERED_WITHIN: Duration = Duration::from_secs(5);
@@ -92,7 +94,7 @@ fn recovered(lab: &Lab) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn a_manager_that_was_only_cut_off_comes_back() -> Result<()> {
-    let cluster = formed(4)?;
+    let cluster = formed_with_roles(4)?;
     check(&cluster, strayed(&cluster))
 }
 
@@ -276,7 +278,7 @@ mod central {
     #[test]
     #[ignore = "needs root"]
     fn one_manager_of_three_goes_on() -> Result<()> {
-        let cluster = formed(4)?;
+        let cluster = formed_with_roles(4)?;
         check(&cluster, recovered(&cluster))
     }
 

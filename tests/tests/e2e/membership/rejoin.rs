@@ -20,7 +20,7 @@ fn find_each_other_again(nodes: usize, layout: Layout, port: impl Fn(usize) -> u
     stand_apart()?;
     let dir = tempfile::Builder::new().prefix("shoal-rejoin").tempdir()?;
     let mut config = LabConfig::new(dir.path().join("lab"), nodes, Driver::Embedded)?;
-    config.managers = nodes;
+    config.managers = Some(nodes);
     config.layout = layout;
     let lab = Guard(Lab::create(config)?);
     let result = found_again(&lab, port);

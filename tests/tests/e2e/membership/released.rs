@@ -17,7 +17,7 @@ const CORRECTED: [(&str, &str); 1] = [(
 
 fn open(release: &Release) -> Result<()> {
     let cluster = cluster(2, Driver::Embedded, |config| {
-        config.managers = 1;
+        config.managers = Some(1);
         // The archived logs are as old as the release.
         config.flags.push("--log-retention=off".to_owned());
     })?;

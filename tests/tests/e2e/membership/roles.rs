@@ -5,12 +5,12 @@ use shoal_tests::lab::Lab;
 use shoal_tests::shoal::text;
 use shoal_tests::wait::wait_until;
 
-use crate::{WAIT, check, formed, serve, wait_well};
+use crate::{WAIT, check, formed_with_roles, serve, wait_well};
 
 #[test]
 #[ignore = "needs root"]
 fn managers_can_be_replaced_by_workers() -> Result<()> {
-    let cluster = formed(4)?;
+    let cluster = formed_with_roles(4)?;
     check(&cluster, replaced(&cluster))
 }
 

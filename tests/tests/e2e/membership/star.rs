@@ -15,7 +15,7 @@ use crate::{CREATE, PUBLISHED, START_WAIT, WAIT, check, cluster};
 #[ignore = "needs root"]
 fn workers_of_a_star_reach_each_other_when_they_need_to() -> Result<()> {
     let cluster = cluster(5, Driver::Embedded, |config| {
-        (config.managers, config.mesh_limit) = (1, Some(3))
+        (config.managers, config.mesh_limit) = (Some(1), Some(3))
     })?;
     cluster.form()?;
     cluster.load_image()?;

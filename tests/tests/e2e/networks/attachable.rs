@@ -29,7 +29,7 @@ fn containers_without_a_service_join_networks_without_an_engine() -> Result<()> 
 }
 
 fn on_driver(driver: Driver) -> Result<()> {
-    let cluster = cluster(2, driver, |_| {})?;
+    let cluster = cluster(2, driver, |config| config.use_roles())?;
     cluster.form()?;
     cluster.load_image()?;
     check(&cluster, join_networks(&cluster, driver))

@@ -65,7 +65,7 @@ impl Project<'_> {
 }
 
 fn with_project(images: &[&str], story: fn(&Project<'_>) -> Result<()>) -> Result<()> {
-    let cluster = cluster(2, Driver::Embedded, |config| config.managers = 1)?;
+    let cluster = cluster(2, Driver::Embedded, |config| config.managers = Some(1))?;
     cluster.form()?;
     for image in images {
         cluster.load_packages(image, &[])?;

@@ -13,7 +13,7 @@ use shoal_tests::lab::{Lab, Node};
 use shoal_tests::shoal::{Shoal, text};
 use shoal_tests::wait::{wait_for, wait_until};
 
-use crate::{START_WAIT, WAIT, check, formed, load_busybox, serve};
+use crate::{START_WAIT, WAIT, check, formed, formed_with_roles, load_busybox, serve};
 
 /// What the webhook has heard.
 #[derive(Default)]
@@ -170,7 +170,7 @@ fn mend_the_job(shoal: &Shoal) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn each_problem_gives_one_message_and_one_all_clear_through_a_change_of_holder() -> Result<()> {
-    let cluster = formed(5)?;
+    let cluster = formed_with_roles(5)?;
     check(&cluster, once_each(&cluster))
 }
 
@@ -313,7 +313,7 @@ fn hanging(lab: &Lab) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn a_lost_quorum_and_what_only_a_worker_knows_are_reported() -> Result<()> {
-    let cluster = formed(4)?;
+    let cluster = formed_with_roles(4)?;
     check(&cluster, beyond_the_holder(&cluster))
 }
 

@@ -7,7 +7,9 @@ use shoal_tests::load::Load;
 use shoal_tests::shoal::text;
 use shoal_tests::wait::wait_until;
 
-use crate::{CREATE, PUBLISHED, START_WAIT, WAIT, check, formed, serve, wait_well};
+use crate::{
+    CREATE, PUBLISHED, START_WAIT, WAIT, check, formed, formed_with_roles, serve, wait_well,
+};
 
 /// The label of a node that has drained itself.
 const LABEL: &str = "shoal.drained";
@@ -135,7 +137,7 @@ fn alone(lab: &Lab) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn a_second_signal_waits_for_nothing() -> Result<()> {
-    let cluster = formed(2)?;
+    let cluster = formed_with_roles(2)?;
     check(&cluster, impatient(&cluster))
 }
 

@@ -14,7 +14,7 @@ use crate::{CREATE, WAIT, check, cluster};
 #[test]
 #[ignore = "needs root"]
 fn a_service_that_stops_first_never_runs_twice() -> Result<()> {
-    let cluster = cluster(3, Driver::Embedded, |config| config.managers = 1)?;
+    let cluster = cluster(3, Driver::Embedded, |config| config.managers = Some(1))?;
     cluster.form()?;
     cluster.load_image()?;
     check(&cluster, moved(&cluster))

@@ -19,7 +19,7 @@ use shoal_tests::shoal::text;
 use shoal_tests::wait::wait_until;
 
 use crate::intrusion_checks::{MARKER, check_wire, listen};
-use crate::{PUBLISHED, START_WAIT, WAIT, check, formed, wait_well};
+use crate::{PUBLISHED, START_WAIT, WAIT, check, formed_with_roles, wait_well};
 
 /// Number of markers in the secret. A marker that is split over two frames or two pages of a file is not found.
 const REPEATS: usize = 200;
@@ -365,7 +365,7 @@ mod central {
     #[test]
     #[ignore = "needs root"]
     fn secrets_reach_the_tasks_that_use_them_and_nobody_else() -> Result<()> {
-        let cluster = formed(5)?;
+        let cluster = formed_with_roles(5)?;
         check(&cluster, secrets(&cluster))
     }
 }

@@ -10,7 +10,7 @@ use shoal_tests::lab::{IMAGE, Lab, Node};
 use shoal_tests::shoal::text;
 use shoal_tests::wait::wait_until;
 
-use crate::{CREATE, START_WAIT, WAIT, check, formed, load_busybox};
+use crate::{CREATE, START_WAIT, WAIT, check, formed, formed_with_roles, load_busybox};
 
 const MOUNT: [&str; 2] = ["--mount", "source=data,target=/data"];
 const SLEEPS: [&str; 2] = ["sleep", "999"];
@@ -47,7 +47,7 @@ fn deploy(lab: &Lab, text: &str, flags: &[&str]) -> Result<String> {
 #[test]
 #[ignore = "needs root"]
 fn a_new_image_under_an_old_tag_is_what_all_replicas_run() -> Result<()> {
-    let cluster = formed(2)?;
+    let cluster = formed_with_roles(2)?;
     check(&cluster, new_image(&cluster))
 }
 

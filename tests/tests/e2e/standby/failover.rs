@@ -122,7 +122,7 @@ fn a_daemon_that_stops_sends_a_last_round_and_one_command_promotes_all() -> Resu
 #[test]
 #[ignore = "needs root"]
 fn a_worker_that_survives_its_only_manager_goes_on_with_the_copy() -> Result<()> {
-    let cluster = cluster(2, Driver::Embedded, |config| config.managers = 1)?;
+    let cluster = cluster(2, Driver::Embedded, |config| config.managers = Some(1))?;
     cluster.form()?;
     let run = |lab: &Lab| {
         let image = load_busybox(lab)?;

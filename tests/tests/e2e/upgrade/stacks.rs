@@ -19,7 +19,7 @@ fn a_stack_of_0_3_keeps_its_tasks_and_its_data() -> Result<()> {
     let old = released_programs(V0_3)?;
     let cluster = cluster(2, Driver::Embedded, |config| {
         config.bin_dir = old;
-        config.managers = 1;
+        config.managers = Some(1);
     })?;
     cluster.form()?;
     check(&cluster, deploy_again(&cluster))

@@ -16,7 +16,7 @@ fn rounds_go_on_whichever_node_has_0_3() -> Result<()> {
     let old = released_programs(V0_3)?;
     let cluster = cluster(3, Driver::Embedded, |config| {
         config.bin_dir = old;
-        config.managers = 1;
+        config.managers = Some(1);
     })?;
     cluster.form()?;
     check(&cluster, copy_through_upgrade(&cluster))

@@ -21,7 +21,10 @@ const SITE: &str = "site.lan";
 #[ignore = "needs root"]
 fn a_route_a_standby_and_a_schedule_go_forward_and_back_with_no_container_replaced() -> Result<()> {
     let old = released_programs(V0_3)?;
-    let cluster = cluster(3, Driver::Embedded, |config| config.bin_dir = old.clone())?;
+    let cluster = cluster(3, Driver::Embedded, |config| {
+        config.use_roles();
+        config.bin_dir = old.clone();
+    })?;
     cluster.form()?;
     cluster.load_image()?;
     check(&cluster, go_forward_and_back(&cluster, &old, &bin_dir()?))

@@ -8,12 +8,12 @@ use shoal_tests::lab::{Driver, Lab};
 use shoal_tests::wait::wait_until;
 
 use super::laptop::Laptop;
-use crate::{WAIT, check, cluster, formed, load_busybox};
+use crate::{WAIT, check, cluster, formed, formed_with_roles, load_busybox};
 
 #[test]
 #[ignore = "needs root"]
 fn settings_travel_with_the_stack_and_edits_are_deployed() -> Result<()> {
-    let cluster = formed(2)?;
+    let cluster = formed_with_roles(2)?;
     check(&cluster, settings(&cluster))
 }
 

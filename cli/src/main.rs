@@ -13,6 +13,8 @@ mod flags;
 mod hint;
 mod inspect;
 mod lines;
+#[cfg(test)]
+mod manual_examples;
 mod multiplex;
 mod output;
 mod progress;

@@ -21,6 +21,8 @@ use shoal_api::server::listen::TlsFiles;
 
 pub mod credentials;
 pub mod file;
+#[cfg(test)]
+mod manual_examples;
 pub mod preflight;
 
 /// Default port for connections between nodes; the same as in Docker Swarm.

@@ -166,11 +166,20 @@ prepare_machine() {
   need sudo sudo
   need tcsh tcsh
   need journalctl systemd
-  prepare_tutorial
+  need curl curl
+  need openssl openssl
   need_newest_client
   SHOAL_PROFILE=${package_profile:-dev} stage 'build the packages' build_packages
   build_release 147022e
   build_release e5d2c459
+}
+
+prepare_manual() {
+  prepare_tutorial
+  need journalctl systemd
+  need psql postgresql-client
+  need_newest_client
+  build_release 984fa14
 }
 
 prepare_networks() {

@@ -29,7 +29,7 @@ check_style() {
   local ruff=target/tools/$RUFF/bin/ruff scripts
   stage rustfmt cargo fmt --all --check
   if command -v shellcheck >/dev/null; then
-    mapfile -t scripts < <(grep -rlE '^#!.*\b(ba)?sh$|^# shellcheck shell=' .ci cli/src scripts tests/machine)
+    mapfile -t scripts < <(grep -rlE '^#!.*\b(ba)?sh$|^# shellcheck shell=' .ci cli/src scripts tests/machine tests/manual)
     stage shellcheck shellcheck "${scripts[@]}"
   else
     skip "shellcheck: 'scripts/test lints' installs it"

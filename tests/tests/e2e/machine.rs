@@ -118,12 +118,6 @@ fn setup_follows_rented_machines_to_their_removal() -> Result<()> {
     run(&mut command("tests/machine/rented")?)
 }
 
-#[test]
-#[ignore = "needs root and the tools that scripts/test setup installs"]
-fn setup_recipes_work_as_they_are_written() -> Result<()> {
-    run(&mut command("tests/machine/tutorial/recipes")?)
-}
-
 /// The machine that runs the tests may lack WireGuard, and then has `wireguard-go` stand in for it.
 #[test]
 #[ignore = "needs root and an emulator"]

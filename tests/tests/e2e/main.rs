@@ -30,6 +30,7 @@ mod intruder;
 mod intrusion_checks;
 mod links;
 mod machine;
+mod manual;
 mod membership;
 mod networks;
 mod page;
@@ -42,7 +43,6 @@ mod services;
 mod smoke;
 mod soak;
 mod standby;
-mod tutorial;
 mod upgrade;
 mod walk;
 

@@ -2,6 +2,7 @@
 
 mod autolock;
 mod boot;
+mod bootstrap;
 mod clocks;
 mod cpu_starvation;
 mod disk;

@@ -5,5 +5,6 @@ mod compatibility;
 mod fields;
 mod labels;
 mod licences;
+mod manual;
 mod released;
 mod tidy;

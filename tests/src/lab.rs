@@ -330,7 +330,7 @@ impl Lab {
     pub fn form(&self) -> Result<()> {
         self.start_all()?;
         wait_until("all nodes are ready on all nodes", FORM_WAIT, || {
-            self.all_ready()
+            Ok(self.running().count() == self.config.nodes && self.all_ready()?)
         })
         .map(drop)
     }

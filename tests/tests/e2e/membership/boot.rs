@@ -32,7 +32,10 @@ fn late_address(lab: &Lab) -> Result<()> {
         Ok(())
     };
     change("del", &address, "eth0")?;
-    node.start_with(&[format!("--metrics-addr={METRICS}:9323")])?;
+    node.start_with(&[
+        format!("--listen-addr={}:2377", node.address()),
+        format!("--metrics-addr={METRICS}:9323"),
+    ])?;
     says_what_is_missing(
         node,
         &format!(

@@ -100,7 +100,7 @@ follow() {
 resume() {
   local end=${#block_commands[@]}
   [ -z "${1:-}" ] || end=$((next + $1))
-  while [ "$next" -lt $end ]; do
+  while [ "$next" -lt "$end" ]; do
     check "${block_prompts[next]}" "$(substituted "${block_commands[next]}")" "$(substituted "${block_outputs[next]}")"
     next=$((next + 1))
   done

@@ -96,6 +96,7 @@ run_shard-1() {
   run_workflow
   run_crates
   run_selected --profile shard-1
+  run_selected --profile manual
 }
 
 part shard-2 "clusters: data, images and upgrades; Docker's engine and clients"

@@ -6,7 +6,7 @@ pub use self::pack::{
 };
 pub use self::reader::{ForwardSeek, read_entries};
 pub use self::stream::{TarStream, blocking_reader, stream_from_writer};
-pub use self::unpack::{Destination, unpack_copy, unpack_volume};
+pub use self::unpack::{Destination, unpack_backup, unpack_copy, unpack_volume};
 
 pub(crate) mod compression;
 pub mod pack;

@@ -20,6 +20,7 @@ use rustix::io::Errno;
 use sha2::{Digest, Sha256};
 use tar::EntryType;
 
+use super::compression::decompress;
 use super::pack::{LISTING, PATCH, xattr_names};
 use super::reader::{Entry, ForwardSeek, read_entries};
 use super::tar_split::Recorder;
@@ -116,6 +117,61 @@ pub fn unpack_volume(archive: impl Read, target: &Path, durably: bool) -> Result
     io::copy(&mut archive, &mut io::sink())
         .map(drop)
         .map_err(ImageError::archive)
+}
+
+/// Unpacks a user's archive, which may be compressed, into an empty volume. Unlike a layer, it has to have an entry and
+/// the end marker: an archive that was cut between two files would otherwise pass for a whole one.
+pub fn unpack_backup(archive: impl Read, target: &Path) -> Result<(), ImageError> {
+    let (_, plain) = decompress(archive).map_err(ImageError::archive)?;
+    let mut archive = io::BufReader::with_capacity(COPY_BUFFER_BYTES, plain);
+    let mut unpacker = Unpacker::new(ArchiveKind::Volume, open(target)?, u64::MAX);
+    let mut is_empty = true;
+    read_entries(
+        ForwardSeek::new(&mut archive),
+        ImageError::archive,
+        |entry| {
+            is_empty = false;
+            unpacker.unpack(entry)
+        },
+    )?;
+
+    if is_empty {
+        let text = "the archive has no files: did the backup fail?";
+        return Err(ImageError::Invalid(text.to_owned()));
+    }
+    check_end_marker(archive).map_err(ImageError::archive)?;
+    unpacker
+        .set_directory_times()
+        .map_err(|error| ImageError::io("failed to unpack volume", error))
+}
+
+/// Reads what follows the first block of zeros: a second one, and nothing but padding. Source: POSIX, `pax`.
+fn check_end_marker(mut rest: impl io::BufRead) -> io::Result<()> {
+    const BLOCK_BYTES: usize = 512;
+
+    let mut zeros: usize = 0;
+    loop {
+        let chunk = rest.fill_buf()?;
+        if chunk.is_empty() {
+            break;
+        }
+        if chunk.iter().any(|byte| *byte != 0) {
+            return Err(io::Error::other(
+                "it continues after its end marker, so it is damaged or consists of several archives",
+            ));
+        }
+
+        let length = chunk.len();
+        zeros = zeros.saturating_add(length);
+        rest.consume(length);
+    }
+
+    if zeros < BLOCK_BYTES {
+        return Err(io::Error::other(
+            "it has no end marker, so it was truncated; use a complete backup",
+        ));
+    }
+    Ok(())
 }
 
 /// Unpacks an uncompressed layer into an empty directory, and writes its tar-split data. After an error, the directory

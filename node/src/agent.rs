@@ -4,7 +4,7 @@
 //! Calls for one task run in order, and each gets exactly one report. A container's exit is reported when it happens,
 //! which is before the report of the stop that caused it.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::future;
 use std::sync::{Arc, OnceLock};
@@ -18,6 +18,7 @@ use shoal_control::core::AccessError;
 use shoal_control::images::spares::Spare;
 use shoal_control::task::{ContainerPlan, DriverCall, DriverReport, PreStop, Running};
 use shoal_protocol::TaskId;
+use shoal_protocol::spec::image_volumes::Owner;
 use shoal_protocol::spec::templates::volume_names;
 use shoal_protocol::spec::{Mount, ServiceSpec};
 use shoal_volumes::standby::Standby;
@@ -408,10 +409,12 @@ impl Shared {
         } = plan;
         tracing::debug!(%task, %service, name, image = plan.spec.image, "preparing a task");
         let image = self.ensure_image(plan.task, &plan.spec).await?;
-        let names = volume_names(&plan.spec.mounts, &plan.context);
+        let mut names = volume_names(&plan.spec.mounts, &plan.context);
+        names.extend(self.guarded_image_volumes(plan));
+        let has_volumes = !names.is_empty() || plan.spec.mounts.iter().any(Mount::is_named_volume);
         let mut plan = plan.clone();
         let _admission = match &self.volumes {
-            Some(volumes) if plan.spec.mounts.iter().any(Mount::is_named_volume) => {
+            Some(volumes) if has_volumes => {
                 // A rejected task would be tried again for ever, and its run would never fail.
                 if let Some(reason) = volumes.refuses_backup(*service, &plan.spec).await {
                     return Err(DriverError::Invalid(reason).into());
@@ -424,6 +427,16 @@ impl Shared {
         plan.spec.image = image;
         let _permit = self.prepares.acquire().await.map_err(closed_error)?;
         Ok(with_timeout(self.timeouts.prepare, "prepare", self.driver.prepare(&plan)).await?)
+    }
+
+    /// Returns the volumes of a task's image that are being moved or have a standby.
+    fn guarded_image_volumes(&self, plan: &ContainerPlan) -> BTreeSet<String> {
+        let labels = &plan.context.service_labels;
+        let owner = Owner::of_slot(plan.service, &plan.service_name, labels, plan.slot);
+        match (&self.volumes, owner) {
+            (Some(volumes), Some(owner)) => volumes.moves().guarded_image_volumes(&owner),
+            (None, _) | (_, None) => BTreeSet::new(),
+        }
     }
 
     async fn start(&self, task: TaskId) -> Result<Running, DriverError> {

@@ -16,6 +16,7 @@ mod network;
 mod node;
 mod node_loss;
 mod object;
+mod plan;
 mod reachability;
 mod service;
 mod stats;
@@ -37,6 +38,10 @@ pub use node::{
 };
 pub use node_loss::{LossOutcome, LossReason, NodeLoss, ServiceLoss};
 pub use object::{File, FileBody};
+pub use plan::{
+    CopySource, DataCopy, NodeChoice, NodeRequest, PlanRequest, PlanReview, PlannedService,
+    Refusal, StorageChange,
+};
 pub use reachability::{NodeReachability, TaskReachability};
 pub use service::{
     Endpoint, JobStatus, PlannedMove, RebalanceStatus, ScheduleStatus, Service, ServiceStatus,

@@ -18,7 +18,7 @@ impl Level {
     pub const FIRST: Level = Level(2);
 
     /// The level of this version, the highest at which it works.
-    pub const CURRENT: Level = Level(5);
+    pub const CURRENT: Level = Level(6);
 
     /// From this level on, nodes prepare a task's successor while the task still runs (desired state
     /// [`crate::TaskState::Ready`]).
@@ -104,6 +104,11 @@ impl Level {
     /// From this level on, a job can follow the front doors, routes have affinity, a canonical name, prefix stripping and
     /// HTTPS to containers, and front doors report failing tasks. Nodes of this level multiplex the tunnels of routes.
     pub const FRONT_DOORS: Level = Level(5);
+
+    /// From this level on, tasks report the volumes that their spec does not name
+    /// ([`crate::value::TaskReport::unnamed_volumes`]), standbys copy those of an image, a renamed service inherits
+    /// them, and a standby without disk space is replaced.
+    pub const MOUNTED_DATA: Level = Level(6);
 
     /// Returns the level of a version such as `0.2.0`; `None` if this version does not know it.
     pub fn from_version(version: &str) -> Option<Level> {

@@ -17,6 +17,7 @@ use crate::token::Role;
 pub mod cluster;
 pub mod constraint;
 pub mod container;
+pub mod data;
 mod defaults;
 pub mod device;
 pub mod discovery;

@@ -246,7 +246,9 @@ impl Value {
             Self::Progress(value) => codec::encode(value),
             Self::Slot(value) => codec::encode_truncated(usize::from(value.home.is_none()), value),
             Self::NodeStatus(value) => codec::encode_truncated(value.trailing_zero_fields(), value),
-            Self::TaskReport(value) => codec::encode(value),
+            Self::TaskReport(value) => {
+                codec::encode_truncated(usize::from(value.unnamed_volumes.is_none()), value)
+            }
             Self::Object(value) => codec::encode(value),
             Self::Requests(value) => codec::encode(value),
             Self::Lineage(value) => codec::encode(value),
@@ -510,7 +512,14 @@ pub struct TaskReport {
     /// True if the task writes to a directory of its node that outlives it. On another node it would start without its
     /// data.
     pub keeps_data: bool,
+    /// The writable volumes of the container that its spec does not name, by their path in it: the name of one that is
+    /// kept for the image, or an empty text for one that ends with the task. `None` until the container has run, and
+    /// below [`Level::MOUNTED_DATA`].
+    pub unnamed_volumes: Option<UnnamedVolumes>,
 }
+
+/// See [`TaskReport::unnamed_volumes`].
+pub type UnnamedVolumes = BTreeMap<String, String>;
 
 #[cfg(test)]
 mod tests {
@@ -655,7 +664,7 @@ mod round_trip {
         // The last field is there only if it says something.
         let status = NodeStatus {
             hostname: "n1".to_owned(),
-            failing_tasks: [(TaskId(1), "silent".to_owned())].into(),
+            oversized_copies: ["db".to_owned()].into(),
             ..NodeStatus::default()
         };
         let status = Value::NodeStatus(status);

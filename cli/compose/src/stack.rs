@@ -15,7 +15,7 @@ pub const NAMESPACE_LABEL: &str = shoal_protocol::spec::LABEL_STACK;
 pub const IMAGE_LABEL: &str = "com.docker.stack.image";
 
 /// The objects of a stack, as far as they are known without the cluster.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Stack {
     /// Name of the stack.
     pub name: String,
@@ -36,7 +36,7 @@ pub struct Stack {
 }
 
 /// The services of inactive profiles and the objects that they use, by their names in the cluster.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Inactive {
     /// The services.
     pub services: BTreeSet<String>,

@@ -8,6 +8,8 @@ mod mv;
 mod pause;
 mod promote;
 mod prune;
+pub(crate) mod replace;
+mod restore;
 mod rm;
 
 use clap::Subcommand;
@@ -40,8 +42,8 @@ pub(crate) enum VolumeCommand {
     Promote(promote::PromoteArgs),
     /// Remove unused volumes on all nodes, named ones as well
     Prune(prune::PruneArgs),
-    /// Create a volume from a tar archive on STDIN
-    Restore(archive::RestoreArgs),
+    /// Create or replace a volume from a tar archive on STDIN
+    Restore(restore::RestoreArgs),
     /// Remove one or more volumes
     #[command(visible_alias = "remove")]
     Rm(rm::RmArgs),
@@ -58,7 +60,7 @@ impl VolumeCommand {
             Self::Move(args) => mv::run(client, args).await,
             Self::Promote(args) => promote::run(client, args).await,
             Self::Prune(args) => prune::run(client, args).await,
-            Self::Restore(args) => archive::restore(client, args).await,
+            Self::Restore(args) => restore::run(client, args).await,
             Self::Rm(args) => rm::run(client, args).await,
         }
     }
@@ -151,7 +153,7 @@ async fn owning_node(client: &Client, name: &str, node: Option<&str>) -> Result<
 }
 
 /// Returns the API path of a volume on a node, with `what` appended to its name.
-fn path(name: &str, what: &str, node: &str) -> String {
+pub(crate) fn path(name: &str, what: &str, node: &str) -> String {
     format!(
         "/shoal/volumes/{}{what}?node={}",
         escape(name),

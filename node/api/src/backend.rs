@@ -1,6 +1,6 @@
 //! What the API needs from its node: one trait for each part of the API, and [`Backend`] for all of them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -26,7 +26,7 @@ use shoal_protocol::docker_api::{
 use shoal_protocol::http::{HttpRoute, RenewRequest};
 use shoal_protocol::object::Sealed;
 use shoal_protocol::settings::ClusterSettings;
-use shoal_protocol::spec::Availability;
+use shoal_protocol::spec::{Availability, ServiceSpec};
 use shoal_protocol::status::StatusReport;
 use shoal_protocol::token::Role;
 use shoal_protocol::value::NodeStatus;
@@ -262,8 +262,21 @@ pub trait ShoalBackend {
         request: promotion::Request,
     ) -> Result<PlannedPromotion, ApiError>;
 
+    /// Returns what a user should know about the data of a service before it gets this spec.
+    async fn data_warnings(
+        &self,
+        id: ServiceId,
+        spec: ServiceSpec,
+    ) -> Result<Vec<String>, ApiError>;
+
+    /// Returns the names of the volumes that services keep for their images.
+    async fn image_volumes(&self) -> Result<BTreeMap<ServiceId, BTreeSet<String>>, ApiError>;
+
     /// Returns the volumes that the replicated state knows of, also those of nodes that are down or removed.
     async fn known_volumes(&self) -> Result<Vec<KnownVolume>, ApiError>;
+
+    /// Returns those of this node's volumes that `prune` has to keep.
+    async fn protected_volumes(&self, names: Vec<String>) -> Result<BTreeSet<String>, ApiError>;
 
     /// Returns a copy of all that a forecast needs from this node's decisions.
     async fn scene(&self) -> Result<Scene, ApiError>;

@@ -19,6 +19,7 @@ mod links;
 pub(crate) mod network_check;
 mod node_loss;
 pub(crate) mod page;
+mod plan;
 mod recovery;
 mod services;
 pub(crate) mod stats;
@@ -33,6 +34,14 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
         .route("/shoal/page", get(page::show_contents))
         .route("/shoal/page/log/{id}", get(page::show_log))
         .route("/shoal/paths", get(host_paths::list))
+        .route(
+            "/shoal/plan",
+            post(plan::review).layer(DefaultBodyLimit::max(plan::BODY_BYTES_MAX)),
+        )
+        .route(
+            "/shoal/plan/nodes",
+            post(plan::choose_nodes).layer(DefaultBodyLimit::max(plan::BODY_BYTES_MAX)),
+        )
         .route("/shoal/routes", get(http_routes::list))
         .route("/shoal/routes/ca", get(http_routes::private_root))
         .route("/shoal/routes/renew", post(http_routes::renew))

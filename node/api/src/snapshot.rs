@@ -368,6 +368,7 @@ mod tests {
             address: None,
             networks: BTreeMap::new(),
             keeps_data: false,
+            unnamed_volumes: None,
         }
     }
 

@@ -230,6 +230,7 @@ fn slot(
             address: None,
             networks: Default::default(),
             keeps_data: false,
+            unnamed_volumes: None,
         };
         put(
             store,

@@ -314,6 +314,7 @@ impl Driver for FakeDriver {
             started: wall_now(),
             health: None,
             keeps_data: false,
+            unnamed_volumes: None,
         };
         Ok(container.start(running, &script))
     }

@@ -89,6 +89,7 @@ fn running() -> Running {
         started,
         health: None,
         keeps_data: false,
+        unnamed_volumes: None,
     }
 }
 

@@ -291,7 +291,10 @@ impl Control {
                     now.time,
                 );
             }
-            Event::Driver { task, report } => self.tasks.handle_report(task, report, now),
+            Event::Driver { task, report } => {
+                self.note_expired_leases(now.time);
+                self.tasks.handle_report(task, report, now);
+            }
             Event::ContainersFound(found) => {
                 self.tasks.handle_found(found, now);
                 self.traffic.mark_stale();

@@ -13,6 +13,7 @@ use shoal_protocol::spec::{OnNodeLoss, ServiceSpec};
 use shoal_protocol::value::{Slot, SlotTask};
 use shoal_protocol::{Level, NodeId, Now, ServiceId, TaskId, TaskState};
 
+use crate::data;
 use crate::orchestrator::{Observations, Stored};
 use crate::provisional::eligibility::{Excluded, Original};
 use crate::provisional::placement::{self, Survivors};
@@ -240,7 +241,7 @@ impl Loss<'_> {
                 Some(Some(node)) if node == self.lost => self.wait(service, has_data, cluster),
                 Some(Some(node)) => Fate::Moves {
                     node,
-                    leaves_data: has_data,
+                    leaves_data: has_data || self.leaves_image_volumes(service, name),
                     is_provisional: false,
                 },
                 Some(None) | None => {
@@ -260,6 +261,12 @@ impl Loss<'_> {
             });
         }
         fates
+    }
+
+    /// Returns true if a slot keeps volumes for its image. They hold no task back, so it starts without them.
+    fn leaves_image_volumes(&self, service: Affected<'_>, slot: SlotName) -> bool {
+        let volumes = data::image_volumes(&self.scene.store, (service.id, service.spec));
+        slot == data::FIRST_SLOT && !volumes.is_empty()
     }
 
     /// Returns the fate of a task for which the planner waits: its copy may take over.

@@ -1,8 +1,9 @@
 //! Runs the tasks of one node: turns what the cluster wants and what the driver reports into driver calls and status.
 //!
 //! [`Agent`] manages all tasks of a node. [`lifecycle`] is the state machine of a single task, [`admission`] decides
-//! whether the node has room for it, [`plan`] resolves what the driver needs, and [`health`] evaluates health checks.
-//! Which task runs on which node is decided elsewhere and arrives as [`Assignment`].
+//! whether the node has room for it, [`writers`] whether it may write to its data yet, [`plan`] resolves what the
+//! driver needs, and [`health`] evaluates health checks. Which task runs on which node is decided elsewhere and
+//! arrives as [`Assignment`].
 //!
 //! A node prepares a task only once it has the version of the service that the task was created for, since names and
 //! volumes may depend on it.
@@ -17,6 +18,7 @@ use shoal_protocol::spec::templates::TaskContext;
 use shoal_protocol::spec::{
     ContainerSpec, Limits, LogDriver, NodeNetwork, PortConfig, PublishedPort,
 };
+use shoal_protocol::value::UnnamedVolumes;
 use shoal_protocol::{Kind, NodeId, ObjectId, ServiceId, TaskId, WallTime};
 
 pub use agent::{Agent, AgentAction};
@@ -32,6 +34,7 @@ pub mod health;
 pub mod lifecycle;
 pub mod plan;
 pub mod readiness;
+pub mod writers;
 
 /// Everything a driver needs to run one task, with spec, identity and environment resolved.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -169,6 +172,8 @@ pub struct Running {
     /// True if the container writes to a directory of the machine that outlives it: a volume, or a path that the user
     /// chose.
     pub keeps_data: bool,
+    /// See [`shoal_protocol::value::TaskReport::unnamed_volumes`].
+    pub unnamed_volumes: Option<UnnamedVolumes>,
 }
 
 /// A report of a driver about one task. Every call but [`DriverCall::CancelPull`] is answered by exactly one report.

@@ -31,6 +31,7 @@ use shoal_protocol::volume::{StandbyCopy, VolumeChange, VolumeCheck, VolumeRecor
 use shoal_protocol::{NodeId, WallTime};
 
 use self::group::Group;
+use crate::data::holders;
 use crate::store::Store;
 
 pub mod choice;
@@ -91,6 +92,18 @@ fn report<'a>(store: &'a Store, node: NodeId, name: &str) -> Option<&'a VolumeRe
 /// Returns what a member knows about the failover of a volume.
 fn check_on<'a>(store: &'a Store, node: NodeId, name: &str) -> Option<&'a VolumeCheck> {
     member_status(store, node)?.volume_checks.get(name)
+}
+
+/// Returns true if a member reports that the copy of a volume does not fit on its disk.
+fn is_oversized(store: &Store, node: NodeId, name: &str) -> bool {
+    member_status(store, node).is_some_and(|status| status.oversized_copies.contains(name))
+}
+
+/// Returns true if any member has a copy of a volume.
+fn has_copy(store: &Store, record: &VolumeRecord) -> bool {
+    store
+        .listed()
+        .any(|node| copy_on(store, node, record).is_some())
 }
 
 /// Returns the status of a node, unless it is no member any more.
@@ -196,15 +209,6 @@ fn move_destination(store: &Store, record: &VolumeRecord) -> Option<NodeId> {
 
     // During the copy for a backup, a node reports itself as the destination.
     destination.filter(|to| *to != record.primary)
-}
-
-/// Returns the members that have any volume of this name.
-fn holders<'a>(store: &'a Store, name: &'a str) -> impl Iterator<Item = NodeId> + 'a {
-    store.listed().filter(move |node| {
-        store
-            .node_status(*node)
-            .is_some_and(|status| status.volumes.contains_key(name))
-    })
 }
 
 /// Returns a member with a later generation than the record. Only a cluster that was recovered or restored can have

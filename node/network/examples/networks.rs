@@ -213,6 +213,7 @@ fn put_task(store: &mut Store, service: u32, task: u32, state: TaskState) -> Res
         address: Some(own.into()),
         networks: BTreeMap::from([(NETWORK, own)]),
         keeps_data: false,
+        unnamed_volumes: None,
     };
     put(
         store,

@@ -10,6 +10,7 @@ use shoal_containers::driver::secrets::FileError;
 use shoal_control::forecast::bind_sources;
 use shoal_control::task::{ContainerPlan, DriverReport};
 use shoal_protocol::TaskId;
+use shoal_protocol::spec::image_volumes::IMAGE_VOLUMES;
 use shoal_protocol::spec::templates::volume_names;
 use shoal_protocol::spec::{Mount, PublishedPort, ServiceSpec, Transport};
 use tokio::time::{Instant, sleep};
@@ -30,14 +31,24 @@ impl Shared {
     ) -> DriverReport {
         let task = plan.task;
         let name = plan.name.clone();
-        let names = volume_names(&plan.spec.mounts, &plan.context);
+        let mut names = volume_names(&plan.spec.mounts, &plan.context);
+
+        // The volumes of the image are left out like named ones, which the label would otherwise mount.
+        let image_volumes = self.guarded_image_volumes(&plan);
+        let is_trial =
+            !image_volumes.is_empty() || plan.spec.mounts.iter().any(Mount::is_named_volume);
+        if is_trial {
+            plan.context.service_labels.remove(IMAGE_VOLUMES);
+        }
+        names.extend(image_volumes);
+
         let volumes: Vec<Mount> = plan
             .spec
             .mounts
             .extract_if(.., |mount| mount.is_named_volume())
             .collect();
         let report = match self.try_prepare(&plan, &volumes, new_ports).await {
-            Ok(container_id) if volumes.is_empty() => {
+            Ok(container_id) if !is_trial => {
                 return DriverReport::Prepared { container_id };
             }
             Ok(_) => match self.remove_container(task).await {

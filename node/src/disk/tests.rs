@@ -536,7 +536,7 @@ async fn a_newer_layout_is_refused() {
     drop(database);
     assert!(matches!(
         refused(dir.path()),
-        DiskError::Newer { version: 6, .. }
+        DiskError::Newer { version: 7, .. }
     ));
 }
 

@@ -28,11 +28,11 @@ use shoal_control::core::volumes::with_facts;
 use shoal_control::core::{Control, Event};
 use shoal_control::findings::Findings;
 use shoal_control::forecast::Scene;
-use shoal_control::http;
 use shoal_control::images::spares::Keepers;
 use shoal_control::overlay::paths;
 use shoal_control::renewal::Validity;
 use shoal_control::volumes::{Facts, PlannedPromotion, health, promotion};
+use shoal_control::{data, http, preview};
 use shoal_identity::{Backup, Purpose, UnlockKey};
 use shoal_protocol::docker_api::{
     ContainerStats, DiskSpace, JoinTokens, KnownVolume, PeerLink, RebalanceStatus, TaskReachability,
@@ -41,7 +41,7 @@ use shoal_protocol::http::{HttpRoute, RenewRequest};
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::object::Sealed;
 use shoal_protocol::settings::CERTIFICATE_DEFAULT;
-use shoal_protocol::spec::Availability;
+use shoal_protocol::spec::{Availability, ServiceSpec};
 use shoal_protocol::status::StatusReport;
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::write::{Write, WriteError, Written};
@@ -647,6 +647,20 @@ impl ShoalBackend for NodeBackend {
         Ok(self.event_loop.read_member(Member::cluster_secret).await?)
     }
 
+    async fn data_warnings(
+        &self,
+        id: ServiceId,
+        spec: ServiceSpec,
+    ) -> Result<Vec<String>, ApiError> {
+        self.read_control(move |control, _| preview::data_warnings(control.store(), (id, &spec)))
+            .await
+    }
+
+    async fn image_volumes(&self) -> Result<BTreeMap<ServiceId, BTreeSet<String>>, ApiError> {
+        self.read_control(|control, _| data::all_image_volumes(control.store()))
+            .await
+    }
+
     async fn known_volumes(&self) -> Result<Vec<KnownVolume>, ApiError> {
         self.read_control(|control, now| {
             with_facts(
@@ -655,6 +669,17 @@ impl ShoalBackend for NodeBackend {
                 now.time,
                 health::known_volumes,
             )
+        })
+        .await
+    }
+
+    async fn protected_volumes(&self, names: Vec<String>) -> Result<BTreeSet<String>, ApiError> {
+        self.read_control(move |control, _| {
+            let usage = data::usage::Usage::new(control.store());
+            let names = names.into_iter();
+            names
+                .filter(|name| usage.is_protected(control.me(), name))
+                .collect()
         })
         .await
     }

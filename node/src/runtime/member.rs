@@ -272,12 +272,17 @@ impl Member {
             }
             MemberEvent::Volumes => {
                 let volumes = self.volumes.borrow_and_update().clone();
-                let Reported { reports, checks } = self.standby.borrow_and_update().clone();
+                let Reported {
+                    reports,
+                    checks,
+                    oversized,
+                } = self.standby.borrow_and_update().clone();
                 let status = self.control.local_status().clone();
                 self.handle(Event::Status(Box::new(NodeStatus {
                     volumes,
                     standby: reports,
                     volume_checks: checks,
+                    oversized_copies: oversized,
                     ..status
                 })));
             }

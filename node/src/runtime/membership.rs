@@ -245,6 +245,7 @@ impl Daemon {
                 Reported {
                     reports: status.standby,
                     checks: status.volume_checks,
+                    ..Reported::default()
                 },
             ),
             shells: Shells::new(

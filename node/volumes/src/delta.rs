@@ -26,7 +26,7 @@ use shoal_images::archive::{is_gone, unpack_volume};
 
 pub(crate) use self::change_log::{ChangeLog, ChangeLogs, Position};
 pub(crate) use self::estimate::estimate_pause;
-pub(crate) use self::open_files::open_inodes;
+pub(crate) use self::open_files::{HostMappings, open_inodes};
 pub(crate) use self::packer::{Packer, Purpose};
 pub(crate) use self::sample::{Cursor, Sample};
 pub(crate) use self::scope::Scope;

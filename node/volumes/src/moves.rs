@@ -32,6 +32,7 @@ use shoal_fs::write_json_durably;
 pub use shoal_images::archive::TarStream;
 use shoal_protocol::NodeId;
 use shoal_protocol::docker_api::{MoveProgress, MoveStage};
+use shoal_protocol::spec::image_volumes::Owner;
 use shoal_protocol::value::VOLUMES_MAX;
 use shoal_protocol::volume::Identity;
 use tokio::sync::watch;
@@ -52,6 +53,7 @@ mod backup;
 mod cleanup;
 mod copy;
 mod destination;
+mod restore;
 mod seed;
 mod source;
 
@@ -326,9 +328,26 @@ impl Moves {
         self.plan.lock().clone()
     }
 
-    /// Returns true if a volume may hold the data of an existing service, so that no pruning removes it.
+    /// Returns true if a volume may hold the data of an existing service, so that no pruning removes it. That may be
+    /// any until this node has heard from the managers.
     pub fn is_needed(&self, volume: &str) -> bool {
-        self.plan().is_some_and(|plan| plan.is_needed(volume))
+        self.plan().is_none_or(|plan| plan.is_needed(volume))
+    }
+
+    /// Returns the volumes of an image that have a record or are being moved. A task has to be admitted to them, although
+    /// its spec does not name them.
+    pub fn guarded_image_volumes(&self, owner: &Owner) -> BTreeSet<String> {
+        let mut names: BTreeSet<String> = BTreeSet::new();
+        if let Some(plan) = self.plan() {
+            names.extend(plan.records.keys().cloned());
+        }
+
+        let state = self.lock();
+        names.extend(state.records.values().map(|record| record.volume.clone()));
+        names.extend(state.offers.values().map(|offer| offer.volume.clone()));
+        names.extend(state.failed.keys().cloned());
+        names.retain(|name| owner.has(name));
+        names
     }
 
     /// Returns the directory of a volume, hidden or not.

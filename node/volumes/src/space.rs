@@ -1,12 +1,12 @@
 //! Keeps copies from filling a disk that tasks use too.
 
 use std::io::{self, Read, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::StatVfs;
 use shoal_protocol::units::human_size;
 
-use crate::error::Context;
+use crate::error::{Context, VolumeError};
 
 /// Bounds in bytes on the reserve, which is a twentieth of the file system.
 const RESERVE_MIN: u64 = 256 << 20;
@@ -51,6 +51,48 @@ pub(crate) fn check(path: &Path, bytes: u64) -> io::Result<()> {
         io::ErrorKind::StorageFull,
         format!("no room in {volumes}: {lack}; make room there"),
     ))
+}
+
+/// Returns true if an operation has failed for lack of space on this node.
+pub(crate) fn is_the_cause(error: &VolumeError) -> bool {
+    match error {
+        VolumeError::Io { source, .. } | VolumeError::Stream(source) => {
+            source.kind() == io::ErrorKind::StorageFull
+        }
+        VolumeError::Unpack { path, .. } => is_short(path),
+        VolumeError::Unknown
+        | VolumeError::InUse(_)
+        | VolumeError::Unreachable(_)
+        | VolumeError::Refused(_)
+        | VolumeError::PauseExceeded(_)
+        | VolumeError::Driver(_) => false,
+    }
+}
+
+/// The free space of a disk at a time when it was too small for a copy.
+pub(crate) struct Shortage {
+    /// The directory of all volumes, which outlives the copy.
+    directory: PathBuf,
+    free: u64,
+}
+
+impl Shortage {
+    pub(crate) fn measure(data: &Path) -> Self {
+        let directory = data.ancestors().nth(2).unwrap_or(data).to_owned();
+        Self {
+            free: free_bytes(&directory),
+            directory,
+        }
+    }
+
+    /// Returns true until enough space was freed that another attempt is worth it.
+    pub(crate) fn lasts(&self) -> bool {
+        free_bytes(&self.directory) < self.free.saturating_add(RESERVE_MIN)
+    }
+}
+
+fn free_bytes(path: &Path) -> u64 {
+    rustix::fs::statvfs(path).map_or(0, |space| free_and_reserve(&space).0)
 }
 
 /// A stream whose bytes end up on the disk of a volume. It fails once they would take from the reserve.

@@ -27,9 +27,10 @@ use shoal_protocol::spec::mount::COPY_SUFFIX;
 use shoal_protocol::volume::{Fence, Identity, Recall};
 
 pub use self::inventory::Reported;
-use crate::delta::{self, ChangeLogs, Shadows};
+use crate::delta::{self, ChangeLogs, HostMappings, Shadows};
 use crate::error::VolumeError;
 use crate::moves::Moves;
+use crate::space::Shortage;
 use crate::{blocking, marker};
 
 mod fence;
@@ -53,6 +54,7 @@ pub struct Standby {
     /// By volume, what its standby has.
     sent: Mutex<BTreeMap<String, (Identity, sender::SharedHistory)>>,
     change_logs: ChangeLogs,
+    host_mappings: HostMappings,
     /// The groups that this node copies.
     replications: Mutex<Vec<replication::Trigger>>,
     findings: Mutex<Findings>,
@@ -72,6 +74,8 @@ struct Findings {
     held_by_reader: BTreeSet<String>,
     /// The reason why this node could not start a service of the volume.
     obstacles: BTreeMap<String, String>,
+    /// The copies that did not fit on the disk. They stay here after another node has become their standby.
+    oversized: BTreeMap<String, Shortage>,
     /// The terms that the watchdog has.
     fences: BTreeMap<String, Fence>,
     recalls: BTreeMap<String, Recall>,
@@ -85,6 +89,7 @@ impl Standby {
             moves,
             sent: Mutex::default(),
             change_logs: ChangeLogs::default(),
+            host_mappings: HostMappings::default(),
             replications: Mutex::default(),
             findings: Mutex::default(),
             fence: fence::Fencing::default(),

@@ -48,6 +48,9 @@ pub struct NodeVolume {
     /// True if the volume holds the data of a service, which may have no container at the moment.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_needed: bool,
+    /// True if `prune` keeps the volume: a service would mount it, or it may hold earlier data of one.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_protected: bool,
 }
 
 impl NodeVolume {
@@ -55,6 +58,7 @@ impl NodeVolume {
     pub fn is_dangling(&self) -> bool {
         self.users.is_empty()
             && !self.is_needed
+            && !self.is_protected
             && self.copy_age_seconds.is_none()
             && !self.labels.contains_key(LABEL_SET_ASIDE)
     }
@@ -75,6 +79,12 @@ pub struct KnownVolume {
     pub services: Vec<String>,
     /// The reason why those services cannot use it now, with the remedy; empty if they can.
     pub outage: String,
+    /// Names of the existing services that mount this very volume, also those without a task.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub mounted_by: Vec<String>,
+    /// If no service mounts it: the service or stack that it is left over from, such as `stack shop`.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub left_by: String,
 }
 
 /// The progress of a volume's move to another node, or of its copy for a backup.
@@ -206,4 +216,7 @@ pub struct Promotion {
     /// What is wrong with the copies, or keeps a service from starting on their node.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// The other volumes of the services that have no copy. They start empty.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub empty: Vec<String>,
 }

@@ -47,6 +47,24 @@ pub const IMAGE_VOLUMES: Label = service(
     "whether its first replica keeps the [volumes that its image declares](stacks.md#volumes-of-an-image)",
 );
 
+/// See [`crate::spec::data`].
+pub const REPLACES: Label = service(
+    "shoal.replaces",
+    Text("service names with commas between them"),
+    "the services that [never write to its data at the same time](databases.md#one-writer-at-a-time)",
+);
+
+/// See [`crate::spec::image_volumes::Owner`].
+pub const DATA_OF: Label = internal(
+    "shoal.stack.data-of",
+    Place::Service,
+    "the service after which its anonymous volumes and those of its image are named",
+)
+.needing(feature(
+    "inheriting the volumes of another service",
+    Level::MOUNTED_DATA,
+));
+
 /// See [`crate::spec::discovery`].
 pub const DISCOVERY: Label = service(
     "shoal.discovery",
@@ -145,6 +163,7 @@ pub const ALL: &[Label] = &[
     NODE,
     VOLUMES,
     IMAGE_VOLUMES,
+    REPLACES,
     DISCOVERY,
     STANDBY,
     STANDBY_MAX_PAUSE,
@@ -274,6 +293,7 @@ pub const ALL: &[Label] = &[
         Place::Node,
         "its availability before it drained itself",
     ),
+    DATA_OF,
     internal(
         "shoal.network.id",
         Place::Network,

@@ -1,9 +1,11 @@
 //! The volumes that an image declares with `VOLUME`, and that the first replica of a service keeps from task to task.
 //!
 //! Compose hands such a volume from a container to its successor. Many images declare one without having data, so it
-//! makes no service wait for a lost node. As with Compose, a service that is removed and created again gets new ones.
+//! makes no service wait for a lost node. As with Compose, a service that is removed and created again gets new ones,
+//! unless it names their [`Owner`].
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use sha2::{Digest, Sha256};
 
@@ -16,6 +18,9 @@ pub const IMAGE_VOLUMES: &str = table::IMAGE_VOLUMES.name;
 
 /// Value of [`IMAGE_VOLUMES`]: the volumes outlive their task.
 pub const KEEP: &str = "keep";
+
+/// Label for the [`Owner`] of a service's volumes, if that is not the service itself.
+pub const DATA_OF: &str = table::DATA_OF.name;
 
 /// What stands before the service's identifier in the name of a kept volume.
 const INFIX: &str = ".image-";
@@ -39,9 +44,60 @@ pub fn name_for_target(service: &str, target: &str) -> String {
     format!("{readable:.READABLE_CHARS_MAX$}-{hash}")
 }
 
-/// Returns the name of the volume that a service keeps for a `VOLUME` of its image.
-pub fn name(id: ServiceId, service: &str, target: &str) -> String {
-    format!("{}{INFIX}{}", name_for_target(service, target), id.short())
+/// The service after which volumes without a name in the file are named. A service that was renamed, or that a rollback
+/// has created again, keeps its first owner in the label [`DATA_OF`], as `NAME` or `NAME/ID`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Owner {
+    /// Name of the service.
+    pub name: String,
+    /// Its short identifier.
+    pub id: String,
+}
+
+impl Owner {
+    /// Returns the owner of the volumes that a slot keeps for its image; `None` if it keeps none.
+    pub fn of_slot(
+        id: ServiceId,
+        name: &str,
+        labels: &BTreeMap<String, String>,
+        slot: SlotName,
+    ) -> Option<Self> {
+        are_kept(labels, slot).then(|| Self::of(id, name, labels))
+    }
+
+    /// Returns the owner of the volumes of a service.
+    pub fn of(id: ServiceId, name: &str, labels: &BTreeMap<String, String>) -> Self {
+        let value = labels.get(DATA_OF).map_or(name, String::as_str);
+        match value.split_once('/') {
+            Some((name, id)) => Self {
+                name: name.to_owned(),
+                id: id.to_owned(),
+            },
+            None => Self {
+                name: value.to_owned(),
+                id: id.short(),
+            },
+        }
+    }
+
+    /// Returns the name of the volume for a `VOLUME` of the image.
+    pub fn volume(&self, target: &str) -> String {
+        format!("{}{INFIX}{}", name_for_target(&self.name, target), self.id)
+    }
+
+    /// Returns true if a volume was made for a `VOLUME` of this owner's image.
+    pub fn has(&self, volume: &str) -> bool {
+        let prefix = format!("{}_", self.name);
+        let length = prefix.floor_char_boundary(READABLE_CHARS_MAX);
+        keeper(volume) == Some(&self.id) && volume.starts_with(&prefix[..length])
+    }
+}
+
+/// Formats the value of [`DATA_OF`].
+impl fmt::Display for Owner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.name, self.id)
+    }
 }
 
 /// Returns the short identifier of the service that keeps a volume; `None` for a volume of another kind.

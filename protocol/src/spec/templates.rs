@@ -113,18 +113,25 @@ pub fn expand(
 /// Returns the names of the volumes that a container mounts and that stay on its node. Names that cannot be expanded
 /// are left out.
 pub fn volume_names(mounts: &[Mount], context: &TaskContext) -> BTreeSet<String> {
+    let volumes = mounts.iter().filter(|mount| mount.is_local_volume());
+    volumes
+        .filter_map(|mount| Some(expand_source(mount, context)?.source))
+        .collect()
+}
+
+/// Returns a mount with the templates in its source expanded; `None` if that fails.
+pub fn expand_source(mount: &Mount, context: &TaskContext) -> Option<Mount> {
     let mut expander = Expander {
         data: None,
         context,
         texts: 0,
         bytes: 0,
     };
-    let volumes = mounts.iter().filter(|mount| mount.is_local_volume());
-    let mut name = |mount: &Mount| {
-        let expanded = expander.expand(&mount.source, String::new).ok()?;
-        Some(expanded.unwrap_or_else(|| mount.source.clone()))
-    };
-    volumes.filter_map(&mut name).collect()
+    let expanded = expander.expand(&mount.source, String::new).ok()?;
+    Some(Mount {
+        source: expanded.unwrap_or_else(|| mount.source.clone()),
+        ..mount.clone()
+    })
 }
 
 /// Checks the templates of a service by expanding them with placeholders.

@@ -100,12 +100,11 @@ impl ServiceSpec {
     }
 
     /// Returns the written volumes that the service's stack declares as its own, each with the name of that stack.
-    /// Clients of Docker and of shoal give those the stack's label, and external ones no label.
     fn owned_volumes(&self) -> impl Iterator<Item = (&str, &str)> {
         let written = self.common_mounts().filter(|mount| !mount.read_only);
         written.filter_map(|mount| {
-            let stack = mount.volume_options.as_ref()?.labels.get(LABEL_STACK)?;
-            (self.stack() == Some(stack)).then_some((mount.source.as_str(), stack.as_str()))
+            let stack = mount.owning_stack()?;
+            (self.stack() == Some(stack)).then_some((mount.source.as_str(), stack))
         })
     }
 

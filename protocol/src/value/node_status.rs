@@ -68,6 +68,8 @@ pub struct NodeStatus {
     /// The tasks from which this front door keeps getting no response, each with the cause, at most
     /// [`FAILING_TASKS_MAX`]. Empty below [`crate::Level::FRONT_DOORS`].
     pub failing_tasks: BTreeMap<TaskId, String>,
+    /// The volumes whose standby copies do not fit on this node's disk. Empty below [`crate::Level::MOUNTED_DATA`].
+    pub oversized_copies: BTreeSet<String>,
 }
 
 /// Upper bound on the failing tasks that a front door reports. Further ones are left out.
@@ -96,6 +98,7 @@ impl NodeStatus {
     /// Returns the number of trailing fields that are zero. Each encodes to one byte.
     pub(super) fn trailing_zero_fields(&self) -> usize {
         let unset = [
+            self.oversized_copies.is_empty(),
             self.failing_tasks.is_empty(),
             self.volume_checks.is_empty(),
             self.path_obstacles.is_empty(),

@@ -53,7 +53,7 @@ impl Sim {
             }
             DriverCall::Start(_) if !starts => {
                 let error = "no lease".to_owned();
-                vec![(Duration::from_millis(20), DriverReport::Failed { error })]
+                vec![(Duration::from_millis(20), DriverReport::Rejected { error })]
             }
             _ => self.hosts[index].drive(task, call, &mut self.random),
         };

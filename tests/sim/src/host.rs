@@ -534,6 +534,7 @@ impl Host {
                         .containers
                         .get(&task)
                         .is_some_and(Container::keeps_data),
+                    unnamed_volumes: None,
                 };
                 match self.containers.get_mut(&task) {
                     Some(container) if container.plan.spec.image == BROKEN_IMAGE => {

@@ -7,12 +7,13 @@ use std::path::Path;
 
 use shoal_compose::{NAMESPACE_LABEL, Stack};
 use shoal_protocol::spec::image_volumes::{IMAGE_VOLUMES, KEEP, name_for_target};
-use shoal_protocol::spec::mount::{MountKind, clean_path};
+use shoal_protocol::spec::mount::clean_path;
 use shoal_protocol::spec::standby::STANDBY;
-use shoal_protocol::spec::{Mount, ServiceSpec, UpdateOrder};
+use shoal_protocol::spec::{Mount, ServiceSpec};
 
 use super::cluster::Cluster;
 use super::remarks::Remarks;
+use super::renames::{self, is_anonymous};
 
 /// Names of directories with dependencies or build results. A volume there only keeps a bind mount from hiding the
 /// image's files, and would hide those of the next image if it were kept.
@@ -40,9 +41,10 @@ pub(super) fn name(stack: &mut Stack, cluster: &Cluster) -> Remarks {
     let mut remarks = Remarks::default();
     for spec in stack.services.iter_mut().map(|service| &mut service.spec) {
         let running = cluster.spec(&spec.name);
+        let owner = renames::owner(spec, cluster).name;
         let mut mounts = spec.task_template.container_spec.mounts.clone();
         for mount in mounts.iter_mut().filter(|mount| is_anonymous(mount)) {
-            match decide(spec, mount, running) {
+            match decide(spec, &owner, mount, running) {
                 Fate::Named(name) => {
                     let mut deployed = running.iter().flat_map(|old| &old.task_template.container_spec.mounts);
                     if deployed.all(|old| old.source != name) {
@@ -81,14 +83,13 @@ pub(super) fn name(stack: &mut Stack, cluster: &Cluster) -> Remarks {
 /// Returns true if a service keeps the volumes of its image unless its file says otherwise. One that is deployed goes
 /// on as it began, since a kept volume hides the files that a new image has there.
 fn keeps_image_volumes(spec: &ServiceSpec, running: Option<&ServiceSpec>) -> bool {
-    let is_wanted = match running {
+    match running {
         Some(running) => running
             .labels
             .get(IMAGE_VOLUMES)
             .is_some_and(|value| value == KEEP),
         None => !spec.mode.is_job() && spec.tasks_at_once().is_some_and(|tasks| tasks <= 1),
-    };
-    is_wanted && spec.update_policy().order != UpdateOrder::StartFirst
+    }
 }
 
 /// What becomes of an anonymous volume.
@@ -102,13 +103,13 @@ enum Fate {
     Lost(&'static str),
 }
 
-fn decide(spec: &ServiceSpec, mount: &Mount, running: Option<&ServiceSpec>) -> Fate {
+fn decide(spec: &ServiceSpec, owner: &str, mount: &Mount, running: Option<&ServiceSpec>) -> Fate {
     let target = clean_path(&mount.target);
     let deployed = running
         .iter()
         .flat_map(|running| &running.task_template.container_spec.mounts)
         .find(|old| clean_path(&old.target) == target);
-    let single = name_for_target(&spec.name, &target);
+    let single = name_for_target(owner, &target);
     let per_replica = format!("{single}{SLOT_SUFFIX}");
     let has_name = |name: &str| deployed.is_some_and(|old| old.source == name);
     let has_replicas = spec.tasks_at_once().is_some_and(|tasks| tasks > 1);
@@ -132,18 +133,11 @@ fn decide(spec: &ServiceSpec, mount: &Mount, running: Option<&ServiceSpec>) -> F
         if deployed.is_some_and(is_anonymous) {
             return Fate::Lost("it was deployed with a volume for each task");
         }
-        if spec.update_policy().order == UpdateOrder::StartFirst {
-            return Fate::Lost("with 'order: start-first' two tasks would write to it at once");
-        }
         if has_replicas && spec.labels.contains_key(STANDBY) {
             return Fate::Lost("a standby cannot copy a volume for each replica");
         }
     }
     Fate::Named(if has_replicas { per_replica } else { single })
-}
-
-fn is_anonymous(mount: &Mount) -> bool {
-    mount.kind == MountKind::Volume && mount.source.is_empty() && mount.archive().is_none()
 }
 
 fn holds_no_data(target: &str) -> bool {
@@ -203,8 +197,8 @@ mod tests {
             ("volumes: [{type: volume, target: /d, read_only: true}]", ""),
             ("volumes: [/work], deploy: {mode: replicated-job}", ""),
             (
-                "volumes: [/d], deploy: {update_config: {order: start-first}}",
-                "starts with an empty /d, as with 'order: start-first'",
+                "volumes: [/d], scale: 2, labels: [shoal.standby=1m]",
+                "starts with an empty /d, as a standby cannot copy",
             ),
         ] {
             let mut fixture = Fixture::new();
@@ -240,7 +234,7 @@ mod tests {
             (
                 "user: a",
                 "deploy: {update_config: {order: start-first}}",
-                None,
+                Some(KEEP),
             ),
             (
                 "user: a",

@@ -15,13 +15,15 @@ use super::build::Images;
 use super::cluster::Cluster;
 use super::history::{self, Outcome};
 use super::lock::{self, Lock, Purpose};
-use super::plan::{self, Action, Plan, RecordChange, Removal, ServiceStep, diff, versions};
-use super::{failure, rm, rollback_record, wait};
+use super::plan::{
+    self, Action, Plan, RecordChange, Removal, ServiceStep, diff, handover, versions,
+};
+use super::{failure, migrate_data, rm, rollback_record, wait};
 use crate::client::{Client, escape};
 use crate::commands::cluster::node_loss;
 use crate::commands::route;
 use crate::commands::service::warn;
-use crate::commands::volume::estimate_pause;
+use crate::commands::volume::{self, estimate_pause};
 use crate::error::CliError;
 use crate::output::print;
 use crate::progress::{self, Changed, Intent, Watchdog};
@@ -90,6 +92,9 @@ pub(super) struct Executor<'a> {
 
 /// The IDs of the secrets and configs that were just created.
 type NewIds<'a> = BTreeMap<(Kind, &'a str), String>;
+
+/// The versions of the services that were stopped or have released a route, ahead of their own step.
+type Versions = BTreeMap<String, u64>;
 
 impl Executor<'_> {
     /// Carries out the plan. After a failure or an interruption, the changes so far stay and nothing is pruned.
@@ -162,6 +167,14 @@ impl Executor<'_> {
         }
         self.lock.confirm().await?;
         self.clean_up().await?;
+        if self.plan.is_reviewed && !self.args.detach {
+            let volumes = volume::replace::known(self.client).await?;
+            warn(&migrate_data::unannounced(
+                self.plan,
+                self.cluster,
+                &volumes,
+            ));
+        }
 
         if !self.args.detach && !self.args.quiet {
             let specs = self.plan.services.iter().map(|step| &step.spec);
@@ -259,8 +272,7 @@ impl Executor<'_> {
         watchdog: &Watchdog,
     ) -> Result<Vec<Changed>, CliError> {
         let mut written: BTreeMap<&str, Changed> = BTreeMap::new();
-        // The versions of the services that have released a route ahead of their own step.
-        let mut versions = BTreeMap::new();
+        let mut versions = Versions::new();
         for step in &self.plan.services {
             let name = &step.spec.name;
             for dependency in &step.after {
@@ -289,17 +301,18 @@ impl Executor<'_> {
             if step.action != Action::Keep {
                 self.lock.confirm().await?;
             }
-            for replaced in &step.replaces {
-                self.stop(&self.cluster.services[&replaced.name], watchdog)
-                    .await?;
-                self.remove(std::slice::from_ref(replaced)).await?;
-            }
+            self.hand_over(step, &mut versions, watchdog).await?;
             for former in &step.takes_routes_of {
-                let version = versions.get(&former.name).copied();
-                versions.insert(&former.name, self.release_routes(former, version).await?);
+                let version = self.rewrite(former, &versions).await;
+                let version = version.map_err(failed("take a route from service", &former.name))?;
+                versions.insert(former.name.clone(), version);
             }
+
             let version = versions.get(name).copied();
-            written.insert(name, self.write_service(step, version, ids).await?);
+            match self.write_service(step, version, ids).await {
+                Ok(changed) => written.insert(name, changed),
+                Err(error) => return Err(self.restart_stopped(step, error).await),
+            };
         }
         let lasting = self.plan.services.iter().filter(|step| !step.is_one_shot);
         Ok(lasting
@@ -307,19 +320,102 @@ impl Executor<'_> {
             .collect())
     }
 
-    /// Writes a spec that differs from the running one only by fewer routes. Returns the service's new version.
-    async fn release_routes(
+    /// Stops and removes the services whose ports or data a step takes over, and copies its data.
+    async fn hand_over(
         &self,
-        spec: &ServiceSpec,
-        version: Option<u64>,
-    ) -> Result<u64, CliError> {
+        step: &ServiceStep,
+        versions: &mut Versions,
+        watchdog: &Watchdog,
+    ) -> Result<(), CliError> {
+        // Once a service is removed, the daemon no longer shows whether its tasks still run.
+        let replaced = step.replaces.iter().map(|removal| &removal.name);
+        let former: Vec<&Service> = step
+            .stops
+            .iter()
+            .chain(replaced)
+            .map(|name| &self.cluster.services[name])
+            .collect();
+
+        // After a failure or Ctrl-C the step never comes, so what was stopped for it has to run again.
+        let work = async {
+            self.stop(step, &former, versions).await?;
+            self.copy_data(step, &former, watchdog).await
+        };
+        if let Err(error) = self.lock.until_interrupted(work).await {
+            return Err(self.restart_stopped(step, error).await);
+        }
+        self.remove(&step.replaces).await
+    }
+
+    async fn stop(
+        &self,
+        step: &ServiceStep,
+        former: &[&Service],
+        versions: &mut Versions,
+    ) -> Result<(), CliError> {
+        for service in former {
+            let name = &service.spec.name;
+            if step.stops.contains(name) {
+                say(&format!("Stopping service {name}"))?;
+            }
+            let version = self
+                .rewrite(&handover::stopped(&service.spec), versions)
+                .await;
+            versions.insert(name.clone(), version.map_err(failed("stop service", name))?);
+        }
+        Ok(())
+    }
+
+    async fn copy_data(
+        &self,
+        step: &ServiceStep,
+        former: &[&Service],
+        watchdog: &Watchdog,
+    ) -> Result<(), CliError> {
+        for service in former {
+            wait::until_stopped(self.client, service, watchdog).await?;
+        }
+        for copy in &step.copies {
+            say(&format!("Copying {}", plan::describe_copy(copy)))?;
+            let copied = migrate_data::copy(self.client, copy, self.args.quiet).await;
+            copied.map_err(failed("copy data to volume", &copy.volume))?;
+        }
+        Ok(())
+    }
+
+    /// Starts the services again that were stopped for a step which has failed with `error`. Returns that error.
+    async fn restart_stopped(&self, step: &ServiceStep, error: CliError) -> CliError {
+        let replaced = step.replaces.iter().map(|removal| &removal.name);
+        for name in step.stops.iter().chain(replaced) {
+            let message = match self.restore(&self.cluster.services[name]).await {
+                Ok(()) => format!("{name} is started again as it was"),
+                Err(cause) => format!(
+                    "failed to start {name} again: {cause}; run 'shoal stack rollback {}'",
+                    self.plan.stack
+                ),
+            };
+            warn(&[message]);
+        }
+        error
+    }
+
+    /// Gives a service its spec again. Its version is read anew, as Ctrl-C may have cut a write short.
+    async fn restore(&self, service: &Service) -> Result<(), CliError> {
+        let path = format!("/services/{}", escape(&service.id));
+        let version = self.client.get::<Service>(&path).await?.version.index;
+        let versions = Versions::from([(service.spec.name.clone(), version)]);
+        self.rewrite(&service.spec, &versions).await.map(drop)
+    }
+
+    /// Writes a spec that differs from the running one only in its tasks' number or its routes. Returns the service's new
+    /// version.
+    async fn rewrite(&self, spec: &ServiceSpec, versions: &Versions) -> Result<u64, CliError> {
         let running = &self.cluster.services[&spec.name];
         let path = format!("/services/{}", escape(&running.id));
-        let version = version.unwrap_or(running.version.index);
+        let version = versions.get(&spec.name).unwrap_or(&running.version.index);
 
         let update = format!("{path}/update?version={version}&resolveImage=false");
-        let updated: Result<Updated, _> = self.client.post(&update, spec).await;
-        updated.map_err(failed("take a route from service", &spec.name))?;
+        let _: Updated = self.client.post(&update, spec).await?;
         Ok(self.client.get::<Service>(&path).await?.version.index)
     }
 
@@ -344,11 +440,16 @@ impl Executor<'_> {
         let running = self.cluster.services.get(&name);
         estimate_pause(self.client, &spec, running.map(|service| &service.spec)).await;
 
+        let planned = self.plan.is_reviewed;
         let Some(running) = running else {
             say(&format!("Creating service {name}"))?;
             let created: Result<Created, _> = self
                 .client
-                .post_as(auth.as_deref(), "/services/create", &spec)
+                .post_as(
+                    auth.as_deref(),
+                    &format!("/services/create?planned={planned}"),
+                    &spec,
+                )
                 .await;
             let created = created.map_err(failed("create service", &name))?;
             self.warn_once(created.warnings);
@@ -374,7 +475,7 @@ impl Executor<'_> {
         // The daemon does not reveal a stored login, so an unchanged service gets it too.
         if step.action != Action::Keep || auth.is_some() {
             let path = format!(
-                "/services/{}/update?version={}&resolveImage={}{}",
+                "/services/{}/update?version={}&resolveImage={}&planned={planned}{}",
                 escape(&id),
                 version.unwrap_or(running.version.index),
                 self.cluster.new_images.contains(&name),
@@ -435,25 +536,6 @@ impl Executor<'_> {
             )));
         }
         Ok(())
-    }
-
-    /// Stops the tasks of a service. Once it is removed, the daemon no longer shows whether they still run.
-    async fn stop(&self, service: &Service, watchdog: &Watchdog) -> Result<(), CliError> {
-        let mut spec = service.spec.clone();
-        match &mut spec.mode.replicated {
-            Some(mode) => mode.replicas = Some(0),
-            None => spec.task_template.placement.constraints = vec!["node.id==none".to_owned()],
-        }
-        let path = format!(
-            "/services/{}/update?version={}",
-            escape(&service.id),
-            service.version.index
-        );
-        self.client
-            .post::<_, Updated>(&path, &spec)
-            .await
-            .map_err(failed("stop service", &spec.name))?;
-        wait::until_stopped(self.client, service, watchdog).await
     }
 
     /// Prints what helps with services that failed, and returns the error with their reasons.

@@ -11,7 +11,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use shoal_compose::{NAMESPACE_LABEL, Stack};
 use shoal_protocol::Level;
-use shoal_protocol::docker_api::FileBody;
+use shoal_protocol::docker_api::{FileBody, NodeChoice, NodeRequest};
 use shoal_protocol::object::{DATA_BYTES_LIMIT, TEMPLATE_DRIVER, Templating};
 use shoal_protocol::spec::mount::{MountKind, TmpfsOptions, VolumeOptions, clean_path};
 use shoal_protocol::spec::{
@@ -48,6 +48,47 @@ const EMPTY_TEMPLATE: &[u8] = br#"{{""}}"#;
 pub(super) struct Translation {
     pub(super) created: Vec<NewStorage>,
     pub(super) remarks: Remarks,
+    /// The services that still need a node.
+    groups: Vec<placement::Group>,
+    /// Names of the services that share the host's network.
+    together: BTreeSet<String>,
+}
+
+impl Translation {
+    /// Returns the questions to the scheduler that [`Translation::place`] needs answered.
+    pub(super) fn node_requests(&self, stack: &Stack) -> Vec<NodeRequest> {
+        self.groups
+            .iter()
+            .map(|group| group.request(stack))
+            .collect()
+    }
+
+    /// Gives the services and their new storage the nodes that the scheduler has chosen.
+    pub(super) fn place(
+        &mut self,
+        stack: &mut Stack,
+        choices: &[NodeChoice],
+        cluster: &Cluster,
+    ) -> Result<(), String> {
+        let mut placed: Vec<(String, String)> = Vec::new();
+        for (index, group) in std::mem::take(&mut self.groups).into_iter().enumerate() {
+            placed.extend(group.pin(stack, choices.get(index))?);
+        }
+
+        for new in &mut self.created {
+            let name = new.volume.as_ref().unwrap_or(&new.source);
+            for node in &cluster.nodes {
+                if placed.contains(&(name.clone(), node.id.clone())) {
+                    new.nodes
+                        .insert(node.id.clone(), node.description.hostname.clone());
+                }
+            }
+        }
+
+        let note = host_network::note(stack, &self.together, cluster);
+        self.remarks.notes.extend(note);
+        Ok(())
+    }
 }
 
 /// A volume or host directory that does not exist yet.
@@ -181,19 +222,12 @@ pub(super) fn translate(
         .filter(|(_, new)| new.volume.is_none() || !new.entries.is_empty());
     let needs_node = needs_node.map(|(name, _)| *name).collect();
     let together = host_network::sharers(stack, cluster, &mut remarks);
-    let placed = placement::place(stack, &needs_node, &together, cluster)?;
-    remarks
-        .notes
-        .extend(host_network::note(stack, &together, cluster));
-    for (name, new) in &mut created {
-        let nodes = placed.get(*name).into_iter().flatten();
-        new.nodes = nodes
-            .map(|node| (node.id.clone(), node.description.hostname.clone()))
-            .collect();
-    }
+    let groups = placement::group(stack, &needs_node, &together, cluster)?;
     Ok(Translation {
         created: created.into_values().collect(),
         remarks,
+        groups,
+        together,
     })
 }
 

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 use shoal_protocol::docker_api::{
-    File, FileBody, KnownError, KnownVolume, Network, Node, NodePaths, NodeVolumes, PathStatus,
-    Service, Task, Upgrade,
+    File, FileBody, KnownError, KnownVolume, Network, Node, NodeChoice, NodePaths, NodeRequest,
+    NodeVolumes, PathStatus, PlanRequest, PlanReview, Service, Task, Upgrade,
 };
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::{Kind, Level};
@@ -38,6 +38,8 @@ pub(super) struct Cluster {
     pub(super) known_volumes: Vec<KnownVolume>,
     /// The sources of bind mounts by node ID. A node that did not answer has no entry.
     pub(super) paths: BTreeMap<String, BTreeMap<String, PathStatus>>,
+    /// By service name, the IDs of the nodes that the scheduler finds eligible for the spec in the file.
+    pub(super) eligible: BTreeMap<String, Vec<String>>,
     /// The IDs of the secrets and configs that already have the data which is about to be deployed.
     pub(super) unchanged_files: BTreeSet<String>,
     /// The names of the services whose tag now leads to another image.
@@ -154,6 +156,40 @@ impl Cluster {
         Ok(())
     }
 
+    /// Asks the scheduler on which nodes each service may run.
+    pub(super) async fn read_eligible(
+        &mut self,
+        client: &Client,
+        specs: Vec<&ServiceSpec>,
+    ) -> Result<(), CliError> {
+        let mut requests = Vec::new();
+        for spec in &specs {
+            requests.push(NodeRequest {
+                services: vec![(*spec).clone()],
+                candidates: Vec::new(),
+            });
+        }
+
+        for (spec, choice) in specs.iter().zip(choose_nodes(client, &requests).await?) {
+            self.eligible.insert(spec.name.clone(), choice.eligible);
+        }
+        Ok(())
+    }
+
+    /// Returns true if the cluster is known to have reached a level.
+    pub(super) fn has_level(&self, level: Level) -> bool {
+        self.level >= Some(level)
+    }
+
+    /// Returns the volumes that a deployed service mounts.
+    pub(super) fn volumes_mounted_by<'a>(
+        &'a self,
+        service: &'a str,
+    ) -> impl Iterator<Item = &'a KnownVolume> {
+        let volumes = self.known_volumes.iter();
+        volumes.filter(move |volume| volume.mounted_by.iter().any(|name| name == service))
+    }
+
     /// Returns the services of a stack.
     pub(super) fn services_of<'a>(&'a self, stack: &str) -> impl Iterator<Item = &'a Service> {
         self.services
@@ -190,8 +226,17 @@ impl Cluster {
             .collect()
     }
 
-    /// Returns the nodes that satisfy the constraints of a service, whether they are up or not.
+    /// Returns the nodes on which a service may run, whether they are up or not.
     pub(super) fn eligible_nodes(&self, spec: &ServiceSpec) -> Vec<&Node> {
+        if let Some(ids) = self.eligible.get(&spec.name) {
+            return self
+                .nodes
+                .iter()
+                .filter(|node| ids.contains(&node.id))
+                .collect();
+        }
+
+        // A daemon before 0.5 does not tell.
         let constraints = spec.task_template.placement.constraints.iter();
         let constraints: Vec<_> = constraints.filter_map(|text| text.parse().ok()).collect();
         self.nodes
@@ -203,6 +248,26 @@ impl Cluster {
             })
             .collect()
     }
+}
+
+/// Asks the scheduler for nodes. A daemon before 0.5 gives no answers.
+pub(super) async fn choose_nodes(
+    client: &Client,
+    requests: &[NodeRequest],
+) -> Result<Vec<NodeChoice>, CliError> {
+    if requests.is_empty() {
+        return Ok(Vec::new());
+    }
+    or_default_if_unsupported(client.post("/shoal/plan/nodes", &requests).await)
+}
+
+/// Asks the daemon what the writes of a deployment would meet; `None` for a daemon before 0.5.
+pub(super) async fn review(
+    client: &Client,
+    request: &PlanRequest,
+) -> Result<Option<PlanReview>, CliError> {
+    let response = client.post("/shoal/plan", request).await;
+    or_default_if_unsupported(response.map(Some))
 }
 
 /// Returns true if a stored secret or config has the data of `wanted`.

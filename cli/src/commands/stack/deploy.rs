@@ -8,9 +8,13 @@ use super::cluster::{self, Cluster};
 use super::files::FileArgs;
 use super::images::{self, ResolveImage};
 use super::lock::{Lock, Purpose};
+use super::plan::deployment::{self, Options};
 use super::plan::versions::{self, Versions};
-use super::plan::{deployment, volumes};
-use super::{anonymous_volumes, binds, build, discovery, migrations, of_stack, stack_name};
+use super::plan::{Plan, review, volumes};
+use super::{
+    anonymous_volumes, binds, build, discovery, migrate_data, migrations, of_stack, renames,
+    stack_name,
+};
 use crate::client::Client;
 use crate::error::CliError;
 use crate::filter::query;
@@ -26,6 +30,10 @@ pub(crate) struct DeployArgs {
     /// Build the images of services with a 'build' section, and send them to the nodes
     #[arg(long)]
     build: bool,
+    /// If the file gives a service other storage, carry its data over; false continues without them [default: ask on a
+    /// terminal, else false]
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    migrate_data: Option<bool>,
     /// Prune services that are no longer referenced
     #[arg(long)]
     prune: bool,
@@ -74,18 +82,6 @@ async fn deploy(
         migrations::wait(client, &under_way, &cluster, args.apply.wait_limit()).await?;
         cluster = Cluster::read(client, &stack.name).await?;
     }
-    discovery::label(&mut stack, &cluster);
-    let volume_remarks = anonymous_volumes::name(&mut stack, &cluster);
-    let sources = binds::read_sources(&stack, &cluster);
-    let paths = binds::host_paths(&stack, &sources, &cluster);
-    let mut specs = stack.services.iter().map(|service| &service.spec);
-    if !paths.is_empty() || specs.any(|spec| volumes::external(spec).next().is_some()) {
-        cluster.read_volumes(client).await?;
-        cluster.read_paths(client, &paths).await?;
-    }
-    let mut binds = binds::translate(&mut stack, &sources, &cluster).map_err(CliError::Failed)?;
-    binds.remarks.extend(volume_remarks);
-    compare_files(client, &stack, &mut cluster).await?;
     for spec in stack.services.iter_mut().map(|service| &mut service.spec) {
         let running = cluster.services.get(&spec.name);
         if images::pin(
@@ -101,7 +97,26 @@ async fn deploy(
         }
     }
 
-    let plan = deployment::plan(stack, binds, args.prune, &cluster).map_err(CliError::Failed)?;
+    let specs = stack.services.iter().map(|service| &service.spec);
+    cluster.read_eligible(client, specs.collect()).await?;
+    discovery::label(&mut stack, &cluster);
+
+    let mut options = Options {
+        prunes: args.prune,
+        migrates: args.migrate_data == Some(true),
+    };
+    let mut plan = make_plan(client, stack.clone(), options, &mut cluster).await?;
+    if options.migrates {
+        migrate_data::require_complete(&plan.question)?;
+    }
+    let may_ask = args.migrate_data.is_none() && !args.apply.dry_run;
+    if may_ask && migrate_data::ask(&plan.question).await? {
+        options.migrates = true;
+        plan = make_plan(client, stack, options, &mut cluster).await?;
+    }
+    plan.warnings
+        .extend(migrate_data::offer(&plan, args.apply.dry_run));
+
     Executor {
         client,
         args: &args.apply,
@@ -111,6 +126,40 @@ async fn deploy(
     }
     .run(built)
     .await
+}
+
+/// Plans the deployment of a stack whose images are resolved, and has the daemon review that.
+async fn make_plan(
+    client: &Client,
+    mut stack: Stack,
+    options: Options,
+    cluster: &mut Cluster,
+) -> Result<Plan, CliError> {
+    let renames = renames::label(&mut stack, cluster, options.prunes || options.migrates);
+    let volume_remarks = anonymous_volumes::name(&mut stack, cluster);
+
+    let sources = binds::read_sources(&stack, cluster);
+    let paths = binds::host_paths(&stack, &sources, cluster);
+    let mut specs = stack.services.iter().map(|service| &service.spec);
+    if !paths.is_empty() || specs.any(|spec| volumes::external(spec).next().is_some()) {
+        cluster.read_volumes(client).await?;
+        cluster.read_paths(client, &paths).await?;
+    }
+
+    let mut binds = binds::translate(&mut stack, &sources, cluster).map_err(CliError::Failed)?;
+    let choices = cluster::choose_nodes(client, &binds.node_requests(&stack)).await?;
+    binds
+        .place(&mut stack, &choices, cluster)
+        .map_err(CliError::Failed)?;
+    binds.remarks.extend(volume_remarks);
+    compare_files(client, &stack, cluster).await?;
+
+    let mut plan =
+        deployment::plan(stack, binds, &renames, options, cluster).map_err(CliError::Failed)?;
+    if let Some(answer) = cluster::review(client, &review::request(&plan, cluster)).await? {
+        review::apply(&mut plan, answer, options.migrates, cluster).map_err(CliError::Failed)?;
+    }
+    Ok(plan)
 }
 
 /// Finds the stored versions of secrets and configs that have the data of the stack's files.

@@ -5,7 +5,7 @@
 //! stood still by that client's own clock. Each lock has an ID of its own, so an overtaken holder can neither renew nor
 //! remove that of its successor.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
 
 use base64::Engine as _;
@@ -50,6 +50,8 @@ pub(super) struct Lock<'a> {
     stack: &'a str,
     /// The ID of the config that this command has created.
     id: RefCell<Option<String>>,
+    /// True while [`Self::until_interrupted`] answers the first signal.
+    is_signal_handled: Cell<bool>,
 }
 
 /// Does `work` while no other command changes the stack. Gives it up half-way if the lock is lost or a signal arrives.
@@ -64,6 +66,7 @@ pub(super) async fn hold<T>(
         client,
         stack,
         id: RefCell::new(None),
+        is_signal_handled: Cell::new(false),
     };
     let locked_work = async {
         lock.acquire(purpose, limit.max(WAIT_MIN)).await?;
@@ -73,11 +76,18 @@ pub(super) async fn hold<T>(
             lost = lock.renew_until_lost() => Err(lost),
         }
     };
+    let unhandled_signal = async {
+        let signal = interrupted().await;
+        if lock.is_signal_handled.get() {
+            return interrupted().await;
+        }
+        signal
+    };
     // The work comes first, as it has an answer of its own to Ctrl-C while it shows progress.
     let result = tokio::select! {
         biased;
         result = locked_work => result,
-        signal = interrupted() => Err(signal),
+        signal = unhandled_signal => Err(signal),
     };
     lock.release().await;
     result
@@ -98,6 +108,22 @@ async fn interrupted() -> CliError {
 }
 
 impl Lock<'_> {
+    /// Runs work after which the caller has to clean up, also after Ctrl-C. Only a second signal cuts that short.
+    pub(super) async fn until_interrupted(
+        &self,
+        work: impl Future<Output = Result<(), CliError>>,
+    ) -> Result<(), CliError> {
+        self.is_signal_handled.set(true);
+        tokio::select! {
+            biased;
+            signal = interrupted() => Err(signal),
+            result = work => {
+                self.is_signal_handled.set(false);
+                result
+            }
+        }
+    }
+
     /// Fails if another command has taken the stack over.
     pub(super) async fn confirm(&self) -> Result<(), CliError> {
         let Some(path) = self.path() else {

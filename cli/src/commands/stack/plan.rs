@@ -4,7 +4,7 @@
 
 use shoal_compose::Dependency;
 use shoal_protocol::Kind;
-use shoal_protocol::docker_api::{File, FileBody};
+use shoal_protocol::docker_api::{CopySource, DataCopy, File, FileBody};
 use shoal_protocol::object::network::NetworkRequest;
 use shoal_protocol::spec::{ServiceSpec, sent_files};
 
@@ -14,6 +14,10 @@ use super::binds::{NewStorage, SOURCE_LABEL};
 mod checks;
 pub(super) mod deployment;
 pub(super) mod diff;
+pub(super) mod handover;
+#[cfg(test)]
+mod handover_tests;
+pub(super) mod review;
 pub(super) mod rollback;
 mod routes;
 #[cfg(test)]
@@ -29,6 +33,11 @@ pub(super) struct Plan {
     pub(super) warnings: Vec<String>,
     /// How the file was understood, where that leads to a change.
     pub(super) notes: Vec<String>,
+    /// True once the daemon has checked the plan, and its warnings are among those above.
+    pub(super) is_reviewed: bool,
+    pub(super) question: review::Question,
+    /// Names of the services that have left the file, and stay.
+    pub(super) departed: Vec<String>,
     pub(super) record: RecordChange,
     pub(super) networks: Vec<NetworkRequest>,
     pub(super) new_files: Vec<(Kind, FileBody)>,
@@ -64,10 +73,27 @@ pub(super) struct ServiceStep {
     pub(super) after: Vec<Dependency>,
     /// True if another service waits for this one to complete.
     pub(super) is_one_shot: bool,
+    /// The deployed service of which this is the new name; empty if there is none.
+    pub(super) renamed_from: String,
+    /// True if `--migrate-data` would give it the volumes that are named after that service.
+    pub(super) could_inherit: bool,
+    /// Names of the services that have to stop first, as this one takes over or copies their data.
+    pub(super) stops: Vec<String>,
+    /// The data that are copied once those have stopped.
+    pub(super) copies: Vec<DataCopy>,
     /// Pruned services that have to go first, as this one takes over their ports or data.
     pub(super) replaces: Vec<Removal>,
     /// Services of later steps whose routes this one takes, as they run but without those routes.
     pub(super) takes_routes_of: Vec<ServiceSpec>,
+}
+
+impl ServiceStep {
+    /// Notes that the daemon's previous spec of the service is not the one to write, or will be replaced before.
+    fn give_up_previous_spec(&mut self) {
+        if self.action == Action::Rollback {
+            self.action = Action::Update;
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -119,11 +145,15 @@ impl Plan {
         );
         for step in &self.services {
             let name = &step.spec.name;
+            lines.extend(step.stops.iter().map(|old| format!("stop service {old}")));
             lines.extend(
                 step.replaces
                     .iter()
                     .map(|old| format!("{}, whose port or data {name} takes", remove(old))),
             );
+            for copy in &step.copies {
+                lines.push(format!("copy {}", describe_copy(copy)));
+            }
             if step.action == Action::Create {
                 lines.push(format!(
                     "create service {name} from {}",
@@ -150,6 +180,23 @@ pub(super) fn describe_file(kind: Kind, body: &FileBody) -> String {
         Some(source) => format!("{file} from {source} (read-only)"),
         None => file,
     }
+}
+
+/// Describes a copy for a plan or a progress line.
+pub(super) fn describe_copy(copy: &DataCopy) -> String {
+    let source = match &copy.source {
+        CopySource::Volume(name) => format!("volume {name}"),
+        CopySource::HostPath(path) => path.clone(),
+    };
+    let former = if copy.replaces {
+        ", whose present files are set aside"
+    } else {
+        ""
+    };
+    format!(
+        "{source} on node {} to volume {}{former}",
+        copy.hostname, copy.volume
+    )
 }
 
 pub(super) fn describe_storage(new: &NewStorage) -> String {

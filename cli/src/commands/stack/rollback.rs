@@ -2,8 +2,9 @@
 
 use super::apply::{ApplyArgs, Executor};
 use super::build::Images;
-use super::cluster::Cluster;
+use super::cluster::{self, Cluster};
 use super::lock::{Lock, Purpose};
+use super::plan::review;
 use super::rollback_record::Record;
 use super::{migrations, plan, stack_name};
 use crate::client::Client;
@@ -50,7 +51,15 @@ async fn roll_back(client: &Client, args: &RollbackArgs, lock: &Lock<'_>) -> Res
     cluster
         .read_configs(client, configs.map(|config| &*config.config_name).collect())
         .await?;
-    let plan = plan::rollback::plan(stack, record, &cluster).map_err(CliError::Failed)?;
+    cluster
+        .read_eligible(client, record.specs().collect())
+        .await?;
+
+    let mut plan = plan::rollback::plan(stack, record, &cluster).map_err(CliError::Failed)?;
+    if let Some(answer) = cluster::review(client, &review::request(&plan, &cluster)).await? {
+        review::apply(&mut plan, answer, false, &cluster).map_err(CliError::Failed)?;
+    }
+
     Executor {
         client,
         args: &args.apply,

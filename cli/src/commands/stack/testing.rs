@@ -5,15 +5,16 @@ use std::fs;
 use clap::Parser;
 use serde_json::json;
 use shoal_compose::Stack;
-use shoal_protocol::docker_api::{File, FileBody, Network, PathStatus};
+use shoal_protocol::docker_api::{File, FileBody, Network, NodeChoice, PathStatus};
 use shoal_protocol::json::read_value;
 use shoal_protocol::{Kind, Level};
 
 use super::cluster::Cluster;
 use super::files::FileArgs;
+use super::plan::deployment::Options;
 use super::plan::versions::{self, Versions};
-use super::plan::{Action, Plan, RecordChange, deployment};
-use super::{anonymous_volumes, binds, discovery, rollback_record};
+use super::plan::{Action, Plan, RecordChange, deployment, handover};
+use super::{anonymous_volumes, binds, discovery, renames, rollback_record};
 
 #[derive(Parser)]
 struct Flags {
@@ -29,6 +30,9 @@ pub(super) struct Fixture {
     pub(super) host_paths: Vec<(String, String)>,
     /// The nodes that answer.
     pub(super) up: Vec<&'static str>,
+    pub(super) options: Options,
+    /// The scheduler's answers.
+    pub(super) choices: Vec<NodeChoice>,
 }
 
 impl Fixture {
@@ -47,6 +51,11 @@ impl Fixture {
             cluster,
             host_paths: Vec::new(),
             up: vec!["n1", "n2"],
+            options: Options {
+                prunes: true,
+                migrates: false,
+            },
+            choices: Vec::new(),
         }
     }
 
@@ -76,10 +85,15 @@ impl Fixture {
             .unwrap()
     }
 
-    /// Plans a deployment with `--prune`.
+    /// Plans a deployment.
     pub(super) fn plan(&mut self, file: &str) -> Result<Plan, String> {
         let mut stack = self.load(file);
         discovery::label(&mut stack, &self.cluster);
+        let renames = renames::label(
+            &mut stack,
+            &self.cluster,
+            self.options.prunes || self.options.migrates,
+        );
         let volume_remarks = anonymous_volumes::name(&mut stack, &self.cluster);
         let sources = binds::read_sources(&stack, &self.cluster);
         self.cluster.paths.clear();
@@ -98,6 +112,7 @@ impl Fixture {
             }
         }
         let mut binds = binds::translate(&mut stack, &sources, &self.cluster)?;
+        binds.place(&mut stack, &self.choices, &self.cluster)?;
         binds.remarks.extend(volume_remarks);
         let stored = Versions::new(&self.cluster);
         let same = versions::defined(&stack).flat_map(|(kind, body)| {
@@ -107,7 +122,7 @@ impl Fixture {
                 .filter(|file| file.spec.data == body.data)
         });
         self.cluster.unchanged_files = same.map(|file| file.id.clone()).collect();
-        deployment::plan(stack, binds, true, &self.cluster)
+        deployment::plan(stack, binds, &renames, self.options, &self.cluster)
     }
 
     /// Deploys a file with success, and returns the lines of the plan.
@@ -151,6 +166,10 @@ impl Fixture {
                 Some(volume) => drop(self.cluster.volumes.insert(volume.clone(), [node].into())),
                 None => self.host_paths.push((node, new.source.clone())),
             }
+        }
+        for name in plan.services.iter().flat_map(|step| &step.stops) {
+            let service = self.cluster.services.get_mut(name).unwrap();
+            service.spec = handover::stopped(&service.spec);
         }
         for step in plan
             .services

@@ -1,7 +1,6 @@
-//! `shoal volume backup` and `shoal volume restore`.
+//! `shoal volume backup`.
 
-use std::io::{self, IsTerminal, stdin, stdout};
-use std::os::fd::AsFd;
+use std::io::{IsTerminal, stdout};
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
@@ -31,17 +30,6 @@ pub(crate) struct BackupArgs {
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
     /// Volume name
-    volume: String,
-}
-
-/// Flags of `volume restore`.
-#[derive(Debug, clap::Args)]
-#[command(after_long_help = "Read the archive from a file: shoal volume restore db < db.tar")]
-pub(crate) struct RestoreArgs {
-    /// Node for the volume [default: this node]
-    #[arg(long, value_name = "NODE")]
-    node: Option<String>,
-    /// Name of the new volume, which must not exist on the node
     volume: String,
 }
 
@@ -85,30 +73,8 @@ async fn copy(client: &Client, volume: &str, node: &str) -> Result<String, CliEr
     })
 }
 
-/// Creates a volume from a tar archive on standard input.
-pub(crate) async fn restore(client: &Client, args: RestoreArgs) -> Result<(), CliError> {
-    if stdin().is_terminal() {
-        let text = "an archive cannot be read from a terminal; redirect it from a file: shoal volume restore VOLUME < FILE";
-        return Err(CliError::Misused(text.to_owned()));
-    }
-    let failed =
-        |error: io::Error| CliError::Failed(format!("failed to read standard input: {error}"));
-    let input = std::fs::File::from(stdin().as_fd().try_clone_to_owned().map_err(failed)?);
-    let path = path(&args.volume, "/archive", &args.node.unwrap_or_default());
-    let bar = progress(&args.volume);
-    client
-        .upload(
-            hyper::Method::POST,
-            &path,
-            bar.wrap_async_read(tokio::fs::File::from_std(input)),
-        )
-        .await?;
-    bar.finish_and_clear();
-    Ok(())
-}
-
 /// Returns a progress bar that counts the transferred bytes. It is hidden unless standard error is a terminal.
-fn progress(volume: &str) -> ProgressBar {
+pub(super) fn progress(volume: &str) -> ProgressBar {
     let style =
         ProgressStyle::with_template("{spinner} {msg}: {decimal_bytes}, {decimal_bytes_per_sec}");
     let bar = ProgressBar::no_length().with_style(style.expect("the template is a constant"));

@@ -1,11 +1,11 @@
 //! `shoal volume ls`.
 
 use serde::Serialize;
-use shoal_protocol::docker_api::{NodeVolumes, age_text};
+use shoal_protocol::docker_api::{NodeVolumes, Service, age_text};
 use shoal_protocol::natural_sort::sort_by_name;
 use shoal_protocol::units::human_size;
 
-use super::list_on_all_nodes;
+use super::{list_on_all_nodes, replace};
 use crate::client::Client;
 use crate::error::CliError;
 use crate::filter::Filter;
@@ -17,7 +17,7 @@ pub(crate) struct LsArgs {
     /// Only display volume names
     #[arg(short, long)]
     quiet: bool,
-    /// Filter output based on conditions provided: dangling, label, name or node
+    /// Filter output based on conditions provided: dangling, label, name, node or stack
     #[arg(short, long, value_name = "KEY=VALUE")]
     filter: Vec<Filter>,
     /// Format output: 'table', 'table TEMPLATE', 'json', or a Go template
@@ -68,10 +68,60 @@ const WITH_COPIES: Listing = Listing {
 /// Lists the volumes of all nodes.
 pub(crate) async fn run(client: &Client, args: LsArgs) -> Result<(), CliError> {
     let is_quiet = args.quiet && args.format == TABLE;
-    print(&render(
-        &list_on_all_nodes(client, !is_quiet).await?,
-        &args,
-    )?)
+    let mut nodes = list_on_all_nodes(client, !is_quiet).await?;
+
+    let filters = args.filter.iter().filter(|filter| filter.key() == "stack");
+    let stacks: Vec<&str> = filters.map(Filter::value).collect();
+    if !stacks.is_empty() {
+        keep_volumes_of(client, &stacks, &mut nodes).await?;
+    }
+    print(&render(&nodes, &args)?)
+}
+
+/// Keeps the volumes that the services of some stacks mount. Fails if the list would lack one, as backups rely on it.
+async fn keep_volumes_of(
+    client: &Client,
+    stacks: &[&str],
+    nodes: &mut [NodeVolumes],
+) -> Result<(), CliError> {
+    let mut services: Vec<Service> = client.get("/services").await?;
+    services.retain(|service| {
+        service
+            .spec
+            .stack()
+            .is_some_and(|stack| stacks.contains(&stack))
+    });
+    if services.is_empty() {
+        return Err(CliError::Failed(format!(
+            "nothing found in stack: {}",
+            stacks.join(", ")
+        )));
+    }
+
+    let mut wanted = replace::known(client).await?;
+    wanted.retain(|volume| {
+        services
+            .iter()
+            .any(|it| volume.mounted_by.contains(&it.spec.name))
+    });
+    for volume in &wanted {
+        if !nodes
+            .iter()
+            .any(|node| node.id == volume.node_id && node.error.is_empty())
+        {
+            return Err(CliError::Failed(format!(
+                "volume {} is on node {}, which does not answer",
+                volume.name, volume.hostname
+            )));
+        }
+    }
+
+    for node in nodes {
+        let id = &node.id;
+        node.volumes
+            .retain(|volume| wanted.iter().any(|it| replace::is_at(it, &volume.name, id)));
+    }
+    Ok(())
 }
 
 fn render(nodes: &[NodeVolumes], args: &LsArgs) -> Result<String, CliError> {
@@ -116,6 +166,7 @@ fn render(nodes: &[NodeVolumes], args: &LsArgs) -> Result<String, CliError> {
 fn matches_filters(row: &Row, filters: &[Filter]) -> Result<bool, CliError> {
     let is_met = |filter: &Filter| match (filter.key(), filter.value()) {
         ("name", value) => Ok(row.name.contains(value)),
+        ("stack", _) => Ok(true), // applied to the nodes' lists
         ("node", value) => Ok(row.node == value),
         ("label", value) => Ok(row
             .labels

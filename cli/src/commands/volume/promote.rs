@@ -35,7 +35,8 @@ pub(crate) struct PromoteArgs {
     /// Only show which copy would be promoted, and its age
     #[arg(long)]
     dry_run: bool,
-    /// Take the copy although the volume's node is up, it is damaged, or another volume of the service has none
+    /// Take the copy although the volume's node is up, it is damaged, or another volume of the service has none and
+    /// then starts empty
     #[arg(long)]
     force: bool,
     /// Promote the copies of all volumes that this node had

@@ -2,8 +2,9 @@
 
 use shoal_protocol::units::human_size;
 
-use super::{list_on_all_nodes, path};
+use super::{list_on_all_nodes, path, replace};
 use crate::client::Client;
+use crate::commands::service::warn;
 use crate::error::CliError;
 use crate::output::print;
 use crate::prompt::is_confirmed;
@@ -50,9 +51,10 @@ pub(crate) async fn run(client: &Client, args: PruneArgs) -> Result<(), CliError
                 deleted.push_str(&format!("{} on {}\n", volume.name, node.hostname));
                 bytes += volume.size.unwrap_or_default();
             }
-            // An ended container refers to the volume, or a new one has started to use it. As with Docker, that is no
-            // error.
-            Err(CliError::Daemon { status: 409, .. }) => {}
+            // The volume is gone, or a container refers to it. As with Docker, that is no error.
+            Err(CliError::Daemon {
+                status: 404 | 409, ..
+            }) => {}
             Err(error) => failed = Some(error),
         }
     }
@@ -60,5 +62,19 @@ pub(crate) async fn run(client: &Client, args: PruneArgs) -> Result<(), CliError
         print(&format!("Deleted Volumes:\n{deleted}\n"))?;
     }
     print(&format!("Total reclaimed space: {}\n", human_size(bytes)))?;
+    warn(&left_over(client).await);
     failed.map_or(Ok(()), Err)
+}
+
+/// Names the volumes that stay although no service mounts them. A daemon that cannot tell has kept none for that reason.
+async fn left_over(client: &Client) -> Vec<String> {
+    let known = replace::known(client).await.unwrap_or_default();
+    let kept = known.iter().filter(|volume| !volume.left_by.is_empty());
+    kept.map(|volume| {
+        format!(
+            "kept {} on {}, which may hold earlier data of {}; run 'shoal volume rm' to delete it",
+            volume.name, volume.hostname, volume.left_by
+        )
+    })
+    .collect()
 }

@@ -161,17 +161,18 @@ pub(crate) async fn prune(
         !filters.values("all").is_empty() && filters.any("all", |all| is_true(Some(all)));
     let volumes = api.backend.volumes().await?;
     let is_chosen = prune::predicate(&filters, api.backend.now())?;
-    let moves = api.backend.volume_moves().await.ok();
+
+    let found = volumes.volumes(false).await?;
+    let names = found.iter().map(|volume| volume.name.clone()).collect();
+    let protected = api.protected_volumes(names).await?;
+
     let mut removed = Vec::new();
     let mut bytes = 0;
-    for volume in volumes.volumes(false).await? {
+    for volume in found {
         let labels = &volume.settings.labels;
         let is_prunable = takes_named && !labels.contains_key(LABEL_SET_ASIDE)
             || labels.contains_key(LABEL_ANONYMOUS);
-        let is_needed = moves
-            .as_ref()
-            .is_some_and(|moves| moves.is_needed(&volume.name));
-        if is_needed || !is_prunable || !is_chosen(volume.created, labels) {
+        if protected.contains(&volume.name) || !is_prunable || !is_chosen(volume.created, labels) {
             continue;
         }
         let name = volume.name.clone();

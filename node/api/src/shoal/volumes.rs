@@ -25,6 +25,7 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
                 .post(cluster_routes::restore)
                 .layer(DefaultBodyLimit::disable()),
         )
+        .route("/shoal/volumes/{name}/clone", post(cluster_routes::clone))
         .route("/shoal/volumes/{name}/copy", post(cluster_routes::copy))
         .route(
             "/shoal/volumes/{name}/pause",

@@ -4,13 +4,14 @@ use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use axum::routing::{get, post};
-use axum::{Json, Router};
+use axum::{Extension, Json, Router};
 use serde::Deserialize;
 use shoal_protocol::docker_api::{Created, Updated};
 use shoal_protocol::spec::{ServiceSpec, rebalance};
 use shoal_protocol::write::{CredentialsChange, Write};
 use shoal_protocol::{Level, ServiceId, labels};
 
+use self::stack_session::StackSession;
 use super::require_level;
 use crate::local::registry;
 use crate::render::{self, Extras};
@@ -21,6 +22,7 @@ use crate::{Api, ApiError, logs, name_generator};
 
 mod extensions;
 pub(crate) mod resolve_image;
+pub(crate) mod stack_session;
 
 /// Returns the routes below `/services`.
 pub(super) fn routes() -> Router<Api> {
@@ -54,6 +56,8 @@ pub(crate) struct InspectQuery {
 pub(crate) struct CreateQuery {
     #[serde(rename = "resolveImage")]
     resolve_image: Option<String>,
+    /// True if the client has shown the warnings of `/shoal/plan` for this write.
+    planned: Option<String>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -64,14 +68,22 @@ pub(crate) struct UpdateQuery {
     registry_auth_from: Option<String>,
     #[serde(rename = "resolveImage")]
     resolve_image: Option<String>,
+    /// True if the client has shown the warnings of `/shoal/plan` for this write.
+    planned: Option<String>,
 }
 
 /// `GET /services`.
 pub(crate) async fn list(
     State(api): State<Api>,
     Query(query): Query<ListQuery>,
+    session: Option<Extension<StackSession>>,
+    headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let filters = Filters::parse(query.filters.as_deref(), &FILTERS)?;
+    if let Some(session) = session {
+        session.handle_listing(&headers, &filters);
+    }
+
     let status = query::is_true(query.status.as_deref());
     let selection = SnapshotQuery {
         services: Selector::All,
@@ -124,6 +136,7 @@ pub(crate) async fn inspect(
 pub(crate) async fn create(
     State(api): State<Api>,
     Query(query): Query<CreateQuery>,
+    session: Option<Extension<StackSession>>,
     headers: HeaderMap,
     body: String,
 ) -> Result<(StatusCode, Json<Created>), ApiError> {
@@ -142,7 +155,15 @@ pub(crate) async fn create(
     let image_warning = api
         .resolve_image(id, &mut spec, None, requested, login.auth.as_ref())
         .await?;
-    let spec = spec.to_json();
+
+    let session = session
+        .map(|Extension(session)| session)
+        .unwrap_or_default();
+    api.label_takeovers(&session, &mut spec).await?;
+    let data_warnings = api
+        .data_warnings(id, &spec, query.planned.as_deref())
+        .await?;
+
     let credentials = match login.auth {
         Some(auth) => api.seal_credentials(id, &auth).await?,
         None => None,
@@ -151,16 +172,19 @@ pub(crate) async fn create(
         .backend
         .write(Write::CreateService {
             id,
-            spec,
+            spec: spec.to_json(),
             credentials,
         })
         .await?;
     api.wait_for_service(id, written.index).await;
+    api.confirm_sharing(&session, &spec).await?;
+
     let warnings = login
         .warning
         .into_iter()
         .chain(label_warnings)
         .chain(image_warning)
+        .chain(data_warnings)
         .chain(written.warnings)
         .collect();
     Ok((
@@ -177,6 +201,7 @@ pub(crate) async fn update(
     State(api): State<Api>,
     Path(name): Path<String>,
     Query(query): Query<UpdateQuery>,
+    session: Option<Extension<StackSession>>,
     headers: HeaderMap,
     body: String,
 ) -> Result<Json<Updated>, ApiError> {
@@ -196,8 +221,14 @@ pub(crate) async fn update(
     let kept =
         extensions::keep_omitted(&mut spec, &service.spec, &headers, &body).filter(|_| !rollback);
     let label_warnings = labels::warnings(&spec, Some(&service.spec));
+
+    let session = session
+        .map(|Extension(session)| session)
+        .unwrap_or_default();
     let (spec, image_warning) = if rollback {
-        Default::default() // the lease holder uses the previous spec
+        // The lease holder uses its own previous spec, or says that there is none.
+        let previous = service.object.previous_spec.as_deref();
+        (previous.and_then(|json| ServiceSpec::read(json).ok()), None)
     } else {
         let mut spec = api.validate_spec(spec, Some(&service.spec)).await?;
         let requested = query
@@ -213,8 +244,17 @@ pub(crate) async fn update(
                 login.auth.as_ref(),
             )
             .await?;
-        (spec.to_json(), image_warning)
+        api.label_takeovers(&session, &mut spec).await?;
+        (Some(spec), image_warning)
     };
+    let data_warnings = match &spec {
+        Some(spec) => {
+            api.data_warnings(service.id, spec, query.planned.as_deref())
+                .await?
+        }
+        None => Vec::new(),
+    };
+
     let credentials = match (
         login.auth,
         query.registry_auth_from.as_deref().unwrap_or_default(),
@@ -227,18 +267,26 @@ pub(crate) async fn update(
     let write = Write::UpdateService {
         id: service.id,
         version,
-        spec,
+        spec: match &spec {
+            Some(spec) if !rollback => spec.to_json(),
+            Some(_) | None => String::new(),
+        },
         rollback,
         credentials,
     };
     let written = api.backend.write(write).await?;
     api.wait_for_service(service.id, written.index).await;
+    if let Some(spec) = &spec {
+        api.confirm_sharing(&session, spec).await?;
+    }
+
     let warnings: Vec<_> = login
         .warning
         .into_iter()
         .chain(kept)
         .chain(label_warnings)
         .chain(image_warning)
+        .chain(data_warnings)
         .chain(written.warnings)
         .collect();
     Ok(Json(Updated {
@@ -260,6 +308,19 @@ pub(crate) async fn remove(
 }
 
 impl Api {
+    /// Returns the warnings about a service's data, unless its client has had them with a plan.
+    async fn data_warnings(
+        &self,
+        id: ServiceId,
+        spec: &ServiceSpec,
+        planned: Option<&str>,
+    ) -> Result<Vec<String>, ApiError> {
+        if query::is_true(planned) {
+            return Ok(Vec::new());
+        }
+        self.backend.data_warnings(id, spec.clone()).await
+    }
+
     /// Checks a client's spec, and returns it with the identifiers of its networks.
     async fn validate_spec(
         &self,

@@ -475,8 +475,26 @@ impl ShoalBackend for FakeBackend {
         Ok(None)
     }
 
+    async fn data_warnings(
+        &self,
+        _: ServiceId,
+        _: shoal_protocol::spec::ServiceSpec,
+    ) -> Result<Vec<String>, ApiError> {
+        Ok(Vec::new())
+    }
+
+    async fn image_volumes(
+        &self,
+    ) -> Result<std::collections::BTreeMap<ServiceId, BTreeSet<String>>, ApiError> {
+        Ok(Default::default())
+    }
+
     async fn known_volumes(&self) -> Result<Vec<KnownVolume>, ApiError> {
         Ok(Vec::new())
+    }
+
+    async fn protected_volumes(&self, _: Vec<String>) -> Result<BTreeSet<String>, ApiError> {
+        Ok(BTreeSet::new())
     }
 
     async fn plan_promotion(&self, _: promotion::Request) -> Result<PlannedPromotion, ApiError> {

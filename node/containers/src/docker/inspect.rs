@@ -6,9 +6,11 @@ use bollard::models::{ContainerInspectResponse, EndpointSettings};
 use shoal_control::task::Running;
 use shoal_protocol::WallTime;
 use shoal_protocol::spec::NodeNetwork;
+use shoal_protocol::spec::image_volumes::keeper;
+use shoal_protocol::value::UnnamedVolumes;
 
 use super::{egress, health};
-use crate::driver::persistent_data::keeps_data;
+use crate::driver::persistent_data;
 
 pub(super) fn running(id: &str, inspected: &ContainerInspectResponse) -> Running {
     let state = inspected.state.as_ref();
@@ -16,6 +18,7 @@ pub(super) fn running(id: &str, inspected: &ContainerInspectResponse) -> Running
         .and_then(|state| state.pid)
         .and_then(|pid| u32::try_from(pid).ok())
         .unwrap_or_default();
+    let anonymous = anonymous_volumes(inspected);
     Running {
         container_id: id.to_owned(),
         pid,
@@ -25,8 +28,26 @@ pub(super) fn running(id: &str, inspected: &ContainerInspectResponse) -> Running
             .and_then(WallTime::parse)
             .unwrap_or_default(),
         health: health::report(inspected).map(|report| report.status),
-        keeps_data: keeps_data(pid, &anonymous_volumes(inspected)),
+        keeps_data: persistent_data::written(pid, &anonymous).keeps_data,
+        unnamed_volumes: Some(unnamed_volumes(inspected, &anonymous)),
     }
+}
+
+/// Returns the volumes that no spec names. The engine knows them also if its processes are hidden from this daemon.
+fn unnamed_volumes(inspected: &ContainerInspectResponse, anonymous: &[String]) -> UnnamedVolumes {
+    let mut unnamed = UnnamedVolumes::new();
+    for mount in inspected.mounts.iter().flatten() {
+        let (Some(name), Some(target), Some(true)) = (&mount.name, &mount.destination, mount.rw)
+        else {
+            continue;
+        };
+        if anonymous.contains(name) {
+            persistent_data::add_unnamed(&mut unnamed, target, "");
+        } else if keeper(name).is_some() {
+            persistent_data::add_unnamed(&mut unnamed, target, name);
+        }
+    }
+    unnamed
 }
 
 /// Returns the volumes that the engine has made for this container alone. The next task gets new ones on any node.

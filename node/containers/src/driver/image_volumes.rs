@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use shoal_control::task::ContainerPlan;
+use shoal_protocol::spec::image_volumes::Owner;
 use shoal_protocol::spec::mount::{MountKind, clean_path};
 use shoal_protocol::spec::{Mount, image_volumes};
 
@@ -13,10 +14,15 @@ pub fn are_kept(plan: &ContainerPlan) -> bool {
 
 /// Returns a volume for each directory that an image declares: an anonymous one, unless the container keeps them.
 pub fn mounts(plan: &ContainerPlan, declared: impl Iterator<Item = String>) -> Vec<Mount> {
+    let owner = Owner::of(
+        plan.service,
+        &plan.service_name,
+        &plan.context.service_labels,
+    );
     let volume = |target: String| Mount {
         kind: MountKind::Volume,
         source: if are_kept(plan) {
-            image_volumes::name(plan.service, &plan.service_name, &target)
+            owner.volume(&target)
         } else {
             String::new()
         },

@@ -11,58 +11,127 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
 use shoal_protocol::spec::image_volumes;
+use shoal_protocol::value::UnnamedVolumes;
 
 use super::sent_files::COPIES_DIRECTORY;
 
 /// Filesystems on this machine's disks that the kernel lists as having no device.
 const WITHOUT_DEVICE: [&str; 2] = ["overlay", "zfs"];
 
-/// Returns true if a container can write to a directory of this machine that outlives the container: a volume or a bind
-/// mount. `pid` is any process of the container. Volumes in a directory with a name in `ephemeral` end with the
-/// container, as its copies of sent files do, and those of its image are not waited for. If the mounts cannot be read,
-/// returns false.
-pub fn keeps_data(pid: u32, ephemeral: &[String]) -> bool {
+/// Upper bounds on the unnamed volumes that a task reports, and on the length of their paths in bytes.
+const UNNAMED_VOLUMES_MAX: usize = 32;
+const TARGET_BYTES_MAX: usize = 512;
+
+/// What a running container can write to.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Written {
+    /// See [`shoal_protocol::value::TaskReport::keeps_data`].
+    pub keeps_data: bool,
+    /// See [`shoal_protocol::value::TaskReport::unnamed_volumes`].
+    pub unnamed_volumes: Option<UnnamedVolumes>,
+}
+
+/// The storage behind a writable mount.
+#[derive(Debug, PartialEq, Eq)]
+enum Backing {
+    /// A named volume or a path of the machine.
+    Named,
+    /// The volume with this name, which is kept for the image.
+    Image(String),
+    /// A volume that ends with the container.
+    Anonymous,
+}
+
+/// Returns what a container can write to on this machine's disks. `pid` is any of its processes. Volumes in a directory
+/// with a name in `ephemeral` end with the container. If the mounts cannot be read, nothing is known.
+pub fn written(pid: u32, ephemeral: &[String]) -> Written {
     let (Ok(mounts), Ok(kinds)) = (
         fs::read_to_string(format!("/proc/{pid}/mountinfo")),
         fs::read_to_string("/proc/filesystems"),
     ) else {
-        return false;
+        return Written::default();
     };
-    let is_directory = |point: &PathBuf| {
-        let point = point.strip_prefix("/").unwrap_or(point);
-        fs::symlink_metadata(PathBuf::from(format!("/proc/{pid}/root")).join(point))
-            .is_ok_and(|status| status.is_dir())
-    };
-    writable(&mounts, &kinds, ephemeral)
-        .iter()
-        .any(is_directory)
+
+    let root = PathBuf::from(format!("/proc/{pid}/root"));
+    let mut keeps_data = false;
+    let mut unnamed = UnnamedVolumes::new();
+    for (point, backing) in writable(&mounts, &kinds, ephemeral) {
+        let volume = match backing {
+            Backing::Named => {
+                let inside = root.join(point.strip_prefix("/").unwrap_or(&point));
+                keeps_data |= fs::symlink_metadata(inside).is_ok_and(|status| status.is_dir());
+                continue;
+            }
+            Backing::Image(name) => name,
+            Backing::Anonymous => String::new(),
+        };
+
+        add_unnamed(&mut unnamed, &point.to_string_lossy(), &volume);
+    }
+
+    Written {
+        keeps_data,
+        unnamed_volumes: Some(unnamed),
+    }
 }
 
-/// Returns the mount points of a container at which it can write to this machine's disks, except its root. Source:
-/// proc(5), `mountinfo` and `filesystems`.
-fn writable(mounts: &str, kinds: &str, ephemeral: &[String]) -> Vec<PathBuf> {
+/// Adds a volume to those that a task reports, within the limits of a report. `volume` is empty for an anonymous one.
+pub fn add_unnamed(unnamed: &mut UnnamedVolumes, target: &str, volume: &str) {
+    if unnamed.len() < UNNAMED_VOLUMES_MAX && target.len() <= TARGET_BYTES_MAX {
+        unnamed.insert(target.to_owned(), volume.to_owned());
+    }
+}
+
+/// Returns the mount points of a container at which it can write to this machine's disks or to a volume of its image,
+/// except its root and its copies of sent files. Source: proc(5), `mountinfo` and `filesystems`.
+fn writable(mounts: &str, kinds: &str, ephemeral: &[String]) -> Vec<(PathBuf, Backing)> {
     let local: BTreeSet<&str> = kinds
         .lines()
         .filter_map(|line| line.strip_prefix('\t'))
         .chain(WITHOUT_DEVICE)
         .collect();
-    let point = |line: &str| {
-        let (mount, filesystem) = line.split_once(" - ")?;
+
+    let mut found = Vec::new();
+    for (mount, filesystem) in mounts.lines().filter_map(|line| line.split_once(" - ")) {
         let mount: Vec<&str> = mount.split(' ').collect();
         let filesystem: Vec<&str> = filesystem.split(' ').collect();
-        let is_writable = |options: &str| options.split(',').any(|option| option == "rw");
-        let is_persistent = local.contains(filesystem.first()?)
-            && is_writable(mount.get(5)?)
-            && is_writable(filesystem.get(2)?);
-        let is_ephemeral = mount[3].split('/').any(|name| {
-            name == COPIES_DIRECTORY
-                || image_volumes::keeper(name).is_some()
-                || ephemeral.iter().any(|other| other == name)
-        });
-        let point = *mount.get(4)?;
-        (is_persistent && !is_ephemeral && point != "/").then(|| PathBuf::from(unescape(point)))
-    };
-    mounts.lines().filter_map(point).collect()
+        let ([_, _, _, source, point, options, ..], [kind, _, super_options, ..]) =
+            (&mount[..], &filesystem[..])
+        else {
+            continue;
+        };
+
+        if *point == "/" || !is_writable(options) || !is_writable(super_options) {
+            continue;
+        }
+        if let Some(backing) = backing(source, ephemeral)
+            && (backing != Backing::Named || local.contains(kind))
+        {
+            found.push((PathBuf::from(unescape(point)), backing));
+        }
+    }
+    found
+}
+
+fn is_writable(options: &str) -> bool {
+    options.split(',').any(|option| option == "rw")
+}
+
+/// Classifies the source of a mount by the directories above it. Returns `None` for a file that shoal provides.
+fn backing(source: &str, ephemeral: &[String]) -> Option<Backing> {
+    for name in source.split('/') {
+        if name == COPIES_DIRECTORY {
+            return None;
+        }
+        if image_volumes::keeper(name).is_some() {
+            return Some(Backing::Image(name.to_owned()));
+        }
+        if ephemeral.iter().any(|other| other == name) {
+            // The container's own directory also has files such as /etc/hosts.
+            return source.ends_with("/_data").then_some(Backing::Anonymous);
+        }
+    }
+    Some(Backing::Named)
 }
 
 /// Decodes a path in which the kernel wrote characters such as spaces as a backslash and three octal digits.
@@ -91,20 +160,32 @@ mod tests {
     #[test]
     fn writable_filesystems_of_this_machines_disks_hold_data() {
         let kinds = "nodev\tproc\nnodev\ttmpfs\nnodev\toverlay\nnodev\tnfs4\n\text4\n";
+        let image = "web_tmp-1a2b3c4d.image-0123456789ab";
         for (line, want) in [
             ("1 0 0:5 / / rw - overlay overlay rw,upperdir=a", None),
             (
                 "2 1 254:0 /v/_data /var/lib/my\\040data rw,noatime master:1 - ext4 /dev/vda rw",
-                Some("/var/lib/my data"),
+                Some(("/var/lib/my data", Backing::Named)),
             ),
-            ("2 1 0:6 /v /data rw - overlay overlay rw", Some("/data")),
+            (
+                "2 1 0:6 /v /data rw - overlay overlay rw",
+                Some(("/data", Backing::Named)),
+            ),
             (
                 "2 1 254:0 /containers/task/volumes/0/_data /data rw - ext4 /dev/vda rw",
+                Some(("/data", Backing::Anonymous)),
+            ),
+            (
+                "2 1 254:0 /containers/task/hosts /etc/hosts rw - ext4 /dev/vda rw",
                 None,
             ),
             (
-                "2 1 254:0 /volumes/web_tmp-1a2b3c4d.image-0123456789ab/_data /tmp rw - ext4 /dev/vda rw",
-                None,
+                &format!("2 1 254:0 /volumes/{image}/_data /tmp rw - ext4 /dev/vda rw"),
+                Some(("/tmp", Backing::Image(image.to_owned()))),
+            ),
+            (
+                &format!("2 1 0:8 /volumes/{image}/_data /tmp rw - nfs4 server:/x rw"),
+                Some(("/tmp", Backing::Image(image.to_owned()))),
             ),
             (
                 "2 1 254:0 /task-copies/1/0 /etc/app rw - ext4 /dev/vda rw",
@@ -119,7 +200,7 @@ mod tests {
         ] {
             assert_eq!(
                 writable(line, kinds, &["task".to_owned()]).pop(),
-                want.map(PathBuf::from),
+                want.map(|(point, backing)| (PathBuf::from(point), backing)),
                 "{line}"
             );
         }

@@ -35,7 +35,7 @@ use crate::clock::wall_now;
 use crate::driver::ExecFailure;
 use crate::driver::container_manager::StandaloneRecord;
 use crate::driver::inventory::CheckTotals;
-use crate::driver::persistent_data::keeps_data;
+use crate::driver::persistent_data;
 
 /// Exit code of a container that was killed: 128 + SIGKILL.
 pub const KILLED_CODE: i32 = 137;
@@ -381,13 +381,15 @@ impl Bundle {
             .as_ref()
             .map(|_| directory.health())
             .transpose()?;
+        let written = persistent_data::written(state.container.pid, &[self.plan.task.to_string()]);
         Ok(Running {
             container_id: self.container_id.clone(),
             pid: state.container.pid,
             address: self.reachable_address(),
             started: state.started,
             health: health.map(|record| record.status),
-            keeps_data: keeps_data(state.container.pid, &[self.plan.task.to_string()]),
+            keeps_data: written.keeps_data,
+            unnamed_volumes: written.unnamed_volumes,
         })
     }
 }

@@ -44,13 +44,21 @@ impl VolumeTracker {
                     tag: VOLUME_TAG,
                     ..
                 }
-        ) || matches!(key, Key::Node(_) | Key::NodeStatus(_)) && self.is_in_use();
+        ) || matches!(key, Key::TaskStatus(..)) && self.depends_on_tasks()
+            || matches!(key, Key::Node(_) | Key::NodeStatus(_)) && self.is_in_use();
     }
 
     /// Sets [`Plan::contested`].
     pub(crate) fn set_contested(&mut self, contested: BTreeSet<String>) {
         self.is_stale |= self.contested != contested;
         self.contested = contested;
+    }
+
+    /// The volumes of an image join a standby once a task reports them.
+    fn depends_on_tasks(&self) -> bool {
+        self.plan
+            .as_ref()
+            .is_some_and(|plan| plan.copies_image_volumes)
     }
 
     fn is_in_use(&self) -> bool {

@@ -206,9 +206,16 @@ impl Candidate<'_> {
         } in &self.routes
         {
             if let Some(owner) = owners.get(&(host, path)) {
+                let stack = self.store.service_spec(*owner).and_then(ServiceSpec::stack);
+                let remedy = match (stack, self.spec.stack()) {
+                    (Some(theirs), Some(own)) if theirs != own => format!(
+                        "if you mean to update its stack, run 'shoal stack deploy {theirs}'; otherwise choose another route"
+                    ),
+                    _ => "remove it there, or add a path".to_owned(),
+                };
                 let owner = self.name_of(*owner);
                 return Err(format!(
-                    "route {host}{path} is in use by service {owner}; remove it there, or add a path"
+                    "route {host}{path} is in use by service {owner}; {remedy}"
                 ));
             }
             let (tls, owner) = *modes.entry(host).or_insert((&options.tls, self.id));

@@ -40,6 +40,8 @@ pub(super) struct Reconciler<'a, 'w> {
     /// True if a task that has to move keeps running until its successor runs. Otherwise a slot never has two running
     /// tasks, except when the node of one of them is lost.
     starts_first: bool,
+    /// True if the service asks for start-first, and is stop-first because of its data.
+    has_one_writer: bool,
     /// True if, in stop-first order, a task keeps running until its successor is ready to start.
     prepares: bool,
     mode: ModeKind,
@@ -69,14 +71,22 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         ids: &'w mut dyn FnMut() -> TaskId,
     ) -> Self {
         let request = Request::new(input.service, &desired.spec.task_template, &desired.ports);
-        let policy = if desired.rolled_back {
+        let mut policy = if desired.rolled_back {
             desired.spec.rollback_policy()
         } else {
             desired.spec.update_policy()
         };
         let requested_node = locality::find_node(desired.spec.requested_node(), cluster);
-        let starts_first = !desired.spec.mode.is_job()
+
+        let mut starts_first = !desired.spec.mode.is_job()
             && desired.spec.update_policy().order == UpdateOrder::StartFirst;
+        let has_one_writer = (starts_first || policy.order == UpdateOrder::StartFirst)
+            && home::needs_stop_first(&input, desired, cluster);
+        if has_one_writer {
+            starts_first = false;
+            policy.order = UpdateOrder::StopFirst;
+        }
+
         Self {
             input,
             desired,
@@ -87,6 +97,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             placer: None,
             policy,
             starts_first,
+            has_one_writer,
             prepares: input.prepares && !desired.spec.mode.is_job(),
             mode: desired.spec.mode.kind(),
             slots: input.slots.clone(),
@@ -445,6 +456,9 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             if self.desired.matches(task) {
                 self.observations.rejections.remove(&name);
             }
+            self.stop_predecessors(slot, position, |_, _| true);
+        } else if state == Some(TaskState::Ready) && self.has_one_writer {
+            // The task was placed start-first before the data were known, and its node now waits for the predecessor.
             self.stop_predecessors(slot, position, |_, _| true);
         }
     }

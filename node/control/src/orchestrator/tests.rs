@@ -353,6 +353,7 @@ fn report(state: TaskState, error: &str) -> TaskReport {
         address: None,
         networks: BTreeMap::new(),
         keeps_data: false,
+        unnamed_volumes: None,
     }
 }
 

@@ -430,6 +430,7 @@ mod tests {
                 address: Some(Ipv4Addr::LOCALHOST.into()),
                 networks: BTreeMap::from([(NETWORK, address(*last))]),
                 keeps_data: false,
+                unnamed_volumes: None,
             };
             put(
                 store,

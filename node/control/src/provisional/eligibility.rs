@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use shoal_protocol::record::SlotName;
-use shoal_protocol::spec::mount::MountKind;
+use shoal_protocol::spec::image_volumes::Owner;
 use shoal_protocol::spec::templates::volume_names;
-use shoal_protocol::spec::{Mount, OnNodeLoss, ServiceSpec, TaskTemplate, image_volumes, validate};
+use shoal_protocol::spec::{Mount, OnNodeLoss, ServiceSpec, TaskTemplate, validate};
 use shoal_protocol::value::{Slot, SlotTask};
 use shoal_protocol::{NodeId, ServiceId, TaskId};
 
@@ -112,13 +112,8 @@ impl<'a> Original<'a> {
 
     /// Returns whether the task writes to something that outlives it, on its node or on a server.
     pub fn writes_data(&self) -> bool {
-        let is_data = |mount: &Mount| {
-            mount.is_named_volume()
-                || mount.kind == MountKind::Bind && !mount.source.ends_with(".sock")
-        };
-        let mut mounts = self.template.container_spec.mounts.iter();
         self.keeps_data()
-            || mounts.any(|mount| !mount.read_only && is_data(mount))
+            || self.template.container_spec.data_mounts().next().is_some()
             || self.reads_recorded_volume()
     }
 
@@ -141,10 +136,10 @@ impl<'a> Original<'a> {
     }
 
     fn has_image_volumes(&self) -> bool {
-        let service = self.service.short();
+        let owner = Owner::of(self.service, &self.spec.name, &self.spec.labels);
         let status = self.store.node_status(self.node);
         let mut volumes = status.into_iter().flat_map(|status| status.volumes.keys());
-        volumes.any(|volume| image_volumes::keeper(volume) == Some(&service))
+        volumes.any(|volume| owner.has(volume))
     }
 
     /// Returns whether the node has each of the task's volumes, as the data and at rest.

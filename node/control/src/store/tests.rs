@@ -105,6 +105,7 @@ pub(super) fn report(message: &str) -> Value {
         address: None,
         networks: BTreeMap::new(),
         keeps_data: false,
+        unnamed_volumes: None,
     })
 }
 

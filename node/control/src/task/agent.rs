@@ -3,9 +3,10 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
 use shoal_protocol::record::SlotName;
-use shoal_protocol::spec::PublishedPort;
+use shoal_protocol::spec::{OnNodeLoss, PublishedPort};
 use shoal_protocol::value::TaskReport;
 use shoal_protocol::{Now, ServiceId, TaskId, TaskState, Time};
 
@@ -13,7 +14,12 @@ use super::admission::{
     self, ADMISSION_WAIT_MAX, Admission, Allocation, Capacity, Claims, QUIET_WAIT_MAX,
 };
 use super::lifecycle::{self, Call, Container, Goal, Lifecycle};
+use super::writers::{self, Writer, Written};
 use super::{Assignment, DriverCall, DriverReport, FoundContainer, FoundState, NodeIdentity, plan};
+
+/// Time after the expiry of a lease in which a killed writer is taken for the watchdog's work. The driver may report
+/// the exit only after the lease was renewed.
+const WATCHDOG_REPORT_DELAY: Duration = Duration::from_secs(10);
 
 /// An action that the agent requests from the daemon.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,8 +40,10 @@ struct Entry {
     wanted: Option<Assignment>,
     /// Resources that the task takes of the node. Kept when `wanted` is gone, as the container may still exist.
     claims: Claims,
-    /// The volumes that the task writes to; `None` until its template is known.
-    volumes: Option<BTreeSet<String>>,
+    /// The storage that the task writes to; `None` until its template and its service are known.
+    written: Option<Vec<Written>>,
+    /// True while the task is prepared, and waits for another writer of its data.
+    waits_for_writer: bool,
     /// False while the record of the task's service is missing, as after its removal.
     has_service: bool,
     /// Container that was found at the start, until it is known whether the task is wanted.
@@ -45,6 +53,8 @@ struct Entry {
     waits_since: Option<Time>,
     /// True if an earlier daemon already recorded how the task ended.
     has_final_report: bool,
+    /// True if the container had ended before this daemon started.
+    was_found_ended: bool,
 }
 
 /// The agent for all tasks of one node. It does nothing until [`Agent::found`] has told which containers exist, and it
@@ -65,6 +75,8 @@ pub struct Agent {
     ended: BTreeMap<TaskId, TaskReport>,
     /// The tasks that had not been reported as running when the daemon started.
     unready: BTreeSet<TaskId>,
+    /// The last time at which the lease of a volume was seen to have expired.
+    lease_expired: Option<Time>,
 }
 
 impl Agent {
@@ -81,6 +93,7 @@ impl Agent {
             calls: VecDeque::new(),
             ended: BTreeMap::new(),
             unready: BTreeSet::new(),
+            lease_expired: None,
         }
     }
 
@@ -116,7 +129,7 @@ impl Agent {
     /// history: a task that is missing is not wanted any more.
     pub fn set_wanted(&mut self, mut wanted: BTreeMap<TaskId, Assignment>, now: Now) {
         for (task, entry) in &mut self.tasks {
-            entry.set_wanted(wanted.remove(task), now);
+            entry.set_wanted(*task, wanted.remove(task), &self.node, now);
             if entry.wanted.is_none() && entry.published.take().is_some() {
                 tracing::debug!(task = %task.short(), "no slot assigns the task to this node any more");
                 self.dirty.remove(task);
@@ -127,7 +140,7 @@ impl Agent {
         // The tasks that are left in the list are new to this node.
         for (task, wanted) in wanted {
             let mut entry = self.entry(task, Lifecycle::assigned(wanted.service, wanted.slot, now));
-            entry.set_wanted(Some(wanted), now);
+            entry.set_wanted(task, Some(wanted), &self.node, now);
             self.tasks.insert(task, entry);
         }
         self.advance_all(now);
@@ -162,8 +175,9 @@ impl Agent {
             {
                 entry.life.resume_starting();
             }
+            entry.was_found_ended = entry.life.container == Container::Ended;
             entry.found = Some(found);
-            entry.set_wanted(wanted, now);
+            entry.set_wanted(task, wanted, &self.node, now);
             self.tasks.insert(task, entry);
         }
         self.listed = true;
@@ -183,12 +197,17 @@ impl Agent {
         let waiting: Vec<TaskId> = self
             .tasks
             .iter()
-            .filter(|(_, entry)| entry.waits_since.is_some())
+            .filter(|(_, entry)| entry.waits_since.is_some() || entry.waits_for_writer)
             .map(|(task, _)| *task)
             .collect();
         for task in waiting {
             self.advance(task, None, now);
         }
+    }
+
+    /// Records that the lease of a volume has expired, so that the watchdog kills its writers.
+    pub fn note_expired_lease(&mut self, now: Time) {
+        self.lease_expired = Some(now);
     }
 
     /// Performs what is due. Has to be called once [`Agent::poll_timeout`] has passed; calling it earlier is harmless.
@@ -298,11 +317,24 @@ impl Agent {
             self.try_admit(task, now);
         }
 
+        let other_writer = self.other_writer(task).filter(|_| goal == Goal::Run);
+        let has_lease_expired = self
+            .lease_expired
+            .is_some_and(|at| now.time.since(at) < WATCHDOG_REPORT_DELAY);
         let Some(entry) = self.tasks.get_mut(&task) else {
             return;
         };
+
+        // The task is prepared meanwhile, which tells the managers that they can stop its predecessor.
+        let goal = if other_writer.is_some() {
+            Goal::Ready
+        } else {
+            goal
+        };
         let (life, call) = lifecycle::step(entry.life.clone(), goal, report, now);
         entry.life = life;
+        entry.set_other_writer(task, other_writer);
+        entry.explain_kill(task, has_lease_expired);
         if matches!(goal, Goal::Keep | Goal::Run)
             && let Some(address) = entry.life.next_probe()
         {
@@ -384,9 +416,6 @@ impl Agent {
         if let Err(reason) = &wanted.attachments {
             return Admission::Wait(reason.clone());
         }
-        if let Some(reason) = self.former_writer(entry) {
-            return Admission::Wait(reason);
-        }
 
         admission::admit(
             &entry.claims,
@@ -396,26 +425,16 @@ impl Agent {
         )
     }
 
-    /// Names a removed task that may still write to a volume of `entry`. No slot orders the two, as when a service is
-    /// removed and created again, and a database takes its time to stop.
-    fn former_writer(&self, entry: &Entry) -> Option<String> {
-        for volume in entry.volumes.iter().flatten() {
-            for (task, other) in self.tasks.iter().filter(|(_, other)| other.is_admitted()) {
-                let is_removed = !other.has_service
-                    || goal(other.wanted.as_ref(), true) == Goal::Discard
-                    || other.is_of_namesake(entry);
-                let writes = other
-                    .volumes
-                    .as_ref()
-                    .is_none_or(|all| all.contains(volume));
-                if is_removed && writes {
-                    return Some(format!(
-                        "task {task} was removed, and may write to volume {volume} until it has stopped"
-                    ));
-                }
-            }
+    /// Returns the reason why a task may not start yet, if another one writes to its data.
+    fn other_writer(&self, task: TaskId) -> Option<String> {
+        let entry = self.tasks.get(&task)?;
+        if entry.life.status.state > TaskState::Ready {
+            return None;
         }
-        None
+
+        let own = entry.writer();
+        let mut others = self.tasks.values().filter(|other| other.may_write());
+        others.find_map(|other| own.conflict(&other.writer()))
     }
 
     /// Returns the host-mode ports of a task that no other task of the node has now.
@@ -475,16 +494,24 @@ impl Entry {
             life,
             wanted: None,
             claims: Claims::default(),
-            volumes: None,
+            written: None,
+            waits_for_writer: false,
             has_service: false,
             found: None,
             published: None,
             waits_since: None,
             has_final_report: false,
+            was_found_ended: false,
         }
     }
 
-    fn set_wanted(&mut self, wanted: Option<Assignment>, now: Now) {
+    fn set_wanted(
+        &mut self,
+        task: TaskId,
+        wanted: Option<Assignment>,
+        node: &NodeIdentity,
+        now: Now,
+    ) {
         let before = std::mem::replace(&mut self.wanted, wanted);
         let Some(wanted) = &mut self.wanted else {
             return;
@@ -508,9 +535,12 @@ impl Entry {
                 &wanted.ports,
                 &wanted.generic,
             );
-            let mounts = template.container_spec.mounts.iter();
-            let written = mounts.filter(|mount| mount.is_local_volume() && !mount.read_only);
-            self.volumes = Some(written.map(|mount| mount.source.clone()).collect());
+        }
+        if self.written.is_none()
+            && let (Ok(template), Ok(service)) = (&wanted.template, &wanted.annotations)
+        {
+            let context = plan::context(task, wanted, service, node);
+            self.written = Some(writers::written(&template.container_spec, &context));
         }
         let should_stop = wanted.desired > TaskState::Running;
         if let Some(found) = self.found.take()
@@ -528,16 +558,54 @@ impl Entry {
         (TaskState::Accepted..=TaskState::Running).contains(&self.life.status.state)
     }
 
-    /// Returns true if two tasks belong to different services of one name. One of those was removed, even if this node
-    /// has missed that so far.
-    fn is_of_namesake(&self, other: &Self) -> bool {
-        let (Some(own), Some(theirs)) = (&self.wanted, &other.wanted) else {
-            return false;
+    /// Returns whether the task's container runs, or may run at any moment.
+    fn may_write(&self) -> bool {
+        self.life.call == Some(Call::Start)
+            || matches!(self.life.container, Container::Running | Container::Unknown)
+    }
+
+    fn writer(&self) -> Writer<'_> {
+        let wanted = self.wanted.as_ref();
+        Writer {
+            status: &self.life.status,
+            service: wanted.and_then(|wanted| wanted.annotations.as_ref().ok()),
+            written: self.written.as_deref(),
+            is_removed: !self.has_service || goal(wanted, true) == Goal::Discard,
+        }
+    }
+
+    /// Shows in the task's report why it does not start, for as long as that holds.
+    fn set_other_writer(&mut self, task: TaskId, reason: Option<String>) {
+        let status = &mut self.life.status;
+        let reason = reason.filter(|_| status.state == TaskState::Ready);
+        let has_waited = std::mem::replace(&mut self.waits_for_writer, reason.is_some());
+        match reason {
+            Some(reason) => {
+                if !has_waited {
+                    tracing::info!(task = %task.short(), reason, "task waits for another writer of its data");
+                }
+                let error = format!("waiting for its data: {reason}");
+                status.error = lifecycle::ellipsize(&error, lifecycle::ERROR_BYTES_MAX);
+            }
+            None if has_waited && !status.state.is_terminal() => status.error.clear(),
+            None => {}
+        }
+    }
+
+    /// Attributes the kill of a task with a fenced volume to the watchdog, if the lease has expired or no daemon ran.
+    fn explain_kill(&mut self, task: TaskId, has_lease_expired: bool) {
+        let Some(Ok(service)) = self.wanted.as_ref().map(|wanted| &wanted.annotations) else {
+            return;
         };
-        let (Ok(own_service), Ok(their_service)) = (&own.annotations, &theirs.annotations) else {
-            return false;
-        };
-        own.service != theirs.service && own_service.name == their_service.name
+        if !std::mem::take(&mut self.life.was_killed) || self.has_final_report {
+            return;
+        }
+
+        let policy = OnNodeLoss::effective(&service.labels, true);
+        if matches!(policy, OnNodeLoss::Promote(_)) && (has_lease_expired || self.was_found_ended) {
+            tracing::warn!(task = %task.short(), "task was stopped because the lease of its volume expired");
+            self.life.blame_watchdog();
+        }
     }
 
     /// Returns the slot of a task that is held back in the state `ready`.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use shoal_protocol::record::SlotName;
+use shoal_protocol::spec::data::Sharing;
 use shoal_protocol::spec::{GenericResources, PortConfig, TaskTemplate};
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::{ClusterId, NodeId, ServiceId, TaskState};
@@ -57,6 +58,8 @@ pub struct ServiceAnnotations {
     pub labels: BTreeMap<String, String>,
     /// The ports of the task to which routes lead.
     pub routed_ports: BTreeSet<u16>,
+    /// What the tasks of the service may write to at once.
+    pub sharing: Sharing,
 }
 
 /// A task that a slot places on this node.

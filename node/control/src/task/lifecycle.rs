@@ -43,6 +43,9 @@ pub const ERROR_BYTES_MAX: usize = 512;
 /// Error of a task that ended because its container was unhealthy, in Docker's words.
 const UNHEALTHY: &str = "dockerexec: unhealthy container";
 
+/// Exit code of a process that SIGKILL has ended.
+const KILLED_CODE: i32 = 137;
+
 /// Upper bound on the output of the last health check that is included in an error, in bytes.
 const CHECK_OUTPUT_BYTES_MAX: usize = 200;
 
@@ -113,6 +116,8 @@ pub struct Lifecycle {
     pub readiness: Readiness,
     /// True while the task is starting until these ports accept, since its container has no health check.
     pub waits_for_ports: bool,
+    /// True if the task has failed by a SIGKILL for which its driver knows no cause.
+    pub was_killed: bool,
 }
 
 /// Advances a task towards `goal`, by one driver report or only by the passing of time. Returns the next driver call,
@@ -147,6 +152,7 @@ impl Lifecycle {
             address: None,
             networks: BTreeMap::new(),
             keeps_data: false,
+            unnamed_volumes: None,
         };
         Self {
             status,
@@ -158,6 +164,7 @@ impl Lifecycle {
             start_failure: None,
             readiness: Readiness::default(),
             waits_for_ports: false,
+            was_killed: false,
         }
     }
 
@@ -233,6 +240,16 @@ impl Lifecycle {
             self.status.state = state;
             self.status.since = now.wall;
             self.status.error = ellipsize(error, ERROR_BYTES_MAX);
+        }
+    }
+
+    /// Reports a kill as the watchdog's. The program has not failed, so the task counts as rejected by its node, to
+    /// which no restart policy applies.
+    pub(super) fn blame_watchdog(&mut self) {
+        if self.status.state == TaskState::Failed {
+            self.status.state = TaskState::Rejected;
+            "stopped by the watchdog: its node was cut off or stalled, and the lease of its volume expired"
+                .clone_into(&mut self.status.error);
         }
     }
 
@@ -397,7 +414,9 @@ impl Lifecycle {
     }
 
     fn stop_or_force(&self) -> Call {
-        if self.attempts < STOP_ATTEMPTS_MAX {
+        // A container whose start was refused has no output. Left there, it would keep its volumes in use.
+        let was_refused = matches!(self.start_failure, Some((TaskState::Rejected, _)));
+        if self.attempts < STOP_ATTEMPTS_MAX && !was_refused {
             Call::Stop
         } else {
             Call::Remove
@@ -452,6 +471,7 @@ impl Lifecycle {
         self.status.pid = running.pid;
         self.status.address = running.address;
         self.status.keeps_data = running.keeps_data;
+        self.status.unnamed_volumes = running.unnamed_volumes;
         match running.health {
             None if running.address.is_some() && self.readiness.pending_port().is_some() => {
                 self.waits_for_ports = true;
@@ -529,6 +549,7 @@ impl Lifecycle {
         } else if code == 0 && error.is_empty() {
             self.advance(TaskState::Complete, "finished", now.wall);
         } else {
+            self.was_killed = code == KILLED_CODE && error.is_empty();
             let colon = if error.is_empty() { "" } else { ": " };
             self.fail(
                 TaskState::Failed,

@@ -11,7 +11,7 @@ use shoal_protocol::spec::{
 };
 use shoal_protocol::{Kind, ObjectId, TaskId};
 
-use super::{Assignment, ContainerPlan, NodeIdentity, PlannedFile, PreStop};
+use super::{Assignment, ContainerPlan, NodeIdentity, PlannedFile, PreStop, ServiceAnnotations};
 
 /// Upper bound on the time for which a task's connections may end by themselves before its stop signal is sent.
 pub const DRAIN_MAX: Duration = Duration::from_secs(5);
@@ -117,19 +117,8 @@ pub fn container_plan(
         .as_ref()
         .map_err(|reason| PlanError::NoService(reason.clone()))?;
     let attachments = wanted.attachments.clone().map_err(PlanError::NoAddresses)?;
-    let name = format!("{}.{}.{task}", service.name, wanted.slot);
-    let context = TaskContext {
-        service_id: wanted.service.to_string(),
-        service_name: service.name.clone(),
-        service_labels: service.labels.clone(),
-        node_id: node.id.to_string(),
-        hostname: node.hostname.clone(),
-        architecture: node.architecture.clone(),
-        os: node.os.clone(),
-        task_id: task.to_string(),
-        task_name: name.clone(),
-        slot: wanted.slot.to_string(),
-    };
+    let context = context(task, wanted, service, node);
+    let name = context.task_name.clone();
     let spec = templates::expand(&template.container_spec, &context)?;
     let mut env = spec.env.clone();
     env.extend(wanted.generic.variables());
@@ -196,6 +185,27 @@ pub fn container_plan(
             && wanted.ports.is_empty(),
         attachments,
     })
+}
+
+/// Returns the values for the placeholders in a task's templates.
+pub fn context(
+    task: TaskId,
+    wanted: &Assignment,
+    service: &ServiceAnnotations,
+    node: &NodeIdentity,
+) -> TaskContext {
+    TaskContext {
+        service_id: wanted.service.to_string(),
+        service_name: service.name.clone(),
+        service_labels: service.labels.clone(),
+        node_id: node.id.to_string(),
+        hostname: node.hostname.clone(),
+        architecture: node.architecture.clone(),
+        os: node.os.clone(),
+        task_id: task.to_string(),
+        task_name: format!("{}.{}.{task}", service.name, wanted.slot),
+        slot: wanted.slot.to_string(),
+    }
 }
 
 /// Parses a stored template. The error names what this version does not support.

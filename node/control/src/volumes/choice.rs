@@ -48,8 +48,10 @@ pub(super) fn of_volume(
     // Volumes that were set aside together have the same ending.
     let ending = &volume[name.len()..];
     let users = bound_users(store, name);
-    let mounts = users.iter().flat_map(|(_, spec)| spec.common_mounts());
-    let mut names: BTreeSet<&str> = mounts.map(|mount| mount.source.as_str()).collect();
+    let mounted = users
+        .iter()
+        .flat_map(|user| users::volumes_of(store, *user));
+    let mut names: BTreeSet<&str> = mounted.collect();
     names.insert(name);
 
     let mut planned = describe(store, name, node, &users);

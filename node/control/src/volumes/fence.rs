@@ -114,6 +114,16 @@ pub enum Lease {
 }
 
 impl VolumeLeases {
+    /// Returns true if a lease of this node has run out.
+    pub fn has_expired(&self, now: Time) -> bool {
+        self.volumes.values().any(|lease| match *lease {
+            Lease::Requested { until_ms } | Lease::Granted { until_ms, .. } => {
+                Time(until_ms) <= now
+            }
+            Lease::Foreign => false,
+        })
+    }
+
     /// Returns true unless a volume needs a lease that this node does not hold.
     pub fn allows_start(&self, volume: &str, now: Time) -> bool {
         match self.volumes.get(volume) {

@@ -10,6 +10,7 @@ use shoal_protocol::volume::VolumeRecord;
 use shoal_protocol::{Level, NodeId};
 
 use super::users::{self, User};
+use super::{has_copy, is_oversized};
 use crate::store::Store;
 
 /// Volumes with a standby, and the services that ask for it.
@@ -31,10 +32,7 @@ impl<'a> Group<'a> {
             let Some(policy) = spec.standby() else {
                 continue;
             };
-            let own: BTreeSet<&str> = spec
-                .common_mounts()
-                .map(|mount| mount.source.as_str())
-                .collect();
+            let own = users::volumes_of(store, (id, spec));
             let mut group = Self {
                 volumes: own.clone(),
                 services: vec![(id, spec)],
@@ -85,10 +83,40 @@ impl<'a> Group<'a> {
             return false;
         }
 
+        if self.is_too_large_for(other, store) || other.is_too_large_for(self, store) {
+            return false;
+        }
+
         // A common moment is not worth the second node that either group could have alone.
         let own = self.other_places(store, primary);
         let theirs = other.other_places(store, primary);
         own == theirs || !own.is_disjoint(&theirs)
+    }
+
+    /// Returns true if the standby of `other` has no disk space for a volume of this group.
+    fn is_too_large_for(&self, other: &Self, store: &'a Store) -> bool {
+        let records = other.records(store);
+        let mut standbys = records.iter().filter_map(|record| record.standby);
+        standbys.any(|node| !self.has_space_on(store, node))
+    }
+
+    /// Returns false if a node has reported that a copy of this group does not fit on its disk.
+    pub(super) fn has_space_on(&self, store: &Store, node: NodeId) -> bool {
+        !self
+            .volumes
+            .iter()
+            .any(|name| is_oversized(store, node, name))
+    }
+
+    /// Returns the volumes of which no member has a copy.
+    pub(super) fn uncopied(&self, store: &Store) -> Vec<&'a str> {
+        let mut names = Vec::from_iter(self.volumes.iter().copied());
+        names.retain(|name| {
+            !store
+                .volume(name)
+                .is_some_and(|record| has_copy(store, record))
+        });
+        names
     }
 
     fn stacks(&self) -> impl Iterator<Item = &str> {

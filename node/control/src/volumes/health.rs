@@ -7,11 +7,12 @@ use std::time::Duration;
 use shoal_protocol::docker_api::{KnownVolume, StandbyStatus, age_text};
 use shoal_protocol::labels::table;
 use shoal_protocol::volume::{StandbyCopy, VolumeRecord, set_aside_from};
-use shoal_protocol::{Level, WallTime};
+use shoal_protocol::{Level, NodeId, WallTime};
 
 use super::outage::outage;
 use super::readiness::Obstacle;
 use super::{Facts, Group, copy_on, holders, primary_name, readiness, report, users};
+use crate::data::usage::Usage;
 use crate::findings::{EVENT, Findings, Problem};
 use crate::store::Store;
 
@@ -45,6 +46,7 @@ pub fn check(facts: Facts<'_>, now: WallTime, findings: &mut Findings) -> Vec<St
     let promotions = recent_promotions(store, now).map(|event| event.message);
     findings.notes.extend(promotions.take(LISTED_MAX));
     findings.notes.extend(set_aside_note(store));
+    findings.notes.extend(left_over_note(store));
     findings.notes.extend(single_copy_notes(store));
     all
 }
@@ -80,7 +82,7 @@ fn standby_status(
         .unzip();
 
     let name = &record.name;
-    let problem = match (outage(facts, record), obstacle) {
+    let problem = match (group_outage(facts, group, record), obstacle) {
         (Some(outage), Some(obstacle)) if facts.is_down(record.primary) => {
             format!("{outage}; however, {obstacle}")
         }
@@ -104,6 +106,23 @@ fn standby_status(
         sent_bytes: copy.map_or(0, |copy| copy.sent_bytes),
         error: failure(facts, record).unwrap_or_default(),
         problem,
+    }
+}
+
+/// Returns the outage of a volume. If only some volumes of its group have a copy, the remedy is a forced promotion.
+fn group_outage(facts: Facts<'_>, group: &Group<'_>, record: &VolumeRecord) -> Option<String> {
+    let outage = outage(facts, record)?;
+    let uncopied = group.uncopied(facts.store);
+    let copied = group.volumes.iter().find(|name| !uncopied.contains(name));
+    match copied {
+        Some(copied) if !uncopied.is_empty() && facts.is_down(record.primary) => Some(format!(
+            "node {} is down, and has the data of volume {}; {} has no standby copy yet, so bring that node back, or \
+             run 'shoal volume promote --force {copied}' to fail over with an empty one",
+            primary_name(facts.store, record),
+            record.name,
+            uncopied.join(" and ")
+        )),
+        Some(_) | None => Some(outage),
     }
 }
 
@@ -136,6 +155,32 @@ fn set_aside_note(store: &Store) -> Option<String> {
     Some(format!(
         "these volumes were set aside, and may have writes that the data lack: {}; 'shoal volume promote' goes back to \
          one, 'shoal volume rm' frees its space",
+        list(found.iter().map(String::as_str).collect())
+    ))
+}
+
+/// Names the volumes that an edit or a removal has left without a service.
+fn left_over_note(store: &Store) -> Option<String> {
+    let usage = Usage::new(store);
+    let mut found = BTreeSet::new();
+    for node in store.listed() {
+        let names = store.node_status(node).map(|status| status.volumes.keys());
+        for name in names.into_iter().flatten() {
+            if let Some(owner) = usage.left_by(node, name) {
+                found.insert(format!(
+                    "{name} on {} ({owner})",
+                    store.hostname_or_id(node)
+                ));
+            }
+        }
+    }
+    if found.is_empty() {
+        return None;
+    }
+
+    Some(format!(
+        "no service mounts these volumes, which may hold earlier data: {}; mount one again or roll back to use it, or \
+         run 'shoal volume rm' to delete it",
         list(found.iter().map(String::as_str).collect())
     ))
 }
@@ -179,14 +224,14 @@ fn check_volumes_without_standby(facts: Facts<'_>, findings: &mut Findings) {
 /// Returns the volumes that have a record, and the others that members had when they last reported.
 pub fn known_volumes(facts: Facts<'_>) -> Vec<KnownVolume> {
     let store = facts.store;
+    let usage = Usage::new(store);
     let mut known = Vec::new();
     for record in store.volumes() {
         known.push(KnownVolume {
-            name: record.name.clone(),
-            node_id: record.primary.to_string(),
             hostname: primary_name(store, record),
             services: record.services.iter().cloned().collect(),
             outage: outage(facts, record).unwrap_or_default(),
+            ..known_volume(store, &usage, record.primary, &record.name)
         });
     }
     for node in store.listed() {
@@ -196,17 +241,29 @@ pub fn known_volumes(facts: Facts<'_>) -> Vec<KnownVolume> {
                 .volume(name)
                 .is_none_or(|record| record.primary != node)
             {
-                known.push(KnownVolume {
-                    name: name.clone(),
-                    node_id: node.to_string(),
-                    hostname: store.hostname_or_id(node),
-                    ..KnownVolume::default()
-                });
+                known.push(known_volume(store, &usage, node, name));
             }
         }
     }
     known.sort_by(|one, other| (&one.name, &one.hostname).cmp(&(&other.name, &other.hostname)));
     known
+}
+
+/// Describes the volume of a node. A service that a record binds to another node does not mount it.
+fn known_volume(store: &Store, usage: &Usage<'_>, node: NodeId, name: &str) -> KnownVolume {
+    let mut services = usage.services(node, name);
+    if let Some(record) = store.volume(name).filter(|record| record.primary != node) {
+        services.retain(|user| !users::binds(store, record, *user));
+    }
+
+    KnownVolume {
+        name: name.to_owned(),
+        node_id: node.to_string(),
+        hostname: store.hostname_or_id(node),
+        mounted_by: services.iter().map(|(_, spec)| spec.name.clone()).collect(),
+        left_by: usage.left_by(node, name).unwrap_or_default(),
+        ..KnownVolume::default()
+    }
 }
 
 /// Returns the reason why a volume's copy is not being updated.

@@ -55,11 +55,6 @@ impl Pin {
             };
             places.push((record.name.clone(), node));
 
-            // Stopping a task on another volume of this name helps only if the data can be used instead.
-            if facts.is_down(record.primary) && record.promoted_from.is_none() {
-                continue;
-            }
-
             // A copy beside its volume can take over only once the tasks there have ended.
             let may_stay: BTreeSet<NodeId> = if is_being_promoted(store, record) {
                 BTreeSet::new()

@@ -7,12 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use shoal_protocol::docker_api::age_text;
+use shoal_protocol::spec::image_volumes::are_kept;
 use shoal_protocol::spec::schedule::SCHEDULE;
 use shoal_protocol::spec::standby::StandbyPolicy;
 use shoal_protocol::volume::{Identity, StandbyCopy, VolumeRecord};
 use shoal_protocol::{Level, NodeId, ServiceId, WallTime};
 
 use super::{Group, copy_on, is_on_primary, users};
+use crate::data::FIRST_SLOT;
 use crate::store::Store;
 
 /// Time for which a copy is kept after the last service stopped asking for it, unless the disk needs the room.
@@ -30,6 +32,10 @@ pub struct Plan {
     pub records: BTreeMap<String, VolumeRecord>,
     /// The volumes that are copied together, with their policy.
     pub groups: Vec<(BTreeSet<String>, StandbyPolicy)>,
+    /// The volumes that are promoted together. Their copies are always of one moment.
+    pub parts: Vec<BTreeSet<String>>,
+    /// True if a service with a standby keeps the volumes of its image.
+    pub copies_image_volumes: bool,
     /// The volumes that need an identity, so that they can get a record.
     pub unrecorded: BTreeSet<String>,
     /// By service, the volumes that it may only use as their records say.
@@ -100,6 +106,22 @@ pub struct Replication {
     pub volumes: BTreeMap<String, Identity>,
     /// The interval and the limits of rounds.
     pub policy: StandbyPolicy,
+    /// The sets of volumes that are copied on their own while a round of all fails.
+    pub parts: Vec<BTreeSet<String>>,
+}
+
+impl Replication {
+    /// Returns the replication of some of the volumes.
+    #[must_use]
+    pub fn only(&self, names: &BTreeSet<String>) -> Self {
+        let mut part = self.clone();
+        part.volumes.retain(|name, _| names.contains(name));
+        for own in &mut part.parts {
+            own.retain(|name| names.contains(name));
+        }
+        part.parts.retain(|own| !own.is_empty());
+        part
+    }
 }
 
 impl Step {
@@ -133,6 +155,14 @@ impl Plan {
             groups.push((names, group.policy));
         }
 
+        let mut parts: Vec<BTreeSet<String>> = Vec::new();
+        let mut copies_image_volumes = false;
+        for group in Group::promoted_together(store) {
+            let mut services = group.services.iter();
+            copies_image_volumes |= services.any(|(_, spec)| are_kept(&spec.labels, FIRST_SLOT));
+            parts.push(group.volumes.into_iter().map(str::to_owned).collect());
+        }
+
         let mut bound: BTreeMap<ServiceId, BTreeSet<String>> = BTreeMap::new();
         let mut unrecorded = BTreeSet::new();
         for (name, users) in users::by_volume(store) {
@@ -159,6 +189,8 @@ impl Plan {
             me,
             records,
             groups,
+            parts,
+            copies_image_volumes,
             unrecorded,
             bound,
             released,
@@ -258,17 +290,14 @@ impl Plan {
             }
         }
 
-        // A group is copied only while none of its volumes has another step.
+        // Volumes are copied only while none of them has another step.
+        let busy: BTreeSet<String> = steps.iter().flat_map(Step::volumes).cloned().collect();
         for (volumes, policy) in &self.groups {
-            let Some(replication) = self.replication(volumes, *policy, disk) else {
-                continue;
-            };
-            let is_busy = steps
-                .iter()
-                .flat_map(Step::volumes)
-                .any(|name| volumes.contains(name));
-            if !is_busy {
-                steps.push(Step::Replicate(replication));
+            let replications = self.replications(volumes, *policy, disk);
+            for replication in replications {
+                if replication.volumes.keys().all(|name| !busy.contains(name)) {
+                    steps.push(Step::Replicate(replication));
+                }
             }
         }
 
@@ -280,7 +309,31 @@ impl Plan {
         steps
     }
 
-    /// Returns what this node copies of a group, if it is the standby of all its volumes and they have one primary.
+    /// Returns what this node copies of a group. New volumes join the others after their first copy, which may take long
+    /// or may not fit. They get it in one round, so that they are of one moment, and one by one only if that fails.
+    fn replications(
+        &self,
+        volumes: &BTreeSet<String>,
+        policy: StandbyPolicy,
+        disk: &Inventory,
+    ) -> Vec<Replication> {
+        let Some(all) = self.replication(volumes, policy, disk) else {
+            return Vec::new();
+        };
+
+        let names = all.volumes.keys().cloned();
+        let (copied, new): (BTreeSet<String>, BTreeSet<String>) =
+            names.partition(|name| matches!(disk.copies.get(name), Some(Some(_))));
+
+        let mut first = all.only(&new);
+        first.parts = new.into_iter().map(|name| [name].into()).collect();
+
+        let mut replications = vec![first, all.only(&copied)];
+        replications.retain(|replication| !replication.volumes.is_empty());
+        replications
+    }
+
+    /// Returns the volumes of a group of which this node is the standby, if they have one primary.
     fn replication(
         &self,
         volumes: &BTreeSet<String>,
@@ -290,6 +343,7 @@ impl Plan {
         let records: Vec<&VolumeRecord> = volumes
             .iter()
             .filter_map(|name| self.records.get(name))
+            .filter(|record| record.standby.is_some())
             .collect();
         let primary = records.first()?.primary;
 
@@ -309,6 +363,7 @@ impl Plan {
             primary,
             volumes: identities,
             policy,
+            parts: self.parts.clone(),
         })
     }
 

@@ -10,8 +10,8 @@ use shoal_protocol::{Level, NodeId, ServiceId, WallTime};
 use super::outage::outage;
 use super::readiness::{self, Obstacle};
 use super::{
-    Facts, Group, Liveness, PlannedPromotion, choice, copied_at, copy_on, is_being_promoted,
-    is_on_primary, primary_name, rival,
+    Facts, Group, Liveness, PlannedPromotion, choice, copied_at, copy_on, has_copy,
+    is_being_promoted, is_on_primary, primary_name, rival,
 };
 use crate::store::Store;
 
@@ -106,19 +106,38 @@ fn of_copy(
         Some(group) => group.records(store),
         None => copied_with(store, record),
     };
+    let uncopied: Vec<&VolumeRecord> = records
+        .extract_if(.., |other| *other != record && !has_copy(store, other))
+        .collect();
+    let mut empty = group
+        .as_ref()
+        .map_or(Vec::new(), |group| group.uncopied(store));
+    empty.retain(|other| *other != name);
+
     let mut warnings = Vec::new();
-    for other in records.extract_if(.., |other| *other != record && !has_copy(store, other)) {
-        let lack = format!(
-            "volume {} has no copy yet, and the service will wait for it",
-            other.name
-        );
+    for other in &empty {
         if !force {
-            return Err(refuse(format!("{lack}; --force promotes the others")));
+            return Err(refuse(format!(
+                "volume {other} has no copy yet; --force promotes the others, and starts with an empty {other}"
+            )));
         }
-        warnings.push(lack);
+        warnings.push(format!(
+            "volume {other} has no copy yet, and starts empty; its files stay on node {}",
+            primary_name(store, record)
+        ));
     }
 
     let (node, taken) = newest_copies(facts, &records).map_err(refuse)?;
+    if copied_at(store, node, &records).is_none() {
+        let mismatch = "the copies of its volumes were taken at different times";
+        if !force {
+            return Err(refuse(format!(
+                "{mismatch}; --force takes them as they are"
+            )));
+        }
+        warnings.push(mismatch.to_owned());
+    }
+
     let to = store.hostname_or_id(node);
     if group.as_ref().is_some_and(|group| !group.fits(store, node)) {
         return Err(refuse(Obstacle::Unfit(to).to_string()));
@@ -142,6 +161,7 @@ fn of_copy(
         age_seconds: now.since(taken).as_secs(),
         chosen: Vec::new(),
         warnings,
+        empty: empty.into_iter().map(str::to_owned).collect(),
     };
     let cause = if force {
         Cause::Forced
@@ -149,13 +169,28 @@ fn of_copy(
         Cause::Requested
     };
     let successor = Successor { node, taken, cause };
-    Ok((promotion, successor.changes(facts, &records, now)))
+    let mut changes = successor.changes(facts, &records, now);
+    changes.extend(
+        uncopied
+            .iter()
+            .map(|record| start_empty(store, record, node)),
+    );
+    Ok((promotion, changes))
 }
 
-fn has_copy(store: &Store, record: &VolumeRecord) -> bool {
-    store
-        .listed()
-        .any(|node| copy_on(store, node, record).is_some())
+/// Returns the change by which an empty volume, which the caller creates on `node`, supersedes one without a copy.
+fn start_empty(store: &Store, record: &VolumeRecord, node: NodeId) -> VolumeChange {
+    let next = VolumeRecord {
+        identity: choice::after_all_generations(store, record),
+        standby: Some(record.primary),
+        promoted_from: Some(record.primary),
+        chosen: Some(record.name.clone()),
+        ..choice::with_primary(store, record, node)
+    };
+    VolumeChange {
+        from: Some(record.clone()),
+        to: Some(next),
+    }
 }
 
 /// Fails if a volume needs no promotion, or a user has to choose between two volumes first.
@@ -191,10 +226,11 @@ fn newest_copies(
     let store = facts.store;
     let copies = store
         .listed()
-        .filter_map(|node| Some((copied_at(store, node, records)?, node)));
-    let Some(((_, taken), node)) =
-        copies.max_by_key(|(version, node)| (facts.is_up(*node), *version))
-    else {
+        .filter_map(|node| Some((oldest_copy(store, node, records)?, node)));
+    let Some(((_, taken), node)) = copies.max_by_key(|(version, node)| {
+        let is_of_one_round = copied_at(store, *node, records).is_some();
+        (facts.is_up(*node), is_of_one_round, *version)
+    }) else {
         let names: Vec<&str> = records.iter().map(|record| record.name.as_str()).collect();
         return Err(format!(
             "no node has a whole copy of {}",
@@ -207,6 +243,16 @@ fn newest_copies(
         return Err(format!("node {node}, which has the copy, does not answer"));
     }
     Ok((node, taken))
+}
+
+/// Returns the generation and the time of a node's oldest copy, if it has one of each volume.
+fn oldest_copy(store: &Store, node: NodeId, records: &[&VolumeRecord]) -> Option<(u64, WallTime)> {
+    let generation = copy_on(store, node, records.first()?)?.identity.generation;
+    let mut times = Vec::new();
+    for record in records {
+        times.push(copy_on(store, node, record)?.taken);
+    }
+    Some((generation, times.into_iter().min()?))
 }
 
 /// Plans the promotion of a group whose services all ask for one after the loss of their node, once their patience is

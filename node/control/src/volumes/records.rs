@@ -10,8 +10,8 @@ use shoal_protocol::{Level, NodeId, WallTime};
 use super::users::{self, User};
 use super::{
     EARLIER_CLUSTER, Facts, Group, change, choice, chosen_volume, copy_on, fence, generation_on,
-    holders, inherited_copies, inherited_record, is_available, is_on_primary, move_destination,
-    probation, promotion, report, rival, standby_node,
+    has_copy, holders, inherited_copies, inherited_record, is_available, is_on_primary,
+    move_destination, probation, promotion, report, rival, standby_node,
 };
 use crate::store::Store;
 
@@ -242,12 +242,9 @@ fn is_given_up(facts: Facts<'_>, subject: Subject<'_>, record: &VolumeRecord) ->
         return true;
     }
 
-    let has_copy = store
-        .listed()
-        .any(|node| copy_on(store, node, record).is_some());
     let is_unwanted = subject.group.is_none() && record.services.is_empty();
     let is_unwanted = is_unwanted || record.primary == EARLIER_CLUSTER;
-    !has_copy && (is_unwanted || is_replaced(facts, subject, record))
+    !has_copy(store, record) && (is_unwanted || is_replaced(facts, subject, record))
 }
 
 /// Returns true if it is certain that no member has the volume, in any generation.

@@ -48,7 +48,9 @@ fn choose(
         current.filter(|node| !(facts.is_down(*node) && has_waiting_reader(store, group)));
     if let Some(node) = current {
         let stays = match (facts.liveness)(node) {
-            Liveness::Up | Liveness::Unknown => group.fits(store, node),
+            Liveness::Up | Liveness::Unknown => {
+                group.fits(store, node) && group.has_space_on(store, node)
+            }
             Liveness::Down(down_for) => {
                 has_copy(store, node, records) && down_for < STANDBY_PATIENCE
             }
@@ -61,6 +63,7 @@ fn choose(
     let others = store.listed().filter(|node| *node != primary);
     let best = others
         .filter(|node| facts.is_up(*node) && group.fits(store, *node))
+        .filter(|node| group.has_space_on(store, *node))
         .min_by_key(|node| (!has_copy(store, *node, records), load(store, *node)));
     best.or(current).unwrap_or(primary)
 }

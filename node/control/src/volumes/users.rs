@@ -2,11 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use shoal_protocol::spec::image_volumes::keeper;
 use shoal_protocol::spec::{OnNodeLoss, ServiceSpec};
 use shoal_protocol::volume::VolumeRecord;
-use shoal_protocol::{Level, NodeId, ServiceId};
+use shoal_protocol::{Level, NodeId};
 
 use super::EARLIER_CLUSTER;
+use crate::data;
 use crate::scheduler::{Cluster, Node, Request};
 use crate::store::Store;
 
@@ -14,15 +16,28 @@ use crate::store::Store;
 const REMEMBERED_MAX: usize = 32;
 
 /// A service that mounts a volume.
-pub(super) type User<'a> = (ServiceId, &'a ServiceSpec);
+pub(super) type User<'a> = data::Service<'a>;
+
+/// Returns the volumes of a service that can have a record. Those of its image hold no task back, so they get one only
+/// for a standby.
+pub(super) fn volumes_of<'a>(store: &'a Store, user: User<'a>) -> BTreeSet<&'a str> {
+    let (_, spec) = user;
+    let mut names: BTreeSet<&str> = spec
+        .common_mounts()
+        .map(|mount| mount.source.as_str())
+        .collect();
+    if store.level() >= Level::MOUNTED_DATA && spec.standby().is_some() {
+        names.extend(data::image_volumes(store, user).into_keys());
+    }
+    names
+}
 
 /// Returns the services that mount each volume.
 pub(super) fn by_volume(store: &Store) -> BTreeMap<&str, Vec<User<'_>>> {
     let mut users: BTreeMap<&str, Vec<User<'_>>> = BTreeMap::new();
     for (service, _, spec) in store.services() {
-        for mount in spec.common_mounts() {
-            let of_volume = users.entry(&mount.source).or_default();
-            of_volume.push((service, spec));
+        for name in volumes_of(store, (service, spec)) {
+            users.entry(name).or_default().push((service, spec));
         }
     }
     users
@@ -38,7 +53,7 @@ pub(super) fn keeps_data_in(store: &Store, spec: &ServiceSpec, name: &str) -> bo
 }
 
 fn writes(spec: &ServiceSpec, name: &str) -> bool {
-    spec.written_volumes().any(|written| written == name)
+    keeper(name).is_some() || spec.written_volumes().any(|written| written == name)
 }
 
 /// Returns true if a user has said that a service starts without its data when their node is lost.
@@ -49,9 +64,9 @@ fn accepts_loss(store: &Store, spec: &ServiceSpec) -> bool {
 
 /// Returns the records that bind a service.
 pub(super) fn records_of<'a>(store: &'a Store, user: User<'_>) -> Vec<&'a VolumeRecord> {
-    let (_, spec) = user;
-    spec.common_mounts()
-        .filter_map(|mount| store.volume(&mount.source))
+    volumes_of(store, user)
+        .into_iter()
+        .filter_map(|name| store.volume(name))
         .filter(|record| binds(store, record, user))
         .collect()
 }

@@ -5,10 +5,46 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustix::fs::{AtFlags, FileType, StatxFlags, statx};
 
 use crate::error::Context;
+
+/// Time for which a list of the machine's mappings is used. Reading those of all processes is too slow for each round.
+const HOST_SCAN_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The files of which any process of the machine shares a mapping, such as a database tool that an operator runs.
+#[derive(Default)]
+pub(crate) struct HostMappings(Mutex<Option<(Instant, BTreeSet<u64>)>>);
+
+impl HostMappings {
+    /// Returns their inodes, on any file system.
+    pub(crate) fn inodes(&self) -> BTreeSet<u64> {
+        let mut last = self.0.lock();
+        if let Some((at, inodes)) = &*last
+            && at.elapsed() < HOST_SCAN_INTERVAL
+        {
+            return inodes.clone();
+        }
+
+        let mut inodes = BTreeSet::new();
+        for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
+            let is_process = entry
+                .file_name()
+                .as_encoded_bytes()
+                .iter()
+                .all(u8::is_ascii_digit);
+            // A process may end meanwhile. The writers in containers are listed in each round, and strictly.
+            if is_process {
+                let _ = add_mappings(&entry.path(), &mut inodes);
+            }
+        }
+        *last = Some((Instant::now(), inodes.clone()));
+        inodes
+    }
+}
 
 /// Adds the inodes of the files that a process has open or shares a mapping of, on any file system.
 pub(crate) fn open_inodes(pid: u32, inodes: &mut BTreeSet<u64>) -> io::Result<()> {

@@ -1,25 +1,22 @@
-//! Backup and restore of volumes: takes a consistent local copy, exports it as a tar archive, and imports archives.
+//! Backup of volumes: takes a consistent local copy, and exports it as a tar archive.
 //!
 //! A copy is a volume itself. Its record in [`Stage::Receiving`] hides it, and has it removed after a failure or a
 //! restart. So nothing but the last copy waits for the volume's tasks to end, however slowly the archive is read.
 
-use std::future::ready;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{StreamExt, TryStreamExt};
 use shoal_images::archive::{pack, stream_from_writer};
 use shoal_protocol::docker_api::{MoveProgress, MoveStage};
 use shoal_protocol::units::human_size;
 use tokio::sync::watch;
 
-use super::copy::{Copier, unpack};
-use super::destination::sync;
+use super::copy::Copier;
 use super::{Moves, NO_PEER, Record, Stage, TarStream, Ticket, VolumeError, progress};
+use crate::blocking;
 use crate::error::Context;
-use crate::{blocking, is_empty};
 use shoal_containers::driver::volumes::{VolumeSettings, tree_bytes};
 
 /// Name prefix of copies. The ticket of the offer follows.
@@ -146,77 +143,6 @@ impl Moves {
             moves.discard(&ticket);
             packed
         }))
-    }
-
-    /// Creates a volume from a tar archive. Fails if there is a volume of that name.
-    pub async fn restore(
-        self: &Arc<Self>,
-        name: &str,
-        archive: TarStream,
-    ) -> Result<(), VolumeError> {
-        // The end has to be recorded even if the client disconnects and nobody waits for the result any more.
-        let moves = self.clone();
-        let name = name.to_owned();
-        tokio::spawn(async move { moves.run_restore(&name, archive).await })
-            .await
-            .map_err(io::Error::other)?
-    }
-
-    async fn run_restore(&self, name: &str, archive: TarStream) -> Result<(), VolumeError> {
-        let ticket = self.begin_restore(name).await?;
-        match self.unpack_new_volume(name, archive).await {
-            Ok(()) => Ok(self.delete_record(&ticket)?),
-            Err(error) => {
-                self.discard(&ticket);
-                Err(error)
-            }
-        }
-    }
-
-    /// Reserves a name for a restore, and returns the ticket of its record. Fails if a volume has that name.
-    async fn begin_restore(&self, name: &str) -> Result<Ticket, VolumeError> {
-        let _clearing = self.clearing.lock().await;
-        let existing = self.path_of(name).await?;
-
-        // After a move, an empty volume remains hidden here for as long as ended containers refer to it.
-        let is_leftover = self.hidden().contains(name);
-        self.reuse_emptied(&[name.to_owned()].into());
-        if self.hidden().contains(name) {
-            return Err(VolumeError::Refused(format!(
-                "volume {name} is being moved"
-            )));
-        }
-        if let Some(path) = existing
-            && (!is_leftover || !is_empty(&path)?)
-        {
-            return Err(VolumeError::Refused(format!(
-                "there is a volume {name} already, which stays as it is: restore this one under another name"
-            )));
-        }
-
-        // This record hides the volume until it is complete, and has it removed after a failure or a restart.
-        let ticket = format!("{:032x}", rand::random::<u128>());
-        self.store_record(&ticket, Record::new(name, NO_PEER, Stage::Receiving))?;
-        Ok(ticket)
-    }
-
-    async fn unpack_new_volume(&self, name: &str, archive: TarStream) -> Result<(), VolumeError> {
-        let settings = VolumeSettings::default();
-        let path = self.volumes.create_volume(name, &settings).await?.path;
-
-        // An empty archive is refused, or a service would start with an empty volume in the place of its data.
-        let mut archive = Box::pin(
-            archive
-                .try_filter(|chunk| ready(!chunk.is_empty()))
-                .peekable(),
-        );
-        if archive.as_mut().peek().await.is_none() {
-            let text = "the archive is empty, so no volume was made: did the backup fail?";
-            return Err(VolumeError::Refused(text.to_owned()));
-        }
-
-        unpack(archive.boxed(), path.clone(), false).await?;
-        sync(path).await
     }
 }
 

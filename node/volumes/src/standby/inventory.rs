@@ -30,6 +30,8 @@ const REASON_BYTES_MAX: usize = 240;
 pub struct Reported {
     pub reports: VolumeReports,
     pub checks: VolumeChecks,
+    /// See [`shoal_protocol::value::NodeStatus::oversized_copies`].
+    pub oversized: BTreeSet<String>,
 }
 
 impl Standby {
@@ -191,6 +193,8 @@ impl Findings {
             .retain(|name, recall| steps.contains(&Step::AnswerRecall(name.clone(), recall.at)));
         self.held_by_reader
             .retain(|name| inventory.copies.contains_key(name));
+        self.oversized
+            .retain(|name, shortage| is_watched(name) && shortage.lasts());
 
         // Of more than a status has room for, those stay that the managers may rely on already.
         let mut reports = Vec::from_iter(self.volume_reports(&last.reports, inventory));
@@ -205,6 +209,12 @@ impl Findings {
                 .filter(|(_, check)| *check != VolumeCheck::default())
                 .collect(),
             reports: reports.into_iter().collect(),
+            oversized: self
+                .oversized
+                .keys()
+                .take(STANDBY_VOLUMES_MAX)
+                .cloned()
+                .collect(),
         }
     }
 

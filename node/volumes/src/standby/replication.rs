@@ -11,11 +11,13 @@ use shoal_protocol::NodeId;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
+use super::receiver::Progress;
 use super::{Standby, journal};
 use crate::blocking;
 use crate::delta::Sample;
 use crate::error::VolumeError;
 use crate::marker::{self, copy_name};
+use crate::space::{self, Shortage};
 
 /// Backoff after a failed round. It doubles up to the interval, as each attempt may freeze the writers.
 const RETRY_MIN: Duration = Duration::from_secs(2);
@@ -31,6 +33,28 @@ type Reply = oneshot::Sender<Result<(), String>>;
 pub(super) struct Trigger {
     primary: NodeId,
     requests: mpsc::Sender<Reply>,
+}
+
+/// What a job remembers between its cycles.
+#[derive(Default)]
+struct Cycles {
+    has_run: bool,
+    /// The progress of failed rounds of all volumes.
+    joint: Option<Progress>,
+    /// That of each part while the parts are copied on their own; empty otherwise.
+    parts: Vec<Option<Progress>>,
+}
+
+/// The result of a cycle.
+struct Outcome {
+    /// Whether the changes of all volumes have arrived.
+    received: Result<(), String>,
+    /// True if any copy was updated.
+    has_succeeded: bool,
+}
+
+fn is_unreachable(result: &Result<(), VolumeError>) -> bool {
+    matches!(result, Err(VolumeError::Unreachable(_)))
 }
 
 impl Standby {
@@ -84,37 +108,113 @@ impl Standby {
     pub(super) async fn replicate(self: &Arc<Self>, job: &Replication, stop: &CancellationToken) {
         let mut requests = self.add_trigger(job.primary);
         let mut reply: Option<Reply> = None;
-        let mut progress = None;
+        let mut cycles = Cycles::default();
         let mut failures = 0;
-        let mut is_first = true;
 
         while !stop.is_cancelled() {
             let began = Instant::now();
-            let received = self.receive_round(job, &mut progress, stop).await;
-            if stop.is_cancelled() {
+            let Some(outcome) = self.run_cycle(job, &mut cycles, stop).await else {
                 return;
-            }
-            if let Some(reply) = reply.take() {
-                let _ = reply.send(received.as_ref().map(drop).map_err(VolumeError::to_string));
-            }
-
-            let applied = self.apply_journals(job).await;
-            let result = match (received, applied) {
-                (Ok(samples), Ok(())) => self.verify(samples, stop).await,
-                (Err(error), _) | (_, Err(error)) => Err(error),
             };
-            failures = if result.is_ok() { 0 } else { failures + 1 };
-
-            // The first request may reach the primary before the record that makes this node its standby, so its
-            // failure is not reported.
-            if !is_first || result.is_ok() {
-                self.record_outcome(job.volumes.keys(), result);
+            if let Some(reply) = reply.take() {
+                let _ = reply.send(outcome.received);
             }
-            is_first = false;
+            failures = if outcome.has_succeeded {
+                0
+            } else {
+                failures + 1
+            };
 
             let due = Instant::now() + delay(job.policy.interval, began.elapsed(), failures);
             reply = self.wait_for_turn(job, due, &mut requests, stop).await;
         }
+    }
+
+    /// Runs a round of all volumes or, if that fails, one of each part. So a volume that does not fit or freezes its
+    /// writers for too long does not hold up other services. Returns `None` if the job was stopped.
+    async fn run_cycle(
+        self: &Arc<Self>,
+        job: &Replication,
+        cycles: &mut Cycles,
+        stop: &CancellationToken,
+    ) -> Option<Outcome> {
+        // The first request may reach the primary before the record that makes this node its standby, so its failure is
+        // not reported.
+        let is_first = !std::mem::replace(&mut cycles.has_run, true);
+        if cycles.parts.is_empty() {
+            let (received, result) = self.run_round(job, &mut cycles.joint, stop).await?;
+            let has_succeeded = result.is_ok();
+            if has_succeeded || is_first || job.parts.len() < 2 || is_unreachable(&result) {
+                if has_succeeded || !is_first {
+                    self.record_round(job, result).await;
+                }
+                return Some(Outcome {
+                    received,
+                    has_succeeded,
+                });
+            }
+
+            tracing::info!(volumes = ?job.volumes.keys(), "a round of several volumes has failed; copying them in parts");
+            cycles.joint = None;
+            cycles.parts = vec![None; job.parts.len()];
+        }
+
+        let mut outcome = Outcome {
+            received: Ok(()),
+            has_succeeded: false,
+        };
+        let mut stays_split = false;
+        for (names, progress) in job.parts.iter().zip(&mut cycles.parts) {
+            let part = job.only(names);
+            let (received, result) = self.run_round(&part, progress, stop).await?;
+            outcome.received = outcome.received.and(received);
+            outcome.has_succeeded |= result.is_ok();
+            stays_split |= result.is_err() && !is_unreachable(&result);
+            self.record_round(&part, result).await;
+        }
+        if !stays_split {
+            cycles.parts.clear();
+        }
+        Some(outcome)
+    }
+
+    /// Fetches, applies and verifies one round. Returns whether it has arrived, and the result of all three steps.
+    async fn run_round(
+        self: &Arc<Self>,
+        job: &Replication,
+        progress: &mut Option<Progress>,
+        stop: &CancellationToken,
+    ) -> Option<(Result<(), String>, Result<(), VolumeError>)> {
+        let received = self.receive_round(job, progress, stop).await;
+        if stop.is_cancelled() {
+            return None;
+        }
+        let arrival = received.as_ref().map(drop).map_err(VolumeError::to_string);
+
+        let applied = self.apply_journals(job).await;
+        let result = match (received, applied) {
+            (Ok(samples), Ok(())) => self.verify(samples, stop).await,
+            (Err(error), _) | (_, Err(error)) => Err(error),
+        };
+        Some((arrival, result))
+    }
+
+    /// Notes the result of a round for the next report, and whether the disk was too small for it.
+    async fn record_round(&self, job: &Replication, result: Result<(), VolumeError>) {
+        for name in job.volumes.keys() {
+            if result.is_ok() {
+                self.findings.lock().oversized.remove(name);
+            } else if result.as_ref().is_err_and(space::is_the_cause)
+                && let Ok(Some(data)) = self.moves.path_of(&copy_name(name)).await
+            {
+                let shortage = Shortage::measure(&data);
+                self.findings
+                    .lock()
+                    .oversized
+                    .insert(name.clone(), shortage);
+            }
+        }
+        self.record_outcome(job.volumes.keys(), result);
     }
 
     fn add_trigger(&self, primary: NodeId) -> mpsc::Receiver<Reply> {

@@ -216,6 +216,7 @@ impl Disks {
 
 fn job() -> Replication {
     Replication {
+        parts: Vec::new(),
         primary: PRIMARY,
         volumes: NAMES.map(|name| (name.to_owned(), IDENTITY)).into(),
         policy: POLICY,

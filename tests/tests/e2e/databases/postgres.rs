@@ -62,7 +62,7 @@ fn a_database_on_a_volume_keeps_what_it_acknowledged() -> Result<()> {
                     ("-U postgres", "-h /tmp -U app -d postgres -l"),
                 ],
             )?;
-            trial.back_up(home)?;
+            trial.back_up()?;
             trial.move_volume(home)
         },
     )
@@ -116,7 +116,7 @@ fn drained(trial: &Trial<'_>) -> Result<()> {
     trial.during("a drain until its volume is moved", || {
         shoal.ok(&["node", "update", "--availability", "drain", &id])?;
         waits()?;
-        trial.perform("## Move", 0, &[("OTHER", &format!("n{}", 5 - from))])
+        trial.perform("## Move to", 0, &[("OTHER", &format!("n{}", 5 - from))])
     })?;
     ensure!(
         trial.database()?.index == 5 - from,
@@ -352,7 +352,7 @@ impl Trial<'_> {
     }
 
     /// Backs the volume up while the database runs, then replaces the volume by another backup.
-    fn back_up(&self, home: usize) -> Result<()> {
+    fn back_up(&self) -> Result<()> {
         const HEADING: &str = "## Back up";
         self.during("a backup", || self.perform(HEADING, 0, &[]))?;
         let mut list = Command::new("tar");
@@ -367,8 +367,7 @@ impl Trial<'_> {
         self.during("a backup that replaces its volume", || {
             shoal.ok(&["service", "scale", "db=0"])?;
             self.perform(HEADING, 0, &[])?;
-            shoal.ok(&["volume", "rm", "db"])?;
-            self.perform(HEADING, 1, &[("NODE", &format!("n{home}"))])?;
+            self.perform(HEADING, 1, &[])?;
             shoal.ok(&["service", "scale", "db=1"]).map(drop)
         })
     }
@@ -383,7 +382,7 @@ impl Trial<'_> {
                 .join("volumes/db/_data/ballast"),
             ballast()?,
         )?;
-        let move_it = || self.perform("## Move", 0, &[("OTHER", &format!("n{other}"))]);
+        let move_it = || self.perform("## Move to", 0, &[("OTHER", &format!("n{other}"))]);
         self.during("a volume that is moved", move_it)?;
         ensure!(self.database()?.index == other, "it did not move");
         Ok(())

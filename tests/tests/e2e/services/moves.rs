@@ -101,10 +101,12 @@ fn moved(lab: &Lab) -> Result<()> {
         node.shoal().ok(&["leave"]).map(drop)
     })?;
 
-    // With `start-first` two tasks do overlap. This proves that the test would notice it.
+    // With `start-first` and shared data two tasks do overlap. This proves that the test would notice it.
     shoal.ok(&[
         "service",
         "update",
+        "--label-add",
+        "shoal.volumes=shared",
         "--update-order",
         "start-first",
         "--force",

@@ -1,13 +1,14 @@
-//! Chooses the node for a new host directory or a pre-filled volume, and pins services to their directories. Pure.
+//! Groups the services that have to run on one node, and pins them to the node that the scheduler chooses. Pure.
 //!
 //! The scheduler keeps tasks with their volumes, but does not know which node has a directory. So a service with a
 //! directory on one node gets a constraint, and so do the services that share storage or the host's network with it.
+//! This module only narrows the nodes by where the storage is.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_compose::Stack;
 use shoal_protocol::TaskState;
-use shoal_protocol::docker_api::{Node, NodeState};
+use shoal_protocol::docker_api::{Node, NodeChoice, NodeRequest, NodeState};
 use shoal_protocol::spec::mount::{MountKind, clean_path};
 use shoal_protocol::spec::node_loss::NODE;
 use shoal_protocol::spec::{Availability, Mount, ServiceSpec};
@@ -22,42 +23,65 @@ pub(super) const PINNED_LABEL: &str = "shoal.stack.node";
 /// Stands for the host's network among the names of what services share. No volume or path has this name.
 const HOST_NETWORK: &str = "host network";
 
-/// Pins the services that need it, and those in `together`. Returns the nodes for each of the `new` directories and volumes.
-pub(super) fn place<'a>(
+/// Services that share storage or the host's network, and need a node before they are written.
+#[derive(Debug)]
+pub(super) struct Group {
+    /// Positions in the stack's services.
+    services: Vec<usize>,
+    /// The directories and volumes that are created for them.
+    created: Vec<String>,
+    /// True if only a constraint keeps them on their node.
+    needs_pin: bool,
+    nodes: Nodes,
+}
+
+/// The IDs of the nodes for a group.
+#[derive(Debug)]
+enum Nodes {
+    /// Each of these gets storage of its own.
+    All(Vec<String>),
+    /// Their data leave no choice.
+    Bound(String),
+    /// The scheduler chooses one from the first list in which any can run them.
+    Candidates(Vec<Vec<String>>),
+}
+
+/// Returns the groups of the services that use `new` storage or directories of one node, and of those in `together`.
+pub(super) fn group(
     stack: &mut Stack,
     new: &BTreeSet<&str>,
     together: &BTreeSet<String>,
-    cluster: &'a Cluster,
-) -> Result<BTreeMap<String, Vec<&'a Node>>, String> {
-    let specs = || stack.services.iter().map(|service| &service.spec);
-    specs().try_for_each(|spec| check_sources(spec, new, cluster))?;
-    let directories: BTreeSet<String> = specs()
-        .flat_map(|spec| pinned_paths(spec, cluster))
-        .collect();
-    let mut placed: BTreeMap<String, Vec<&Node>> = BTreeMap::new();
-    let shared = specs().map(|spec| {
-        let mut shared = shared_storage(spec, &directories);
-        shared.extend(
-            together
-                .contains(&spec.name)
-                .then(|| HOST_NETWORK.to_owned()),
-        );
-        shared
-    });
-    for group in groups(shared.collect()) {
-        let specs: Vec<&ServiceSpec> = group
+    cluster: &Cluster,
+) -> Result<Vec<Group>, String> {
+    let mut directories: BTreeSet<String> = BTreeSet::new();
+    for service in &stack.services {
+        check_sources(&service.spec, new, cluster)?;
+        directories.extend(pinned_paths(&service.spec, cluster));
+    }
+
+    let mut shared: Vec<Vec<String>> = Vec::new();
+    for spec in stack.services.iter().map(|service| &service.spec) {
+        let mut names = shared_storage(spec, &directories);
+        if together.contains(&spec.name) {
+            names.push(HOST_NETWORK.to_owned());
+        }
+        shared.push(names);
+    }
+
+    let mut found = Vec::new();
+    for services in groups(shared) {
+        let specs: Vec<&ServiceSpec> = services
             .iter()
             .map(|index| &stack.services[*index].spec)
             .collect();
-        let used: BTreeSet<String> = specs
-            .iter()
-            .flat_map(|spec| mounts(spec))
-            .map(|mount| mount.source)
-            .collect();
-        let created: Vec<&String> = used
+        let mounts = specs.iter().flat_map(|spec| mounts(spec));
+        let used: BTreeSet<String> = mounts.map(|mount| mount.source).collect();
+        let created: Vec<String> = used
             .iter()
             .filter(|source| new.contains(source.as_str()))
+            .cloned()
             .collect();
+
         let is_spread = specs[0].tasks_at_once().is_none();
         let has_directory = !is_spread && !used.is_disjoint(&directories);
         let needs_pin = has_directory || specs.iter().any(|spec| together.contains(&spec.name));
@@ -67,30 +91,77 @@ pub(super) fn place<'a>(
                 .flat_map(|spec| spec.common_mounts())
                 .any(is_translated)
             {
-                group.iter().for_each(|index| {
-                    keep_requested_node(&mut stack.services[*index].spec, cluster)
-                });
+                for index in services {
+                    keep_requested_node(&mut stack.services[index].spec, cluster);
+                }
             }
             continue;
         }
-        let is_on_one_node = needs_pin || specs[0].shares_volumes();
-        let nodes = match is_on_one_node {
-            true => vec![choose_node(&specs, new, has_directory, cluster)?],
-            false => cluster
+
+        let nodes = if needs_pin || specs[0].shares_volumes() {
+            narrow(&specs, new, &(&used & &directories), cluster)?
+        } else {
+            let available = cluster
                 .eligible_nodes(specs[0])
                 .into_iter()
-                .filter(|node| is_available(node))
-                .collect(),
+                .filter(|node| is_available(node));
+            Nodes::All(available.map(|node| node.id.clone()).collect())
         };
-        for source in created {
-            let all = placed.entry(source.clone()).or_default();
-            all.retain(|node| !nodes.contains(node));
-            all.extend(&nodes);
+        found.push(Group {
+            services,
+            created,
+            needs_pin,
+            nodes,
+        });
+    }
+    Ok(found)
+}
+
+impl Group {
+    /// Returns the question to the scheduler. A group that has no choice is sent too, as it takes resources.
+    pub(super) fn request(&self, stack: &Stack) -> NodeRequest {
+        let specs = self
+            .services
+            .iter()
+            .map(|index| stack.services[*index].spec.clone());
+        NodeRequest {
+            services: specs.collect(),
+            candidates: match &self.nodes {
+                Nodes::All(_) => Vec::new(),
+                Nodes::Bound(node) => vec![vec![node.clone()]],
+                Nodes::Candidates(candidates) => candidates.clone(),
+            },
         }
-        for index in group.into_iter().filter(|_| is_on_one_node) {
-            let spec = &mut stack.services[index].spec;
-            let id = &nodes[0].id;
-            if needs_pin {
+    }
+
+    /// Leads the services to their node, and returns the nodes for each new directory and volume. Without the scheduler's
+    /// `choice`, which a daemon before 0.5 does not give, the first candidate counts.
+    pub(super) fn pin(
+        self,
+        stack: &mut Stack,
+        choice: Option<&NodeChoice>,
+    ) -> Result<Vec<(String, String)>, String> {
+        let id = match (&self.nodes, choice) {
+            (Nodes::All(nodes), _) => return Ok(self.storage_on(nodes)),
+            (Nodes::Bound(node), _) => node.clone(),
+            (Nodes::Candidates(candidates), None) => candidates[0][0].clone(),
+            (Nodes::Candidates(_), Some(choice)) if !choice.node.is_empty() => choice.node.clone(),
+            (Nodes::Candidates(_), Some(choice)) => {
+                let names = self
+                    .services
+                    .iter()
+                    .map(|index| &*stack.services[*index].spec.name);
+                return Err(format!(
+                    "failed to place {}: {}; free a node, or ask for less",
+                    Vec::from_iter(names).join(", "),
+                    choice.refusal
+                ));
+            }
+        };
+
+        for index in &self.services {
+            let spec = &mut stack.services[*index].spec;
+            if self.needs_pin {
                 spec.labels.insert(PINNED_LABEL.to_owned(), id.clone());
                 spec.task_template
                     .placement
@@ -103,8 +174,16 @@ pub(super) fn place<'a>(
                     .or_insert_with(|| id.clone());
             }
         }
+        Ok(self.storage_on(&[id]))
     }
-    Ok(placed)
+
+    fn storage_on(&self, nodes: &[String]) -> Vec<(String, String)> {
+        let mut pairs = Vec::new();
+        for name in &self.created {
+            pairs.extend(nodes.iter().map(|node| (name.clone(), node.clone())));
+        }
+        pairs
+    }
 }
 
 fn is_translated(mount: &Mount) -> bool {
@@ -260,40 +339,19 @@ fn groups(storage: Vec<Vec<String>>) -> Vec<Vec<usize>> {
     groups
 }
 
-/// Chooses a node that all services of a group may run on, and that has the storage which exists already.
-fn choose_node<'a>(
+/// Returns the nodes that all services of a group may run on, and that have the storage which exists already.
+/// `directories` are those that tie the group to one node.
+fn narrow(
     specs: &[&ServiceSpec],
     new: &BTreeSet<&str>,
-    has_directory: bool,
-    cluster: &'a Cluster,
-) -> Result<&'a Node, String> {
-    let names = specs
-        .iter()
-        .map(|spec| &*spec.name)
-        .collect::<Vec<_>>()
-        .join(", ");
-    let paths: BTreeSet<String> = specs
-        .iter()
-        .flat_map(|spec| binds(spec))
-        .map(|mount| mount.source)
-        .collect();
-    let previous = specs.iter().find_map(|spec| pinned_node(spec, cluster));
-    let mut candidates: Vec<&Node> = cluster.nodes.iter().collect();
-    for spec in specs {
-        let eligible: BTreeSet<&String> = cluster
-            .eligible_nodes(spec)
-            .iter()
-            .map(|node| &node.id)
-            .collect();
-        candidates.retain(|node| eligible.contains(&node.id));
-        for holders in spec
-            .common_mounts()
-            .filter_map(|mount| cluster.volumes.get(&mount.source))
-        {
-            candidates
-                .retain(|node| holders.contains(&node.id) || !cluster.paths.contains_key(&node.id));
-        }
-    }
+    directories: &BTreeSet<String>,
+    cluster: &Cluster,
+) -> Result<Nodes, String> {
+    let names = Vec::from_iter(specs.iter().map(|spec| &*spec.name)).join(", ");
+    let binds = specs.iter().flat_map(|spec| binds(spec));
+    let paths: BTreeSet<String> = binds.map(|mount| mount.source).collect();
+
+    let mut candidates = nodes_with_volumes(specs, cluster);
     let mut lost = None;
     for path in paths.iter().filter(|path| !new.contains(path.as_str())) {
         if !cluster.nodes_with(path).is_empty() {
@@ -306,51 +364,99 @@ fn choose_node<'a>(
             lost = Some(path);
         }
     }
-    let has_data = has_directory
-        || specs
+
+    // A node on which the services never got to create their directories does not hold them.
+    let pinned = specs.iter().find_map(|spec| pinned_node(spec, cluster));
+    let previous = candidates
+        .iter()
+        .copied()
+        .find(|node| Some(&node.id) == pinned);
+    if let Some(node) = previous {
+        let has_volumes = specs
             .iter()
             .any(|spec| spec.common_mounts().next().is_some());
-    if let Some(node) = candidates.iter().find(|node| Some(&node.id) == previous)
-        && (has_data || is_available(node))
-    {
-        return Ok(node);
-    }
-    if let Some(path) = lost {
+        let may_have_directory = directories
+            .iter()
+            .any(|path| cluster.has_path(node, path) != Some(false));
+        if has_volumes || may_have_directory {
+            return Ok(Nodes::Bound(node.id.clone()));
+        }
+    } else if let Some(path) = lost {
         return Err(format!(
             "failed to place {names}: the node that had {path} is gone or ruled out; restore the directory on another \
              node, or create it there to start without its data"
         ));
     }
-    // The node with most of a path's parents is the one on which a disk for it is mounted.
-    let rank = |node: &Node| {
+
+    candidates.retain(|node| cluster.paths.contains_key(&node.id));
+    candidates.sort_by_key(|node| &node.description.hostname);
+    let mut ranked: BTreeMap<Preference, Vec<String>> = BTreeMap::new();
+    for node in &candidates {
+        let preference = Preference::new(node, specs, &paths, cluster);
+        ranked.entry(preference).or_default().push(node.id.clone());
+    }
+
+    match candidates[..] {
+        [] => Err(format!(
+            "failed to place {names}: no node satisfies the constraints and has all their directories and volumes; \
+             bring those together, or create the directories on each node that needs its own"
+        )),
+        [node] => Ok(Nodes::Bound(node.id.clone())),
+        _ => Ok(Nodes::Candidates(ranked.into_values().collect())),
+    }
+}
+
+/// Returns the nodes that are eligible for all services, and that have their existing volumes or did not answer.
+fn nodes_with_volumes<'a>(specs: &[&ServiceSpec], cluster: &'a Cluster) -> Vec<&'a Node> {
+    let mut nodes: Vec<&Node> = cluster.nodes.iter().collect();
+    for spec in specs {
+        let eligible = cluster.eligible_nodes(spec);
+        nodes.retain(|node| eligible.iter().any(|other| other.id == node.id));
+
+        for holders in spec
+            .common_mounts()
+            .filter_map(|mount| cluster.volumes.get(&mount.source))
+        {
+            nodes
+                .retain(|node| holders.contains(&node.id) || !cluster.paths.contains_key(&node.id));
+        }
+    }
+    nodes
+}
+
+/// What speaks against a node, apart from what the scheduler knows. Less is better, and earlier fields weigh more.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Preference {
+    is_unavailable: bool,
+    is_not_pinned: bool,
+    is_not_requested: bool,
+    /// The node with most of a path's parents is the one on which a disk for it is mounted.
+    missing_parents: usize,
+    has_no_task: bool,
+}
+
+impl Preference {
+    fn new(
+        node: &Node,
+        specs: &[&ServiceSpec],
+        paths: &BTreeSet<String>,
+        cluster: &Cluster,
+    ) -> Self {
+        let mut requested = specs.iter().filter_map(|spec| spec.requested_node());
         let statuses = paths
             .iter()
             .filter_map(|path| cluster.paths.get(&node.id)?.get(path));
-        let missing: usize = statuses.map(|status| status.missing_components).sum();
-        let pinned = cluster
-            .services
-            .values()
-            .filter(|other| other.spec.labels.get(PINNED_LABEL) == Some(&node.id));
-        let is_chosen = specs
-            .iter()
-            .filter_map(|spec| spec.requested_node())
-            .any(|name| name == node.id || name == node.description.hostname);
-        (
-            !is_available(node),
-            !is_chosen,
-            missing,
-            !specs.iter().any(|spec| runs_on(spec, node, cluster)),
-            pinned.count(),
-            node.description.hostname.clone(),
-        )
-    };
-    candidates.retain(|node| cluster.paths.contains_key(&node.id));
-    candidates.into_iter().min_by_key(|node| rank(node)).ok_or_else(|| {
-        format!(
-            "failed to place {names}: no node satisfies the constraints and has all their directories and volumes; \
-             bring those together, or create the directories on each node that needs its own"
-        )
-    })
+        Self {
+            is_unavailable: !is_available(node),
+            is_not_pinned: specs
+                .iter()
+                .all(|spec| pinned_node(spec, cluster) != Some(&node.id)),
+            is_not_requested: !requested
+                .any(|name| name == node.id || name == node.description.hostname),
+            missing_parents: statuses.map(|status| status.missing_components).sum(),
+            has_no_task: !specs.iter().any(|spec| runs_on(spec, node, cluster)),
+        }
+    }
 }
 
 fn runs_on(spec: &ServiceSpec, node: &Node, cluster: &Cluster) -> bool {

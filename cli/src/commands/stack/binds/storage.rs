@@ -276,7 +276,7 @@ impl Chooser<'_> {
             return Ok(Storage::Host(source.path.clone()));
         }
         let is_relative = source.mounts.iter().any(|(_, bind)| bind.is_relative);
-        let storage = match content {
+        Ok(match content {
             Content::Unsendable => return Err(self.explain_unsendable(source)),
             Content::Missing if !source.mounts.iter().any(|(_, bind)| bind.create_host_path) => {
                 return Err(
@@ -293,9 +293,7 @@ impl Chooser<'_> {
             Content::Missing | Content::Empty | Content::Data => {
                 Storage::Volume(self.volume(source, Layout::Directory))
             }
-        };
-        self.warn_of_abandoned_data(source);
-        Ok(storage)
+        })
     }
 
     /// Chooses the storage for files that are sent with each deployment.
@@ -385,7 +383,6 @@ impl Chooser<'_> {
             .values()
             .filter_map(|paths| paths.get(&source.path));
         if statuses.any(|status| status.missing_components == 0 && !status.is_empty_directory) {
-            self.warn_of_abandoned_data(source);
             return Some(source.path.clone());
         }
         self.warnings.push(format!(
@@ -501,21 +498,6 @@ impl Chooser<'_> {
         // A client that runs on a node has the project there alone, and the other nodes need its settings too.
         let is_needed_elsewhere = any(false) && (!source.is_writable || !any(true));
         !(source.is_in_project() && source.content() == Content::Settings && is_needed_elsewhere)
-    }
-
-    fn warn_of_abandoned_data(&mut self, source: &Source) {
-        let has_data = |mount: &Mount| {
-            mount.is_named_volume() || mount.kind == MountKind::Bind && self.may_exist(mount)
-        };
-        if let Some(old) = self.predecessors[&*source.path]
-            .iter()
-            .find(|mount| !mount.read_only && has_data(mount))
-        {
-            self.warnings.push(format!(
-                "{} takes the place of {} at {}; what was written there is kept, but not copied",
-                source.key, old.source, old.target
-            ));
-        }
     }
 
     fn explain_unsendable(&self, source: &Source) -> String {

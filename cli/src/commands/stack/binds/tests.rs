@@ -274,7 +274,7 @@ fn a_directory_is_not_created_while_its_data_may_be_elsewhere() {
 }
 
 #[test]
-fn files_that_cannot_be_sent_are_refused_and_data_left_behind_are_named() {
+fn files_that_cannot_be_sent_are_refused() {
     let mut fixture = Fixture::new();
     fixture.write("large/a", &"x".repeat(1 << 20));
     assert!(
@@ -285,10 +285,6 @@ fn files_that_cannot_be_sent_are_refused_and_data_left_behind_are_named() {
     );
     fixture.write("key", "text");
     fixture.deploy(&file(&["./key:/key, ./old:/x"]));
-    assert!(
-        fixture.plan(&file(&["./new:/x"])).unwrap().warnings[0]
-            .contains("takes the place of s_old-")
-    );
     fixture.project = tempfile::tempdir().unwrap();
     assert!(
         fixture

@@ -1,4 +1,5 @@
-//! Checks a plan as the daemon will check each of its writes, so that a deployment is not refused half-way.
+//! Checks a plan for the mistakes whose remedy depends on the Compose file. The daemon then reviews its writes: see
+//! [`super::review`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,46 +7,16 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use shoal_protocol::docker_api::{FileBody, Node};
 use shoal_protocol::object::FileSpec;
-use shoal_protocol::object::network::Ipam;
-use shoal_protocol::spec::mount::MountKind;
 use shoal_protocol::spec::schedule::{self, Schedule};
-use shoal_protocol::spec::{
-    Mount, NodeNetwork, PublishMode, PublishedPort, ServiceSpec, SpecError,
-};
-use shoal_protocol::spec::{rebalance, templates};
-use shoal_protocol::subnet::Subnet;
+use shoal_protocol::spec::{NodeNetwork, ServiceSpec, SpecError, rebalance, templates};
 use shoal_protocol::{Kind, Level, labels};
 
-use super::{Action, Plan, routes, volumes};
+use super::{Action, Plan, routes};
 use crate::commands::stack::belongs;
 use crate::commands::stack::cluster::Cluster;
 
-/// Moves the removal of a pruned service before the step that takes over its port or its data, as after a renaming.
-/// The daemon would refuse the port, and two databases on one directory would destroy it.
+/// Moves the removal of a pruned service before the step that takes over its port or its route, as after a renaming.
 pub(super) fn remove_replaced_first(plan: &mut Plan, cluster: &Cluster) {
-    let claims = |spec: &ServiceSpec| -> BTreeSet<String> {
-        let ports = spec
-            .endpoint_spec
-            .ports
-            .iter()
-            .filter(|port| port.published_port != 0);
-        let has_data = |mount: &&Mount| match mount.kind == MountKind::Bind {
-            true => !mount.source.ends_with(".sock"),
-            false => mount.is_named_volume(),
-        };
-        let mounts = spec
-            .task_template
-            .container_spec
-            .mounts
-            .iter()
-            .filter(|mount| !mount.read_only)
-            .filter(has_data);
-        let ports = ports.map(|port| format!("port {}", port.published()));
-        ports
-            .chain(routes::claims(spec))
-            .chain(mounts.map(|mount| mount.source.clone()))
-            .collect()
-    };
     let mut first_claimant: BTreeMap<String, usize> = BTreeMap::new();
     for (index, step) in plan.services.iter().enumerate().rev() {
         let before = cluster
@@ -73,10 +44,19 @@ pub(super) fn remove_replaced_first(plan: &mut Plan, cluster: &Cluster) {
     }
 }
 
+/// Returns the ports and routes of a service.
+fn claims(spec: &ServiceSpec) -> BTreeSet<String> {
+    let ports = spec.endpoint_spec.ports.iter();
+    ports
+        .filter(|port| port.published_port != 0)
+        .map(|port| format!("port {}", port.published()))
+        .chain(routes::claims(spec))
+        .collect()
+}
+
 /// Returns all reasons for which the plan would fail, one on each line.
 pub(super) fn check(plan: &Plan, cluster: &Cluster) -> Result<(), String> {
     let mut errors = missing_objects(plan, cluster);
-    errors.extend(subnet_conflicts(plan, cluster));
     for (kind, body) in &plan.new_files {
         errors.extend(
             check_file(*kind, body)
@@ -90,24 +70,8 @@ pub(super) fn check(plan: &Plan, cluster: &Cluster) -> Result<(), String> {
         .filter(|step| step.action != Action::Keep)
     {
         let error = check_service(&step.spec, &plan.stack, cluster).err();
-        // The daemon decides about a label that an earlier version stored with any value.
-        let was_valid = cluster
-            .spec(&step.spec.name)
-            .is_none_or(|before| before.check_standby().is_ok());
-        let error = error.or_else(|| {
-            Some(
-                step.spec
-                    .check_standby()
-                    .err()
-                    .filter(|_| was_valid)?
-                    .to_string(),
-            )
-        });
         errors.extend(error.map(|error| format!("service {}: {error}", step.spec.name)));
     }
-    errors.extend(port_conflicts(plan, cluster));
-    errors.extend(volumes::of_other_stacks(plan, cluster));
-    errors.extend(routes::check(plan, cluster));
     if errors.is_empty() {
         Ok(())
     } else {
@@ -153,33 +117,6 @@ fn missing_objects(plan: &Plan, cluster: &Cluster) -> Vec<String> {
         }
     }
     errors.into_iter().collect()
-}
-
-fn subnet_conflicts(plan: &Plan, cluster: &Cluster) -> Vec<String> {
-    fn subnets<'a>(name: &'a str, ipam: &'a Ipam) -> impl Iterator<Item = (&'a str, Subnet)> {
-        ipam.config
-            .iter()
-            .filter_map(move |block| Some((name, block.subnet.parse().ok()?)))
-    }
-    let mut taken: Vec<_> = cluster
-        .networks
-        .values()
-        .flat_map(|network| subnets(&network.name, &network.ipam))
-        .collect();
-    let mut errors = Vec::new();
-    for (name, subnet) in plan
-        .networks
-        .iter()
-        .flat_map(|network| subnets(&network.name, &network.ipam))
-    {
-        if let Some((other, _)) = taken.iter().find(|(_, other)| other.overlaps(subnet)) {
-            errors.push(format!(
-                "network {name}: {subnet} overlaps with network {other}; choose another subnet, or none"
-            ));
-        }
-        taken.push((name, subnet));
-    }
-    errors
 }
 
 fn check_file(kind: Kind, body: &FileBody) -> Result<(), SpecError> {
@@ -269,66 +206,4 @@ fn check_service(spec: &ServiceSpec, stack: &str, cluster: &Cluster) -> Result<(
         }
     }
     Ok(())
-}
-
-/// Follows the owners of published ports through the steps. Only ports in host mode can have several.
-fn port_conflicts(plan: &Plan, cluster: &Cluster) -> Vec<String> {
-    let mut owners: BTreeMap<PublishedPort, BTreeMap<&str, PublishMode>> = BTreeMap::new();
-    for (name, service) in &cluster.services {
-        for port in &service.endpoint.ports {
-            owners
-                .entry(port.published())
-                .or_default()
-                .insert(name, port.publish_mode);
-        }
-    }
-    let mut errors = Vec::new();
-    for step in plan
-        .services
-        .iter()
-        .filter(|step| step.action != Action::Keep)
-    {
-        let name = &step.spec.name;
-        for released in step
-            .replaces
-            .iter()
-            .map(|removal| &removal.name)
-            .chain([name])
-        {
-            for port in cluster
-                .services
-                .get(released)
-                .into_iter()
-                .flat_map(|service| &service.endpoint.ports)
-            {
-                owners
-                    .entry(port.published())
-                    .or_default()
-                    .remove(released.as_str());
-            }
-        }
-        for port in step
-            .spec
-            .endpoint_spec
-            .ports
-            .iter()
-            .filter(|port| port.published_port != 0)
-        {
-            let owners = owners.entry(port.published()).or_default();
-            let conflicts =
-                |mode: PublishMode| [mode, port.publish_mode].contains(&PublishMode::Ingress);
-            if let Some((other, _)) = owners
-                .iter()
-                .find(|(other, mode)| *other != name && conflicts(**mode))
-            {
-                errors.push(format!(
-                    "service {name}: port '{}' is already in use by service '{other}'; publish another one, or first \
-                     take it from that service (--prune removes one that has left the file)",
-                    port.published_port
-                ));
-            }
-            owners.insert(name, port.publish_mode);
-        }
-    }
-    errors
 }

@@ -5,28 +5,41 @@ use std::collections::BTreeSet;
 use shoal_compose::{Stack, StackService};
 use shoal_protocol::docker_api::Service;
 use shoal_protocol::spec::ServiceSpec;
+use shoal_protocol::spec::image_volumes::DATA_OF;
 use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, WAIT};
 use shoal_protocol::spec::schedule::{self, Schedule};
 use shoal_protocol::value::UpdateState;
 use shoal_protocol::{TaskState, labels};
 
 use super::{
-    Action, Plan, RecordChange, Removal, ServiceStep, checks, diff, routes, versions, volumes,
+    Action, Plan, RecordChange, Removal, ServiceStep, checks, diff, handover, routes, versions,
+    volumes,
 };
 use crate::commands::service::split_volume_warnings;
 use crate::commands::stack::belongs;
 use crate::commands::stack::binds::Translation;
 use crate::commands::stack::cluster::Cluster;
+use crate::commands::stack::renames::{self, Renames};
 use crate::commands::stack::rollback_record::{Previous, Record};
 use crate::progress::newest_by_slot;
+
+/// The flags of a deployment that shape its plan.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Options {
+    pub(crate) prunes: bool,
+    pub(crate) migrates: bool,
+}
 
 /// Returns the plan for a stack whose bind mounts are translated, or the reasons why it cannot be deployed.
 pub(crate) fn plan(
     stack: Stack,
     binds: Translation,
-    prunes: bool,
+    renames: &Renames,
+    options: Options,
     cluster: &Cluster,
 ) -> Result<Plan, String> {
+    let departed = renames::departed(&stack, cluster);
+    let listed: Vec<ServiceSpec> = stack.services.iter().map(|it| it.spec.clone()).collect();
     let mut plan = Plan {
         stack: stack.name.clone(),
         notes: binds.remarks.notes,
@@ -48,6 +61,8 @@ pub(crate) fn plan(
     let mut changed = Vec::new();
     for mut service in stack.services {
         versions::resolve(&mut service.spec, &chosen, cluster);
+        let replaced = handover::still_replaced(&service.spec, &listed, cluster);
+        service.spec.set_replaced(replaced);
         let running = cluster.services.get(&service.spec.name);
         let old = running.map(|running| &running.spec);
         if schedule::is_changed(&service.spec, old) {
@@ -62,6 +77,7 @@ pub(crate) fn plan(
         plan.warnings
             .extend(constraint_warning(&service.spec, cluster));
         let mut step = service_step(service, running, cluster);
+        plan.notes.extend(note_rename(&mut step, renames));
         if step.action != Action::Keep {
             changed.push(Previous {
                 name: step.spec.name.clone(),
@@ -76,32 +92,42 @@ pub(crate) fn plan(
         plan.services.push(step);
     }
 
-    let kept: BTreeSet<&String> = plan
-        .services
-        .iter()
-        .map(|step| &step.spec.name)
-        .chain(&stack.inactive.services)
-        .collect();
-    for service in cluster
-        .services_of(&stack.name)
-        .filter(|service| prunes && !kept.contains(&service.spec.name))
-    {
-        let name = service.spec.name.clone();
-        plan.pruned.push(Removal {
-            kind: "service",
-            name: name.clone(),
-            id: service.id.clone(),
-        });
-        let ends = service.spec.mode.is_job()
-            || final_states(service, cluster).contains(&TaskState::Complete);
-        let runs_once = ends && service.schedule().is_none();
-        changed.push(Previous {
-            name,
-            spec: Some(last_good_spec(service).clone()),
-            runs_once,
-        });
+    let mut staying: Vec<&ServiceSpec> = Vec::new();
+    for service in &departed {
+        if options.prunes {
+            plan.pruned.push(Removal {
+                kind: "service",
+                name: service.spec.name.clone(),
+                id: service.id.clone(),
+            });
+            changed.push(before_removal(service, cluster));
+        } else {
+            plan.departed.push(service.spec.name.clone());
+            staying.push(&service.spec);
+        }
     }
+
     checks::remove_replaced_first(&mut plan, cluster);
+    handover::order(&mut plan, &staying, cluster)?;
+    if options.migrates {
+        stop_former_names(&mut plan, &staying);
+    }
+    for spec in &staying {
+        if plan
+            .services
+            .iter()
+            .any(|step| step.stops.contains(&spec.name))
+        {
+            changed.push(Previous {
+                name: spec.name.clone(),
+                spec: Some((*spec).clone()),
+                runs_once: false,
+            });
+        }
+    }
+    handover::name_departed(&mut plan, &staying, cluster);
+    handover::name_abandoned_data(&mut plan, cluster);
+
     routes::release_first(&mut plan, cluster);
     checks::check(&plan, cluster)?;
     volumes::check_external(&plan, cluster)?;
@@ -124,6 +150,46 @@ pub(crate) fn plan(
     plan.unused_files =
         versions::unused(&stack.name, &chosen, needed.chain(record.specs()), cluster);
     Ok(plan)
+}
+
+/// Links the step of a renamed service to its former name. Returns a note if it inherits volumes.
+fn note_rename(step: &mut ServiceStep, renames: &Renames) -> Option<String> {
+    let name = &step.spec.name;
+    let former = renames.former.get(name)?;
+    step.renamed_from.clone_from(former);
+    step.could_inherit = renames.could_inherit.contains(name);
+
+    let inherits = renames.inherit.contains(name);
+    inherits.then(|| format!("{name} takes over the volumes of {former}"))
+}
+
+/// Stops each renamed service that stays, as its data may be copied.
+fn stop_former_names(plan: &mut Plan, staying: &[&ServiceSpec]) {
+    for former in staying {
+        let mut steps = plan.services.iter();
+        if let Some(index) = steps.position(|step| step.renamed_from == former.name) {
+            handover::stop_first(plan, index, former);
+        }
+    }
+}
+
+/// Returns what a rollback needs to create a pruned service again. The new one has another identifier, so it is told
+/// whose image volumes to mount.
+fn before_removal(service: &Service, cluster: &Cluster) -> Previous {
+    let name = service.spec.name.clone();
+    let mut spec = last_good_spec(service).clone();
+    if renames::has_image_volumes(&name, cluster) {
+        let owner = renames::owner(&service.spec, cluster);
+        spec.labels.insert(DATA_OF.to_owned(), owner.to_string());
+    }
+
+    let ends =
+        service.spec.mode.is_job() || final_states(service, cluster).contains(&TaskState::Complete);
+    Previous {
+        name,
+        spec: Some(spec),
+        runs_once: ends && service.schedule().is_none(),
+    }
 }
 
 /// Plans the networks that do not exist. A network cannot be changed, so the others stay as they are.

@@ -3,7 +3,8 @@
 use shoal_protocol::spec::ServiceSpec;
 
 use super::{
-    Action, Plan, RecordChange, Removal, ServiceStep, checks, diff, routes, versions, volumes,
+    Action, Plan, RecordChange, Removal, ServiceStep, checks, diff, handover, routes, versions,
+    volumes,
 };
 use crate::commands::stack::belongs;
 use crate::commands::stack::cluster::Cluster;
@@ -56,9 +57,11 @@ pub(crate) fn plan(stack: &str, record: Record, cluster: &Cluster) -> Result<Pla
         });
     }
     checks::remove_replaced_first(&mut plan, cluster);
+    handover::order(&mut plan, &[], cluster)?;
     routes::release_first(&mut plan, cluster);
     checks::check(&plan, cluster)?;
     volumes::warn(&mut plan, cluster);
+    handover::name_abandoned_data(&mut plan, cluster);
     Ok(plan)
 }
 

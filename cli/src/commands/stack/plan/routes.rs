@@ -1,13 +1,9 @@
-//! Moves and checks the HTTP routes of a plan, so that a deployment does not fail halfway.
+//! Moves HTTP routes between the services of a plan, so that a deployment does not fail halfway.
 
-use std::collections::BTreeMap;
-
-use shoal_compose::NAMESPACE_LABEL;
-use shoal_protocol::Kind;
 use shoal_protocol::http::{HTTP_PORT, HTTPS_PORT, labels};
 use shoal_protocol::spec::{PublishedPort, ServiceSpec};
 
-use super::{Action, Plan};
+use super::Plan;
 use crate::commands::stack::cluster::Cluster;
 use crate::flags::http;
 
@@ -48,10 +44,7 @@ pub(super) fn release_first(plan: &mut Plan, cluster: &Cluster) {
             http::change(&mut former.labels, &taken, &[])
                 .expect("these names are among its routes");
             taker.takes_routes_of.push(former.clone());
-            // That write replaces the spec to which the daemon would go back.
-            if step.action == Action::Rollback {
-                step.action = Action::Update;
-            }
+            step.give_up_previous_spec();
         }
     }
 }
@@ -62,67 +55,4 @@ pub(super) fn ports(spec: &ServiceSpec) -> impl Iterator<Item = PublishedPort> {
         .take(1)
         .flat_map(|_| [HTTP_PORT, HTTPS_PORT])
         .map(PublishedPort::tcp)
-}
-
-/// Follows the owners of routes through the steps, and returns the reasons for which the daemon would refuse one.
-pub(super) fn check(plan: &Plan, cluster: &Cluster) -> Vec<String> {
-    let running = cluster
-        .services
-        .iter()
-        .flat_map(|(name, it)| claims(&it.spec).map(move |route| (route, name)));
-    let mut owners: BTreeMap<String, &String> = running.collect();
-    let mut errors = Vec::new();
-    for step in &plan.services {
-        let ServiceSpec { name, labels, .. } = &step.spec;
-        owners.retain(|_, owner| step.replaces.iter().all(|removal| removal.name != **owner));
-        for former in &step.takes_routes_of {
-            owners.retain(|route, owner| {
-                **owner != former.name || claims(former).any(|kept| kept == *route)
-            });
-        }
-        if cluster
-            .spec(name)
-            .is_some_and(|before| labels::of_routes(&before.labels).eq(labels::of_routes(labels)))
-        {
-            continue;
-        }
-        errors.extend(
-            check_labels(&step.spec, plan, cluster)
-                .err()
-                .map(|error| format!("service {name}: {error}")),
-        );
-        owners.retain(|_, owner| *owner != name);
-        for route in claims(&step.spec) {
-            if let Some(other) = owners.insert(route.clone(), name) {
-                let stack = cluster
-                    .spec(other)
-                    .and_then(|spec| spec.labels.get(NAMESPACE_LABEL));
-                let remedy = match stack.filter(|stack| **stack != plan.stack) {
-                    Some(stack) => format!("if you mean to update its stack, run 'shoal stack deploy {stack}'; otherwise choose another route"),
-                    None => "first take it from that service (--prune removes one that has left the file)".to_owned(),
-                };
-                errors.push(format!(
-                    "service {name}: {route} is in use by service {other}; {remedy}"
-                ));
-            }
-        }
-    }
-    errors
-}
-
-fn check_labels(spec: &ServiceSpec, plan: &Plan, cluster: &Cluster) -> Result<(), String> {
-    labels::parse(&spec.labels).map_err(|error| error.to_string())?;
-    let is_new = |name: &str| {
-        plan.new_files
-            .iter()
-            .any(|(kind, body)| *kind == Kind::Secret && body.name == name)
-    };
-    match labels::secrets(&spec.labels)
-        .find(|name| !is_new(name) && cluster.file(Kind::Secret, name).is_none())
-    {
-        Some(name) => Err(format!(
-            "secret not found: {name}; define it under the top-level secrets, or create it"
-        )),
-        None => Ok(()),
-    }
 }

@@ -72,20 +72,9 @@ fn a_plan_names_only_what_changes_in_the_order_of_its_steps() {
 }
 
 #[test]
-fn what_the_daemon_would_refuse_is_refused_by_the_plan() {
+fn a_mistake_in_the_file_is_refused_with_its_remedy() {
     let web = "web: {image: i, ports: ['80:80']}";
-    let subnet = "{ipam: {config: [{subnet: 10.9.0.0/24}]}}";
     for (service, rest, want) in [
-        (
-            "a: {image: i, ports: ['80:81']}",
-            "",
-            "port '80' is already in use by service 's_web'",
-        ),
-        (
-            "a: {image: i, ports: ['81:80']}, b: {image: i, ports: ['81:80']}",
-            "",
-            "in use by service 's_a'",
-        ),
         (
             "a: {image: i, deploy: {mode: global}}",
             "",
@@ -110,11 +99,6 @@ fn what_the_daemon_would_refuse_is_refused_by_the_plan() {
             "a: {image: i, networks: [k]}",
             "networks: {k: {external: true}}",
             "could not be found",
-        ),
-        (
-            "a: {image: i, networks: [k, l]}",
-            &format!("networks: {{k: {subnet}, l: {subnet}}}"),
-            "overlaps",
         ),
         ("other: {image: i}", "", "exists outside of the stack"),
     ] {
@@ -297,16 +281,11 @@ fn a_label_of_shoal_works_or_the_plan_says_why_not() {
         warnings.contains("did you mean shoal.standby?"),
         "{warnings}"
     );
-    for (label, want) in [
-        ("shoal.schedule=@daily", "only a job can have a schedule"),
-        (
-            "shoal.on-node-loss=promote",
-            "add the label shoal.standby=1m in the stack's file",
-        ),
-    ] {
-        let refusal = plan(label).unwrap_err();
-        assert!(refusal.contains(want), "{refusal}");
-    }
+    let refusal = plan("shoal.schedule=@daily").unwrap_err();
+    assert!(
+        refusal.contains("only a job can have a schedule"),
+        "{refusal}"
+    );
 }
 
 #[test]

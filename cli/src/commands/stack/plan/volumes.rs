@@ -2,18 +2,16 @@
 
 use std::collections::BTreeSet;
 
-use shoal_protocol::spec::{LABEL_STACK, Mount, ServiceSpec, volume_sharing};
+use shoal_protocol::spec::ServiceSpec;
 
-use super::{Action, Plan};
+use super::Plan;
 use crate::commands::stack::cluster::Cluster;
 
 /// Returns the volumes of a service that its file declares as external: they alone lack the label of the stack.
 pub(in crate::commands::stack) fn external(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
-    let is_own = |mount: &Mount| {
-        let options = mount.volume_options.as_ref();
-        options.is_some_and(|options| options.labels.contains_key(LABEL_STACK))
-    };
-    let mounts = spec.common_mounts().filter(move |mount| !is_own(mount));
+    let mounts = spec
+        .common_mounts()
+        .filter(|mount| mount.owning_stack().is_none());
     mounts.map(|mount| mount.source.as_str())
 }
 
@@ -53,27 +51,6 @@ pub(super) fn check_external(plan: &Plan, cluster: &Cluster) -> Result<(), Strin
     Err(Vec::from_iter(missing.into_iter().map(error)).join("\n"))
 }
 
-/// Returns an error for each service that would begin to write to a volume of another stack.
-pub(super) fn of_other_stacks(plan: &Plan, cluster: &Cluster) -> Vec<String> {
-    let deployed = Vec::from_iter(cluster.services.values().map(|service| &service.spec));
-    let mut errors = Vec::new();
-    for step in plan
-        .services
-        .iter()
-        .filter(|step| step.action != Action::Keep)
-    {
-        let may_meet = |other: &ServiceSpec| {
-            let theirs = cluster.eligible_nodes(other);
-            let own = cluster.eligible_nodes(&step.spec);
-            own.iter().any(|node| theirs.contains(node))
-        };
-        if let Err(error) = volume_sharing::check_ownership(&step.spec, &deployed, may_meet) {
-            errors.push(format!("service {}: {error}", step.spec.name));
-        }
-    }
-    errors
-}
-
 /// Warns of each service that will wait for its data, and of each that loses its standby. One that was given by
 /// `service update` is not in the file.
 pub(super) fn warn(plan: &mut Plan, cluster: &Cluster) {
@@ -105,7 +82,6 @@ mod tests {
     use shoal_protocol::Level;
     use shoal_protocol::docker_api::{KnownVolume, NodeVolumes};
 
-    use super::*;
     use crate::commands::stack::testing::Fixture;
 
     fn file(volume: &str) -> String {
@@ -153,24 +129,5 @@ mod tests {
         let again = fixture.plan(file).unwrap();
         assert!(again.storage.is_empty());
         assert!(again.warnings.concat().contains("node n2 is down"));
-    }
-
-    #[test]
-    fn the_volume_of_another_stack_is_refused_unless_it_is_external() {
-        let mut fixture = Fixture::new();
-        fixture.deploy(&file("{name: db}"));
-        let mut other = fixture.cluster.services.remove("s_db").unwrap();
-        other.spec.name = "live_db".to_owned();
-        let mount = &mut other.spec.task_template.container_spec.mounts[0];
-        let volume_labels = &mut mount.volume_options.as_mut().unwrap().labels;
-        for labels in [volume_labels, &mut other.spec.labels] {
-            labels.insert(LABEL_STACK.to_owned(), "live".to_owned());
-        }
-        fixture.cluster.services.insert("live_db".to_owned(), other);
-
-        let error = fixture.plan(&file("{name: db}")).unwrap_err();
-        assert!(error.contains("service live_db in stack live"), "{error}");
-        fixture.plan(&file("{name: db, external: true}")).unwrap();
-        fixture.plan(&file("{}")).unwrap();
     }
 }

@@ -1,7 +1,7 @@
 //! The routes that list, create, remove, back up and restore volumes on any node. A manager forwards a request to the
 //! named node. A worker serves only its own volumes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use axum::body::Body;
@@ -14,7 +14,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde::Deserialize;
 use shoal_containers::driver::volumes::{VolumeInfo, VolumeSettings};
 use shoal_protocol::NodeId;
-use shoal_protocol::docker_api::{KnownVolume, NodeVolume, NodeVolumes};
+use shoal_protocol::docker_api::{CopySource, KnownVolume, NodeVolume, NodeVolumes};
 use shoal_protocol::spec::mount::COPY_SUFFIX;
 use shoal_protocol::token::Role;
 use shoal_volumes::copy_name;
@@ -106,12 +106,37 @@ pub(super) async fn create(State(api): State<Api>, body: String) -> Result<Statu
     Ok(StatusCode::CREATED)
 }
 
-/// `DELETE /shoal/volumes/{name}?node=NODE`.
+/// `DELETE /shoal/volumes/{name}?node=NODE`. The containers that the history of tasks keeps do not hold a volume.
 pub(super) async fn remove(
     State(api): State<Api>,
     Path(name): Path<String>,
 ) -> Result<StatusCode, ApiError> {
+    let mut users = api.backend.volumes().await?.volume_users().await?;
+    users.retain(|user| user.volumes.contains(&name));
+
+    // A service that mounts the volume may be between two tasks.
+    let is_history = users
+        .iter()
+        .all(|user| user.has_ended && user.task.is_some());
+    if !users.is_empty() && is_history && !api.is_mounted(&name).await? {
+        for task in users.iter().filter_map(|user| user.task) {
+            tracing::info!(volume = name, %task, "removing the container of an ended task to free its volume");
+            api.backend.remove_container(task).await?;
+        }
+    }
     remove_local(&api, &name, false).await
+}
+
+/// `POST /shoal/volumes/{name}/clone?node=NODE`: creates a volume with a copy of another volume or of a directory of its
+/// node. Responds with the progress as a move does.
+pub(super) async fn clone(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    body: String,
+) -> Result<Response, ApiError> {
+    let source: CopySource = query::json_body(&body)?;
+    let moves = api.backend.volume_moves().await?;
+    Ok(progress_response(moves.clone_files(&name, &source).await?))
 }
 
 /// `POST /shoal/volumes/{name}/copy?node=NODE`: copies a volume within its node for a backup. Its containers are
@@ -198,6 +223,9 @@ impl Api {
         let volumes = self.backend.volumes().await?;
         let found = volumes.volumes(sizes).await?;
         let users = volumes.volume_users().await?;
+        let names = found.iter().map(|volume| volume.name.clone()).collect();
+        let protected = self.protected_volumes(names).await?;
+
         let stored_name = |name: &str| {
             name.strip_suffix(COPY_SUFFIX)
                 .map_or_else(|| name.to_owned(), copy_name)
@@ -211,6 +239,7 @@ impl Api {
                     _ => user.name.clone(),
                 })
                 .collect(),
+            is_protected: protected.contains(&volume.name),
             name: volume.name,
             labels: volume.settings.labels,
             options: volume.settings.options,
@@ -242,6 +271,32 @@ impl Api {
             volumes,
             ..NodeVolumes::default()
         })
+    }
+
+    /// Returns those of this node's volumes that `prune` has to keep.
+    pub(crate) async fn protected_volumes(
+        &self,
+        names: Vec<String>,
+    ) -> Result<BTreeSet<String>, ApiError> {
+        // A node in no cluster has no services. One that has not heard from its managers may have any.
+        let Ok(moves) = self.backend.volume_moves().await else {
+            return Ok(BTreeSet::new());
+        };
+        let (needed, others): (Vec<String>, Vec<String>) =
+            names.into_iter().partition(|name| moves.is_needed(name));
+
+        let mut protected = self.backend.protected_volumes(others).await?;
+        protected.extend(needed);
+        Ok(protected)
+    }
+
+    /// Returns true if an existing service would mount this node's volume.
+    async fn is_mounted(&self, name: &str) -> Result<bool, ApiError> {
+        let me = self.backend.snapshot(SnapshotQuery::default()).await?.me;
+        let known = self.backend.known_volumes().await?;
+        Ok(known.iter().any(|volume| {
+            volume.name == name && volume.node_id == me.to_string() && !volume.mounted_by.is_empty()
+        }))
     }
 
     /// Returns this node's identifier. Fails if it is a worker.

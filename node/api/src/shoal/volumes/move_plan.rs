@@ -7,6 +7,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
+use shoal_control::data::FIRST_SLOT;
 use shoal_control::volumes::promotion;
 use shoal_control::{orchestrator, scheduler};
 use shoal_protocol::docker_api::{NodeVolume, NodeVolumes};
@@ -91,6 +92,8 @@ struct MovePlanner {
     to: NodeView,
     /// Names of the volumes of each node that answered, by the node's identifier.
     volumes: BTreeMap<String, BTreeSet<String>>,
+    /// Names of the volumes that the first slot of each service keeps for its image.
+    image_volumes: BTreeMap<ServiceId, BTreeSet<String>>,
 }
 
 impl MovePlanner {
@@ -130,6 +133,7 @@ impl MovePlanner {
             snapshot: api.backend.snapshot(want).await?,
             to,
             volumes: volumes.map(names).collect(),
+            image_volumes: api.backend.image_volumes().await?,
         })
     }
 
@@ -255,7 +259,16 @@ impl MovePlanner {
             task_name: format!("{}.{}.{}", service.spec.name, task.slot, task.task.id),
             ..template_context(service, task.slot, node)
         };
-        Some(volume_names(&template.container_spec.mounts, &context))
+        let mut names = volume_names(&template.container_spec.mounts, &context);
+        names.extend(self.image_volumes_of(task.service, task.slot));
+        Some(names)
+    }
+
+    fn image_volumes_of(&self, service: ServiceId, slot: SlotName) -> BTreeSet<String> {
+        match self.image_volumes.get(&service) {
+            Some(names) if slot == FIRST_SLOT => names.clone(),
+            Some(_) | None => BTreeSet::new(),
+        }
     }
 
     /// Fails unless one more task of each service can be scheduled on the destination. Its current tasks count against
@@ -345,8 +358,11 @@ impl MovePlanner {
                 .filter(|task| task.service == service.id)
                 .map(|task| task.slot);
             let mounts = &service.spec.task_template.container_spec.mounts;
-            let names =
-                |slot: SlotName| volume_names(mounts, &template_context(service, slot, node));
+            let names = |slot: SlotName| {
+                let mut names = volume_names(mounts, &template_context(service, slot, node));
+                names.extend(self.image_volumes_of(service.id, slot));
+                names
+            };
             slots
                 .chain([SlotName::Replica(1)])
                 .collect::<BTreeSet<_>>()

@@ -68,6 +68,12 @@ pub(super) async fn promote(
         return Err(ApiError::new(StatusCode::CONFLICT, text));
     }
     if !request.dry_run {
+        if !promotion.empty.is_empty() {
+            let (snapshot, to) = api.node(&promotion.to_id).await?;
+            for volume in &promotion.empty {
+                api.create_volume_on(snapshot.me, to.id, volume).await?;
+            }
+        }
         api.write_promotion(wanted).await?;
     }
     Ok(Json(promotion))

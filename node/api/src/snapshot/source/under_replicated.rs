@@ -293,6 +293,7 @@ mod tests {
                     address: None,
                     networks: Default::default(),
                     keeps_data: false,
+                    unnamed_volumes: None,
                 };
                 put(Key::TaskStatus(NODE, id), NODE, Value::TaskReport(report));
             }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use shoal_control::data::usage::Usage;
 use shoal_protocol::spec::image_volumes;
 use shoal_protocol::spec::node_loss::{TIMEOUT_WITH_DATA, has_policy};
 use shoal_protocol::spec::{ModeKind, OnNodeLoss, ServiceSpec};
@@ -111,14 +112,15 @@ impl Source<'_> {
 
     /// Names the volumes that services keep for their image, and would leave behind with their node.
     fn image_volumes_note(&self) -> Option<String> {
-        let services = self.store.services();
-        let services: BTreeSet<String> = services.map(|(id, ..)| id.short()).collect();
+        let usage = Usage::new(self.store);
         let mut kept = Vec::new();
         for node in self.store.listed() {
             let status = self.store.node_status(node);
             for volume in status.iter().flat_map(|status| status.volumes.keys()) {
-                let is_kept = image_volumes::keeper(volume).is_some_and(|id| services.contains(id));
-                if is_kept && self.store.volume(volume).is_none() {
+                if image_volumes::keeper(volume).is_some()
+                    && self.store.volume(volume).is_none()
+                    && !usage.services(node, volume).is_empty()
+                {
                     kept.push(format!("{volume} on {}", self.hostname(node)));
                 }
             }
@@ -133,7 +135,7 @@ impl Source<'_> {
         (!kept.is_empty()).then(|| {
             format!(
                 "only their images declare these volumes, so their services start without them on another node: \
-                 {}{more}; if one holds data, mount it under 'volumes:' in the stack's file, as an external volume",
+                 {}{more}; if one holds data, mount a named volume there and deploy with --migrate-data",
                 kept.join(", ")
             )
         })

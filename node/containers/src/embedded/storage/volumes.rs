@@ -6,7 +6,7 @@ use std::time::UNIX_EPOCH;
 use std::{fs, io};
 
 use async_trait::async_trait;
-use shoal_fs::{discard, is_corrupt};
+use shoal_fs::discard;
 use shoal_protocol::spec::mount::validate_volume_name;
 
 use super::Storage;
@@ -225,15 +225,21 @@ fn list_volumes(directory: &Path, sizes: bool) -> io::Result<Vec<VolumeInfo>> {
             continue;
         };
         let volume = VolumeDir(entry.path());
-        let record = volume.record().or_else(|error| match is_corrupt(&error) {
-            true => Ok(Some(VolumeRecord::default())), // so that it can be removed
-            false => Err(error),
-        });
+        let record = match volume.record() {
+            Ok(record) => record,
+            // An operator may leave an archive or a note among the volumes.
+            Err(error) if error.kind() == io::ErrorKind::NotADirectory => None,
+            // One volume must not fail the listing. It is still listed, or it would count as removed.
+            Err(error) => {
+                tracing::debug!(volume = name, %error, "failed to read the settings of a volume");
+                Some(VolumeRecord::default())
+            }
+        };
         let Some(VolumeRecord {
             labels,
             created,
             options,
-        }) = record?
+        }) = record
         else {
             continue;
         };

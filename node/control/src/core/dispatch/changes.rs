@@ -40,6 +40,7 @@ impl Control {
         }
         if changed.contains(&Key::LEVEL) {
             self.publish_status(); // earlier versions do not know all of its fields
+            self.tasks.report_again();
             self.topology.mark_members();
         }
         // The paths of packets depend on the members, the level and the key generation.

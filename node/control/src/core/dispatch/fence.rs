@@ -47,6 +47,7 @@ impl Control {
     ///
     /// This does not wait for the managers: a primary and its standby go on without them, also after a restart.
     pub(super) fn run_fence(&mut self, now: Time) {
+        self.note_expired_leases(now);
         self.fencing.grantor.set_voters(self.voting_set(), now);
         if self.fencing.is_stale {
             self.fencing
@@ -80,6 +81,13 @@ impl Control {
         if leases != self.fencing.sent {
             self.fencing.sent.clone_from(&leases);
             self.outbox.push(Action::VolumeLeases(leases));
+        }
+    }
+
+    /// Tells the agent if the watchdog has reason to kill writers now.
+    pub(in crate::core) fn note_expired_leases(&mut self, now: Time) {
+        if self.fencing.sent.has_expired(now) {
+            self.tasks.note_expired_lease(now);
         }
     }
 

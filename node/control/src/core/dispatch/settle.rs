@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use shoal_protocol::lease::{LeaseId, VoterSet};
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::value::Value;
-use shoal_protocol::{Key, NodeId, Now};
+use shoal_protocol::{Key, Level, NodeId, Now};
 use tracing::debug;
 
 use crate::core::Control;
@@ -491,7 +491,10 @@ impl Control {
                     self.outbox.push(Action::Driver { task, call });
                 }
                 AgentAction::Adopt(task) => self.outbox.push(Action::Adopt { task }),
-                AgentAction::Report(task, report) => {
+                AgentAction::Report(task, mut report) => {
+                    if self.replica.store().level() < Level::MOUNTED_DATA {
+                        report.unnamed_volumes = None;
+                    }
                     debug!(task = %task.short(), state = ?report.state, error = report.error, "task reported");
                     self.write_local_record(
                         Key::TaskStatus(self.me, task),

@@ -71,6 +71,9 @@ impl LocalStatus {
         if level < Level::FRONT_DOORS {
             status.failing_tasks.clear();
         }
+        if level < Level::MOUNTED_DATA {
+            status.oversized_copies.clear();
+        }
         if level >= Level::CONTINUITY {
             status.quorum_since = strays.quorum_since();
             status.strays = strays.proven();

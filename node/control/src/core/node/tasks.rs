@@ -117,6 +117,11 @@ impl Tasks {
         self.agent.handle_report(task, report, now);
     }
 
+    /// See [`Agent::note_expired_lease`].
+    pub(crate) fn note_expired_lease(&mut self, now: Time) {
+        self.agent.note_expired_lease(now);
+    }
+
     pub(crate) fn handle_timeout(&mut self, now: Now) {
         self.agent.handle_timeout(now);
         self.is_stale |= self.attachments.expire(now.time);
@@ -174,7 +179,8 @@ impl Tasks {
         attached
     }
 
-    /// Republishes all task reports, because the earlier ones lost against those of a forgotten start.
+    /// Republishes all task reports, because the earlier ones lost against those of a forgotten start, or lack the
+    /// fields of a new level.
     pub(crate) fn report_again(&mut self) {
         self.agent.report_again();
     }
@@ -281,6 +287,7 @@ fn annotations(
             name: spec.name.clone(),
             labels: spec.labels.clone(),
             routed_ports: routed_ports(service, spec, task, store),
+            sharing: spec.sharing(),
         }),
         _ => Err(match store.unreadable(&Key::Service(service)) {
             Some(error) => {

@@ -6,15 +6,33 @@
 use std::collections::BTreeSet;
 
 use shoal_protocol::record::SlotName;
-use shoal_protocol::spec::mount::MountKind;
+use shoal_protocol::spec::data::Storage;
+use shoal_protocol::spec::image_volumes::Owner;
 use shoal_protocol::spec::templates::volume_names;
-use shoal_protocol::spec::{ModeKind, Mount, OnNodeLoss, image_volumes};
+use shoal_protocol::spec::{ModeKind, OnNodeLoss};
 use shoal_protocol::value::Slot;
 use shoal_protocol::{NodeId, TaskState};
 
 use super::Reconciler;
-use crate::orchestrator::template_of;
-use crate::scheduler::Node;
+use crate::data::FIRST_SLOT;
+use crate::data::writers::{self, Observed};
+use crate::orchestrator::{Desired, Input, template_of};
+use crate::scheduler::{Cluster, Node};
+
+/// Returns true if the data of a service allow only one task of each slot at a time.
+pub(super) fn needs_stop_first(input: &Input<'_>, desired: &Desired, cluster: &Cluster) -> bool {
+    let spec = &desired.spec;
+    let tasks = input.slots.values().flat_map(|slot| &slot.tasks);
+    let mut reports = tasks.filter_map(|task| (input.report)(task.node?, task.id));
+    let mut volumes = cluster.nodes.values().flat_map(|node| node.volumes.keys());
+    let owner = Owner::of_slot(input.service, &spec.name, &spec.labels, FIRST_SLOT);
+
+    let observed = Observed {
+        keeps_data: reports.any(|report| report.keeps_data),
+        has_image_volumes: owner.is_some_and(|owner| volumes.any(|volume| owner.has(volume))),
+    };
+    writers::needs_stop_first(spec, observed)
+}
 
 impl Reconciler<'_, '_> {
     /// Updates the home of a slot from the report of its newest task that has started.
@@ -80,19 +98,25 @@ impl Reconciler<'_, '_> {
         name: SlotName,
         slot: &Slot,
     ) -> Result<Option<NodeId>, String> {
-        if !image_volumes::are_kept(&self.desired.spec.labels, name) {
+        let Some(owner) = self.image_owner(name) else {
             return Ok(None);
-        }
-        let service = self.input.service.short();
-        let is_kept = |volume: &String| image_volumes::keeper(volume) == Some(&service);
+        };
+        let has_volumes = |node: &Node| node.volumes.keys().any(|volume| owner.has(volume));
+
+        // If the last node is up and lacks them, they were moved. If it is lost, older ones elsewhere do not count.
         let last = slot.tasks.iter().find_map(|task| task.node);
+        let is_bound_to_last = last.is_some_and(|last| {
+            let node = self.cluster.nodes.get(&last);
+            node.is_none_or(|node| !node.ready || has_volumes(node))
+        });
         let mut nodes = self.cluster.nodes.iter();
-        let Some((&id, node)) = nodes.find(|(id, node)| {
-            last.is_none_or(|last| last == **id) && node.volumes.keys().any(is_kept)
-        }) else {
+        let Some((&id, node)) =
+            nodes.find(|(id, node)| has_volumes(node) && (!is_bound_to_last || last == Some(**id)))
+        else {
             return Ok(None);
         };
 
+        let id = self.image_volumes_target(name, id).unwrap_or(id);
         if !node.ready && !node.failed {
             return Err(format!(
                 "waiting for node {}, which has the volumes of its image and is restarting",
@@ -106,14 +130,29 @@ impl Reconciler<'_, '_> {
             .then_some(id))
     }
 
-    fn written_mounts(&self) -> impl Iterator<Item = &Mount> {
-        let mounts = &self.desired.spec.task_template.container_spec.mounts;
-        mounts.iter().filter(|mount| !mount.read_only)
+    fn image_owner(&self, slot: SlotName) -> Option<Owner> {
+        let spec = &self.desired.spec;
+        Owner::of_slot(self.input.service, &spec.name, &spec.labels, slot)
+    }
+
+    /// Returns the destination of a copy of the volumes that a slot keeps for its image on a live node.
+    pub(super) fn image_volumes_target(&self, slot: SlotName, id: NodeId) -> Option<NodeId> {
+        let node = self.cluster.nodes.get(&id).filter(|node| node.ready)?;
+        let owner = self.image_owner(slot)?;
+        let mut volumes = node.volumes.iter();
+        volumes.find_map(|(name, to)| to.filter(|_| owner.has(name)))
     }
 
     /// Returns the volumes whose data no other replica has. A name that depends on the node means one for each node.
     fn own_volumes(&self, name: SlotName) -> BTreeSet<String> {
-        let mounts: Vec<Mount> = self.written_mounts().cloned().collect();
+        let mut mounts = self
+            .desired
+            .spec
+            .task_template
+            .container_spec
+            .mounts
+            .clone();
+        mounts.retain(|mount| mount.data().is_some());
         let names = |slot: SlotName, id: NodeId| {
             let node = Node {
                 hostname: id.to_string(),
@@ -131,15 +170,20 @@ impl Reconciler<'_, '_> {
 
     /// Returns the directories that the only replica of a service writes to. A service with a policy of its own has
     /// said what they are: `wait` is for storage that several nodes share.
-    fn own_directories(&self) -> Vec<&str> {
+    fn own_directories(&self) -> Vec<String> {
         let is_single = self.desired.spec.tasks_at_once() == Some(1);
         if !is_single || self.on_node_loss != OnNodeLoss::WaitForData {
             return Vec::new();
         }
-        self.written_mounts()
-            .filter(|mount| mount.kind == MountKind::Bind && !mount.source.ends_with(".sock"))
-            .map(|mount| mount.source.as_str())
-            .collect()
+        let paths = self
+            .desired
+            .spec
+            .data_mounts()
+            .filter_map(|mount| match mount.storage {
+                Storage::HostPath(path) => Some(path),
+                Storage::Volume(_) => None,
+            });
+        paths.collect()
     }
 
     /// Returns true if a user has changed the constraints of the service, so that they rule out its home.

@@ -16,6 +16,7 @@ use shoal_protocol::spec::templates::{TaskContext, volume_names};
 use shoal_protocol::value::{Slot, SlotTask};
 
 use super::Reconciler;
+use crate::data::FIRST_SLOT;
 use crate::orchestrator::{occupies, task_context, template_of};
 use crate::scheduler::{Cluster, Node};
 
@@ -378,7 +379,7 @@ impl Reconciler<'_, '_> {
     /// that task, too. `on` is the task's node, or `None` if the scheduler may choose any.
     pub(super) fn wait_for_backup(&self, slot: SlotName, on: Option<NodeId>) -> Result<(), String> {
         let mounts = &self.desired.spec.task_template.container_spec.mounts;
-        if !mounts.iter().any(Mount::is_local_volume) {
+        if !mounts.iter().any(Mount::is_local_volume) && slot != FIRST_SLOT {
             return Ok(());
         }
         let is_copied = |(id, node): &(&NodeId, &Node)| {
@@ -400,7 +401,8 @@ impl Reconciler<'_, '_> {
     fn copy_target(&self, mounts: &[Mount], slot: SlotName, id: NodeId) -> Option<NodeId> {
         let node = self.cluster.nodes.get(&id)?;
         let names = volume_names(mounts, &self.context(slot, id, node));
-        names.iter().find_map(|name| *node.volumes.get(name)?)
+        let named = names.iter().find_map(|name| *node.volumes.get(name)?);
+        named.or_else(|| self.image_volumes_target(slot, id))
     }
 
     pub(super) fn context(&self, slot: SlotName, id: NodeId, node: &Node) -> TaskContext {

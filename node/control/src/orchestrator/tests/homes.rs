@@ -1,5 +1,7 @@
 //! Data without a record: directories of a node, and volumes that are named after their slot.
 
+use shoal_protocol::spec::image_volumes::Owner;
+
 use super::locality::with_volume;
 use super::node_loss::with_label;
 use super::*;
@@ -109,7 +111,7 @@ fn a_replica_with_the_volume_of_any_node_is_replaced_after_its_node_was_removed(
 fn a_task_goes_to_the_volumes_of_its_image_but_leaves_their_dead_node() {
     let mut world = World::new(3, &with_label(0, "a", "shoal.image-volumes", "keep"));
     world.waits_for_data = true;
-    let volume = shoal_protocol::spec::image_volumes::name(SERVICE, "web", "/data");
+    let volume = Owner::of(SERVICE, "web", &BTreeMap::new()).volume("/data");
     world.set_volumes(3, &[&volume]);
     for image in ["a", "b"] {
         world.set(&with_label(1, image, "shoal.image-volumes", "keep"));
@@ -120,4 +122,29 @@ fn a_task_goes_to_the_volumes_of_its_image_but_leaves_their_dead_node() {
     world.set_failed(3, true);
     world.settle();
     assert_eq!(world.nodes_used(), [1]);
+}
+
+#[test]
+fn a_single_writer_is_updated_stop_first_unless_it_is_marked_as_shared() {
+    for (label, overlaps) in [("per-replica", false), ("shared", true)] {
+        let start_first = |image: &str| {
+            let spec = with_label(1, image, "shoal.volumes", label);
+            let mounts = r#""Mounts":[{"Type":"volume","Source":"db","Target":"/data"}],"Image""#;
+            let order = r#""UpdateConfig":{"Order":"start-first"},"Name""#;
+            spec.replace(r#""Image""#, mounts)
+                .replacen(r#""Name""#, order, 1)
+        };
+        let mut world = settled(&start_first("a"));
+
+        world.set(&start_first("b"));
+        world.plan();
+        let tasks = world.current();
+        let running = tasks
+            .iter()
+            .filter(|(_, task)| task.desired == TaskState::Running);
+        assert_eq!(running.count() == 2, overlaps, "{label}");
+
+        world.settle_and_wait(3);
+        assert_eq!(world.images(), ["b"], "{label}");
+    }
 }

@@ -14,6 +14,7 @@ use crate::task::{ContainerPlan, PreStop, Running, ServiceAnnotations};
 mod admission;
 mod random;
 mod restarts;
+mod writers;
 
 fn at(secs: u64) -> Now {
     Now {
@@ -75,6 +76,7 @@ fn wanted(desired: TaskState) -> Assignment {
             name: "web".to_owned(),
             labels: BTreeMap::new(),
             routed_ports: Default::default(),
+            sharing: Default::default(),
         }),
         attachments: Ok(Vec::new()),
         ports: Vec::new(),
@@ -108,6 +110,7 @@ fn running(id: u128) -> Running {
         started: WallTime(1),
         health: None,
         keeps_data: false,
+        unnamed_volumes: None,
     }
 }
 
@@ -363,6 +366,7 @@ fn templates_are_filled_in_for_the_node_or_reject_the_task() {
             name: "web".to_owned(),
             labels,
             routed_ports: Default::default(),
+            sharing: Default::default(),
         });
         Assignment {
             template: Ok(Arc::new(template)),

@@ -17,6 +17,7 @@ fn running() -> Running {
         started: WallTime(4_000_000_000),
         health: None,
         keeps_data: false,
+        unnamed_volumes: None,
     }
 }
 
@@ -229,11 +230,11 @@ fn lifecycle_transitions() {
             (S::Starting, Unknown, Some(Call::Stop)),
         ),
         (
-            "a refused start too",
+            "the container of a refused start is removed, which frees its volumes",
             life(S::Starting, Created, Some(Call::Start)),
             Run,
             Some(rejected()),
-            (S::Starting, Unknown, Some(Call::Stop)),
+            (S::Starting, Unknown, Some(Call::Remove)),
         ),
         (
             "what was left running is stopped and the failure stays",
@@ -830,18 +831,28 @@ fn health_of_what_does_not_run_is_ignored() {
 
 #[test]
 fn a_task_whose_start_failed_ends_with_its_container() {
-    for (report, want) in [
-        (failed(), TaskState::Failed),
-        (rejected(), TaskState::Rejected),
+    for (report, ending, ended, want) in [
+        (
+            failed(),
+            Call::Stop,
+            DriverReport::Stopped,
+            TaskState::Failed,
+        ),
+        (
+            rejected(),
+            Call::Remove,
+            DriverReport::Removed,
+            TaskState::Rejected,
+        ),
     ] {
         let starting = life(TaskState::Starting, Container::Created, Some(Call::Start));
         let (life, call) = step(starting, Goal::Run, Some(report), NOW);
         assert_eq!(
             (life.status.state, call),
-            (TaskState::Starting, Some(Call::Stop)),
+            (TaskState::Starting, Some(ending)),
             "it may run all the same"
         );
-        let (life, _) = step(life, Goal::Stop, Some(DriverReport::Stopped), NOW);
+        let (life, _) = step(life, Goal::Stop, Some(ended), NOW);
         assert_eq!(life.status.state, want);
         assert!(!life.status.error.is_empty());
     }

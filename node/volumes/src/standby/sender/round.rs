@@ -81,7 +81,7 @@ impl Round {
     }
 
     pub(super) fn run(mut self, out: &FrameWriter) -> io::Result<()> {
-        let mut open = OpenFiles(Some(BTreeSet::new()));
+        let mut open = OpenFiles(Some(self.node.host_mappings.inodes()));
         self.send_live_changes(&mut open, out)?;
         let moment = if self.is_unchanged() {
             tracing::debug!(volumes = ?self.names(), "nothing has changed, so the round freezes nothing");

@@ -157,6 +157,23 @@ pub const ENDPOINTS: &[Endpoint] = &[
     node("POST", "/shoal/volumes/{name}/move", |_| {
         body(VOLUMES, json!({"To": "self", "From": "a"}))
     }),
+    node("POST", "/shoal/volumes/{name}/clone", |_| {
+        body(VOLUMES, json!({"Volume": "a"}))
+    }),
+    node("POST", "/shoal/plan", |_| {
+        let spec = json!({"Name": "a", "TaskTemplate": {"ContainerSpec": {"Image": "a"}}});
+        body(
+            NO_NAMES,
+            json!({"Writes": [{"Name": "a", "Spec": spec}], "NewSecrets": ["a"]}),
+        )
+    }),
+    node("POST", "/shoal/plan/nodes", |_| {
+        let spec = json!({"Name": "a", "TaskTemplate": {"ContainerSpec": {"Image": "a"}}});
+        body(
+            NO_NAMES,
+            json!([{"Services": [spec], "Candidates": [["a"]]}]),
+        )
+    }),
     node("GET", "/shoal/paths", |_| {
         query(NO_NAMES, vec![("paths", json!(["/tmp"]))])
     }),

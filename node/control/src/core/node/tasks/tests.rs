@@ -66,6 +66,7 @@ fn a_running_container_keeps_its_address_from_one_that_was_only_created() {
         started: WallTime(0),
         health: None,
         keeps_data: false,
+        unnamed_volumes: None,
     };
     let mut control = single_manager(NodeStatus::default());
     let all = vec![

@@ -297,7 +297,7 @@ fn a_task_waits_until_one_of_a_removed_service_no_longer_writes_to_its_volume() 
     set(&mut agent, &tasks, at(2));
     let started = states(&answer_all_calls(&mut agent, at(2)));
     assert!(started.contains(&(3, TaskState::Running)), "{started:?}");
-    assert!(!started.contains(&(2, TaskState::Preparing)), "{started:?}");
+    assert!(!started.contains(&(2, TaskState::Starting)), "{started:?}");
 
     tasks[0].1.desired = TaskState::Remove;
     set(&mut agent, &tasks, at(3));

@@ -1,0 +1,143 @@
+//! Asks whether the data of a service follow it to new storage, and copies them.
+
+use std::io::{IsTerminal, stderr, stdin};
+
+use shoal_protocol::docker_api::{DataCopy, KnownVolume};
+use shoal_protocol::spec::image_volumes::keeper;
+use tokio::sync::oneshot;
+
+use super::cluster::Cluster;
+use super::plan::Plan;
+use super::plan::review::Question;
+use crate::client::Client;
+use crate::commands::service::warn;
+use crate::commands::volume;
+use crate::error::CliError;
+use crate::prompt;
+
+/// Returns true if a user at a terminal wants the data to be carried over. Fails if the user cancels the deployment.
+pub(super) async fn ask(question: &Question) -> Result<bool, CliError> {
+    if question.changes.is_empty() || !stdin().is_terminal() || !stderr().is_terminal() {
+        return Ok(false);
+    }
+
+    warn(&question.changes);
+    let can_migrate = !question.migratable.is_empty();
+    let text = if can_migrate {
+        format!(
+            "Carry the data of {} over? The old storage is kept. [y]es, [n]o and deploy without them, [C]ancel: ",
+            names(question)
+        )
+    } else {
+        "Deploy anyway? [y/N] ".to_owned()
+    };
+
+    // The lock of the stack is renewed meanwhile. Unlike a blocking task, a thread does not delay the exit after Ctrl-C.
+    let (sender, receiver) = oneshot::channel();
+    std::thread::spawn(move || sender.send(prompt::read_shown(&text)));
+    let answer = match receiver.await {
+        Ok(Ok(answer)) => answer.trim().to_lowercase(),
+        Ok(Err(_)) | Err(_) => String::new(),
+    };
+
+    match answer.as_str() {
+        "y" | "yes" => Ok(can_migrate),
+        "n" | "no" if can_migrate => Ok(false),
+        _ => Err(CliError::Failed(
+            "the deployment was cancelled, and nothing has changed".to_owned(),
+        )),
+    }
+}
+
+/// Fails if a plan would leave data behind, for a user who has asked to carry them over.
+pub(super) fn require_complete(question: &Question) -> Result<(), CliError> {
+    if question.uncopied.is_empty() {
+        return Ok(());
+    }
+    Err(CliError::Failed(format!(
+        "{}\n--migrate-data copies only a whole volume or directory into an unused volume at the same path, so nothing \
+         has changed; deploy without it to leave these data behind",
+        question.uncopied.join("\n")
+    )))
+}
+
+/// Returns the sentence that offers to carry data over, for a plan that does not.
+pub(super) fn offer(plan: &Plan, is_dry_run: bool) -> Option<String> {
+    let names = Some(names(&plan.question)).filter(|names| !names.is_empty())?;
+    let first = if is_dry_run {
+        String::new()
+    } else {
+        format!("run 'shoal stack rollback {}', and ", plan.stack)
+    };
+    Some(format!(
+        "to carry the data of {names} over, {first}deploy with --migrate-data"
+    ))
+}
+
+fn names(question: &Question) -> String {
+    Vec::from_iter(question.migratable.iter().map(String::as_str)).join(", ")
+}
+
+/// Copies data whose writers have stopped. Returns once the managers know the new volume.
+pub(super) async fn copy(client: &Client, copy: &DataCopy, quiet: bool) -> Result<(), CliError> {
+    let name = if copy.replaces {
+        volume::replace::staging_name(client, &copy.volume).await?
+    } else {
+        copy.volume.clone()
+    };
+
+    let path = volume::path(&name, "/clone", &copy.node_id);
+    volume::follow(client, &path, &copy.source, quiet).await?;
+    volume::replace::wait_until_known(client, &name, &copy.node_id).await?;
+
+    if copy.replaces {
+        volume::replace::adopt(client, &name, &copy.node_id).await?;
+    }
+    Ok(())
+}
+
+/// Returns a warning for each volume that a service has lost or gained without its plan saying so. The plan cannot know
+/// which volumes a new image declares.
+pub(super) fn unannounced(plan: &Plan, before: &Cluster, after: &[KnownVolume]) -> Vec<String> {
+    let announced = [plan.warnings.clone(), plan.describe()].concat();
+    let mut warnings = Vec::new();
+    for volume in after {
+        let place = describe(volume);
+        if is_named_in(&announced, volume) {
+            continue;
+        }
+
+        let mut known = before.known_volumes.iter();
+        let earlier = known.find(|it| it.name == volume.name && it.node_id == volume.node_id);
+        let Some(service) = earlier.unwrap_or(volume).mounted_by.first() else {
+            continue;
+        };
+        if plan.services.iter().all(|step| step.spec.name != *service) {
+            continue;
+        }
+
+        let mut mounted = before.volumes_mounted_by(service);
+        let had = mounted.find(|had| !is_named_in(&announced, had));
+        match (earlier, had) {
+            (Some(_), _) if !volume.left_by.is_empty() => warnings.push(format!(
+                "{service} no longer mounts {place}, where its earlier data stay"
+            )),
+            (None, Some(had)) if keeper(&volume.name).is_some() => warnings.push(format!(
+                "{service}: its image declares a new directory for data, which has started empty in {place}; if the \
+                 program now looks there, its earlier data are still in volume {}",
+                had.name
+            )),
+            _ => {}
+        }
+    }
+    warnings
+}
+
+fn describe(volume: &KnownVolume) -> String {
+    format!("volume {} on node {}", volume.name, volume.hostname)
+}
+
+fn is_named_in(lines: &[String], volume: &KnownVolume) -> bool {
+    let place = describe(volume);
+    lines.iter().any(|line| line.contains(&place))
+}

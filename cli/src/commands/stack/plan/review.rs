@@ -1,0 +1,139 @@
+//! Turns a plan into the writes that the daemon reviews, and adds the daemon's answer to the plan.
+
+use std::collections::BTreeSet;
+
+use shoal_protocol::Kind;
+use shoal_protocol::docker_api::{PlanRequest, PlanReview, PlannedService, StorageChange};
+use shoal_protocol::spec::ServiceSpec;
+
+use super::{Action, Plan, handover};
+use crate::commands::stack::cluster::Cluster;
+
+/// What the user can decide about data that services would no longer see, or would write to at once.
+#[derive(Debug, Default)]
+pub(crate) struct Question {
+    /// The changes of storage, and the added writers. They are among the warnings of the plan too.
+    pub(crate) changes: Vec<String>,
+    /// The changes of storage for which there is no copy.
+    pub(crate) uncopied: Vec<String>,
+    /// The services whose data `--migrate-data` would carry over.
+    pub(crate) migratable: BTreeSet<String>,
+}
+
+/// Returns the writes of a plan, in the order in which they are carried out.
+pub(crate) fn request(plan: &Plan, cluster: &Cluster) -> PlanRequest {
+    let mut request = PlanRequest {
+        new_networks: plan.networks.clone(),
+        ..PlanRequest::default()
+    };
+    for (kind, body) in &plan.new_files {
+        match kind {
+            Kind::Secret => request.new_secrets.push(body.name.clone()),
+            Kind::Config | Kind::Network => request.new_configs.push(body.name.clone()),
+        }
+    }
+
+    for step in &plan.services {
+        for former in step.stops.iter().filter_map(|name| cluster.spec(name)) {
+            request.writes.push(interim(handover::stopped(former)));
+        }
+        for removal in &step.replaces {
+            request.writes.push(PlannedService {
+                name: removal.name.clone(),
+                ..PlannedService::default()
+            });
+        }
+        for former in &step.takes_routes_of {
+            request.writes.push(interim(former.clone()));
+        }
+
+        if step.action != Action::Keep {
+            request.writes.push(PlannedService {
+                name: step.spec.name.clone(),
+                spec: Some(step.spec.clone()),
+                renamed_from: step.renamed_from.clone(),
+                is_interim: false,
+            });
+        }
+    }
+    request
+}
+
+fn interim(spec: ServiceSpec) -> PlannedService {
+    PlannedService {
+        name: spec.name.clone(),
+        spec: Some(spec),
+        is_interim: true,
+        ..PlannedService::default()
+    }
+}
+
+/// Adds the daemon's answer to a plan. With `migrates`, data are copied where that keeps them. Fails with the reasons
+/// for which the daemon would refuse writes, one on each line.
+pub(crate) fn apply(
+    plan: &mut Plan,
+    review: PlanReview,
+    migrates: bool,
+    cluster: &Cluster,
+) -> Result<(), String> {
+    if !review.refusals.is_empty() {
+        let refusals = review.refusals.iter();
+        let mut lines: Vec<String> = refusals
+            .map(|refusal| format!("{}: {}", refusal.subject, refusal.message))
+            .collect();
+        if !plan.departed.is_empty() {
+            lines.push(format!(
+                "--prune removes the services that have left the file, and frees their ports and routes: {}",
+                plan.departed.join(", ")
+            ));
+        }
+        return Err(lines.join("\n"));
+    }
+
+    plan.is_reviewed = true;
+    plan.warnings.extend(review.warnings);
+    plan.warnings.extend(review.added_writers.clone());
+    plan.question.changes.extend(review.added_writers);
+    for change in review.storage_changes {
+        add_change(plan, change, migrates, cluster);
+    }
+    Ok(())
+}
+
+fn add_change(plan: &mut Plan, change: StorageChange, migrates: bool, cluster: &Cluster) {
+    let mut steps = plan.services.iter();
+    let Some(index) = steps.position(|step| step.spec.name == change.service) else {
+        return;
+    };
+
+    // A volume that gets the client's files has its node and its content already.
+    let copy = change.copy.filter(|copy| {
+        let mut filled = plan.storage.iter().filter(|new| !new.nodes.is_empty());
+        filled.all(|new| new.volume.as_ref() != Some(&copy.volume))
+    });
+    let Some(copy) = copy.clone().filter(|_| migrates) else {
+        if copy.is_some() || plan.services[index].could_inherit {
+            plan.question.migratable.insert(change.service);
+        } else {
+            plan.question.uncopied.push(change.message.clone());
+        }
+        plan.question.changes.push(change.message.clone());
+        plan.warnings.push(change.message);
+        return;
+    };
+
+    // Services that share a volume share its copy, and all of them stop before it.
+    let mut steps = plan.services.iter();
+    let first = steps.position(|step| step.copies.contains(&copy));
+    if first.is_none() {
+        plan.services[index].copies.push(copy);
+    }
+
+    let step = &plan.services[index];
+    let writer = cluster
+        .spec(&step.renamed_from)
+        .or(cluster.spec(&step.spec.name));
+    if let Some(writer) = writer {
+        handover::stop_first(plan, first.unwrap_or(index), writer);
+    }
+}

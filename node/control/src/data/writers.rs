@@ -1,0 +1,194 @@
+//! Decides whether a task and its successor may run at once, and when to warn that data get a second writer.
+//!
+//! The node enforces the rule where a container starts: see [`crate::task::writers`]. The planner asks the same question
+//! here, so that it stops the task for which the node would wait.
+
+use std::collections::BTreeMap;
+
+use shoal_protocol::TaskState;
+use shoal_protocol::spec::data::{DataMount, Storage, replaced};
+use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, WAIT};
+use shoal_protocol::spec::volume_sharing::{SHARED, VOLUMES};
+use shoal_protocol::spec::{ServiceSpec, UpdateOrder};
+
+use super::{Service, image_volumes, keeps_data};
+use crate::scheduler::{Node, Request};
+use crate::store::Store;
+use crate::task::plan;
+
+/// What the nodes have reported of the tasks of a service.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Observed {
+    /// See [`shoal_protocol::value::TaskReport::keeps_data`].
+    pub keeps_data: bool,
+    /// True if a volume is kept for the service's image.
+    pub has_image_volumes: bool,
+}
+
+/// Returns true if the labels of a service say that its host paths are on storage that several nodes mount.
+pub fn has_shared_storage(labels: &BTreeMap<String, String>) -> bool {
+    labels
+        .get(ON_NODE_LOSS)
+        .is_some_and(|policy| policy == WAIT)
+}
+
+/// Returns true if a mount is known to hold data. A host path may also be a file of settings.
+pub fn holds_data(mount: &DataMount, labels: &BTreeMap<String, String>, keeps_data: bool) -> bool {
+    match mount.storage {
+        Storage::Volume(_) => true,
+        Storage::HostPath(_) => keeps_data || has_shared_storage(labels),
+    }
+}
+
+/// Returns true if a task of a service has to end before the next one of its slot starts, whatever its update order.
+pub fn needs_stop_first(spec: &ServiceSpec, observed: Observed) -> bool {
+    let sharing = spec.sharing();
+    let has_exclusive_mount = spec.data_mounts().any(|mount| {
+        holds_data(&mount, &spec.labels, observed.keeps_data)
+            && !sharing.allows(mount.storage.is_template())
+    });
+    has_exclusive_mount || observed.has_image_volumes && !sharing.allows(true)
+}
+
+/// Returns a warning for each storage that a spec gives more writers than it had. `before` is the spec that the service has,
+/// under its former name if it is renamed.
+pub fn added_writers(
+    store: &Store,
+    before: Option<Service<'_>>,
+    after: Service<'_>,
+) -> Vec<String> {
+    let mut warnings = match before {
+        Some(before) => more_replicas(store, before, after),
+        None => Vec::new(),
+    };
+    warnings.extend(second_service(store, after));
+    warnings
+}
+
+/// Returns a warning if a service asks for start-first updates, and does not get them.
+pub fn overridden_order(store: &Store, service: Service<'_>) -> Option<String> {
+    let (id, spec) = service;
+    if spec.mode.is_job() || spec.update_policy().order != UpdateOrder::StartFirst {
+        return None;
+    }
+    if let Some(before) = store.service_spec(id)
+        && before.update_policy().order == UpdateOrder::StartFirst
+        && spec.as_shown().has_same_tasks(&before.as_shown())
+    {
+        return None;
+    }
+
+    let observed = Observed {
+        keeps_data: keeps_data(store, id),
+        has_image_volumes: !image_volumes(store, service).is_empty(),
+    };
+    needs_stop_first(spec, observed).then(|| {
+        format!(
+            "{} is updated stop-first, not start-first, because two tasks would write to its data at once; mount them \
+             read-only, or set the label {VOLUMES}={SHARED} if the program allows several writers",
+            spec.name
+        )
+    })
+}
+
+/// Warns when a service goes from one replica to several that mount the same storage.
+fn more_replicas(store: &Store, (former, before): Service<'_>, after: Service<'_>) -> Vec<String> {
+    let (_, spec) = after;
+    let Some(replicas @ 2..) = spec.tasks_at_once() else {
+        return Vec::new();
+    };
+    let placement = &spec.task_template.placement;
+    if before.mode.is_job() || placement.max_replicas == 1 {
+        return Vec::new();
+    }
+
+    let mut warnings = Vec::new();
+    for mount in spec.data_mounts() {
+        let is_common = !mount.storage.is_template()
+            && holds_data(&mount, &spec.labels, keeps_data(store, former));
+        if !is_common || !is_only_writer(store, before, &mount) {
+            continue;
+        }
+
+        let is_colocated = spec.shares_volumes() && matches!(mount.storage, Storage::Volume(_));
+        let outcome = if is_colocated || count_nodes(store, after) <= 1 {
+            "all of them write to it at once"
+        } else {
+            "those on the same node write to it at once, and those on other nodes do not see its data"
+        };
+        warnings.push(format!(
+            "{} had one writer of {}, and gets {replicas} replicas: {outcome}. Two database servers on one directory \
+             corrupt it; keep one replica unless the program allows several writers",
+            spec.name, mount.storage
+        ));
+    }
+    warnings
+}
+
+/// Returns true if a service has one task that writes to a mount, or had one before it was scaled to 0.
+fn is_only_writer(store: &Store, spec: &ServiceSpec, mount: &DataMount) -> bool {
+    let was_single = store
+        .volume(mount.storage.name())
+        .is_some_and(|record| record.services.contains(&spec.name));
+    match spec.tasks_at_once() {
+        Some(0) => was_single && spec.writes_to(mount),
+        Some(1) => spec.writes_to(mount),
+        Some(_) | None => false,
+    }
+}
+
+fn count_nodes(store: &Store, (id, spec): Service<'_>) -> usize {
+    let request = Request::new(id, &spec.task_template, &[]);
+    let nodes = store.nodes().filter(|(node, _, settings)| {
+        request.matches_node(*node, &Node::new(settings, store.node_status(*node)))
+    });
+    nodes.count()
+}
+
+/// Warns when a service begins to write to storage that a running service has had for itself.
+fn second_service(store: &Store, (id, spec): Service<'_>) -> Vec<String> {
+    if spec.tasks_at_once() == Some(0) {
+        return Vec::new();
+    }
+
+    let mut warnings = Vec::new();
+    for mount in spec.new_data(store.service_spec(id)) {
+        let mut others = store
+            .services()
+            .filter(|(other, _, theirs)| *other != id && theirs.writes_to(&mount));
+        let (Some((other, _, theirs)), None) = (others.next(), others.next()) else {
+            continue;
+        };
+
+        let is_ordered = replaced(&spec.labels).contains(&theirs.name);
+        let is_exclusive = !mount.storage.is_template() && !spec.may_share_with(theirs);
+        if is_exclusive && !is_ordered && writes_now(store, (other, theirs), &mount) {
+            warnings.push(format!(
+                "{} becomes a second writer of {}, beside {}. Two database servers on one directory corrupt it; mount \
+                 it read-only unless the programs allow several writers",
+                spec.name, mount.storage, theirs.name
+            ));
+        }
+    }
+    warnings
+}
+
+/// Returns true if a running task of a service writes to a mount. Its spec may be newer than that task.
+fn writes_now(store: &Store, (id, spec): Service<'_>, mount: &DataMount) -> bool {
+    if spec.tasks_at_once() == Some(0) {
+        return false;
+    }
+
+    let mut tasks = store.slots(id).flat_map(|(_, slot)| slot.current());
+    tasks.any(|task| {
+        let report = task.node.and_then(|node| store.report(node, task.id));
+        let is_writing = report.is_some_and(|it| it.state == TaskState::Running && it.keeps_data);
+        match store.template(id, task).map(plan::read) {
+            Some(Ok(template)) if is_writing => {
+                let mut mounts = template.container_spec.data_mounts();
+                mounts.any(|own| own.overlaps(mount))
+            }
+            Some(_) | None => is_writing,
+        }
+    })
+}

@@ -1,4 +1,4 @@
-# Nightly backups with restic: the cluster's own state, and the standby copies of volumes. See ../backups.md.
+# Nightly backups with restic: the cluster's own state, and every volume that a service mounts. See ../backups.md.
 name: backup
 
 x-job: &job
@@ -19,15 +19,16 @@ services:
       placement: {constraints: [node.role == manager]}
       restart_policy: {condition: on-failure, max_attempts: 2, delay: 30s}
 
-  # One such job for each service with data. It mounts all volumes of that service.
-  db:
+  volumes:
     <<: *job
-    command: volumes db
+    command: volumes
+    environment: {SKIP: "${BACKUP_SKIP:-}"}
     volumes:
-      - db:/volumes/db:ro
+      - /var/run/docker.sock:/var/run/docker.sock
     deploy:
       mode: replicated-job
       labels: {shoal.schedule: "30 2 * * *", shoal.schedule.zone: "${BACKUP_ZONE:-UTC}"}
+      placement: {constraints: [node.role == manager]}
       restart_policy: {condition: on-failure, max_attempts: 2, delay: 30s}
 
   prune:
@@ -36,9 +37,6 @@ services:
     deploy:
       mode: replicated-job
       labels: {shoal.schedule: "0 15 * * SUN", shoal.schedule.zone: "${BACKUP_ZONE:-UTC}"}
-
-volumes:
-  db: {external: true, name: "${DB_VOLUME:-db}@standby"}
 
 configs:
   script: {file: backup.sh}

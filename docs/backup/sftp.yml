@@ -6,7 +6,7 @@ x-ssh: &ssh
 
 services:
   cluster: *ssh
-  db: *ssh
+  volumes: *ssh
   prune: *ssh
 
 secrets:

@@ -53,6 +53,18 @@ fn through_s3(lab: &Lab) -> Result<()> {
     let rows = query(old, CHECKSUM)?;
     let tasks = || old.shoal().ok(&["service", "ps", "-q", "db"]);
     let before = tasks()?;
+    old.shoal()
+        .ok(&["service", "update", "--standby", "1s", "db"])?;
+    wait_until("the copy has the rows", WAIT, || {
+        let copies = shoal_tests::standby::copies(lab)?;
+        Ok(copies.iter().any(|copy| copy.age_seconds.is_some()))
+    })?;
+    let uploads = "service create --name uploads --mount source=uploads,target=/data";
+    drill.run(
+        old,
+        &format!("shoal {uploads} --stop-signal KILL {IMAGE} sleep 3600"),
+    )?;
+    drill.run(old, "shoal exec uploads touch /data/photo")?;
     drill.run(old, &commands("Set up nightly backups", 0)?)?;
     drill.run(old, "shoal service run backup_prune")?;
     ensure!(tasks()? == before, "the backup has restarted the database");
@@ -83,12 +95,17 @@ fn through_s3(lab: &Lab) -> Result<()> {
             .ok(&["exec", "app", "cat", "/run/secrets/key"])?
             .contains("RESTIC_PASSWORD")
     );
+    wait_until("a volume that no list has named is back", WAIT, || {
+        new.shoal()
+            .ok(&["exec", "uploads", "ls", "/data/photo"])
+            .map(|_| true)
+    })?;
     join(lab.node(4), new)?;
     load_images(lab.node(4))?;
     wait_until("the new cluster is well", WAIT * 3, || {
         new.shoal().ok(&["status", "--services"]).map(|_| true)
     })?;
-    drill.run(new, "shoal service run backup_db").map(drop)
+    drill.run(new, "shoal service run backup_volumes").map(drop)
 }
 
 #[test]
@@ -117,7 +134,7 @@ fn through_sftp(lab: &Lab) -> Result<()> {
     let set_up = set_up.replace("shoal stack deploy", &commands("Use SFTP", 0)?);
     let output = drill.run(
         node,
-        &format!("{set_up}restic -r repository ls latest --tag db"),
+        &format!("{set_up}restic -r repository dump --path /db.tar latest /db.tar | tar -t"),
     )?;
     ensure!(
         output.contains("/cluster.backup") && output.contains("PG_VERSION"),
@@ -209,7 +226,7 @@ impl<'a> Drill<'a> {
                 .unwrap_or_default()
         };
         output.success().with_context(|| {
-            ["backup_db", "backup_cluster", "backup_prune"]
+            ["backup_volumes", "backup_cluster", "backup_prune"]
                 .map(log)
                 .concat()
         })

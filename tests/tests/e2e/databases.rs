@@ -1,5 +1,7 @@
 //! Volumes that move, PostgreSQL while machines fail, and commands that must not lose data.
 
 mod commands;
+mod edits;
 mod postgres;
+mod replacement;
 mod volumes;

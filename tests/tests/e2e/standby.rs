@@ -16,6 +16,7 @@ use crate::{Cluster, START_WAIT, WAIT, check, cluster, load_busybox};
 mod cost;
 mod databases;
 mod failover;
+mod volumes;
 
 /// Appends to a file in each of two volumes, so that the first is never shorter, and at most one line longer.
 const WRITER: &str = "while :; do echo >>/data/rows; echo >>/log/rows; busybox usleep 20000; done";

@@ -116,7 +116,6 @@ prepare_stories() {
   need h2load nghttp2-client
   need pebble pebble
   prepare_tutorial
-  build_release 984fa14
 }
 
 prepare_backups() {

@@ -200,8 +200,14 @@ fn check_requests(
 
 #[test]
 #[ignore = "needs root"]
-fn a_cluster_of_0_4_is_upgraded_in_the_same_way() -> Result<()> {
+fn a_cluster_of_0_4_is_upgraded_node_by_node_and_back_while_it_works() -> Result<()> {
     upgrade_from(V0_4, Level(5))
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_cluster_of_0_3_is_upgraded_in_the_same_way() -> Result<()> {
+    upgrade_from(V0_3, Level(4))
 }
 
 #[test]
@@ -369,14 +375,4 @@ fn a_cluster_of_the_first_version_is_upgraded_at_once() -> Result<()> {
         Ok(())
     })();
     check(&cluster, result)
-}
-
-mod story {
-    use super::*;
-
-    #[test]
-    #[ignore = "needs root"]
-    fn a_cluster_is_upgraded_node_by_node_and_back_while_it_works() -> Result<()> {
-        upgrade_from(V0_3, Level(4))
-    }
 }

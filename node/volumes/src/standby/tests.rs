@@ -331,13 +331,12 @@ async fn an_unreadable_marker_holds_up_only_its_own_volume() {
         "{error}"
     );
     let standby = disks.start(STANDBY, Link(None, 0)).await;
-    assert_eq!(
-        standby.moves.plan().unwrap().steps(
-            &standby.inventory().await.unwrap(),
-            shoal_containers::clock::wall_now()
-        ),
-        []
+    let steps = standby.moves.plan().unwrap().steps(
+        &standby.inventory().await.unwrap(),
+        shoal_containers::clock::wall_now(),
     );
+    let planned: Vec<_> = steps.iter().flat_map(|step| step.volumes()).collect();
+    assert_eq!(planned, ["db"]);
     standby.promote("db", IDENTITY.next()).await.unwrap();
     assert_eq!(
         standby.inventory().await.unwrap().volumes["db"],

@@ -42,7 +42,17 @@ impl Answer {
 
 /// Sends a `GET` on a new connection and returns the response. `limit` is for the whole exchange.
 pub fn get(address: SocketAddr, path: &str, limit: Duration) -> Result<Answer> {
-    let request = format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
+    get_from_host(address, &address.to_string(), path, limit)
+}
+
+/// Sends a `GET` like [`get`], with `host` in its `Host` header.
+pub fn get_from_host(
+    address: SocketAddr,
+    host: &str,
+    path: &str,
+    limit: Duration,
+) -> Result<Answer> {
+    let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
     send(address, &request, |_| false, limit)
 }
 

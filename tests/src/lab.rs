@@ -137,6 +137,9 @@ pub struct LabConfig {
     /// Further flags of every daemon.
     #[serde(default)]
     pub flags: Vec<String>,
+    /// Further environment variables of every daemon.
+    #[serde(default)]
+    pub environment: BTreeMap<String, String>,
 }
 
 impl LabConfig {
@@ -155,6 +158,7 @@ impl LabConfig {
             nat: BTreeMap::new(),
             is_apart: false,
             flags: Vec::new(),
+            environment: BTreeMap::new(),
         })
     }
 

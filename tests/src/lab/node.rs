@@ -220,6 +220,7 @@ impl Node<'_> {
         command.args(self.arguments(port)?).current_dir(self.dir());
         // No test orders a real certificate. Released daemons ignore the variable, but would refuse the flag.
         command.env("SHOALD_LETS_ENCRYPT", "false");
+        command.envs(&self.lab.config.environment);
         Ok(command)
     }
 

@@ -202,7 +202,7 @@ pub fn remove_directory(directory: &Path) -> Result<()> {
 }
 
 /// Unmounts everything below a directory.
-fn unmount_below(directory: &Path) -> Result<()> {
+pub fn unmount_below(directory: &Path) -> Result<()> {
     // A test has mounts of its own, and so has its thread.
     let mounts = fs::read_to_string("/proc/thread-self/mounts").context("read mounts")?;
     let points = mounts

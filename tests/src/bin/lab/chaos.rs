@@ -4,8 +4,11 @@
 //! start later on other nodes never fail; the containers and answers converge; and a restarted daemon keeps its
 //! containers. Past the quorum the site has to answer on every node that is left. At the end: no lease has a lower
 //! epoch than before, and every acknowledged object exists.
+//!
+//! The kind `site` has its own cluster, faults and checks: see [`site`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -20,6 +23,8 @@ use shoal_tests::lab::{IMAGE, Lab};
 use shoal_tests::load::{Load, Tally};
 use shoal_tests::shoal::text;
 use shoal_tests::wait::wait_until;
+
+mod site;
 
 /// The port that the test's service publishes.
 const PORT: u16 = 8088;
@@ -47,6 +52,15 @@ pub(crate) struct Args {
     /// Output format
     #[arg(long, value_enum, default_value_t = Format::Text)]
     format: Format,
+    #[command(flatten)]
+    site: site::SiteArgs,
+}
+
+impl Args {
+    /// Returns true if the run creates its test cluster, instead of using an existing one.
+    pub(crate) fn has_own_cluster(&self) -> bool {
+        self.fault == Kind::Site
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -61,6 +75,8 @@ enum Kind {
     Churn,
     /// Kill most managers at once, and then the containers of a survivor
     Majority,
+    /// Start three peers with a website, and measure what each fault of a machine costs a visitor
+    Site,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -83,8 +99,19 @@ struct Run {
     violations: Vec<String>,
 }
 
+/// Runs the kind `site` in a new test cluster in `dir`. Returns true if the cluster has kept its guarantees.
+pub(crate) fn run_site(dir: &Path, args: &Args) -> Result<bool> {
+    let violations = site::run(dir, &args.site, &args.run, args.format == Format::Json)?;
+    print_verdict(&violations, args.format);
+    Ok(violations.is_empty())
+}
+
 /// Returns true if the cluster has kept its guarantees.
 pub(crate) fn run(lab: Lab, args: &Args) -> Result<bool> {
+    ensure!(
+        args.site == site::SiteArgs::default(),
+        "--fault, --random, --start-time, --table and --logs apply only to the kind 'site'"
+    );
     ensure!(
         lab.config.nodes >= 3,
         "chaos needs at least three nodes, so that one may be lost"
@@ -109,7 +136,7 @@ pub(crate) fn run(lab: Lab, args: &Args) -> Result<bool> {
     if let Err(error) = result {
         run.violations.push(format!("{error:#}"));
     }
-    run.verdict();
+    print_verdict(&run.violations, run.format);
     Ok(run.violations.is_empty())
 }
 
@@ -157,6 +184,7 @@ impl Run {
             }
             Kind::Churn => self.churn(victim)?,
             Kind::Majority => self.kill_majority()?,
+            Kind::Site => bail!("the kind 'site' needs its own test cluster"),
         }
         self.write(victim)?;
         self.record_epochs(victim)
@@ -414,24 +442,21 @@ impl Run {
             ),
         }
     }
+}
 
-    fn verdict(&self) {
-        let verdict = if self.violations.is_empty() {
-            "pass"
-        } else {
-            "fail"
-        };
-        match self.format {
-            Format::Json => println!(
-                "{}",
-                json!({"verdict": verdict, "violations": self.violations})
-            ),
-            Format::Text => {
-                self.violations
-                    .iter()
-                    .for_each(|violation| println!("violation: {violation}"));
-                println!("{verdict}");
+fn print_verdict(violations: &[String], format: Format) {
+    let verdict = if violations.is_empty() {
+        "pass"
+    } else {
+        "fail"
+    };
+    match format {
+        Format::Json => println!("{}", json!({"verdict": verdict, "violations": violations})),
+        Format::Text => {
+            for violation in violations {
+                println!("violation: {violation}");
             }
+            println!("{verdict}");
         }
     }
 }

@@ -199,6 +199,9 @@ fn run(args: Args) -> Result<ExitCode> {
             eprint!("{}", output.stderr);
             return Ok(ExitCode::from(u8::try_from(output.code).unwrap_or(1)));
         }
+        Command::Chaos(flags) if flags.has_own_cluster() => {
+            return chaos::run_site(unused(&args.dir)?, &flags).map(exit_code);
+        }
         Command::Chaos(flags) => return chaos::run(Lab::open(&args.dir)?, &flags).map(exit_code),
         Command::Calls(flags) => return calls::run(Lab::open(&args.dir)?, &flags).map(exit_code),
         Command::Rivals(flags) => return rivals::run(Lab::open(&args.dir)?, &flags).map(exit_code),

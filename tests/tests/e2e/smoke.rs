@@ -18,6 +18,14 @@ fn search(dir: &Path, arguments: &[&str]) -> Result<()> {
         .arg(format!("--seed={}", seed()?)))
 }
 
+#[test]
+#[ignore = "needs root"]
+fn a_site_survives_stalled_daemons_and_a_hung_disk() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let arguments = ["chaos", "site", "--fault=stalls", "--fault=disk-hang"];
+    search(&dir.path().join("lab"), &arguments)
+}
+
 mod story {
     use super::*;
 

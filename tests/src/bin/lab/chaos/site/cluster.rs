@@ -12,7 +12,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use anyhow::{Context, Result, ensure};
 use shoal_protocol::WallTime;
 use shoal_protocol::status::StatusReport;
-use shoal_tests::lab::{Driver, Guard, IMAGE, Lab, LabConfig, Node, repository};
+use shoal_tests::lab::{Driver, Guard, IMAGE, Lab, LabConfig, Node, process, repository};
 use shoal_tests::wait::wait_until;
 
 use super::disk::Disk;
@@ -133,6 +133,11 @@ impl Drop for Cluster {
         // A process that waits for a frozen disk cannot be killed. Thawing any other disk fails, which does no harm.
         for node in self.lab.nodes() {
             let _ = Disk::of(node).thaw();
+        }
+
+        // The lab finds a node's cgroups by the ID on its disk, which may have failed to mount again.
+        for id in &self.node_ids {
+            process::remove_cgroups(id);
         }
 
         if let Some(dir) = &self.logs

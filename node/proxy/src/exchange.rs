@@ -8,6 +8,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::http::request::Parts;
 use hyper::{Method, Uri, Version};
@@ -123,6 +124,21 @@ impl Exchange {
         self.version != Version::HTTP_2 && self.session.closing.is_cancelled()
     }
 
+    /// Returns a future that is ready once a daemon on the request's path is about to exit.
+    pub(crate) fn interruption(&self) -> BoxFuture<'static, ()> {
+        let closing = self.session.closing.clone();
+        let checkout = self.checkout.as_ref();
+        let interrupted = checkout
+            .map(|it| it.backend.interrupted.child_token())
+            .unwrap_or_default();
+        Box::pin(async move {
+            tokio::select! {
+                () = interrupted.cancelled() => {}
+                () = closing.cancelled() => {}
+            }
+        })
+    }
+
     /// Records the head of the response.
     pub(crate) fn record(&mut self, status: u16, error: Option<Error>) {
         self.status = Some(status);
@@ -228,13 +244,20 @@ pub(crate) enum Content {
 pub(crate) struct ResponseBody {
     content: Content,
     exchange: Option<Box<Exchange>>,
+    /// Set for an event stream, which would not end by itself and so would hold up a daemon's restart.
+    interruption: Option<BoxFuture<'static, ()>>,
 }
 
 impl ResponseBody {
-    pub(crate) fn new(content: Content, mut exchange: Box<Exchange>) -> Self {
+    pub(crate) fn new(
+        content: Content,
+        mut exchange: Box<Exchange>,
+        is_event_stream: bool,
+    ) -> Self {
         exchange.is_complete = content.has_ended();
         Self {
             content,
+            interruption: is_event_stream.then(|| exchange.interruption()),
             exchange: Some(exchange),
         }
     }
@@ -258,7 +281,21 @@ impl Body for ResponseBody {
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
-        let Self { content, exchange } = self.get_mut();
+        let Self {
+            content,
+            exchange,
+            interruption,
+        } = self.get_mut();
+
+        // Browsers reconnect after the end of an event stream, and drop an event that is incomplete.
+        if interruption
+            .take_if(|it| it.as_mut().poll(cx).is_ready())
+            .is_some()
+        {
+            *content = Content::Empty;
+            *exchange = None; // the backend's connection has the rest of the stream, so it is not used again
+        }
+
         if let Some(checkout) = exchange.as_mut().and_then(|it| it.checkout.as_mut()) {
             ready!(checkout.connection.pacer.poll_ready(cx));
         }

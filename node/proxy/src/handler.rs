@@ -265,9 +265,13 @@ fn finish(
             .insert(CONNECTION, HeaderValue::from_static("close"));
     }
     exchange.record(response.status().as_u16(), error);
-    // With HTTP/2, hyper would send the body of a response to HEAD.
-    response
-        .map(|content| ResponseBody::new(if is_head { Content::Empty } else { content }, exchange))
+
+    let is_event_stream = headers::is_event_stream(response.headers());
+    response.map(|content| {
+        // With HTTP/2, hyper would send the body of a response to HEAD.
+        let content = if is_head { Content::Empty } else { content };
+        ResponseBody::new(content, exchange, is_event_stream)
+    })
 }
 
 fn redirect(scheme: Scheme, host: &str, uri: &Uri) -> Result<Response<Content>, Error> {

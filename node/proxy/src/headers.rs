@@ -1,8 +1,8 @@
 //! Removes the headers that concern only one hop (RFC 9110, 7.6.1), and frames each message again.
 
 use hyper::header::{
-    CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, HeaderName, HeaderValue, MAX_FORWARDS, TE,
-    TRANSFER_ENCODING, UPGRADE,
+    CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, EXPECT, HeaderName, HeaderValue,
+    MAX_FORWARDS, TE, TRANSFER_ENCODING, UPGRADE,
 };
 use hyper::http::{request, response};
 use hyper::{HeaderMap, Method, StatusCode, Version};
@@ -109,6 +109,13 @@ pub(crate) fn remove_matching(headers: &mut HeaderMap, matches: impl Fn(&HeaderN
     for name in names {
         headers.remove(name);
     }
+}
+
+/// Returns whether a response is an open-ended stream of server-sent events.
+pub(crate) fn is_event_stream(headers: &HeaderMap) -> bool {
+    let content_type = headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes);
+    content_type.is_some_and(|it| it.starts_with(b"text/event-stream"))
+        && !headers.contains_key(CONTENT_LENGTH)
 }
 
 /// Returns the protocol to which a request asks to upgrade, if the proxy allows that.

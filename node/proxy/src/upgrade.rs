@@ -35,11 +35,7 @@ impl Upgrade {
         let (from_client, to_client) = split(TokioIo::new(client.await.map_err(io::Error::other)?));
         let (from_backend, to_backend) =
             split(TokioIo::new(backend.await.map_err(io::Error::other)?));
-        let interrupted = exchange
-            .checkout
-            .as_ref()
-            .map(|it| it.backend.interrupted.child_token())
-            .unwrap_or_default();
+        let interruption = exchange.interruption();
 
         let Exchange {
             session,
@@ -69,8 +65,7 @@ impl Upgrade {
         tokio::select! {
             biased;
             ended = relayed => ended,
-            () = interrupted.cancelled() => Ok(()),
-            () = session.closing.cancelled() => Ok(()),
+            () = interruption => Ok(()),
         }
     }
 }

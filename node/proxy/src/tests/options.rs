@@ -164,3 +164,20 @@ async fn requests_for_the_proxy_itself_go_no_further() {
         "{head}"
     );
 }
+
+#[tokio::test]
+async fn an_event_stream_ends_when_the_daemon_of_its_backend_restarts() {
+    let mut fixture = Fixture::new(route(&[1]));
+    let mut client = fixture.client("GET / HTTP/1.1\nhost: a.test\n\n").await;
+    let (_, _, mut backend) = fixture.backend().await;
+    backend
+        .send("HTTP/1.1 200 OK\ncontent-type: text/event-stream\n\ndata: 1")
+        .await;
+    client.until("data: 1").await;
+
+    let mut table = table(route(&[]));
+    table.restarting.insert(1);
+    fixture.proxy.apply(table);
+    client.until("0\n\n").await;
+    assert_eq!(backend.rest().await, "");
+}

@@ -173,11 +173,10 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let router = shoal_api::router(backend, metrics);
     let shutdown = CancellationToken::new();
     let servers = api_server::serve(&config, tls, &router, &shutdown).await?;
-    std::fs::write(
-        config.data_dir.join("shoald.pid"),
-        format!("{}\n", std::process::id()),
-    )
-    .context("failed to write shoald.pid")?;
+    let pid = format!("{}\n", std::process::id());
+    if let Err(error) = std::fs::write(config.data_dir.join("shoald.pid"), pid) {
+        tracing::warn!(%error, "failed to write shoald.pid; the disk may be full");
+    }
 
     let forwarders =
         Forwarders::start().context("failed to start the threads that forward connections")?;

@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::Path;
 
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -62,6 +63,52 @@ pub fn write_json_durably<T: Serialize>(path: &Path, value: &T) -> io::Result<()
     file.write_all(&serde_json::to_vec(value)?)?;
     file.sync_all()?;
     fs::rename(partial, path)?;
+    sync_parent(path)
+}
+
+/// Like [`write_json_durably`], but keeps the replaced file and overwrites it the next time. From the second call on it
+/// needs no new block, so it works on a full disk. The file has to exist.
+pub fn swap_json_durably<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
+    let spare = path.with_extension("spare");
+    let json = serde_json::to_vec(value)?;
+    let mut file = File::options()
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(&spare)?;
+    file.write_all(&json)?;
+    file.set_len(json.len() as u64)?;
+    file.sync_all()?;
+
+    // Not all file systems can exchange two names.
+    if renameat_with(CWD, &spare, CWD, path, RenameFlags::EXCHANGE).is_err() {
+        fs::rename(spare, path)?;
+    }
+    sync_parent(path)
+}
+
+fn sync_parent(path: &Path) -> io::Result<()> {
     path.parent()
         .map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::MetadataExt;
+
+    use super::*;
+
+    #[test]
+    fn swapping_alternates_between_two_files() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("marker.json");
+        write_json_durably(&path, &"a long first value").unwrap();
+        let first = fs::metadata(&path).unwrap().ino();
+
+        for value in ["second", "third"] {
+            swap_json_durably(&path, &value).unwrap();
+            assert_eq!(read_json(&path).unwrap(), Some(value.to_owned()));
+        }
+        assert_eq!(fs::metadata(&path).unwrap().ino(), first);
+    }
 }

@@ -10,7 +10,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use shoal_containers::driver::volumes::VolumeInfo;
-use shoal_fs::{is_corrupt, read_json, write_json_durably};
+use shoal_fs::{is_corrupt, read_json, swap_json_durably, write_json_durably};
 use shoal_protocol::volume::{Identity, StandbyCopy};
 use shoal_protocol::{NodeId, WallTime};
 
@@ -93,6 +93,11 @@ pub(crate) fn read(data: &Path) -> io::Result<Marker> {
 
 pub(crate) fn write(data: &Path, marker: Marker) -> io::Result<()> {
     write_json_durably(&home(data)?.join(FILE), &marker).context("write the marker of", data)
+}
+
+/// Replaces a marker, as each round does. That works on a full disk, when a current copy matters most.
+pub(crate) fn replace(data: &Path, marker: Marker) -> io::Result<()> {
+    swap_json_durably(&home(data)?.join(FILE), &marker).context("write the marker of", data)
 }
 
 /// Removes a marker durably. This has to come before the files are removed, and works on a full disk.

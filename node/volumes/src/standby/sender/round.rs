@@ -4,9 +4,11 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufWriter, Seek};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use rustix::fs::{MemfdFlags, memfd_create};
 use shoal_containers::driver::volumes::tree_bytes;
 use shoal_containers::embedded::cgroup;
 use shoal_protocol::spec::standby::StandbyPolicy;
@@ -69,6 +71,15 @@ type Capture<'a> = (
     Packer<'a, BufWriter<Guarded<'a, &'a File>>>,
     Option<Position>,
 );
+
+/// Opens a file for the last changes of a volume. If its disk is short of space, the file is in memory, where
+/// [`Guarded`] keeps it small.
+fn open_spool(data: &Path) -> io::Result<File> {
+    if space::check(data, 0).is_ok() {
+        return scratch_file(home(data)?);
+    }
+    Ok(memfd_create("spool", MemfdFlags::CLOEXEC)?.into())
+}
 
 impl Round {
     pub(super) fn send_size(&self, out: &FrameWriter) -> io::Result<()> {
@@ -165,7 +176,7 @@ impl Round {
     fn send_last_changes(&mut self, open: OpenFiles, out: &FrameWriter) -> io::Result<Moment> {
         let mut spools = Vec::new();
         for source in &self.sources {
-            spools.push(scratch_file(home(&source.history.data)?)?);
+            spools.push(open_spool(&source.history.data)?);
         }
 
         let captured = self.capture(&spools, open);
@@ -316,7 +327,7 @@ impl Round {
 
         for source in &self.sources {
             let data = &source.history.data;
-            marker::write(
+            marker::replace(
                 data,
                 Marker {
                     sequence,

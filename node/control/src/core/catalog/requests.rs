@@ -35,10 +35,11 @@ const RESEND_AFTER: Duration = Duration::from_secs(2);
 const RETURNED_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Time after which a write fails if no holder answered it.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Time without a quorum after which writes are refused instead of waiting.
-const NO_QUORUM_AFTER: Duration = Duration::from_secs(5);
+/// Time without a quorum after which writes are refused instead of waiting. A deployment outlasts a stall of the
+/// managers that is a few seconds shorter.
+const NO_QUORUM_AFTER: Duration = Duration::from_secs(15);
 
 /// The writes of this node's users, and of the node itself.
 #[derive(Debug)]
@@ -489,9 +490,9 @@ mod tests {
     fn a_write_expires_after_its_timeout_or_a_lasting_loss_of_quorum() {
         for (name, lost, now, refused) in [
             ("a holder is being replaced", None, 4_000, false),
-            ("nobody answers", None, 10_000, true),
-            ("the quorum is just gone", Some(1_000), 1_000, false),
-            ("the quorum is gone for good", Some(6_000), 6_000, true),
+            ("nobody answers", None, 20_000, true),
+            ("the managers have stalled", Some(12_000), 12_000, false),
+            ("the quorum is gone for good", Some(16_000), 16_000, true),
         ] {
             let mut requests = with_request();
             lost.into_iter()
@@ -507,7 +508,7 @@ mod tests {
             let mut requests = with_request();
             requests.set_quorum(false, Time(0));
             prepare(&mut requests);
-            let expired = requests.expired(None, Time(10_000));
+            let expired = requests.expired(None, Time(20_000));
             let text = expired[0].1.to_string();
             (
                 text.contains("writes are refused"),

@@ -41,6 +41,8 @@ mod built_images;
 pub mod clock;
 pub mod command;
 mod driver_choice;
+mod fitness_checks;
+mod handover;
 mod https;
 mod image_gc;
 mod keys;

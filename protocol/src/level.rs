@@ -110,6 +110,9 @@ impl Level {
     /// them, and a standby without disk space is replaced.
     pub const MOUNTED_DATA: Level = Level(6);
 
+    /// From this level on, a node reports that it cannot work ([`crate::value::NodeStatus::impairment`]).
+    pub const FITNESS: Level = Level(6);
+
     /// Returns the level of a version such as `0.2.0`; `None` if this version does not know it.
     pub fn from_version(version: &str) -> Option<Level> {
         let mut numbers = version.split('.').map(str::parse::<u16>);

@@ -32,7 +32,9 @@ mod template_ref;
 pub use alerts::Alerts;
 pub use cluster::{ClusterObject, FORMER_ROOTS_MAX};
 pub(crate) use node_status::EMBEDDED;
-pub use node_status::{FAILING_TASKS_MAX, NodeStatus, RANGES_MAX, STRAYS_MAX, VOLUMES_MAX};
+pub use node_status::{
+    FAILING_TASKS_MAX, Impairment, ImpairmentKind, NodeStatus, RANGES_MAX, STRAYS_MAX, VOLUMES_MAX,
+};
 pub use provisional::{
     PROVISIONAL_PER_SLOT_MAX, PROVISIONAL_TASKS_MAX, ProvisionalTask, ProvisionalTasks,
 };
@@ -664,7 +666,12 @@ mod round_trip {
         // The last field is there only if it says something.
         let status = NodeStatus {
             hostname: "n1".to_owned(),
-            oversized_copies: ["db".to_owned()].into(),
+            impairment: Some(Impairment {
+                kind: ImpairmentKind::DiskFull,
+                affects_volumes: true,
+                since: WallTime(1),
+                detail: "its disk is full".to_owned(),
+            }),
             ..NodeStatus::default()
         };
         let status = Value::NodeStatus(status);

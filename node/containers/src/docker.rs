@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -115,6 +115,7 @@ pub struct DockerDriver {
     /// Locked while networks are made in the engine.
     network_lock: tokio::sync::Mutex<()>,
     node_bridge: OnceCell<NodeBridge>,
+    volume_directory: OnceLock<PathBuf>,
 }
 
 impl DockerDriver {
@@ -141,6 +142,7 @@ impl DockerDriver {
             engine,
             docker,
             long_timeout,
+            volume_directory: OnceLock::new(),
             containers: Mutex::default(),
             processes: Mutex::default(),
             network_lock: tokio::sync::Mutex::default(),
@@ -354,6 +356,18 @@ impl Driver for DockerDriver {
             .and(disconnected)
             .and(closed)
             .and(self.remove_networks().await)
+    }
+
+    async fn check(&self) -> Result<PathBuf, DriverError> {
+        let unreachable = |error| failed("failed to reach Docker Engine", error);
+        self.docker.ping().await.map_err(unreachable)?;
+        if let Some(directory) = self.volume_directory.get() {
+            return Ok(directory.clone());
+        }
+
+        let info = self.docker.info().await.map_err(unreachable)?;
+        let directory = PathBuf::from(info.docker_root_dir.unwrap_or_default()).join("volumes");
+        Ok(self.volume_directory.get_or_init(|| directory).clone())
     }
 
     async fn capacity(&self) -> Result<Capacity, DriverError> {

@@ -340,6 +340,10 @@ pub trait Driver: Send + Sync + 'static {
         None
     }
 
+    /// Checks that the container runtime works, and returns the directory in which it keeps volumes. It is called every
+    /// few seconds.
+    async fn check(&self) -> Result<PathBuf, DriverError>;
+
     /// Returns the resources that this node offers to tasks.
     async fn capacity(&self) -> Result<Capacity, DriverError>;
 

@@ -10,6 +10,7 @@
 //! Differences from Docker Engine: 32-bit programs do not run, and an image's volumes are directories of the container.
 
 use std::net::Ipv4Addr;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -269,6 +270,13 @@ impl Driver for EmbeddedDriver {
             .and(network)
             .and(closed)
             .and(groups.map_err(failed("failed to remove control groups")))
+    }
+
+    async fn check(&self) -> Result<PathBuf, DriverError> {
+        match &self.host_problem {
+            Some(problem) => Err(DriverError::Refused(problem.clone())),
+            None => Ok(self.config.data_dir.join(volumes::DIRECTORY)),
+        }
     }
 
     async fn capacity(&self) -> Result<Capacity, DriverError> {

@@ -209,6 +209,10 @@ impl Driver for FakeDriver {
         Ok(())
     }
 
+    async fn check(&self) -> Result<std::path::PathBuf, DriverError> {
+        Ok(std::env::temp_dir())
+    }
+
     async fn capacity(&self) -> Result<Capacity, DriverError> {
         Ok(self.capacity.clone())
     }

@@ -337,6 +337,15 @@ impl Control {
                     self.publish_status();
                 }
             }
+            Event::Checked(failure) => {
+                if self.status.fitness.observe(failure) {
+                    self.publish_status();
+                }
+            }
+            Event::ShuttingDown => {
+                self.status.fitness.shut_down(now.wall);
+                self.publish_status();
+            }
             Event::CertificateChanged(granted) => self.adopt_certificate(granted, now),
             Event::Banned => self.handle_removal(),
             Event::Leave { restarting } => {

@@ -18,6 +18,7 @@ pub mod dialer;
 pub mod discovery;
 pub mod drain;
 pub mod findings;
+pub mod fitness;
 pub mod flows;
 pub mod forecast;
 pub mod founding;

@@ -6,8 +6,8 @@
 //! never restarts many tasks at once. Differences from Swarm:
 //!
 //! - Tasks of a failed or drained node are replaced at once, without the restart delay.
-//! - A task whose node failed stays wanted until its replacement has a node, so it is adopted if its node returns
-//!   sooner.
+//! - A task whose node failed stays wanted until its replacement has a node, and a stateless one until its replacement
+//!   runs. So it continues if its node returns sooner.
 //! - Scaling down removes slots that do not run first, then those on the nodes with the most tasks of the service, then
 //!   the highest numbers. New slots take the lowest free numbers.
 //!

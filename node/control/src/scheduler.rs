@@ -14,7 +14,7 @@ use shoal_protocol::spec::{
     PublishedPort, Reservations, SpreadKey, TaskTemplate, generic,
 };
 use shoal_protocol::token::Role;
-use shoal_protocol::value::NodeStatus;
+use shoal_protocol::value::{ImpairmentKind, NodeStatus};
 use shoal_protocol::{Level, NodeId, ServiceId, Time, WallTime};
 
 mod filter;
@@ -54,6 +54,12 @@ pub struct Node {
     /// Time at which this manager declared the node failed; services may wait for its return. `None` if the node left
     /// in good order.
     pub failed_since: Option<Time>,
+    /// Time since which this manager has seen the node alive without a failure.
+    pub alive_since: Option<Time>,
+    /// Set if the node reports that it cannot work, so that it gets no new tasks and its stateless ones move.
+    pub unfit: Option<ImpairmentKind>,
+    /// True if the node is used although it reports a fault, because most nodes do. It ranks last.
+    pub is_last_resort: bool,
     /// Time at which the node became a member of the cluster.
     pub joined: WallTime,
     /// Host name that the node reports.
@@ -113,6 +119,7 @@ impl Node {
             has_journald: status.has_engine()
                 || Level::from_version(&status.version) >= Some(Level::JOURNALD),
             volumes: status.volumes.clone(),
+            unfit: status.impairment.as_ref().map(|impairment| impairment.kind),
             ..node
         }
     }
@@ -135,6 +142,9 @@ impl Default for Node {
             suspect: false,
             failed: false,
             failed_since: None,
+            alive_since: None,
+            unfit: None,
+            is_last_resort: false,
             joined: WallTime(0),
             hostname: String::new(),
             address: None,
@@ -365,6 +375,8 @@ pub struct Request<'a> {
     pub needs_terminal: bool,
     /// True if the task has the log driver `journald`.
     pub needs_journald: bool,
+    /// True if the task belongs to a job.
+    pub is_job: bool,
     /// Nodes that are taken only if no other fits, because they recently rejected or failed tasks of the service.
     pub avoid: BTreeSet<NodeId>,
 }
@@ -393,8 +405,14 @@ impl<'a> Request<'a> {
             needs_engine: needs_engine(template),
             needs_terminal: template.container_spec.tty,
             needs_journald: template.logs_to_journal(),
+            is_job: false,
             avoid: BTreeSet::new(),
         }
+    }
+
+    /// Returns whether the task may run on a node with this impairment. A job may be what frees a full disk.
+    pub fn tolerates(&self, impairment: ImpairmentKind) -> bool {
+        self.is_job && impairment == ImpairmentKind::DiskFull
     }
 
     /// Returns whether the node satisfies the service's constraints and platforms, regardless of its health,

@@ -1,7 +1,7 @@
 //! Sends a last round to each standby before the daemon exits, so that a promotion during a reboot loses nothing.
 //!
-//! If the containers are about to end too, those that write to the volumes are stopped first. Otherwise they go on, as
-//! after any restart of the daemon.
+//! If the containers are about to end too, those that write to the volumes are stopped first, after the
+//! [handover](super::handover) of stateless tasks. Otherwise they keep running, as during any restart of the daemon.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -13,10 +13,11 @@ use shoal_containers::embedded::shutdown::stop_tasks;
 use shoal_protocol::{NodeId, TaskId};
 use shoal_volumes::VolumeError;
 use shoal_volumes::standby::Standby;
-use tokio::process::Command;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
+use super::command::LoopHandle;
+use super::handover;
 use super::member::Member;
 
 /// Upper bound on the rounds if only the daemon ends, which is back soon as a rule.
@@ -26,42 +27,38 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 const WRITERS_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2 * 60);
 
-/// systemd is busy during a shutdown. This and [`RESTART_TIMEOUT`] fit into the 90 s that it gives a unit to stop.
-const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The unit that ends the containers, after the daemon has ended.
-const CONTAINERS_UNIT: &str = "shoal-containers.service";
-
-/// Starts the last rounds, which need the event loop. Returns `None` if no live node copies a volume of this one.
-pub(super) fn spawn(member: &Member, data_dir: &Path) -> Option<JoinHandle<()>> {
-    let standby = member.shells.standby.clone()?;
-    let mut copied = standby.copied_volumes();
-    copied.retain(|node, _| !member.control().nodes().health(*node).is_gone());
-    if copied.is_empty() {
-        return None;
-    }
-
+/// Starts the handover and the last rounds, which both need the event loop.
+pub(super) fn spawn(member: &Member, event_loop: LoopHandle, data_dir: &Path) -> JoinHandle<()> {
+    let shells = member.shells();
     let agent = member.agent.clone();
-    let driver = member.shells.driver.clone();
+    let ingress = member.ingress.clone();
     let data_dir = data_dir.to_owned();
-    Some(tokio::spawn(async move {
-        if !are_containers_ending().await {
+
+    let standby = shells.standby.as_ref();
+    let mut copied = standby.map(|it| it.copied_volumes()).unwrap_or_default();
+    copied.retain(|node, _| !member.control().nodes().health(*node).is_gone());
+
+    tokio::spawn(async move {
+        let is_machine_ending = handover::are_containers_ending().await;
+        if is_machine_ending {
+            ingress.announce_shutdown();
+            handover::run(&event_loop, &shells.events).await;
+        }
+
+        let Some(standby) = shells.standby.filter(|_| !copied.is_empty()) else {
+            return;
+        };
+        if !is_machine_ending {
             return flush(&standby, &copied, RESTART_TIMEOUT).await;
         }
 
-        tracing::info!(
-            "the machine shuts down: stopping the tasks with a standby before their last round"
-        );
+        tracing::info!("stopping the tasks with a standby before their last round");
         let limit = (WRITERS_TIMEOUT + 2 * SHUTDOWN_TIMEOUT).as_micros();
         let _ = shoal_network::systemd::notify(&format!("EXTEND_TIMEOUT_USEC={limit}"));
         agent.abandon(); // it would start them again
         let volumes = copied.values().flatten().cloned().collect();
-        match timeout(
-            WRITERS_TIMEOUT,
-            stop_writers(&standby, &*driver, &data_dir, &volumes),
-        )
-        .await
-        {
+        let stopped = stop_writers(&standby, &*shells.driver, &data_dir, &volumes);
+        match timeout(WRITERS_TIMEOUT, stopped).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!(%error, "failed to stop the writers of volumes"),
             Err(_) => {
@@ -69,27 +66,7 @@ pub(super) fn spawn(member: &Member, data_dir: &Path) -> Option<JoinHandle<()>> 
             }
         }
         flush(&standby, &copied, SHUTDOWN_TIMEOUT).await;
-    }))
-}
-
-/// Returns true if systemd has a job that stops the containers. Source: systemctl(1), `list-jobs`.
-async fn are_containers_ending() -> bool {
-    if std::env::var_os("NOTIFY_SOCKET").is_none() {
-        return false;
-    }
-
-    let mut command = Command::new("systemctl");
-    command
-        .args(["list-jobs", "--no-legend", CONTAINERS_UNIT])
-        .env_remove("NOTIFY_SOCKET")
-        .kill_on_drop(true);
-    let Ok(Ok(output)) = timeout(SYSTEMCTL_TIMEOUT, command.output()).await else {
-        tracing::warn!("failed to ask systemd whether the machine shuts down");
-        return false;
-    };
-    let jobs = String::from_utf8_lossy(&output.stdout);
-    jobs.split_whitespace()
-        .any(|word| matches!(word, "stop" | "restart"))
+    })
 }
 
 async fn stop_writers(

@@ -4,9 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use shoal_control::core::{
-    Action, Control, Event, Notice, PersistBatch, RequestId, TelemetryBatch,
-};
+use shoal_control::core::{Action, Control, Event, Notice, RequestId, TelemetryBatch};
 use shoal_control::dialer::HANDSHAKE_TIMEOUT;
 use shoal_control::discovery;
 use shoal_control::drain::{DrainOutcome, DrainRequest};
@@ -132,7 +130,7 @@ pub(super) struct Member {
     pub(super) ingress: IngressHandle,
     pub(super) shells: Shells,
     pub(super) telemetry: Telemetry,
-    pub(super) persist: mpsc::Sender<(u64, PersistBatch)>,
+    pub(super) persist: persist::Queue,
     /// The addresses of the other nodes, to be stored.
     pub(super) peers: watch::Sender<Vec<KnownPeer>>,
     pub(super) events: mpsc::Receiver<Event>,
@@ -347,11 +345,9 @@ impl Member {
                 }
                 Action::Broadcast { to, message } => self.transport.send_all(&to, &message),
                 Action::Persist { token, batch } => {
-                    if self.persist.send((token, *batch)).await.is_err() {
-                        self.handle(Event::PersistFailed {
-                            token,
-                            error: "the store is closed".to_owned(),
-                        });
+                    if let Err(error) = self.persist.push(token, *batch).await {
+                        let error = error.to_string();
+                        self.handle(Event::PersistFailed { token, error });
                     }
                 }
                 Action::Reply { request, result } => self.reply(request, result),

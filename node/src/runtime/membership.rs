@@ -284,6 +284,11 @@ impl Daemon {
         let node = member.shells.node;
         found.into_iter().for_each(|event| member.handle(event));
         super::https::spawn(&member, &self.event_loop, &self.config);
+        super::fitness_checks::spawn(
+            member.shells.driver.clone(),
+            self.config.data_dir.clone(),
+            member.shells.events.clone(),
+        );
         standalone::watch(member.shells.driver.clone(), member.shells.events.clone());
         standalone::manage(
             &member.shells,

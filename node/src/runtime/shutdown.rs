@@ -74,12 +74,13 @@ impl Daemon {
         true
     }
 
-    /// Returns true if the daemon has to wait for the last rounds of its standbys.
+    /// Returns true if the daemon has to wait for the handover of its tasks and the last rounds of its standbys.
     pub(super) fn start_last_round(&mut self) -> bool {
         self.is_shutting_down = true;
         let member = self.member.as_ref();
-        self.last_round =
-            member.and_then(|member| super::last_round::spawn(member, &self.config.data_dir));
+        self.last_round = member.map(|member| {
+            super::last_round::spawn(member, self.event_loop.clone(), &self.config.data_dir)
+        });
         self.last_round.is_some()
     }
 

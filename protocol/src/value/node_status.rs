@@ -70,6 +70,41 @@ pub struct NodeStatus {
     pub failing_tasks: BTreeMap<TaskId, String>,
     /// The volumes whose standby copies do not fit on this node's disk. Empty below [`crate::Level::MOUNTED_DATA`].
     pub oversized_copies: BTreeSet<String>,
+    /// The reason why the node cannot work. `None` if it can, and below [`crate::Level::FITNESS`].
+    pub impairment: Option<Impairment>,
+}
+
+/// A condition that keeps a live node from running tasks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Impairment {
+    /// The kind of condition.
+    pub kind: ImpairmentKind,
+    /// True if it concerns the disk with the node's volumes.
+    pub affects_volumes: bool,
+    /// Time of the first check that found it, by the node's clock.
+    pub since: WallTime,
+    /// The cause, for operators.
+    pub detail: String,
+}
+
+/// The kinds of [`Impairment`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ImpairmentKind {
+    /// A disk hangs, or fails all writes.
+    DiskFailed,
+    /// A disk has no free space.
+    DiskFull,
+    /// The container runtime does not respond, or can start no container.
+    Runtime,
+    /// The machine shuts down.
+    ShuttingDown,
+}
+
+impl ImpairmentKind {
+    /// Returns false if the condition is planned.
+    pub fn is_fault(self) -> bool {
+        self != Self::ShuttingDown
+    }
 }
 
 /// Upper bound on the failing tasks that a front door reports. Further ones are left out.
@@ -98,6 +133,7 @@ impl NodeStatus {
     /// Returns the number of trailing fields that are zero. Each encodes to one byte.
     pub(super) fn trailing_zero_fields(&self) -> usize {
         let unset = [
+            self.impairment.is_none(),
             self.oversized_copies.is_empty(),
             self.failing_tasks.is_empty(),
             self.volume_checks.is_empty(),

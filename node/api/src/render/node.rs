@@ -1,5 +1,6 @@
 //! Nodes in the format of Docker's API.
 
+use shoal_control::findings::one_line;
 use shoal_protocol::docker_api::{
     self, Description, EngineDescription, ManagerStatus, Node, NodeStatus, Plugin, Reachability,
     TlsInfo, Version,
@@ -89,6 +90,9 @@ fn message(view: &NodeView) -> String {
     if let Some(status) = &view.status {
         if status.restarting {
             parts.push("announced a restart".to_owned());
+        }
+        if let Some(impairment) = &status.impairment {
+            parts.push(format!("unfit for tasks: {}", one_line(&impairment.detail)));
         }
         parts.extend(
             status

@@ -3,11 +3,11 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use shoal_control::findings::{Findings, Problem};
+use shoal_control::findings::{Findings, Problem, one_line};
 use shoal_control::renewal::Validity;
 use shoal_protocol::lease::{LeaseId, VoterSet};
 use shoal_protocol::status::{LeaseReport, LinkReport, NodeReport, StatusReport};
-use shoal_protocol::value::NodeStatus;
+use shoal_protocol::value::{ImpairmentKind, NodeStatus};
 use shoal_protocol::{ClusterId, Level, NodeId, WallTime};
 
 use super::NodeState;
@@ -208,7 +208,8 @@ fn unreachable_voters(facts: &StatusFacts) -> Vec<String> {
 /// Returns how many of the responding voters may fail before writes are refused.
 fn losses_tolerated(facts: &StatusFacts) -> u64 {
     let answering = facts.voters.members.len() - unreachable_voters(facts).len();
-    answering.saturating_sub(new_voters(facts).len() + facts.voters.majority()) as u64
+    let unusable = new_voters(facts).len() + voters_without_disk(facts);
+    answering.saturating_sub(unusable + facts.voters.majority()) as u64
 }
 
 /// Returns the names of the responding voters that have not caught up with the previous voters yet.
@@ -271,6 +272,38 @@ fn absence_warning(facts: &StatusFacts, node: &NodeFacts) -> String {
     )
 }
 
+/// Describes a live node that reports that it cannot work.
+fn unfit_warning(node: &NodeFacts) -> Option<String> {
+    let impairment = node.status.as_ref()?.impairment.as_ref()?;
+    if node.state == NodeState::Down {
+        return None;
+    }
+
+    let remedy = match impairment.kind {
+        ImpairmentKind::DiskFailed => "; repair the disk, or remove the node",
+        ImpairmentKind::DiskFull => "; free disk space there, for example with 'shoal image prune'",
+        ImpairmentKind::Runtime | ImpairmentKind::ShuttingDown => "",
+    };
+    let cause = one_line(&impairment.detail);
+    Some(format!(
+        "node {} is unfit for tasks: {cause}{remedy}",
+        name(node)
+    ))
+}
+
+/// Returns the number of responding voters whose disk stores no writes.
+fn voters_without_disk(facts: &StatusFacts) -> usize {
+    let mut count = 0;
+    for node in &facts.nodes {
+        let impairment = node.status.as_ref().and_then(|it| it.impairment.as_ref());
+        let has_failed = impairment.is_some_and(|it| it.kind == ImpairmentKind::DiskFailed);
+        if has_failed && node.state == NodeState::Ready && facts.voters.contains(node.id) {
+            count += 1;
+        }
+    }
+    count
+}
+
 fn check(facts: &StatusFacts) -> Findings {
     let mut findings = Findings::default();
     if !facts.quorum {
@@ -327,6 +360,9 @@ fn check(facts: &StatusFacts) -> Findings {
             );
         } else if node.state != NodeState::Ready {
             findings.problem(format!("node/{}", node.id), absence_warning(facts, node));
+        }
+        if let Some(warning) = unfit_warning(node) {
+            findings.problem(format!("unfit/{}", node.id), warning);
         }
         for (port, error) in node.status.iter().flat_map(|status| &status.port_errors) {
             findings.problem(

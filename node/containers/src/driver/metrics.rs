@@ -1,5 +1,6 @@
 //! Counts, times and logs the calls of any driver.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -239,6 +240,10 @@ impl Driver for InstrumentedDriver {
 
     fn limitation(&self) -> Option<String> {
         self.driver.limitation()
+    }
+
+    async fn check(&self) -> Result<PathBuf, DriverError> {
+        self.driver.check().await
     }
 
     async fn capacity(&self) -> Result<Capacity, DriverError> {

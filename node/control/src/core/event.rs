@@ -11,7 +11,7 @@ use shoal_protocol::message::PeerMessage;
 use shoal_protocol::record::Record;
 use shoal_protocol::spec::PublishedPort;
 use shoal_protocol::token::{Role, RoleGrant};
-use shoal_protocol::value::NodeStatus;
+use shoal_protocol::value::{Impairment, NodeStatus};
 use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{Key, Level, NodeId, ObjectId, ServiceId, TaskId};
 
@@ -127,6 +127,11 @@ pub enum Event {
     },
     /// The status that this node reports of itself has changed.
     Status(Box<NodeStatus>),
+    /// A check of this node's disks and container runtime has ended or timed out; `None` if it has passed. One is due
+    /// every [`crate::fitness::CHECK_INTERVAL`].
+    Checked(Option<Impairment>),
+    /// The machine shuts down, so its containers are about to end.
+    ShuttingDown,
     /// This node has a new certificate and shows it to other nodes. A new certificate of another node comes with
     /// [`Event::PeerUp`].
     CertificateChanged(RoleGrant),
@@ -148,6 +153,7 @@ impl Event {
                 Self::Tick
                     | Self::DataReceived { .. }
                     | Self::PathMeasured { .. }
+                    | Self::Checked(_)
                     | Self::ContainersFound(_)
                     | Self::Standalone(_)
             );

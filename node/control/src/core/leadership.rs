@@ -8,12 +8,14 @@ use std::time::Duration;
 
 use shoal_protocol::lease::{LeaseId, SetVersion, VoterSet};
 use shoal_protocol::token::Role;
+use shoal_protocol::value::ImpairmentKind;
 use shoal_protocol::write::Write;
 use shoal_protocol::{NodeId, Stamp, Time};
 
 use super::boot::Boot;
 use super::membership::nodes::Nodes;
 use super::membership::roles::Roles;
+use crate::fitness;
 use crate::lease::{self, Leases, Renewals};
 use crate::store::Store;
 use crate::view::Health;
@@ -138,12 +140,31 @@ impl Leadership {
             .filter(|node| store.node_spec(*node).is_some())
             .filter(is_eligible)
             .collect();
+        let eligible = self.without_unfit(eligible, store, nodes);
         let is_stable =
             |node: &NodeId| now.since(nodes.alive_since(*node).unwrap_or(now)) >= STABLE_AFTER;
         let settled = eligible.iter().copied().filter(is_stable).collect();
         self.leases
             .handle_event(lease::Event::Candidates { eligible, settled }, now);
         true
+    }
+
+    /// Removes the unfit candidates, if another one could take their leases. That takes a majority of voters that can
+    /// store a grant.
+    fn without_unfit(&self, candidates: Vec<NodeId>, store: &Store, nodes: &Nodes) -> Vec<NodeId> {
+        let voters = self.leases.voters();
+        let can_grant = |voter: &&NodeId| {
+            let kind = fitness::impairment(store, **voter).map(|impairment| impairment.kind);
+            nodes.is_alive(**voter) && kind != Some(ImpairmentKind::DiskFailed)
+        };
+        let granters = voters.members.iter().filter(can_grant).count();
+
+        let mut fit = candidates.clone();
+        fit.retain(|node| fitness::impairment(store, *node).is_none());
+        if fit.is_empty() || granters < voters.majority() {
+            return candidates;
+        }
+        fit
     }
 
     /// Tells the lease module the voters in the replicated state, if they may have changed. Returns whether it was

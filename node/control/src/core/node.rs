@@ -2,6 +2,7 @@
 
 pub(super) mod attachments;
 pub(super) mod drain_status;
+pub(super) mod handover;
 pub(super) mod status;
 pub(super) mod tasks;
 pub(super) mod traffic;

@@ -16,6 +16,7 @@ use super::{Desired, Input, Observations, Plan, reported_state, slot, template_o
 use crate::scheduler::{Cluster, Node, Placer, Refusals, Request, TaskResources};
 
 mod colocation;
+mod false_alarm;
 mod global;
 mod home;
 mod jobs;
@@ -26,6 +27,7 @@ mod replacement;
 mod replicas;
 mod restart;
 mod successor;
+mod unfit_nodes;
 mod update;
 
 pub(super) struct Reconciler<'a, 'w> {
@@ -70,7 +72,10 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         observations: &'w mut Observations,
         ids: &'w mut dyn FnMut() -> TaskId,
     ) -> Self {
-        let request = Request::new(input.service, &desired.spec.task_template, &desired.ports);
+        let request = Request {
+            is_job: desired.spec.mode.is_job(),
+            ..Request::new(input.service, &desired.spec.task_template, &desired.ports)
+        };
         let mut policy = if desired.rolled_back {
             desired.spec.rollback_policy()
         } else {
@@ -226,7 +231,8 @@ impl<'a, 'w> Reconciler<'a, 'w> {
     fn takes_tasks(&self, id: NodeId, node: &Node) -> bool {
         let is_up = node.ready && !node.failed && node.availability == Availability::Active;
         let takes_part = self.mode != ModeKind::GlobalJob || node.joined < self.desired.updated;
-        is_up && takes_part && self.request.matches_node(id, node)
+        let is_fit = node.unfit.is_none_or(|kind| self.request.tolerates(kind));
+        is_up && is_fit && takes_part && self.request.matches_node(id, node)
     }
 
     /// Returns whether the slot belongs to a node that takes no new tasks at the moment.
@@ -404,7 +410,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
                 slot.tasks[position].desired =
                     self.initial_desired_state(slot, position, stops_first);
                 self.stop_predecessors(slot, position, |reconciler, task| {
-                    reconciler.is_abandoned(task)
+                    reconciler.is_abandoned(task) && !reconciler.may_resume(task)
                         || reconciler.state(task).is_some_and(TaskState::is_terminal)
                 });
             }
@@ -418,6 +424,10 @@ impl<'a, 'w> Reconciler<'a, 'w> {
     }
 
     fn reconcile_placed(&mut self, name: SlotName, slot: &mut Slot, position: usize) {
+        if self.resume_original(slot, position) {
+            return;
+        }
+
         let task = &slot.tasks[position];
         let state = self.state(task);
         if let Some(state) = state

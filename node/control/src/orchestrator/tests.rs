@@ -12,6 +12,7 @@ use super::*;
 use crate::scheduler::{Node, Usage};
 
 mod data_policy;
+mod flaky_nodes;
 mod homes;
 mod jobs;
 mod locality;

@@ -19,6 +19,8 @@ pub enum Filter {
     NotReady,
     /// The node is paused or drained.
     NotAvailable,
+    /// The node reports that it cannot work.
+    Unfit,
     /// The node does not satisfy a constraint of the service.
     Constraints,
     /// The image is built for other platforms.
@@ -75,6 +77,7 @@ impl fmt::Display for Refusals {
             match filter {
                 Filter::NotReady => write!(f, "{count} {nodes} not ready")?,
                 Filter::NotAvailable => write!(f, "{count} {nodes} not available for new tasks")?,
+                Filter::Unfit => write!(f, "{count} {nodes} unfit for tasks")?,
                 Filter::Constraints => {
                     write!(f, "scheduling constraints not satisfied on {count} {nodes}")?
                 }
@@ -109,6 +112,9 @@ pub(super) fn refusal(
     }
     if node.availability != Availability::Active {
         return Some(Filter::NotAvailable);
+    }
+    if node.unfit.is_some_and(|kind| !request.tolerates(kind)) {
+        return Some(Filter::Unfit);
     }
     if let Some(filter) = placement_refusal(request, id, node) {
         return Some(filter);

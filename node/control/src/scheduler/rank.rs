@@ -1,7 +1,7 @@
 //! Ranks the nodes that may get a task.
 //!
-//! The better node is, in this order: not suspect and without recent failures of the service; in the emptier group of
-//! each placement preference; with fewer of the service's tasks; emptier.
+//! The better node is, in this order: neither suspect nor unfit, and without recent failures of the service; in the
+//! emptier group of each placement preference; with fewer of the service's tasks; emptier.
 
 use std::cmp::Reverse;
 
@@ -41,7 +41,7 @@ pub(super) fn rank(request: &Request<'_>, id: NodeId, node: &Node, service_tasks
         node.nano_cpus
     };
     Rank {
-        suspect: node.suspect,
+        suspect: node.suspect || node.unfit.is_some() || node.is_last_resort,
         avoided: request.avoid.contains(&id),
         service_tasks: service_tasks.saturating_sub(request.leaving.get(&id).copied().unwrap_or(0)),
         reserved_tenths: reserved / 100,

@@ -7,6 +7,7 @@ use std::time::Duration;
 use shoal_control::core::{Event, PersistBatch, SpaceNeeded};
 use shoal_protocol::catalog::Proposal;
 use shoal_protocol::{Key, Level};
+use tokio::sync::mpsc::error::SendTimeoutError;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -16,15 +17,51 @@ use crate::disk::{Batch, Disk, DiskError, KnownPeer};
 /// instead of filling its memory.
 pub const QUEUE_MAX: usize = 256;
 
+/// Upper bound on that wait. A node whose disk hangs still has to report that.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// Upper bound on batches that share one transaction.
 const GROUP_MAX: usize = 64;
 
 /// Interval at which the disk's free space is checked, besides before each write of a user.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The batches that wait for the disk.
+pub struct Queue {
+    batches: mpsc::Sender<(u64, PersistBatch)>,
+    /// True if the last batch found no place, so that the next one does not wait for one.
+    is_stuck: bool,
+}
+
+/// The reason why a batch was not queued.
+#[derive(Debug, thiserror::Error)]
+pub enum QueueError {
+    #[error("the store is closed")]
+    Closed,
+    #[error("the disk does not respond")]
+    Stuck,
+}
+
+impl Queue {
+    /// Queues a batch for the disk.
+    pub async fn push(&mut self, token: u64, batch: PersistBatch) -> Result<(), QueueError> {
+        if self.is_stuck && self.batches.capacity() == 0 {
+            return Err(QueueError::Stuck);
+        }
+
+        let sent = self.batches.send_timeout((token, batch), QUEUE_TIMEOUT);
+        let result = sent.await.map_err(|error| match error {
+            SendTimeoutError::Timeout(_) => QueueError::Stuck,
+            SendTimeoutError::Closed(_) => QueueError::Closed,
+        });
+        self.is_stuck = matches!(result, Err(QueueError::Stuck));
+        result
+    }
+}
+
 /// Starts the task that writes batches. It reports [`Event::Persisted`] or [`Event::PersistFailed`] for each batch, in
 /// order, and [`Event::Storage`] when the disk becomes full or has room again.
-pub fn spawn(disk: Disk, reports: mpsc::Sender<Event>) -> mpsc::Sender<(u64, PersistBatch)> {
+pub fn spawn(disk: Disk, reports: mpsc::Sender<Event>) -> Queue {
     let (sender, mut batches) = mpsc::channel::<(u64, PersistBatch)>(QUEUE_MAX);
     tokio::spawn(async move {
         let mut space_check = interval(SPACE_CHECK_INTERVAL);
@@ -44,7 +81,10 @@ pub fn spawn(disk: Disk, reports: mpsc::Sender<Event>) -> mpsc::Sender<(u64, Per
             }
         }
     });
-    sender
+    Queue {
+        batches: sender,
+        is_stuck: false,
+    }
 }
 
 /// Delay before a failed write of the peers' addresses is retried.

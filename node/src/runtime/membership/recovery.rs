@@ -302,10 +302,7 @@ impl Member {
             incarnation: Some(incarnation),
             ..PersistBatch::default()
         };
-        self.persist
-            .send((FINAL_TOKEN, batch))
-            .await
-            .context("the store is closed")?;
+        self.persist.push(FINAL_TOKEN, batch).await?;
         let mut missed = Vec::new();
         loop {
             match self.events.recv().await.context("the store is closed")? {

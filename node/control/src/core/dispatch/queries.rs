@@ -12,7 +12,7 @@ use shoal_protocol::{NodeId, Now, TaskId, Time, WallTime};
 
 use crate::core::membership::nodes::Nodes;
 use crate::core::membership::roles::Roles;
-use crate::core::node::drain_status;
+use crate::core::node::{drain_status, handover};
 use crate::core::recovery::{self, Recovered};
 use crate::core::shard::planner;
 use crate::core::telemetry::TelemetryBatch;
@@ -202,6 +202,15 @@ impl Control {
             leaving,
             self.requests.are_refused(self.next_tick),
         )
+    }
+
+    /// Returns the number of tasks that are still moving to other nodes after [`crate::core::Event::ShuttingDown`].
+    /// None move without a quorum.
+    pub fn tasks_to_hand_over(&self) -> usize {
+        if !self.nodes.hears_majority() {
+            return 0;
+        }
+        handover::pending(self.store(), self.me)
     }
 
     /// Returns whether no other manager has the current managers' key. A manager that is down or has not reported its

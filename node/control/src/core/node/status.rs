@@ -5,12 +5,14 @@ use shoal_protocol::token::RoleGrant;
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::{Level, Stamp};
 
+use crate::fitness::Fitness;
 use crate::stale_state::stray_lineages::StrayLineages;
 
 /// This node's own status.
 #[derive(Debug)]
 pub(crate) struct LocalStatus {
     status: NodeStatus,
+    pub(crate) fitness: Fitness,
     /// The voter set under which this node last reported that it is ready to vote; 0 if it is not.
     votes: SetVersion,
     incarnation: u64,
@@ -24,6 +26,7 @@ impl LocalStatus {
     pub(crate) fn new(status: NodeStatus, incarnation: u64) -> Self {
         Self {
             status,
+            fitness: Fitness::default(),
             votes: 0,
             incarnation,
             seq: 0,
@@ -73,6 +76,9 @@ impl LocalStatus {
         }
         if level < Level::MOUNTED_DATA {
             status.oversized_copies.clear();
+        }
+        if level >= Level::FITNESS {
+            status.impairment = self.fitness.impairment().cloned();
         }
         if level >= Level::CONTINUITY {
             status.quorum_since = strays.quorum_since();

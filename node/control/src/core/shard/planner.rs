@@ -19,6 +19,7 @@ use crate::core::outbox::Outbox;
 use crate::core::replication::replica::Replica;
 use crate::core::telemetry::Notice;
 use crate::core::throttle::Throttle;
+use crate::fitness;
 use crate::orchestrator::{self, Stored};
 use crate::provisional::adoption;
 use crate::scheduler::{Cluster, Node};
@@ -219,18 +220,23 @@ pub(in crate::core) fn cluster(store: &Store, nodes: &Nodes) -> Cluster {
 
 /// Returns all listed nodes with their health, but without their tasks.
 fn scheduler_nodes(store: &Store, nodes: &Nodes) -> BTreeMap<NodeId, Node> {
+    let is_fault_widespread = fitness::is_widespread(store, |node| nodes.is_alive(node));
     let mut all = BTreeMap::new();
     for (id, object, spec) in store.nodes() {
         let status = store.node_status(id);
         let health = nodes.health(id);
-        let node = Node {
+        let mut node = Node {
             ready: status.is_some() && nodes.is_alive(id),
             suspect: matches!(health, Health::Suspect),
             failed: health.is_gone(),
             failed_since: failed_since(nodes, id),
+            alive_since: nodes.alive_since(id),
             joined: object.created,
             ..Node::new(spec, status)
         };
+        if is_fault_widespread {
+            node.is_last_resort = node.unfit.take_if(|kind| kind.is_fault()).is_some();
+        }
         all.insert(id, node);
     }
 

@@ -19,9 +19,12 @@ impl Reconciler<'_, '_> {
         is_lost(task, self.cluster) && self.task_wait_deadline(task).is_none()
     }
 
-    /// Returns whether a task has no container on any node that is live or waited for.
+    /// Returns whether a task has no container whose end has to be waited for.
     pub(super) fn runs_nowhere(&self, task: &SlotTask) -> bool {
-        task.node.is_none() || self.is_abandoned(task) || has_ended(task, &self.input)
+        task.node.is_none()
+            || self.is_abandoned(task)
+            || has_ended(task, &self.input)
+            || self.is_written_off(task)
     }
 
     /// Returns the time until which the service waits for the lost node of a task; `None` if it does not wait for it.

@@ -2,7 +2,7 @@
 
 use shoal_protocol::NodeId;
 use shoal_protocol::record::SlotName;
-use shoal_protocol::value::{Slot, SlotTask};
+use shoal_protocol::value::{ImpairmentKind, Slot, SlotTask};
 
 use super::Reconciler;
 use crate::orchestrator::slot::{KeepUntil, current_positions};
@@ -20,6 +20,11 @@ impl Reconciler<'_, '_> {
         }
         if node.is_drained() {
             return Some("its node is drained");
+        }
+        match self.evicting_impairment(task) {
+            Some(ImpairmentKind::ShuttingDown) => return Some("its node is shutting down"),
+            Some(_) => return Some("its node is unfit"),
+            None => {}
         }
         if let Some(to) = self.volume_copy_target(task) {
             return Some(if to == id {
@@ -130,13 +135,18 @@ impl Reconciler<'_, '_> {
     /// Shuts down the tasks behind the new head of a slot, except those that are still of use.
     fn stop_replaced_tasks(&mut self, slot: &mut Slot, reason: &str, until: KeepUntil) {
         let has_node = slot.tasks.first().is_some_and(|task| task.node.is_some());
-        for position in current_positions(slot, 1) {
+        let positions = current_positions(slot, 1);
+        let resumable = positions
+            .iter()
+            .copied()
+            .find(|position| self.may_resume(&slot.tasks[*position]));
+        for position in positions {
             let task = &slot.tasks[position];
             let eviction = self.eviction_reason(task);
 
             // While its successor has no node, a lost task stays wanted, as its own node may come back first.
             let may_be_adopted = !has_node && until == KeepUntil::Placed && eviction.is_none();
-            if !self.keeps_running(task) && !may_be_adopted {
+            if !self.keeps_running(task) && !may_be_adopted && resumable != Some(position) {
                 let state = self.state(task);
                 self.shut_down(slot, position, state, eviction.unwrap_or(reason));
             }

@@ -42,6 +42,7 @@ impl Reconciler<'_, '_> {
             .any(|task| should_run(task) && !self.is_abandoned(task));
         if !is_rejected && !self.may_restart(name, slot, position, state) {
             if !has_older_task {
+                self.stop_predecessors(slot, position, |_, _| true);
                 self.shut_down(slot, position, Some(state), &note);
                 self.needs_another_round |= self.mode.is_job(); // another slot gets its turn
             }

@@ -79,6 +79,8 @@ impl Reconciler<'_, '_> {
         let Some(position) = head(slot) else {
             return if self.is_finished(slot) || !self.is_stopping(slot) {
                 Phase::Settled
+            } else if self.node_takes_no_tasks(name) {
+                Phase::Pending
             } else {
                 Phase::Replacing
             };

@@ -12,8 +12,13 @@ fn a_failed_node_is_replaced_at_once_and_told_to_stop_later() {
     let (_, Some(slot)) = &plan.slots[0] else {
         panic!("the slot stays")
     };
-    assert_eq!(slot.tasks[1].desired, TaskState::Shutdown);
-    assert_eq!(slot.tasks[1].last_seen, Some(TaskState::Running));
+    assert!(slot.tasks[0].node.is_some());
+    assert_eq!(slot.tasks[1].desired, TaskState::Running);
+
+    world.settle();
+    let original = &world.slots[&plan.slots[0].0].tasks[1];
+    assert_eq!(original.desired, TaskState::Shutdown);
+    assert_eq!(original.last_seen, Some(TaskState::Running));
     assert_eq!(world.nodes_used().len(), 3);
     assert!(!world.nodes_used().contains(&1));
     world.set_failed(1, false);

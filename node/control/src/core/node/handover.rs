@@ -1,0 +1,47 @@
+//! Counts the tasks that a machine which shuts down still has to hand over to other nodes.
+
+use shoal_protocol::record::SlotName;
+use shoal_protocol::spec::validate;
+use shoal_protocol::value::SlotTask;
+use shoal_protocol::{NodeId, ServiceId, TaskState};
+
+use crate::fitness;
+use crate::store::Store;
+
+/// Returns the number of tasks of the node `me` that are about to move.
+pub(crate) fn pending(store: &Store, me: NodeId) -> usize {
+    if fitness::impairment(store, me).is_none() {
+        return 0; // the cluster's level is too low to report it
+    }
+    store
+        .slots_on(me)
+        .filter(|(service, name, task)| is_pending(store, me, (*service, *name), task))
+        .count()
+}
+
+fn is_pending(
+    store: &Store,
+    me: NodeId,
+    (service, name): (ServiceId, SlotName),
+    task: &SlotTask,
+) -> bool {
+    let report = store.report(me, task.id);
+    let has_ended = match report {
+        Some(report) => report.state.is_terminal(),
+        None => task.desired > TaskState::Running,
+    };
+    let (Some(spec), Some(slot)) = (store.service_spec(service), store.slot(service, name)) else {
+        return false;
+    };
+    if has_ended || spec.mode.is_job() {
+        return false;
+    }
+
+    // No other node takes the successor, so waiting would not help.
+    if slot.current().any(|task| task.node.is_none()) {
+        return false;
+    }
+
+    let template = store.template(service, task).map(validate::read_template);
+    matches!(template, Some(Ok(template)) if fitness::is_movable(spec, &template, report))
+}

@@ -1,0 +1,199 @@
+//! Decides whether a node can work, from the checks of its disks and its container runtime.
+//!
+//! A node that answers pings may still be unable to run a task. It then reports an [`Impairment`] in its status, and is
+//! *unfit*: it gets no new tasks, holds no leases and keeps no standby copies. Its stateless tasks move, and a standby
+//! may take over from its volumes. The models are Elasticsearch's file system health check and CockroachDB's detection
+//! of disk stalls.
+
+use std::time::Duration;
+
+use shoal_protocol::spec::{ModeKind, OnNodeLoss, ServiceSpec, TaskTemplate};
+use shoal_protocol::value::{Impairment, ImpairmentKind, TaskReport};
+use shoal_protocol::{NodeId, WallTime};
+
+use crate::store::Store;
+
+/// Interval of the checks. One that has not ended within it counts as failed, in each interval until it ends.
+pub const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Number of failed checks in a row that make a node unfit. So a disk may stall for up to 20 s, as in CockroachDB.
+const FAILURES_MIN: u32 = 4;
+
+/// Number of passed checks in a row that make it fit again.
+const PASSES_MIN: u32 = 3;
+
+/// The recent checks of this node. They are counted and not timed, so a stall of the daemon itself is no failure.
+#[derive(Debug, Default)]
+pub(crate) struct Fitness {
+    /// The failure that the last check found, with the time at which it was first found.
+    latest: Option<Impairment>,
+    failures: u32,
+    passes: u32,
+    reported: Option<Impairment>,
+}
+
+impl Fitness {
+    /// Returns the impairment to report.
+    pub(crate) fn impairment(&self) -> Option<&Impairment> {
+        self.reported.as_ref()
+    }
+
+    /// Counts the result of a check. Returns whether the report has changed.
+    pub(crate) fn observe(&mut self, failure: Option<Impairment>) -> bool {
+        match failure {
+            Some(failure) => self.count_failure(failure),
+            None => self.count_pass(),
+        }
+    }
+
+    fn count_failure(&mut self, failure: Impairment) -> bool {
+        self.passes = 0;
+        self.failures = self.failures.saturating_add(1);
+        let is_same = self.latest.as_ref().is_some_and(|latest| {
+            latest.kind == failure.kind && latest.affects_volumes == failure.affects_volumes
+        });
+        if !is_same {
+            self.latest = Some(failure);
+        }
+
+        let is_confirmed = self.failures >= FAILURES_MIN || self.reported.is_some();
+        if !is_confirmed || self.reported == self.latest || self.is_shutting_down() {
+            return false;
+        }
+        self.reported.clone_from(&self.latest);
+        if let Some(impairment) = &self.reported {
+            tracing::error!(cause = impairment.detail, "this node is unfit for tasks");
+        }
+        true
+    }
+
+    fn count_pass(&mut self) -> bool {
+        self.latest = None;
+        self.failures = 0;
+        self.passes = self.passes.saturating_add(1);
+        if self.passes < PASSES_MIN || self.reported.is_none() || self.is_shutting_down() {
+            return false;
+        }
+
+        tracing::info!("this node is fit for tasks again");
+        self.reported = None;
+        true
+    }
+
+    /// Notes that the machine shuts down. A fault that is already reported stays, as it says more.
+    pub(crate) fn shut_down(&mut self, now: WallTime) {
+        self.reported.get_or_insert_with(|| Impairment {
+            kind: ImpairmentKind::ShuttingDown,
+            affects_volumes: false,
+            since: now,
+            detail: "its machine is shutting down".to_owned(),
+        });
+    }
+
+    fn is_shutting_down(&self) -> bool {
+        self.reported
+            .as_ref()
+            .is_some_and(|impairment| !impairment.kind.is_fault())
+    }
+}
+
+/// Returns the impairment that a node reports.
+pub fn impairment(store: &Store, node: NodeId) -> Option<&Impairment> {
+    store.node_status(node)?.impairment.as_ref()
+}
+
+/// Returns the impairment of a node, unless that is only its shutdown.
+pub fn fault(store: &Store, node: NodeId) -> Option<&Impairment> {
+    impairment(store, node).filter(|impairment| impairment.kind.is_fault())
+}
+
+/// Returns whether most of the live nodes report a fault. The cause is then a common one, such as their storage network
+/// or a log that fills every disk, and moving tasks would only spread it.
+pub fn is_widespread(store: &Store, is_live: impl Fn(NodeId) -> bool) -> bool {
+    let (faulty, others): (Vec<NodeId>, Vec<NodeId>) = store
+        .listed()
+        .filter(|node| is_live(*node))
+        .partition(|node| fault(store, *node).is_some());
+    faulty.len() > others.len()
+}
+
+/// Returns whether a task writes to no storage that outlives it.
+pub fn is_stateless(template: &TaskTemplate, report: Option<&TaskReport>) -> bool {
+    template.container_spec.data_mounts().next().is_none()
+        && !report.is_some_and(|report| report.keeps_data)
+}
+
+/// Returns whether a task leaves an unfit node: it would start elsewhere at once if the node were lost, and leaves no
+/// volume behind.
+pub fn is_movable(
+    spec: &ServiceSpec,
+    template: &TaskTemplate,
+    report: Option<&TaskReport>,
+) -> bool {
+    if matches!(spec.mode.kind(), ModeKind::Global | ModeKind::GlobalJob) {
+        return false;
+    }
+
+    let unnamed = report.and_then(|report| report.unnamed_volumes.as_ref());
+    let keeps_volumes =
+        unnamed.is_some_and(|volumes| volumes.values().any(|name| !name.is_empty()));
+    let patience = OnNodeLoss::effective(&spec.labels, true).timeout(false);
+    is_stateless(template, report) && !keeps_volumes && patience == Some(Duration::ZERO)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn failure(kind: ImpairmentKind, at: u64) -> Impairment {
+        Impairment {
+            kind,
+            affects_volumes: true,
+            since: WallTime(at),
+            detail: String::new(),
+        }
+    }
+
+    /// Feeds one check for each character, `x` for a failure, and returns `U` for each after which the node is unfit.
+    fn verdicts(checks: &str) -> String {
+        let mut fitness = Fitness::default();
+        let mut verdicts = String::new();
+        for check in checks.chars() {
+            fitness.observe((check == 'x').then(|| failure(ImpairmentKind::DiskFailed, 1)));
+            verdicts.push(if fitness.impairment().is_some() {
+                'U'
+            } else {
+                '.'
+            });
+        }
+        verdicts
+    }
+
+    #[test]
+    fn only_a_lasting_failure_makes_a_node_unfit_and_only_a_lasting_recovery_ends_that() {
+        assert_eq!(verdicts("xxx.xxx.xxx."), "............");
+        assert_eq!(verdicts("xxxx..x...x."), "...UUUUUU...");
+    }
+
+    #[test]
+    fn an_impairment_dates_from_the_first_check_that_found_it() {
+        let mut fitness = Fitness::default();
+        for at in 1..=5 {
+            let has_changed = fitness.observe(Some(failure(ImpairmentKind::DiskFull, at)));
+            assert_eq!(has_changed, at == 4);
+        }
+        assert_eq!(fitness.impairment().unwrap().since, WallTime(1));
+
+        // Volumes could be written until the disk failed.
+        assert!(fitness.observe(Some(failure(ImpairmentKind::DiskFailed, 6))));
+        assert_eq!(fitness.impairment().unwrap().since, WallTime(6));
+    }
+
+    #[test]
+    fn passed_checks_do_not_end_a_shutdown() {
+        let mut fitness = Fitness::default();
+        fitness.shut_down(WallTime(1));
+        assert!((0..9).all(|_| !fitness.observe(None)));
+        assert!(fitness.is_shutting_down());
+    }
+}

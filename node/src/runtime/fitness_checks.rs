@@ -1,0 +1,182 @@
+//! Checks this node's disks and container runtime at an interval. [`shoal_control::fitness`] judges the results.
+//!
+//! A write to a hung disk blocks its thread for good, and may do so to all threads of the async runtime. So the checks
+//! have a thread of their own, and each write has another.
+
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
+use std::thread;
+
+use shoal_containers::driver::Driver;
+use shoal_control::core::Event;
+use shoal_control::findings::one_line;
+use shoal_control::fitness::CHECK_INTERVAL;
+use shoal_protocol::value::{Impairment, ImpairmentKind};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+
+use super::clock;
+
+/// Free bytes below which a disk is full. The blocks that are reserved for root do not count, as databases run as other
+/// users.
+const FREE_BYTES_MIN: u64 = 1 << 20;
+
+const PROBE_BYTES: [u8; 4096] = [0; 4096];
+
+/// Starts the checks. They end when the receiver of `events` is gone.
+pub(super) fn spawn(driver: Arc<dyn Driver>, data_dir: PathBuf, events: mpsc::Sender<Event>) {
+    let mut checks = Checks {
+        runtime: Handle::current(),
+        driver,
+        data: DiskCheck::new(data_dir, false),
+        volumes: None,
+        engine: None,
+    };
+    let spawned = thread::Builder::new()
+        .name("fitness".to_owned())
+        .spawn(move || while events.blocking_send(Event::Checked(checks.run())).is_ok() {});
+    if let Err(error) = spawned {
+        tracing::error!(%error, "failed to start the checks of this node's disks");
+    }
+}
+
+struct Checks {
+    runtime: Handle,
+    driver: Arc<dyn Driver>,
+    data: DiskCheck,
+    /// `None` until the driver has said where its volumes are.
+    volumes: Option<DiskCheck>,
+    /// The request to the container runtime that has no response yet.
+    engine: Option<Receiver<Result<PathBuf, String>>>,
+}
+
+impl Checks {
+    /// Runs all checks for one interval, and returns the failure that matters most.
+    fn run(&mut self) -> Option<Impairment> {
+        self.data.start();
+        if let Some(volumes) = &mut self.volumes {
+            volumes.start();
+        }
+        self.start_engine_check();
+        thread::sleep(CHECK_INTERVAL);
+
+        let volumes = self.volumes.as_mut().and_then(DiskCheck::failure);
+        let data = self.data.failure();
+        let engine = self.engine_failure();
+        volumes.or(data).or(engine)
+    }
+
+    fn start_engine_check(&mut self) {
+        if self.engine.is_some() {
+            return;
+        }
+
+        let (sender, receiver) = sync_channel(1);
+        let driver = self.driver.clone();
+        self.runtime.spawn(async move {
+            let result = driver.check().await.map_err(|error| error.to_string());
+            let _ = sender.send(result);
+        });
+        self.engine = Some(receiver);
+    }
+
+    fn engine_failure(&mut self) -> Option<Impairment> {
+        let detail = match take_result(&mut self.engine) {
+            Some(Ok(volumes)) => {
+                self.volumes
+                    .get_or_insert_with(|| DiskCheck::new(volumes, true));
+                return None;
+            }
+            Some(Err(error)) => format!("its container runtime fails: {error}"),
+            None => "its container runtime does not respond".to_owned(),
+        };
+        Some(impairment(ImpairmentKind::Runtime, false, &detail))
+    }
+}
+
+/// The check of the disk that has a directory.
+struct DiskCheck {
+    directory: PathBuf,
+    has_volumes: bool,
+    /// The write that has not ended yet.
+    write: Option<Receiver<io::Result<()>>>,
+}
+
+impl DiskCheck {
+    fn new(directory: PathBuf, has_volumes: bool) -> Self {
+        Self {
+            directory,
+            has_volumes,
+            write: None,
+        }
+    }
+
+    /// Starts a write, unless the last one still hangs.
+    fn start(&mut self) {
+        if self.write.is_some() {
+            return;
+        }
+
+        let (sender, receiver) = sync_channel(1);
+        let directory = self.directory.clone();
+        match thread::Builder::new().spawn(move || sender.send(write_probe(&directory))) {
+            Ok(_) => self.write = Some(receiver),
+            Err(error) => tracing::warn!(%error, "failed to start the check of a disk"),
+        }
+    }
+
+    fn failure(&mut self) -> Option<Impairment> {
+        self.write.as_ref()?;
+        let (kind, problem) = match take_result(&mut self.write) {
+            None => (ImpairmentKind::DiskFailed, "does not respond".to_owned()),
+            Some(Ok(())) => return None,
+            Some(Err(error)) => match error.kind() {
+                // There is no volume yet, or the engine's directory is out of this daemon's reach.
+                io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied => return None,
+                io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+                    (ImpairmentKind::DiskFull, "is full".to_owned())
+                }
+                _ => (ImpairmentKind::DiskFailed, format!("fails writes: {error}")),
+            },
+        };
+
+        let detail = format!("its disk with {} {problem}", self.directory.display());
+        Some(impairment(kind, self.has_volumes, &detail))
+    }
+}
+
+/// Returns the result of a check that has ended, and forgets that check.
+fn take_result<T>(check: &mut Option<Receiver<T>>) -> Option<T> {
+    match check.as_ref()?.try_recv() {
+        Err(TryRecvError::Empty) => None,
+        ended => {
+            *check = None;
+            ended.ok()
+        }
+    }
+}
+
+/// Writes and syncs one block, in a file without a name.
+fn write_probe(directory: &Path) -> io::Result<()> {
+    let mut file = tempfile::tempfile_in(directory)?;
+    file.write_all(&PROBE_BYTES)?;
+    file.sync_data()?;
+
+    let space = rustix::fs::fstatvfs(&file)?;
+    if space.f_blocks > 0 && space.f_bavail.saturating_mul(space.f_frsize) < FREE_BYTES_MIN {
+        return Err(io::ErrorKind::StorageFull.into());
+    }
+    Ok(())
+}
+
+fn impairment(kind: ImpairmentKind, affects_volumes: bool, detail: &str) -> Impairment {
+    tracing::debug!(detail, "a check of this node has failed");
+    Impairment {
+        kind,
+        affects_volumes,
+        since: clock::now().wall,
+        detail: one_line(detail),
+    }
+}

@@ -41,6 +41,7 @@ pub mod health;
 mod outage;
 pub mod placement;
 pub mod plan;
+mod primary_loss;
 mod probation;
 pub mod promotion;
 pub mod readiness;
@@ -61,7 +62,7 @@ pub enum Liveness {
     Up,
     /// The node restarts, or was not heard from yet.
     Unknown,
-    /// The node has failed, left or been removed, this long ago.
+    /// The node has failed, left or been removed, or its restart takes too long. It has been away for this time.
     Down(Duration),
 }
 

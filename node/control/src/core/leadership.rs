@@ -19,6 +19,7 @@ use crate::fitness;
 use crate::lease::{self, Leases, Renewals};
 use crate::store::Store;
 use crate::view::Health;
+use crate::volumes::fence;
 use terms::Terms;
 
 mod terms;
@@ -236,7 +237,15 @@ impl Leadership {
                 .gone_since(*node)
                 .is_some_and(|since| now.since(since) >= self.voter_timeout)
         };
-        let lost = listed.iter().copied().filter(is_lost).collect();
+        let lost: BTreeSet<NodeId> = listed.iter().copied().filter(is_lost).collect();
+        let is_failing_over = |node: &NodeId| {
+            let since = nodes.away_since(*node).unwrap_or(now);
+            fence::needs_same_voters(store, *node, now.since(since))
+        };
+        if lost.iter().any(is_failing_over) {
+            return;
+        }
+
         let desired = lease::desired_voters(self.leases.voters(), &alive, &listed, &lost);
         if desired != self.leases.voters().members {
             self.leases

@@ -11,7 +11,7 @@ use super::membership::nodes::Nodes;
 use crate::store::Store;
 use crate::view::Health;
 use crate::volumes::plan::Plan;
-use crate::volumes::{Facts, Liveness, inherited_copies, records};
+use crate::volumes::{Facts, Liveness, fence, inherited_copies, records};
 
 /// Interval at which the holder of the catalog lease reviews the records, which also depend on time and health.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(250);
@@ -106,10 +106,18 @@ pub fn with_facts<T>(
     now: Time,
     decide: impl FnOnce(Facts<'_>) -> T,
 ) -> T {
-    let down = |node| Liveness::Down(now.since(nodes.gone_since(node).unwrap_or(now)));
+    let away_for = |node| now.since(nodes.away_since(node).unwrap_or(now));
+    let down = |node| Liveness::Down(away_for(node));
     let liveness = |node| match nodes.health(node) {
         _ if !store.is_listed(node) => down(node),
         Health::Failed | Health::Left => down(node),
+        // The lease of a volume runs out during a restart too, and the promotion has to follow that.
+        Health::Restarting { .. } | Health::Suspect
+            if away_for(node) >= fence::TERM_MIN
+                && nodes.reached_by_others().all(|other| other != node) =>
+        {
+            down(node)
+        }
         // After a restore, the lost nodes are suspected without ever having been heard.
         Health::Suspect if nodes.alive_since(node).is_none() => Liveness::Unknown,
         Health::Alive | Health::Suspect => Liveness::Up,

@@ -17,7 +17,7 @@ use shoal_protocol::{Level, NodeId, ServiceId, Time, WallTime};
 
 pub(crate) use self::grantor::Grantor;
 pub(crate) use self::holder::{Grant, Holder};
-use super::{Facts, Group, copy_on, is_available};
+use super::{Facts, Group, copied_at, is_available, primary_loss, readiness};
 use crate::store::Store;
 
 mod grantor;
@@ -25,11 +25,14 @@ mod holder;
 
 /// Bounds on the term of a lease, which is the patience of the services. A daemon has to be able to restart within it,
 /// and an operator who promotes by hand has to wait for its end.
-const TERM_MIN: Duration = Duration::from_secs(10);
+pub(crate) const TERM_MIN: Duration = Duration::from_secs(10);
 const TERM_MAX: Duration = Duration::from_secs(60);
 
 /// Time for which a grant outlasts its lease: 1% of [`TERM_MAX`] for the clocks, and the rest for stopping the writers.
 const MARGIN: Duration = Duration::from_secs(2);
+
+/// Time after the patience in which a standby has been promoted and has its lease, as a rule.
+const FAILOVER_TIME: Duration = Duration::from_secs(10);
 
 /// Returns the terms that the record of a volume should have.
 pub(super) fn terms(
@@ -43,10 +46,10 @@ pub(super) fn terms(
         return record.fence;
     }
 
-    let term = group?.patience()?.clamp(TERM_MIN, TERM_MAX);
+    let group = group?;
+    let term = group.patience()?.clamp(TERM_MIN, TERM_MAX);
     let witness = record.standby?;
-    let could_take_over = facts.is_up(witness) || copy_on(facts.store, witness, record).is_some();
-    if witness == record.primary || !could_take_over {
+    if witness == record.primary || !would_be_promoted(facts, group, record, witness, now) {
         return None;
     }
 
@@ -58,6 +61,43 @@ pub(super) fn terms(
             since: now,
         }),
     }
+}
+
+/// Returns true if the copies on `standby` would take over if the primary were lost now. Otherwise stopping its writers
+/// would only cause an outage. A standby that is away counts until its copies are late.
+fn would_be_promoted(
+    facts: Facts<'_>,
+    group: &Group<'_>,
+    record: &VolumeRecord,
+    standby: NodeId,
+    now: WallTime,
+) -> bool {
+    let store = facts.store;
+    let Some((_, taken)) = copied_at(store, standby, &group.records(store)) else {
+        return false;
+    };
+    !primary_loss::is_late(facts, group, taken, now)
+        && readiness::on_standby(store, group, standby).is_none()
+        && !readiness::is_only_voter(store, record.primary)
+}
+
+/// Returns true if new voters would delay the failover from a node that has been away for this long: they do not know
+/// the grants of the earlier ones, and so wait for a whole term.
+pub(crate) fn needs_same_voters(store: &Store, node: NodeId, away_for: Duration) -> bool {
+    for group in Group::promoted_together(store) {
+        let records = group.records(store);
+        let (Some(record), Some(patience)) = (records.first(), group.patience()) else {
+            continue;
+        };
+        let Some(fence) = record.fence else { continue };
+
+        let is_affected = record.primary == node || record.promoted_from == Some(node);
+        let critical = patience.saturating_sub(fence.term + MARGIN)..patience + FAILOVER_TIME;
+        if is_affected && critical.contains(&away_for) {
+            return true;
+        }
+    }
+    false
 }
 
 /// Returns the nodes that renew leases of `me` as its standby, or whose leases it renews. They keep a link in a star.

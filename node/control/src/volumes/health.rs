@@ -11,9 +11,9 @@ use shoal_protocol::{Level, NodeId, WallTime};
 
 use super::outage::outage;
 use super::readiness::Obstacle;
-use super::{Facts, Group, copy_on, holders, primary_name, readiness, report, users};
+use super::{Facts, Group, copy_on, holders, primary_loss, primary_name, readiness, report, users};
 use crate::data::usage::Usage;
-use crate::findings::{EVENT, Findings, Problem};
+use crate::findings::{EVENT, Findings, Problem, one_line};
 use crate::store::Store;
 
 /// Upper bound on the volumes that one note names.
@@ -111,7 +111,9 @@ fn standby_status(
 
 /// Returns the outage of a volume. If only some volumes of its group have a copy, the remedy is a forced promotion.
 fn group_outage(facts: Facts<'_>, group: &Group<'_>, record: &VolumeRecord) -> Option<String> {
-    let outage = outage(facts, record)?;
+    let Some(outage) = outage(facts, record) else {
+        return unfit_primary(facts, group, record);
+    };
     let uncopied = group.uncopied(facts.store);
     let copied = group.volumes.iter().find(|name| !uncopied.contains(name));
     match copied {
@@ -124,6 +126,21 @@ fn group_outage(facts: Facts<'_>, group: &Group<'_>, record: &VolumeRecord) -> O
         )),
         Some(_) | None => Some(outage),
     }
+}
+
+/// Describes a live primary that can no longer use a volume of which another node has a copy.
+fn unfit_primary(facts: Facts<'_>, group: &Group<'_>, record: &VolumeRecord) -> Option<String> {
+    let store = facts.store;
+    let fault = primary_loss::blocking_fault(store, group)?;
+    let standby = record.standby.filter(|node| *node != record.primary)?;
+    copy_on(store, standby, record)?;
+
+    Some(format!(
+        "node {} holds volume {name}, but {}; run 'shoal volume promote {name}' to fail over to the standby",
+        primary_name(store, record),
+        one_line(&fault.detail),
+        name = record.name,
+    ))
 }
 
 /// Returns the promotions of the last day, as events for the webhook.
@@ -193,9 +210,13 @@ fn witness_note(facts: Facts<'_>, group: &Group<'_>) -> Option<String> {
         return None;
     }
 
+    let remedy = if readiness::is_only_voter(facts.store, witness) {
+        "have three managers, or use --on-node-loss wait"
+    } else {
+        "bring back the manager that is down"
+    };
     Some(format!(
-        "{} would be stopped if node {} were lost, which has both the standby copy and the quorum; have three \
-         managers, or use --on-node-loss wait",
+        "{} would be stopped if node {} were lost, which has both the standby copy and the quorum; {remedy}",
         group.service_names().join(", "),
         facts.store.hostname_or_id(witness)
     ))

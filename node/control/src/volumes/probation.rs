@@ -7,9 +7,10 @@
 use std::time::Duration;
 
 use shoal_protocol::volume::{Probation, Promoted, VolumeChange, VolumeRecord};
-use shoal_protocol::{NodeId, TaskState, WallTime};
+use shoal_protocol::{NodeId, WallTime};
 
-use super::{Facts, Group, change, check_on, choice, primary_name, report};
+use super::{Facts, Group, change, check_on, choice, primary_loss, primary_name, report};
+use crate::fitness;
 use crate::store::Store;
 
 /// Time in which the new primary has to answer a recall. After that the promotion is final.
@@ -17,7 +18,7 @@ const RECALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Verdict {
-    /// The former primary is away.
+    /// The former primary is away or unfit.
     Wait,
     /// The new primary has to answer the recall of this time.
     Recall(WallTime),
@@ -72,7 +73,13 @@ fn judge(facts: Facts<'_>, group: &Group<'_>, records: &[&VolumeRecord], now: Wa
     if !facts.is_up(former) {
         return Verdict::Wait;
     }
-    if facts.is_down(primary) || !is_stuck(store, group, primary) || !group.fits(store, former) {
+    if facts.is_down(primary) || !primary_loss::lacks_task(store, group, primary) {
+        return Verdict::Final;
+    }
+    if fitness::fault(store, former).is_some() {
+        return Verdict::Wait;
+    }
+    if !group.fits(store, former) {
         return Verdict::Final;
     }
 
@@ -101,22 +108,6 @@ fn has_former_volume(store: &Store, node: NodeId, record: &VolumeRecord) -> bool
     record
         .probation()
         .is_some_and(|probation| identity == Some(probation.former))
-}
-
-/// Returns true if a service of the group should have a task, and none runs on the new primary.
-fn is_stuck(store: &Store, group: &Group<'_>, primary: NodeId) -> bool {
-    let mut services = group.services.iter();
-    if services.all(|(_, spec)| spec.tasks_at_once() == Some(0)) {
-        return false;
-    }
-
-    let slots = group
-        .services
-        .iter()
-        .flat_map(|(service, _)| store.slots(*service));
-    let tasks = slots.flat_map(|(_, slot)| &slot.tasks);
-    let mut reports = tasks.filter_map(|task| store.report(primary, task.id));
-    reports.all(|report| report.state != TaskState::Running)
 }
 
 fn undone(store: &Store, record: &VolumeRecord, former: NodeId, now: WallTime) -> VolumeRecord {

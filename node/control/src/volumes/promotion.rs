@@ -11,8 +11,9 @@ use super::outage::outage;
 use super::readiness::{self, Obstacle};
 use super::{
     Facts, Group, Liveness, PlannedPromotion, choice, copied_at, copy_on, has_copy,
-    is_being_promoted, is_on_primary, primary_name, rival,
+    is_being_promoted, is_on_primary, primary_loss, primary_name, rival,
 };
+use crate::fitness;
 use crate::store::Store;
 
 /// What a user wants to go on with.
@@ -210,7 +211,9 @@ fn check_primary(facts: Facts<'_>, record: &VolumeRecord, force: bool) -> Result
         return Err(format!("node {primary} is promoting its copy already"));
     }
 
-    if !force && !facts.is_down(record.primary) && is_on_primary(store, record) {
+    let is_usable =
+        !facts.is_down(record.primary) && fitness::fault(store, record.primary).is_none();
+    if !force && is_usable && is_on_primary(store, record) {
         return Err(format!(
             "node {primary} has it and is not down; 'shoal volume move' loses no writes, --force goes back to the copy"
         ));
@@ -262,16 +265,11 @@ pub(super) fn after_node_loss(
     group: &Group<'_>,
     now: WallTime,
 ) -> Option<Vec<VolumeChange>> {
-    let Liveness::Down(down_for) = (facts.liveness)(group.primary(facts.store)?) else {
-        return None;
-    };
-    if down_for < group.patience()? {
+    if !primary_loss::is_patience_over(facts, group, now) {
         return None;
     }
     let (node, taken) = readiness::check(facts, group, now).ok()?;
-
-    // A copy that was late at the loss lacks more than the services agreed to lose.
-    if now.since(taken).saturating_sub(down_for) > group.policy.late_after() {
+    if primary_loss::is_late(facts, group, taken, now) {
         return None;
     }
 

@@ -26,7 +26,7 @@ pub(super) enum Obstacle {
     )]
     NoSecondNode,
     #[error(
-        "node {0} has the copy but does not take its tasks; check availability and constraints"
+        "node {0} has the copy but does not take its tasks; check its health, availability and constraints"
     )]
     Unfit(String),
     #[error(
@@ -41,6 +41,10 @@ pub(super) enum Obstacle {
         "the managers have no quorum without node {0}; have three managers, or use --on-node-loss wait"
     )]
     NoQuorum(String),
+    #[error(
+        "the managers have no quorum without node {0} while another one is down; bring that one back"
+    )]
+    NoSpareVoter(String),
     #[error(
         "only some of the services that share it ask for a promotion; give all of them --on-node-loss promote"
     )]
@@ -96,6 +100,9 @@ pub(super) fn warning(facts: Facts<'_>, group: &Group<'_>, now: WallTime) -> Opt
 
     match check(facts, group, now) {
         Ok(_) | Err(Obstacle::Pending) if keeps_quorum(facts, primary) => None,
+        Ok(_) | Err(Obstacle::Pending) if !is_only_voter(store, primary) => {
+            Some(Obstacle::NoSpareVoter(store.hostname_or_id(primary)))
+        }
         Ok(_) | Err(Obstacle::Pending) => Some(Obstacle::NoQuorum(store.hostname_or_id(primary))),
         Err(obstacle) => Some(obstacle),
     }
@@ -109,7 +116,15 @@ pub(super) fn keeps_quorum(facts: Facts<'_>, lost: NodeId) -> bool {
     })
 }
 
-fn on_standby(store: &Store, group: &Group<'_>, standby: NodeId) -> Option<Obstacle> {
+/// Returns true if no quorum can exist without a node.
+pub(super) fn is_only_voter(store: &Store, node: NodeId) -> bool {
+    store
+        .voters()
+        .is_some_and(|voters| voters.members == [node])
+}
+
+/// Returns what keeps a node from running a group's services on its copies.
+pub(super) fn on_standby(store: &Store, group: &Group<'_>, standby: NodeId) -> Option<Obstacle> {
     if let Some(obstacle) = reported(store, &group.records(store), standby) {
         return Some(obstacle);
     }

@@ -138,7 +138,9 @@ pub(super) fn fit(store: &Store, users: &[User<'_>], id: NodeId) -> bool {
     let Some(spec) = store.node_spec(id) else {
         return false;
     };
-    let cluster = Cluster::new([(id, Node::new(spec, store.node_status(id)))].into());
+    let mut node = Node::new(spec, store.node_status(id));
+    node.unfit.take_if(|kind| !kind.is_fault()); // it is back after its reboot
+    let cluster = Cluster::new([(id, node)].into());
     users.iter().all(|(service, spec)| {
         let request = Request::new(*service, &spec.task_template, &[]);
         request.refusal(id, &cluster).is_none()

@@ -32,6 +32,10 @@ pub struct Nodes {
     addresses: BTreeMap<NodeId, BTreeSet<SocketAddr>>,
     alive_since: BTreeMap<NodeId, Time>,
     failed_since: BTreeMap<NodeId, Time>,
+    /// The last announcement of each node that has announced a restart and is not back yet.
+    restarting_since: BTreeMap<NodeId, Time>,
+    /// The nodes that have been silent for so long, without a quorum, that others cover for them.
+    lost: BTreeSet<NodeId>,
     /// Probes made for other nodes, by their number here.
     probes: BTreeMap<u64, IndirectProbe>,
     last_probe: u64,
@@ -77,6 +81,8 @@ impl Nodes {
             addresses,
             alive_since: BTreeMap::from([(me, now)]),
             failed_since: BTreeMap::new(),
+            restarting_since: BTreeMap::new(),
+            lost: BTreeSet::new(),
             probes: BTreeMap::new(),
             last_probe: 0,
         }
@@ -173,6 +179,12 @@ impl Nodes {
         self.failed_since.get(&node).copied()
     }
 
+    /// Returns the time since which a node has been away: since its announced restart, or else since its failure.
+    pub(crate) fn away_since(&self, node: NodeId) -> Option<Time> {
+        let restarting = self.restarting_since.get(&node).copied();
+        restarting.or_else(|| self.gone_since(node))
+    }
+
     /// Returns whether this node hears a majority of the voters. Only then may it declare other nodes failed.
     pub fn hears_majority(&self) -> bool {
         self.view.reaches_majority()
@@ -235,15 +247,19 @@ impl Nodes {
                 Health::Alive => {
                     self.alive_since.entry(node).or_insert(now.time);
                     self.failed_since.remove(&node);
+                    self.restarting_since.remove(&node);
                 }
                 Health::Failed | Health::Left => {
                     self.alive_since.remove(&node);
                     self.failed_since.entry(node).or_insert(now.time);
                 }
-                Health::Unknown
-                | Health::Suspect
-                | Health::Restarting { .. }
-                | Health::Incompatible => {}
+                Health::Restarting { .. } => {
+                    self.restarting_since.insert(node, now.time);
+                }
+                Health::Incompatible => {
+                    self.restarting_since.remove(&node);
+                }
+                Health::Unknown | Health::Suspect => {}
             }
         }
         Some(action)

@@ -32,6 +32,8 @@ pub struct History {
     planned: BTreeMap<TaskId, (Time, u64)>,
     /// The tasks that were started as provisional ones.
     provisional: BTreeSet<TaskId>,
+    /// The nodes on which a check has ever failed.
+    pub(super) unfit: BTreeSet<NodeId>,
     violations: Vec<String>,
 }
 
@@ -221,7 +223,9 @@ impl History {
             let names_other = store
                 .slot(slot.0, slot.1)
                 .is_some_and(|slot| slot.tasks.iter().any(|task| task.id == other));
-            if !is_lost && !was_lost && (names_other || under >= epoch) {
+            // The successor of a task on an unfit node starts first, and that node may be unable to stop it.
+            let was_unfit = self.unfit.contains(&host.id);
+            if !is_lost && !was_lost && !was_unfit && (names_other || under >= epoch) {
                 self.violation(format!(
                     "{} {} runs twice at {now:?}: {other} on {} since {before:?} and {task} on {} since {planned:?}; replay: \
                      SHOAL_SEED={seed}",

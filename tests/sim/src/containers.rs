@@ -34,6 +34,10 @@ impl Sim {
 
     pub(super) fn drive(&mut self, index: usize, task: TaskId, call: DriverCall) {
         let life = self.hosts[index].life;
+        if let Some(backlog) = self.disks.backlog(index) {
+            return backlog.calls.push((life, task, call));
+        }
+
         let starts = matches!(call, DriverCall::Start(_)) && self.may_start(index, task);
         let stops = matches!(call, DriverCall::Stop { .. });
         let mut reports = match &call {

@@ -143,6 +143,7 @@ impl Sim {
         self.unmute();
         for at in 0..self.len() {
             self.heal(at);
+            self.repair_disk(at);
             if self.hosts[at].paused {
                 self.resume(at);
             }

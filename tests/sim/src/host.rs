@@ -35,6 +35,11 @@ pub const JOB_IMAGE: &str = "job";
 /// An image whose containers run for two seconds and then end with exit code 1.
 pub const CRASHING_IMAGE: &str = "crashing";
 
+/// An image whose containers pass their health check only after [`SLOW_START`].
+pub const SLOW_IMAGE: &str = "slow";
+
+const SLOW_START: Duration = Duration::from_secs(40);
+
 /// Time after which a voter that is down loses its vote.
 const VOTER_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -550,7 +555,7 @@ impl Host {
                         container.running = Some(running.clone());
                         return [(after, DriverReport::Started(running))]
                             .into_iter()
-                            .chain(checks(after, random))
+                            .chain(checks(&container.plan.spec.image, after, random))
                             .collect();
                     }
                     Some(container) => {
@@ -578,7 +583,7 @@ impl Host {
 
 /// Returns the health reports of a container after its start. Most containers become healthy and stay so, some never
 /// do, and some become unhealthy again.
-fn checks(started: Duration, random: &mut StdRng) -> Vec<(Duration, DriverReport)> {
+fn checks(image: &str, started: Duration, random: &mut StdRng) -> Vec<(Duration, DriverReport)> {
     let report = |after, status| {
         (
             after,
@@ -588,6 +593,10 @@ fn checks(started: Duration, random: &mut StdRng) -> Vec<(Duration, DriverReport
             },
         )
     };
+    if image == SLOW_IMAGE {
+        return vec![report(SLOW_START, HealthStatus::Healthy)];
+    }
+
     let first = started + Duration::from_millis(random.random_range(50..3_000));
     let second = first + Duration::from_millis(random.random_range(50..5_000));
     match random.random_range(0..10) {

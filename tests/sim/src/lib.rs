@@ -28,6 +28,7 @@ pub mod clocks;
 mod containers;
 mod counts;
 pub mod cuts;
+mod disks;
 mod faults;
 pub mod host;
 mod links;
@@ -46,7 +47,7 @@ pub mod workload;
 
 pub use bottleneck::Bottleneck;
 pub use counts::Counts;
-pub use host::{BROKEN_IMAGE, CRASHING_IMAGE, JOB_IMAGE};
+pub use host::{BROKEN_IMAGE, CRASHING_IMAGE, JOB_IMAGE, SLOW_IMAGE};
 pub use specs::{create, spec};
 pub use uplinks::Uplink;
 
@@ -187,6 +188,7 @@ pub struct Sim {
     pub full: BTreeSet<usize>,
     /// Upper bound on the duration of a disk write in milliseconds, by host; 5 for hosts that are not in the map.
     pub slow: BTreeMap<usize, u64>,
+    disks: disks::Disks,
     /// Images that no host can get.
     pub missing: BTreeSet<&'static str>,
     /// Messages that a test holds back until it releases them, by sender.
@@ -256,6 +258,7 @@ impl Sim {
             refused: BTreeMap::new(),
             full: BTreeSet::new(),
             slow: BTreeMap::new(),
+            disks: disks::Disks::default(),
             missing: BTreeSet::new(),
             delayed: BTreeMap::new(),
             last_request: 0,
@@ -478,6 +481,11 @@ impl Sim {
                 self.queue(Duration::ZERO, node, MemberEvent::Event { life, event });
             }
             return;
+        }
+        if matches!(what, MemberEvent::Disk { .. })
+            && let Some(backlog) = self.disks.backlog(node)
+        {
+            return backlog.writes.push(what);
         }
         if self.hosts[node].paused {
             if !matches!(what, MemberEvent::Wake) {

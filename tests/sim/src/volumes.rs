@@ -166,7 +166,7 @@ impl Sim {
             };
             let host = &self.hosts[index];
             for step in plan.steps(&host.storage.inventory(), host.clock(self.now()).wall) {
-                if self.random.random_ratio(1, 3) {
+                if self.random.random_ratio(1, 3) && !self.needs_hung_disk(index, &step) {
                     self.perform_step(index, step);
                 }
             }
@@ -187,6 +187,17 @@ impl Sim {
                 },
             );
         }
+    }
+
+    fn needs_hung_disk(&self, index: usize, step: &Step) -> bool {
+        let primary = match step {
+            Step::Replicate(replication) => {
+                let mut hosts = self.hosts.iter();
+                hosts.position(|host| host.id == replication.primary)
+            }
+            _ => None,
+        };
+        self.disks.is_hung(index) || primary.is_some_and(|at| self.disks.is_hung(at))
     }
 
     /// Returns true if a container may be created, and creates its missing volumes then, as a driver does.

@@ -17,6 +17,7 @@ use shoal_sim::{outage, upgrades};
 
 mod acme;
 mod clocks;
+mod flaky_machines;
 mod managers;
 mod operator;
 mod peers;

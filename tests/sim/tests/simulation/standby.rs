@@ -65,6 +65,7 @@ impl Run {
     fn tick(&mut self) {
         self.sim.run_for(TICK);
         self.sim.step_volumes();
+        self.sim.step_checks();
         for host in self.writers() {
             let volumes = &mut self.sim.storage_mut(host).volumes;
             assert_eq!(

@@ -200,3 +200,86 @@ fn the_volumes_of_a_stack_on_one_node_share_a_moment_and_a_standby() {
     let copies = copies.find(|copies| !copies.is_empty()).unwrap();
     assert_eq!(copies["db"].0.round, copies["uploads"].0.round);
 }
+
+impl Run {
+    /// Returns the seconds until only this host writes.
+    fn seconds_until_writer(&mut self, host: usize) -> u64 {
+        for seconds in 0..200 {
+            if self.writers() == [host] {
+                return seconds;
+            }
+            self.pass_with_one_writer(1, "during a failover");
+        }
+        panic!("host {host} never took over: {}", self.problems());
+    }
+}
+
+fn with_patience(patience: &str) -> Write {
+    let mut write = create("promote", &[]);
+    if let Write::CreateService { spec, .. } = &mut write {
+        *spec = spec.replace(r#""2s""#, &format!(r#""{patience}""#));
+    }
+    write
+}
+
+#[test]
+fn a_database_whose_disk_hangs_or_fills_fails_over() {
+    for (seed, is_full) in [(1, false), (2, true)] {
+        let mut run = Run::new(seed, 3, with_patience("30s"));
+        let (_, [primary, standby]) = run.record();
+        if is_full {
+            run.sim.full.insert(primary);
+        } else {
+            run.sim.hang_disk(primary);
+        }
+        assert!(run.seconds_until_writer(standby) <= 60);
+
+        run.sim.end_faults();
+        run.pass_with_one_writer(30, "after the repair");
+        run.settle();
+    }
+}
+
+#[test]
+fn a_database_that_waits_for_a_hung_disk_is_promoted_by_the_command_that_status_gives() {
+    let mut run = Run::new(1, 3, create("wait", &[]));
+    let (_, [primary, standby]) = run.record();
+    run.sim.hang_disk(primary);
+    run.pass(90);
+    assert_eq!(run.writers(), [primary]);
+    assert!(run.problems().contains("run 'shoal volume promote db'"));
+
+    run.promote(standby, false);
+    run.pass(15);
+    assert!(run.writers().contains(&standby));
+}
+
+#[test]
+fn a_restart_that_outlasts_the_lease_is_followed_by_the_promotion() {
+    let mut run = Run::new(1, 3, with_patience("10s"));
+    let (_, [primary, standby]) = run.record();
+    run.sim.stop_daemon(primary, false);
+    assert!(run.seconds_until_writer(standby) <= 18);
+}
+
+#[test]
+fn a_database_whose_copy_is_late_is_not_stopped() {
+    let mut run = Run::new(1, 3, create("promote", &[]));
+    let (_, [primary, standby]) = run.record();
+    let third = 3 - primary - standby;
+    run.sim.hang_disk(standby);
+    run.sim.full.insert(third);
+    run.pass(60);
+
+    run.sim.stop_daemon(primary, false);
+    run.pass(90);
+    assert_eq!(run.writers(), [primary]);
+}
+
+#[test]
+fn replacing_the_dead_voter_does_not_delay_the_failover() {
+    let mut run = Run::new(1, 5, with_patience("35s"));
+    let (_, [primary, standby]) = run.record();
+    run.sim.crash(primary, true);
+    assert!(run.seconds_until_writer(standby) <= 45);
+}

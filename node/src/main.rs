@@ -195,6 +195,7 @@ fn run(
         .for_each(|error| tracing::warn!(%error, "a setting is ignored"));
     // SAFETY: the process has one thread, and has not touched the descriptors that it inherited.
     unsafe { shoal_network::systemd::inherit_sockets() };
+    keep_code_in_memory();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(THREADS)
         .enable_all()
@@ -222,6 +223,16 @@ fn run(
             }
             ExitCode::FAILURE
         }
+    }
+}
+
+/// Locks the pages of the binary and its libraries as they are used. Under memory pressure the kernel would evict them,
+/// and the daemon would wait for the disk at every step. The heap and the threads that come later are not locked.
+fn keep_code_in_memory() {
+    // SAFETY: the call changes no memory, only whether it may be evicted.
+    if unsafe { libc::mlockall(libc::MCL_CURRENT | libc::MCL_ONFAULT) } != 0 {
+        let error = std::io::Error::last_os_error();
+        tracing::debug!(%error, "failed to lock the daemon's code in memory");
     }
 }
 

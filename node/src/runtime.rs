@@ -43,6 +43,7 @@ pub mod command;
 mod driver_choice;
 mod fitness_checks;
 mod handover;
+mod heartbeat;
 mod https;
 mod image_gc;
 mod keys;
@@ -65,6 +66,7 @@ mod volume_disk;
 mod volume_sources;
 
 use command::{Command, LoopHandle, TracedCommand};
+use heartbeat::Heartbeat;
 use member::{Member, MemberEvent, StopReason};
 use membership::{JoinResult, LeavePhase, LockedState, PendingJoin, StoredState};
 use metrics::ShellMetrics;
@@ -106,8 +108,9 @@ struct Daemon {
     pending_start: PendingStart,
     /// True after SIGTERM, while the daemon waits for a drain or for containers to stop.
     is_shutting_down: bool,
-    /// The last standby rounds, while the daemon waits for them.
+    /// The handover of tasks and the last standby rounds, while the daemon waits for them.
     last_round: Option<JoinHandle<()>>,
+    heartbeat: Heartbeat,
 }
 
 /// The inputs that the event loop waits for.
@@ -207,6 +210,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         pending_start,
         is_shutting_down: false,
         last_round: None,
+        heartbeat: Heartbeat::new(clock::now().time),
     };
     daemon.start(loaded).await?;
     let outcome = daemon.serve(&mut commands, &mut signals).await;
@@ -283,6 +287,7 @@ impl Daemon {
         let mut outcome = Ok(true);
         while matches!(outcome, Ok(true)) {
             outcome = self.step(commands, signals).await;
+            self.heartbeat.send_if_due(clock::now().time);
         }
         let _ = systemd::notify("STOPPING=1");
         self.finish_requests(signals).await;
@@ -396,7 +401,11 @@ impl Daemon {
         commands: &mut mpsc::Receiver<TracedCommand>,
         signals: &mut Signals,
     ) -> Input {
-        let deadline = self.member.as_ref().map(Member::timeout);
+        let deadlines = [
+            self.member.as_ref().map(Member::timeout),
+            self.heartbeat.deadline(),
+        ];
+        let deadline = deadlines.into_iter().flatten().min();
         tokio::select! {
             () = signals.terminate() => Input::Terminate,
             event = next_event(&mut self.member) => Input::Member(event),

@@ -48,6 +48,12 @@ fn the_package_lives_on_debian_12() -> Result<()> {
 
 #[test]
 #[ignore = "needs root and an emulator"]
+fn a_leak_a_hung_daemon_and_a_shutdown_cost_no_site_on_debian_12() -> Result<()> {
+    story("pressure", &[], &[package(".deb")?])
+}
+
+#[test]
+#[ignore = "needs root and an emulator"]
 fn the_package_lives_on_debian_13() -> Result<()> {
     story("life", &["--release", "trixie"], &[package(".deb")?])
 }

@@ -16,9 +16,11 @@ pub(super) mod counters;
 pub(super) mod device_filter;
 mod freezer;
 mod limits;
+mod reserve;
 
 pub use freezer::{find_by_name, freeze, freeze_until, is_frozen, thaw};
 pub use limits::{CPU_PERIOD_MICROS, CgroupLimits};
+pub use reserve::reserve_memory;
 
 /// Timeout for the kernel to empty a group whose processes were killed.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);

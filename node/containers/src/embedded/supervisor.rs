@@ -402,6 +402,7 @@ fn create(directory: &BundleDir, prepared: Prepared) -> Result<Created, Supervis
     })?;
     let container = build().map_err(|error| SuperviseError::Failed(error_chain(&error)))?;
     drop(membership);
+    let _ = cgroup::reserve_memory(&bundle.cgroup); // the container can run without that
     filter_devices(&bundle, &prepared.devices)?;
     // The runtime has set this process's score to the container's, so that the container inherits it. The supervisor
     // gets its own back: when the kernel kills a supervisor, the container ends, too.

@@ -26,6 +26,7 @@ use needs::Needs;
 pub use needs::{Inventory, bind_sources};
 
 mod fate;
+mod groups;
 mod needs;
 
 /// A time after which every wait for a lost node has ended, unless it has no limit.
@@ -42,6 +43,8 @@ pub struct Scene {
     pub voters: VoterSet,
     /// The links between the nodes.
     pub topology: Topology,
+    /// The pairs of nodes that reach each other only through a relay, or not at all. The lower ID comes first.
+    pub indirect: BTreeSet<[NodeId; 2]>,
     /// What the nodes have on their disks. One that is missing here is taken to have everything.
     pub inventories: BTreeMap<NodeId, Inventory>,
     /// The moment.
@@ -76,12 +79,15 @@ impl Scene {
         }
         // Without a quorum a node that is gone stays suspect.
         let survives = |node: &scheduler::Node| node.ready && !node.suspect;
-        let survivors: BTreeSet<NodeId> = cluster
+        let alive: BTreeSet<NodeId> = cluster
             .nodes
             .iter()
             .filter(|(_, node)| survives(node))
             .map(|(id, _)| *id)
             .collect();
+        let survivors = groups::largest(&alive, &self.indirect, &self.voters.members);
+        set_ready(&mut cluster, alive.difference(&survivors).copied(), false);
+
         let voters = self
             .voters
             .members
@@ -329,6 +335,11 @@ impl Loss<'_> {
         let group = &self.survivors - &needs.unfit().collect();
         let mut survivors = Survivors::new(store, cluster, &group);
 
+        let is_reached = store.slots(service.id).any(|(_, slot)| {
+            let mut nodes = slot.current().filter_map(|task| task.node);
+            nodes.any(|node| self.survivors.contains(&node))
+        });
+
         let mut fates = Vec::new();
         for (&name, &task) in service.tasks {
             let stand_in = store
@@ -341,15 +352,19 @@ impl Loss<'_> {
                 name,
                 stand_in.map_or(task, |stand_in| stand_in.task.replaces),
             );
-            fates
-                .extend(original.map(|original| self.cover_task(&original, needs, &mut survivors)));
+            if let Some(original) = original {
+                let is_served = is_reached || !fates.is_empty();
+                fates.push(self.cover_task(&original, is_served, needs, &mut survivors));
+            }
         }
         (fates, survivors.cluster)
     }
 
+    /// Returns the fate of one task without a quorum. `is_served` is true if the survivors have another replica.
     fn cover_task(
         &self,
         original: &Original<'_>,
+        is_served: bool,
         needs: &Needs,
         survivors: &mut Survivors<'_>,
     ) -> Fate {
@@ -402,10 +417,13 @@ impl Loss<'_> {
             };
             return without_quorum("provisional tasks are off", remedy);
         }
-        if !placement::is_enough(self.survivors.len(), store.listed().count()) {
+        let nodes = self.scene.cluster.nodes.values();
+        let members = nodes.filter(|node| !node.failed).count();
+        let is_minority = !placement::is_enough(self.survivors.len(), members);
+        if is_minority && (is_served || original.is_singleton()) {
             return without_quorum(
-                "less than half of the nodes are left",
-                "add nodes, and remove those that are gone for good",
+                "less than half of the nodes stay connected",
+                "add nodes, and let all reach each other directly",
             );
         }
         if !has_hub && topology.size() > FALLBACK_MESH_MAX {

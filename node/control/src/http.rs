@@ -14,6 +14,7 @@ pub mod acme;
 pub(crate) mod addresses;
 pub mod conflicts;
 pub mod declared;
+pub mod isolation;
 pub mod maintenance;
 pub mod status;
 pub mod table;

@@ -82,6 +82,7 @@ impl Router {
             trusted_proxies,
             proxy_protocol,
             interim_certificate,
+            cut_off,
             restarting,
         } = table;
         let mut router = Self {
@@ -89,7 +90,7 @@ impl Router {
             upstreams: HashMap::new(),
             shares: HashMap::new(),
             restarting,
-            is_cut_off: routes.iter().any(|route| route.cut_off),
+            is_cut_off: cut_off,
             interim_certificate,
             challenges,
             trusted_proxies: TrustedProxies(trusted_proxies),
@@ -205,7 +206,7 @@ impl Router {
         segment_ends.find_map(|end| host.routes.get(&path[..end]))
     }
 
-    /// Returns whether a route of `host` is cut off. For a host without routes, such as an address, all routes count.
+    /// Returns whether a route of `host` is cut off. For a host without routes, such as an address, the table decides.
     pub(crate) fn is_cut_off(&self, host: &str) -> bool {
         match self.host(host) {
             Some(host) => host.routes.values().any(|route| route.config.cut_off),

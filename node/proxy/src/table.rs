@@ -23,8 +23,10 @@ pub struct Table {
     pub proxy_protocol: bool,
     /// The certificate that trusted proxies get for a name without one, or without SNI.
     pub interim_certificate: Option<Arc<CertifiedKey>>,
-    /// The nodes that are about to close their connections. Upgraded ones, which would not end by themselves, are closed
-    /// when their backends leave the table.
+    /// Whether a health check that names no host with a route fails.
+    pub cut_off: bool,
+    /// The nodes that are about to close their connections. Upgraded ones and event streams, which would not end by
+    /// themselves, are closed when their backends leave the table.
     pub restarting: BTreeSet<u128>,
 }
 

@@ -194,6 +194,7 @@ fn convert(table: &HttpTable, certificates: Certificates, here: NodeId) -> Table
             .collect(),
         proxy_protocol: settings.proxy_protocol,
         interim_certificate: INTERIM_CERTIFICATE.clone(),
+        cut_off: table.is_node_cut_off(),
         restarting: table.restarting.iter().map(|node| node.0).collect(),
     }
 }

@@ -54,7 +54,7 @@ use zeroize::Zeroizing;
 
 use super::command::{Command, LoopEnded, LoopHandle, MembershipError};
 use super::member::Member;
-use super::node_state::node_state;
+use super::node_state::{live_holder, node_state};
 use super::peer_api::{call_peer, call_ready_peer};
 use super::readiness::NotReadyReason;
 use super::shells::Shells;
@@ -175,10 +175,7 @@ fn snapshot(control: &Control, want: &SnapshotQuery) -> Snapshot {
         store: control.store(),
         me: control.me(),
         role: control.role(),
-        leader: control
-            .leases()
-            .holder(LeaseId::CATALOG)
-            .map(|(holder, _)| holder),
+        leader: live_holder(control, LeaseId::CATALOG).map(|(holder, _)| holder),
         rotating: control.is_rotation_under_way(),
         state: &state,
     };
@@ -204,7 +201,7 @@ fn status(
         leases: LeaseId::all()
             .map(|lease| LeaseFacts {
                 lease,
-                holder: control.leases().holder(lease),
+                holder: live_holder(control, lease),
                 expires_in: control.leases().expires_in(lease, now.time),
             })
             .collect(),
@@ -338,7 +335,7 @@ impl SnapshotBackend for NodeBackend {
             if let Some(message) = control.overdue_rotation(now.time) {
                 findings.problem("key-rotation", message);
             }
-            let health = |node| control.nodes().health(node);
+            let health = |node| control.nodes().reachability(node);
             paths::notes::check(control.store(), health, &mut findings);
             let routes = http::status::check(
                 control.store(),
@@ -632,7 +629,13 @@ impl ShoalBackend for NodeBackend {
     }
 
     async fn scene(&self) -> Result<Scene, ApiError> {
-        self.read_control(Control::scene).await
+        let read = self.event_loop.read_member(|member| {
+            Ok(Scene {
+                indirect: member.indirect_links(),
+                ..member.control().scene(super::clock::now())
+            })
+        });
+        Ok(read.await?)
     }
 
     async fn may_fetch_image(&self, node: NodeId, digest: String) -> Result<bool, ApiError> {

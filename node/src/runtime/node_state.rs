@@ -4,9 +4,10 @@ use shoal_api::snapshot::NodeState;
 use shoal_control::core::Control;
 use shoal_control::view::Health;
 use shoal_protocol::NodeId;
+use shoal_protocol::lease::LeaseId;
 
 pub(super) fn node_state(control: &Control, node: NodeId) -> NodeState {
-    match control.nodes().health(node) {
+    match control.nodes().reachability(node) {
         Health::Alive | Health::Restarting { .. } => NodeState::Ready,
         // Without a quorum no node is declared failed, but users still need to see which nodes are unreachable.
         Health::Suspect if !control.nodes().hears_majority() => NodeState::Down,
@@ -15,4 +16,10 @@ pub(super) fn node_state(control: &Control, node: NodeId) -> NodeState {
         Health::Unknown => NodeState::Unknown,
         Health::Incompatible => NodeState::Incompatible,
     }
+}
+
+/// Returns the holder of a lease and its epoch. Without a quorum nobody replaces a holder that is down.
+pub(super) fn live_holder(control: &Control, lease: LeaseId) -> Option<(NodeId, u64)> {
+    let holder = control.leases().holder(lease);
+    holder.filter(|(node, _)| node_state(control, *node) != NodeState::Down)
 }

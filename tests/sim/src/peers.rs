@@ -235,8 +235,9 @@ impl Run {
             .for_each(|victim| self.sim.crash(victim, true));
         self.pass(REACTION);
 
-        let before = self.tasks_by_service();
-        if self.random.random() {
+        let mut before = self.tasks_by_service();
+        let is_boot = self.random.random::<bool>();
+        if !is_boot {
             let tasks: Vec<_> = self.sim.hosts()[last].running().collect();
             tasks
                 .into_iter()
@@ -246,6 +247,14 @@ impl Run {
             self.sim.start(last);
         }
         self.pass(REACTION);
+
+        // What must run once needs a quorum after a boot, and a singleton at least half of the nodes.
+        if is_boot && !self.observer(usize::MAX).has_quorum(self.sim.now().time) {
+            let is_half = self.sim.len() <= 2;
+            before.retain(|id, _| {
+                *id != SINGLETON && (is_half || *id == DATABASE || self.wanted[id] > 1)
+            });
+        }
         if self.tasks_by_service() != before {
             self.violate(
                 "alone",

@@ -27,7 +27,7 @@ pub(crate) struct SettingsArgs {
     /// removed, or reschedule it without its data after 30s (default wait; reschedule in clusters from before 0.3)
     #[arg(long, value_parser = [WAIT, RESCHEDULE], value_name = "POLICY")]
     on_node_loss: Option<String>,
-    /// Let nodes that have lost the quorum run the replicas of lost nodes, if they are at least half of the cluster
+    /// Let nodes that have lost the quorum run the replicas of lost nodes, and start their own after a boot
     /// (default true; false in clusters from before 0.4)
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true",
         value_parser = clap::builder::BoolishValueParser::new())]

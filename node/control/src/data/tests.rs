@@ -141,6 +141,7 @@ impl World {
             cluster: Cluster::new(nodes.collect()),
             voters: VoterSet::default(),
             topology: Topology::default(),
+            indirect: Default::default(),
             inventories: BTreeMap::new(),
             now: NOW,
         }

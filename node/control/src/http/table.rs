@@ -13,6 +13,7 @@ use shoal_protocol::{Key, NodeId, ServiceId, TaskId, TaskState};
 
 use super::conflicts::{port_owners, port_owners_on};
 use super::declared::{Declared, front_doors, ports_of, routes_of};
+use super::isolation::{Isolation, is_lost, without_database};
 use crate::findings::one_line;
 use crate::routes::{Backend, expects_backend};
 use crate::store::Store;
@@ -33,8 +34,10 @@ pub struct HttpTable {
     pub settings: HttpSettings,
     /// The nodes whose daemons are about to exit, or have not come back yet.
     pub restarting: BTreeSet<NodeId>,
-    /// True if this node has lost half of the managers or more. The fault is then likely on its own side.
-    pub is_isolated: bool,
+    /// How much of the cluster this node reaches.
+    pub isolation: Isolation,
+    /// The services whose database this node cannot reach. Empty unless it is in a minority.
+    pub without_database: BTreeSet<String>,
 }
 
 /// The certificates and private keys of a front door.
@@ -67,14 +70,31 @@ pub struct Upstream {
 impl HttpTable {
     /// Returns true if this node cannot serve a route that other front doors probably can.
     pub fn is_cut_off(&self, upstream: &Upstream) -> bool {
-        self.is_isolated
-            && upstream.has_lost_tasks
-            && upstream.backends.values().all(|it| it.suspect)
+        let lacks_tasks =
+            upstream.has_lost_tasks && upstream.backends.values().all(|it| it.suspect);
+        self.isolation != Isolation::None
+            && (lacks_tasks || self.without_database.contains(&upstream.service))
+    }
+
+    /// Returns true if a health check that names no site has to fail. The last machines of a cluster pass it for as
+    /// long as they serve any route.
+    pub fn is_node_cut_off(&self) -> bool {
+        let mut upstreams = self.routes.iter().map(|(_, upstream)| upstream);
+        match self.isolation {
+            Isolation::None => false,
+            Isolation::Half => upstreams.all(|upstream| self.is_cut_off(upstream)),
+            Isolation::Minority => upstreams.any(|upstream| self.is_cut_off(upstream)),
+        }
     }
 }
 
 /// Returns the table of the node `me`.
-pub fn http_table(store: &Store, me: NodeId, health: impl Fn(NodeId) -> Health) -> HttpTable {
+pub fn http_table(
+    store: &Store,
+    me: NodeId,
+    isolation: Isolation,
+    health: impl Fn(NodeId) -> Health,
+) -> HttpTable {
     let declared = Declared::new(store);
     let routes = with_upstreams(&declared, store, &health)
         .map(|(_, route, upstream)| (route.clone(), upstream));
@@ -106,7 +126,11 @@ pub fn http_table(store: &Store, me: NodeId, health: impl Fn(NodeId) -> Health) 
             .listed()
             .filter(|node| matches!(health(*node), Health::Restarting { .. }))
             .collect(),
-        is_isolated: is_isolated(store, &health),
+        isolation,
+        without_database: match isolation {
+            Isolation::Minority => without_database(store, &health),
+            Isolation::None | Isolation::Half => BTreeSet::new(),
+        },
     }
 }
 
@@ -138,19 +162,6 @@ fn challenges(declared: &Declared, store: &Store) -> BTreeMap<String, String> {
         .filter(|(_, issuer)| matches!(issuer, Issuer::Acme(_)))
         .map(|(host, _)| (host.clone(), registration.thumbprint.clone()))
         .collect()
-}
-
-fn is_isolated(store: &Store, health: impl Fn(NodeId) -> Health) -> bool {
-    let managers = store
-        .nodes()
-        .filter(|(_, _, spec)| spec.role == Role::Manager);
-    let (lost, reached): (Vec<_>, Vec<_>) = managers.partition(|(node, ..)| is_lost(health(*node)));
-    lost.len() >= reached.len()
-}
-
-/// A node that is cut off has nobody to confirm its suspicions, so these count too.
-fn is_lost(health: Health) -> bool {
-    health == Health::Suspect || health.is_gone()
 }
 
 /// Returns the ports of a task to which the routes of its service lead.

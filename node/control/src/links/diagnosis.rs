@@ -1,6 +1,6 @@
 //! Finds the pairs of nodes that `shoal status` names: without a path, with a black hole, relayed, slow or lossy.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_protocol::docker_api::{LinkPath, PeerLink};
 use shoal_protocol::{NodeId, Time};
@@ -104,6 +104,16 @@ impl Links {
             format!("{:.1}%", link.loss.unwrap_or_default() * 100.0)
         });
         findings
+    }
+
+    /// Returns the pairs of live nodes that have no direct link, each with its two ends in order.
+    pub fn indirect(&self, now: Time) -> BTreeSet<[NodeId; 2]> {
+        let own = self.own();
+        let troubled = self.troubled(&own, now).into_iter();
+        troubled
+            .filter(|(_, link)| link.path != LinkPath::Direct)
+            .map(|(pair, _)| pair)
+            .collect()
     }
 
     /// Returns the troubled links between live nodes, each with its two ends in order.

@@ -6,10 +6,11 @@ use std::time::Duration;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::image_volumes::Owner;
 use shoal_protocol::spec::templates::volume_names;
-use shoal_protocol::spec::{Mount, OnNodeLoss, ServiceSpec, TaskTemplate, validate};
+use shoal_protocol::spec::{Mount, OnNodeLoss, ServiceSpec, TaskTemplate, UpdateOrder, validate};
 use shoal_protocol::value::{Slot, SlotTask};
 use shoal_protocol::{NodeId, ServiceId, TaskId};
 
+use crate::http::declared::routes_of;
 use crate::orchestrator::task_context;
 use crate::scheduler::Node;
 use crate::store::Store;
@@ -86,12 +87,30 @@ impl<'a> Original<'a> {
             .ok_or(Excluded::Policy)
     }
 
+    /// Returns whether nothing shows that the service may run twice: it has one replica, stops it before the next one
+    /// starts, and serves no visitors. A minority starts no such task, as the majority probably runs it.
+    pub fn is_singleton(&self) -> bool {
+        let serves_visitors =
+            !self.task.ports.is_empty() || !routes_of(self.spec, self.store).is_empty();
+        self.spec.tasks_at_once() == Some(1)
+            && self.spec.update_policy().order != UpdateOrder::StartFirst
+            && !serves_visitors
+    }
+
     /// Returns whether the task's own node may start it again. `is_after_boot` is true if the node has not heard from a
     /// majority since its daemon started, so that anything may have happened while it was off.
     pub fn may_restart(&self, is_after_boot: bool) -> bool {
         if self.spec.mode.is_job() {
             return false;
         }
+
+        // The node may have been removed meanwhile, which lets a service that waits for it start elsewhere.
+        let policy = OnNodeLoss::effective(&self.spec.labels, self.store.waits_for_data());
+        let must_run_once = policy == OnNodeLoss::Wait && matches!(self.name, SlotName::Replica(_));
+        if is_after_boot && (must_run_once || !self.store.starts_tasks_after_boot()) {
+            return false;
+        }
+
         if !self.writes_data() {
             return true;
         }
@@ -102,7 +121,6 @@ impl<'a> Original<'a> {
             return true;
         }
 
-        let policy = OnNodeLoss::effective(&self.spec.labels, self.store.waits_for_data());
         let is_waited_for = !matches!(policy, OnNodeLoss::Promote(_))
             && policy.timeout(self.keeps_data()).is_none();
         // An operator may have promoted the copy, or given shared storage to another node.

@@ -10,8 +10,8 @@ use super::eligibility::Original;
 use crate::scheduler::{self, Cluster, Placed, Refusals, Request};
 use crate::store::Store;
 
-/// Returns whether a group of nodes is large enough to cover for the other members. A node that is cut off with a few
-/// others does not take on the work of the whole cluster.
+/// Returns whether a group of nodes is large enough to run all tasks of the other members. A node that is cut off with a
+/// few others does not take on the work of the whole cluster. `members` are those that the last quorum saw alive.
 pub fn is_enough(survivors: usize, members: usize) -> bool {
     survivors * 2 >= members
 }

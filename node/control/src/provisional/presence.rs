@@ -2,7 +2,7 @@
 //!
 //! Without a quorum the failure detector declares nobody failed, so the time of a silence is all that there is.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use shoal_protocol::{NodeId, Time};
@@ -107,6 +107,14 @@ impl Presence {
             Some((_, heard)) if heard.holds => Duration::ZERO,
             Some((_, heard)) => self.now.since(heard.since),
         }
+    }
+
+    /// Returns the nodes that count as lost although no quorum has declared them failed.
+    pub fn lost_without_quorum(&self) -> BTreeSet<NodeId> {
+        let nodes = self.nodes.keys().copied();
+        nodes
+            .filter(|node| !self.quorum.holds && self.is_lost(*node))
+            .collect()
     }
 
     /// Returns whether a node has been silent for so long that others cover for it.

@@ -73,14 +73,21 @@ impl Starter {
             .map(|task| (task.id, self.ended.get(&task.id).copied().unwrap_or(now)))
             .collect();
 
+        let group = Group::find(situation);
         let mut missing = Vec::new();
+        let mut reached = BTreeSet::new();
         for (service, name, slot) in store.all_slots() {
-            match need(situation, slot, fenced) {
+            let need = need(situation, slot, fenced);
+            if !matches!(need, Need::Cover(_)) && slot.current().any(|task| task.node.is_some()) {
+                reached.insert(service);
+            }
+            match need {
                 Need::Nothing => {}
                 Need::Restart(task) => {
                     let original = original_of(situation, (service, name), task);
                     let Some(original) = original.filter(|original| {
                         self.is_restart_due(situation, original, task, is_after_boot)
+                            && (!is_after_boot || group.may_start_after_boot(original))
                     }) else {
                         continue;
                     };
@@ -96,11 +103,16 @@ impl Starter {
         }
 
         missing.retain(|original| is_cover_due(situation, original));
-        let group = group(situation).filter(|_| !missing.is_empty());
-        let Some(group) = group else {
+        if group.is_minority {
+            // One replica of each service that it cannot reach at all.
+            missing.retain(|original| !original.is_singleton() && reached.insert(original.service));
+        }
+        let is_due = situation.presence.without_quorum_for() >= COVER_AFTER;
+        if missing.is_empty() || !is_due || !store.covers_lost_nodes() {
             return self.uncovered.clear();
-        };
-        let mut survivors = Survivors::new(store, cluster(), &group);
+        }
+
+        let mut survivors = Survivors::new(store, cluster(), &group.nodes);
         let before = std::mem::take(&mut self.uncovered);
         for original in missing {
             let place = (original.service, original.name);
@@ -112,7 +124,7 @@ impl Starter {
             let Ok(cover) = survivors.place(
                 &original,
                 rejected.keys().copied().collect(),
-                turns % group.len(),
+                turns % group.nodes.len(),
             ) else {
                 continue;
             };
@@ -203,7 +215,11 @@ fn need<'a>(situation: Situation<'_>, slot: &'a Slot, fenced: &BTreeSet<TaskId>)
         return Need::Nothing;
     }
 
-    // A successor that was held back will never be told to start, so it is as good as lost.
+    // A successor that was held back will never be told to start. Its own node starts it once its own predecessor has
+    // ended, and else it is as good as lost.
+    if let Some(held) = stranded_successor(situation, slot) {
+        return Need::Restart(held);
+    }
     let is_placed = |task: &&SlotTask| task.node.is_some();
     match wanted()
         .find(is_placed)
@@ -212,6 +228,20 @@ fn need<'a>(situation: Situation<'_>, slot: &'a Slot, fenced: &BTreeSet<TaskId>)
         Some(task) => Need::Cover(task),
         None => Need::Nothing,
     }
+}
+
+/// Returns the held-back task of this node whose predecessor ran here too, and has ended.
+fn stranded_successor<'a>(situation: Situation<'_>, slot: &'a Slot) -> Option<&'a SlotTask> {
+    let [held, predecessor, ..] = &slot.tasks[..] else {
+        return None;
+    };
+    let are_here = [held, predecessor]
+        .iter()
+        .all(|task| task.node == Some(situation.me));
+    let has_ended = situation
+        .state(predecessor)
+        .is_some_and(TaskState::is_terminal);
+    (held.desired == TaskState::Ready && are_here && has_ended).then_some(held)
 }
 
 /// Returns a task itself if a lease holder wrote it, or else the one that it replaces.
@@ -259,30 +289,45 @@ fn is_cover_due(situation: Situation<'_>, original: &Original<'_>) -> bool {
     original.is_current() && is_patience_over && !is_finished
 }
 
-/// Returns the nodes that cover for the lost ones: this one, and those that it hears and that have no quorum either.
-/// `None` if it is too early, if they are too few, or if the cluster does not want it.
-fn group(situation: Situation<'_>) -> Option<BTreeSet<NodeId>> {
-    let Situation {
-        store,
-        me,
-        presence,
-        ..
-    } = situation;
-    let takes_part = |node: &NodeId| {
-        let lacks_quorum = store
-            .provisional_tasks(*node)
-            .is_some_and(|report| report.lacks_quorum);
-        *node == me || presence.health(*node) == Health::Alive && lacks_quorum
-    };
-    let group: BTreeSet<NodeId> = store.listed().filter(takes_part).collect();
-    let members = store
-        .listed()
-        .filter(|node| presence.health(*node) != Health::Left)
-        .count();
+/// The nodes that cover for the lost ones: this one, and those that it hears and that have no quorum either.
+struct Group {
+    nodes: BTreeSet<NodeId>,
+    /// True if they are less than half of the members that the last quorum saw alive.
+    is_minority: bool,
+}
 
-    let is_due = presence.without_quorum_for() >= COVER_AFTER;
-    (is_due && placement::is_enough(group.len(), members) && store.covers_lost_nodes())
-        .then_some(group)
+impl Group {
+    fn find(situation: Situation<'_>) -> Self {
+        let Situation {
+            store,
+            me,
+            presence,
+            ..
+        } = situation;
+
+        let mut nodes = BTreeSet::from([me]);
+        let mut members = 0;
+        for node in store.listed() {
+            let health = presence.health(node);
+            let report = store.provisional_tasks(node);
+            if health == Health::Alive && report.is_some_and(|report| report.lacks_quorum) {
+                nodes.insert(node);
+            }
+            // Only a node that hears a majority declares a failure.
+            if !health.is_gone() {
+                members += 1;
+            }
+        }
+
+        let is_minority = !placement::is_enough(nodes.len(), members);
+        Self { nodes, is_minority }
+    }
+
+    /// Returns false for a singleton that a majority has probably started elsewhere while this machine was off. A task
+    /// with data cannot have moved.
+    fn may_start_after_boot(&self, original: &Original<'_>) -> bool {
+        !self.is_minority || !original.is_singleton() || original.writes_data()
+    }
 }
 
 /// Returns the nodes that have rejected a provisional task of a slot, each with its last one.

@@ -123,6 +123,12 @@ impl Store {
         self.cluster().is_none_or(ClusterObject::waits_for_data)
     }
 
+    /// Returns false if an operator has turned provisional tasks off. A cluster from before 0.4 has no such setting.
+    pub fn starts_tasks_after_boot(&self) -> bool {
+        self.cluster()
+            .is_none_or(|cluster| cluster.shown().provisional_tasks != Some(false))
+    }
+
     /// Returns whether nodes without a quorum run provisional tasks for the replicas of lost nodes.
     pub fn covers_lost_nodes(&self) -> bool {
         self.level() >= Level::PEERS && self.cluster().is_some_and(ClusterObject::covers_lost_nodes)

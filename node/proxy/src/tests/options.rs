@@ -130,6 +130,7 @@ async fn the_health_path_fails_for_what_is_cut_off_and_during_a_shutdown() {
         host: "b.test".into(),
         ..route(&[1])
     });
+    table.cut_off = true;
     fixture.proxy.apply(table);
     for (host, status) in [("a.test", 503), ("192.0.2.1", 503), ("b.test", 200)] {
         expect(host, status).await;

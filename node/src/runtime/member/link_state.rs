@@ -180,6 +180,11 @@ impl Member {
         )
     }
 
+    /// Returns the pairs of live nodes that have no direct link.
+    pub(in crate::runtime) fn indirect_links(&self) -> BTreeSet<[NodeId; 2]> {
+        self.links.table.indirect(clock::now().time)
+    }
+
     fn sample_peers(&self) -> BTreeMap<NodeId, PeerSample> {
         let links = self.transport.sample_links();
         let near = self

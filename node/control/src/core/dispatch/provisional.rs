@@ -67,6 +67,9 @@ impl Control {
         }
         let members = store.listed().map(|node| (node, self.nodes.health(node)));
         presence.observe_nodes(members, &Vec::from_iter(self.nodes.reached_by_others()));
+        if self.nodes.set_lost(presence.lost_without_quorum()) {
+            self.traffic.mark_stale();
+        }
         self.count_stand_ins(now);
 
         let next = self.next_provisional_tasks(reported.clone(), now);

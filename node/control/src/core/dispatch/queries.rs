@@ -97,6 +97,7 @@ impl Control {
             cluster: planner::cluster(self.store(), &self.nodes),
             voters: self.leases().voters().clone(),
             topology: self.nodes.topology().clone(),
+            indirect: BTreeSet::new(),
             inventories: BTreeMap::new(),
             now,
         }

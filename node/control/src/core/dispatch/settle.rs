@@ -486,7 +486,7 @@ impl Control {
             match action {
                 AgentAction::Call(task, call) => {
                     let call = skip_drain_if_last(call, self.me, self.replica.store(), |node| {
-                        self.nodes.health(node)
+                        self.nodes.reachability(node)
                     });
                     self.outbox.push(Action::Driver { task, call });
                 }

@@ -146,6 +146,25 @@ impl Nodes {
         self.view.health(node)
     }
 
+    /// Returns the health of a node for routes, names and listings. Without a quorum nobody is declared failed, so a
+    /// node counts as failed here once others cover for it.
+    pub fn reachability(&self, node: NodeId) -> Health {
+        match self.health(node) {
+            Health::Suspect | Health::Unknown if self.lost.contains(&node) => Health::Failed,
+            health => health,
+        }
+    }
+
+    /// Replaces the nodes that others cover for. Returns whether they have changed.
+    pub(crate) fn set_lost(&mut self, lost: BTreeSet<NodeId>) -> bool {
+        let has_changed = self.lost != lost;
+        if has_changed && !lost.is_empty() {
+            tracing::warn!(nodes = ?lost, "there is no quorum, and these silent nodes count as lost");
+        }
+        self.lost = lost;
+        has_changed
+    }
+
     /// Returns for how long a node may be silent before unanswered probes make it fail.
     pub fn patience(&self, node: NodeId, now: Time) -> Duration {
         self.view.patience(node, now)

@@ -11,6 +11,7 @@ use shoal_protocol::{NodeId, Now, TaskState, Time};
 use super::tasks::Tasks;
 use crate::core::event::Action;
 use crate::core::membership::nodes::Nodes;
+use crate::http::isolation::Isolation;
 use crate::http::table::{HttpTable, http_table};
 use crate::overlay;
 use crate::overlay::paths::PathPlan;
@@ -83,7 +84,7 @@ impl Traffic {
             return None;
         }
         self.is_overlay_stale = false;
-        let mut plan = tasks.plan_networks(store, |node| nodes.health(node));
+        let mut plan = tasks.plan_networks(store, |node| nodes.reachability(node));
         plan.paths = PathPlan::new(store, self.me, &plan, nodes.topology().is_star());
         if self.overlay.as_ref() == Some(&plan) {
             return None;
@@ -114,7 +115,7 @@ impl Traffic {
             return None;
         }
 
-        let ingress = routes::route_table(store, |node| nodes.health(node));
+        let ingress = routes::route_table(store, |node| nodes.reachability(node));
         let host = self.host_routes(store);
         if ingress == self.ingress && host == self.host {
             return None;
@@ -131,7 +132,8 @@ impl Traffic {
             return None;
         }
 
-        let table = http_table(store, self.me, |node| nodes.health(node));
+        let isolation = Isolation::find(store, nodes.hears_majority(), |node| nodes.health(node));
+        let table = http_table(store, self.me, isolation, |node| nodes.reachability(node));
         if self.http.as_deref() == Some(&table) {
             return None;
         }

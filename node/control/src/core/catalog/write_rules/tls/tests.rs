@@ -56,7 +56,7 @@ fn deploy(store: &mut Store, id: u128, labels: &str, ports: &[u16]) -> Result<u6
 }
 
 fn table(store: &Store, node: u128) -> HttpTable {
-    http_table(store, NodeId(node), |_| Health::Alive)
+    http_table(store, NodeId(node), Default::default(), |_| Health::Alive)
 }
 
 fn findings(store: &Store) -> String {

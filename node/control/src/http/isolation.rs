@@ -1,0 +1,84 @@
+//! Decides whether a node is cut off from the rest of its cluster, for the health path that load balancers check.
+
+use std::collections::BTreeSet;
+
+use shoal_protocol::spec::ServiceSpec;
+use shoal_protocol::{NodeId, ServiceId};
+
+use crate::provisional::placement;
+use crate::store::Store;
+use crate::view::Health;
+
+/// How much of its cluster a node reaches.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Isolation {
+    /// It reaches a quorum, so what it cannot serve is down everywhere.
+    #[default]
+    None,
+    /// It has no quorum, but reaches at least half of the members. The others may well be dead.
+    Half,
+    /// It reaches less than half of the members, so the fault is probably on its own side.
+    Minority,
+}
+
+impl Isolation {
+    /// Returns the isolation of a node with this view.
+    pub fn find(store: &Store, hears_majority: bool, health: impl Fn(NodeId) -> Health) -> Self {
+        if hears_majority {
+            return Self::None;
+        }
+
+        let members = store.listed().filter(|node| !health(*node).is_gone());
+        let reached = store.listed().filter(|node| !is_lost(health(*node)));
+        if placement::is_enough(reached.count(), members.count()) {
+            Self::Half
+        } else {
+            Self::Minority
+        }
+    }
+}
+
+/// A node that is cut off has nobody to confirm its suspicions, so these count too.
+pub(super) fn is_lost(health: Health) -> bool {
+    health == Health::Suspect || health.is_gone()
+}
+
+/// Returns the names of the services that share a network with a stateful service whose tasks are all on lost nodes.
+pub(super) fn without_database(
+    store: &Store,
+    health: &impl Fn(NodeId) -> Health,
+) -> BTreeSet<String> {
+    let mut networks = BTreeSet::new();
+    for (id, _, spec) in store.services() {
+        if is_lost_database(store, id, spec, health) {
+            networks.extend(networks_of(spec));
+        }
+    }
+
+    store
+        .services()
+        .filter(|(_, _, spec)| networks_of(spec).any(|network| networks.contains(network)))
+        .map(|(_, _, spec)| spec.name.clone())
+        .collect()
+}
+
+fn is_lost_database(
+    store: &Store,
+    id: ServiceId,
+    spec: &ServiceSpec,
+    health: &impl Fn(NodeId) -> Health,
+) -> bool {
+    let has_home = store.slots(id).any(|(_, slot)| slot.home.is_some());
+    if spec.mode.is_job() || !has_home && spec.data_mounts().next().is_none() {
+        return false;
+    }
+
+    let tasks = store.slots(id).flat_map(|(_, slot)| slot.current());
+    let nodes: Vec<NodeId> = tasks.filter_map(|task| task.node).collect();
+    !nodes.is_empty() && nodes.into_iter().all(|node| is_lost(health(node)))
+}
+
+fn networks_of(spec: &ServiceSpec) -> impl Iterator<Item = &String> {
+    let networks = spec.task_template.networks.iter();
+    networks.map(|network| &network.target)
+}

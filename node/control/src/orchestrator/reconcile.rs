@@ -413,6 +413,8 @@ impl<'a, 'w> Reconciler<'a, 'w> {
                     reconciler.is_abandoned(task) && !reconciler.may_resume(task)
                         || reconciler.state(task).is_some_and(TaskState::is_terminal)
                 });
+                // One of several older tasks may be able to take the slot back.
+                self.needs_another_round |= slot.current().count() > 2;
             }
             Err(note) => {
                 self.note_blocked_eviction(slot, position, &note);

@@ -76,6 +76,13 @@ pub(super) fn shut_down(task: &mut SlotTask, last_seen: Option<TaskState>, note:
     }
 }
 
+/// Makes a task that has outlasted its replacement the first of its slot again. That one tells whether the slot is
+/// finished, and where it ran last.
+pub(super) fn reinstate(slot: &mut Slot, position: usize) {
+    slot.tasks[..=position].rotate_right(1);
+    slot.tasks[0].note.clear();
+}
+
 /// Tells all tasks of a slot to be removed, and drops those that are gone already.
 pub(super) fn discard(slot: &mut Slot, runs_nowhere: impl Fn(&SlotTask) -> bool) {
     slot.tasks.retain(|task| !runs_nowhere(task));

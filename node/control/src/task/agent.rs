@@ -528,6 +528,7 @@ impl Entry {
         }
         if let Ok(service) = &wanted.annotations {
             self.life.readiness.set_ports(&service.routed_ports);
+            self.life.readiness.expect_port(service.expected_port);
         }
         if let Ok(template) = &wanted.template {
             self.claims = Claims::new(

@@ -58,6 +58,8 @@ pub struct ServiceAnnotations {
     pub labels: BTreeMap<String, String>,
     /// The ports of the task to which routes lead.
     pub routed_ports: BTreeSet<u16>,
+    /// A published port on which the task is expected to listen before it takes over from one that may still serve.
+    pub expected_port: Option<u16>,
     /// What the tasks of the service may write to at once.
     pub sharing: Sharing,
 }

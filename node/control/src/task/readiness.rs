@@ -31,6 +31,8 @@ pub enum PortState {
 pub struct Readiness {
     /// The ports of its routes; `None` until they are known.
     ports: Option<BTreeSet<u16>>,
+    /// A port that is only expected: the wait for it also ends if the task listens elsewhere, or after a while.
+    expected: Option<u16>,
     open: BTreeSet<u16>,
     /// The port whose probe is outstanding.
     probed: Option<u16>,
@@ -47,9 +49,15 @@ impl Readiness {
         }
     }
 
+    /// Sets the expected port. It counts only for a task without routes, whose ports say more.
+    pub(super) fn expect_port(&mut self, port: Option<u16>) {
+        self.expected = port.filter(|_| self.ports.as_ref().is_some_and(BTreeSet::is_empty));
+    }
+
     /// Returns a port that has not accepted yet.
     pub(super) fn pending_port(&self) -> Option<u16> {
-        self.ports.as_ref()?.difference(&self.open).next().copied()
+        let mut ports = self.ports.as_ref()?.iter().copied().chain(self.expected);
+        ports.find(|port| !self.open.contains(port))
     }
 
     pub(super) fn is_ready(&self) -> bool {
@@ -88,7 +96,11 @@ impl Readiness {
             }
             PortState::Closed(listeners) => {
                 let waited = now.since(*self.closed_since.get_or_insert(now));
-                self.diagnosis = diagnose(port, &listeners, waited);
+                if self.expected != Some(port) {
+                    self.diagnosis = diagnose(port, &listeners, waited);
+                } else if !listeners.is_empty() || waited >= NOWHERE_PATIENCE {
+                    self.open.insert(port);
+                }
             }
         }
     }
@@ -127,6 +139,26 @@ fn diagnose(port: u16, listeners: &[SocketAddr], waited: Duration) -> Option<Str
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_wait_for_an_expected_port_ends_without_a_complaint() {
+        let elsewhere = vec!["[::]:81".parse().unwrap()];
+        for (listeners, seconds, is_ready) in [
+            (vec![], 59, false),
+            (vec![], 60, true),
+            (elsewhere, 1, true),
+        ] {
+            let mut readiness = Readiness::default();
+            readiness.set_ports(&BTreeSet::new());
+            readiness.expect_port(Some(80));
+            for (listeners, seconds) in [(vec![], 0), (listeners, seconds)] {
+                assert_eq!(readiness.next_probe(), Some(80));
+                readiness.record(PortState::Closed(listeners), Time(seconds * 1000));
+            }
+            assert_eq!(readiness.is_ready(), is_ready);
+            assert_eq!(readiness.diagnosis(), None);
+        }
+    }
 
     #[test]
     fn a_port_that_is_overdue_is_explained() {

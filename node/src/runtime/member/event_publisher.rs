@@ -319,6 +319,7 @@ fn attributes(control: &Control, task: TaskId, report: &TaskReport) -> BTreeMap<
             name: spec.name.clone(),
             labels: spec.labels.clone(),
             routed_ports: Default::default(),
+            expected_port: None,
             sharing: Default::default(),
         }),
         attachments: Ok(Vec::new()),

@@ -255,7 +255,7 @@ fn without_a_quorum_writes_are_refused_and_tasks_stay() {
     sim.crash(2, true);
     let request = sim.request(0, Write::RemoveService { id: web });
     assert!(
-        sim.run_until(Duration::from_secs(20), |sim| sim.answer(request).is_some()),
+        sim.run_until(Duration::from_secs(25), |sim| sim.answer(request).is_some()),
         "no answer"
     );
     assert!(

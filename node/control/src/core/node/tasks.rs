@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use shoal_protocol::record::SlotName;
-use shoal_protocol::spec::TaskTemplate;
+use shoal_protocol::spec::{TaskTemplate, Transport};
 use shoal_protocol::value::SlotTask;
 use shoal_protocol::{Key, NodeId, Now, ObjectId, ServiceId, TaskId, TaskState, Time};
 
@@ -212,7 +212,7 @@ impl Tasks {
                 slot,
                 desired: task.desired,
                 template,
-                annotations: annotations(store, service, task),
+                annotations: annotations(store, service, slot, task),
                 attachments: Ok(Vec::new()),
                 ports: task.ports.clone(),
                 generic: task.generic.clone(),
@@ -280,6 +280,7 @@ impl Tasks {
 fn annotations(
     store: &Store,
     service: ServiceId,
+    slot: SlotName,
     task: &SlotTask,
 ) -> Result<ServiceAnnotations, String> {
     match (store.service(service), store.service_spec(service)) {
@@ -287,6 +288,7 @@ fn annotations(
             name: spec.name.clone(),
             labels: spec.labels.clone(),
             routed_ports: routed_ports(service, spec, task, store),
+            expected_port: expected_port(store, service, slot, task),
             sharing: spec.sharing(),
         }),
         _ => Err(match store.unreadable(&Key::Service(service)) {
@@ -296,6 +298,25 @@ fn annotations(
             None => "the record of the task's service has not arrived yet".to_owned(),
         }),
     }
+}
+
+/// Returns a published TCP port of a task that starts beside an older one of the same version, as after a node's loss.
+/// Without a health check, nothing else tells when it can take over.
+fn expected_port(
+    store: &Store,
+    service: ServiceId,
+    slot: SlotName,
+    task: &SlotTask,
+) -> Option<u16> {
+    let mut ports = task.ports.iter();
+    let port = ports.find(|port| port.protocol == Transport::Tcp)?;
+
+    let current = store.slot(service, slot)?.current();
+    let mut older = current.skip_while(|other| other.id != task.id).skip(1);
+    let template = store.template(service, task);
+    older
+        .any(|other| store.template(service, other) == template)
+        .then_some(port.target_port)
 }
 
 /// Removes the delays before a task of the node `me` stops if no other task of its service is there to get connections.

@@ -10,7 +10,7 @@ use shoal_protocol::value::{Slot, SlotTask};
 
 use super::Reconciler;
 use crate::fitness;
-use crate::orchestrator::slot::{current_positions, is_held_back};
+use crate::orchestrator::slot::{current_positions, is_held_back, reinstate};
 use crate::orchestrator::template_of;
 
 /// Time for which a node has to be back before its reports count. Until then they may be from before a reboot.
@@ -64,10 +64,7 @@ impl Reconciler<'_, '_> {
             state,
             "cancelled: the original task serves again",
         );
-
-        // The first task of a slot tells how the slot has ended and where it ran last.
-        slot.tasks[..=original].rotate_right(1);
-        slot.tasks[0].note.clear();
+        reinstate(slot, original);
         self.needs_another_round = true;
         true
     }

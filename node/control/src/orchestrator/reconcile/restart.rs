@@ -9,7 +9,9 @@ use shoal_protocol::value::Slot;
 use super::Reconciler;
 use crate::backoff;
 use crate::orchestrator::restart_policy::{self, Attempts};
-use crate::orchestrator::slot::{KeepUntil, follows_an_ended_task, is_held_back, should_run};
+use crate::orchestrator::slot::{
+    KeepUntil, follows_an_ended_task, is_held_back, reinstate, should_run,
+};
 
 /// Time for which a slot waits after a node rejected its task. It doubles with each rejection in a row, up to
 /// [`REJECTED_DELAY_MAX`].
@@ -71,14 +73,21 @@ impl Reconciler<'_, '_> {
             self.observations
                 .note_restart(name, slot.tasks[position].index, now);
         }
+        let was_held_back = is_held_back(&slot.tasks[position]);
         self.shut_down(slot, position, Some(state), &note);
 
         // No new task is needed if an older one of the slot can stay.
-        let has_staying_task = slot.tasks.iter().any(|task| {
+        let staying = slot.tasks.iter().position(|task| {
             should_run(task) && !self.is_abandoned(task) && self.eviction_reason(task).is_none()
         });
-        if !has_staying_task {
-            self.replace(name, slot, "", KeepUntil::Now);
+        let Some(staying) = staying else {
+            return self.replace(name, slot, "", KeepUntil::Now);
+        };
+        let was_update =
+            was_held_back || self.starts_first && !self.desired.matches(&slot.tasks[staying]);
+        if !was_update {
+            reinstate(slot, staying);
+            self.needs_another_round = true;
         }
     }
 

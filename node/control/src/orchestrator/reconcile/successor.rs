@@ -126,6 +126,7 @@ impl Reconciler<'_, '_> {
         }
         if !self.has_other_live_task(slot, position) {
             slot.tasks[position].desired = TaskState::Running;
+            self.needs_another_round = true;
         }
     }
 

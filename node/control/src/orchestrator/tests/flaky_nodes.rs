@@ -106,3 +106,15 @@ fn a_full_disk_takes_jobs_and_nothing_else() {
         assert_eq!(world.current()[0].1.node.is_some(), is_placed, "{spec}");
     }
 }
+
+#[test]
+fn a_replacement_that_failed_does_not_finish_the_slot_of_a_resumed_task() {
+    let (mut world, original, node) = one_replica(&spec(1, "a", ""));
+    world.set_failed(node, true);
+    world.plan();
+    world.end(1, TaskState::Failed, "");
+    world.set_failed(node, false);
+    world.cluster.nodes.get_mut(&NodeId(node)).unwrap().suspect = true;
+    world.settle_and_wait(3);
+    assert_eq!(world.slots[&SlotName::Replica(1)].tasks[0].id, original);
+}

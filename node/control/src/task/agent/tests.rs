@@ -76,6 +76,7 @@ fn wanted(desired: TaskState) -> Assignment {
             name: "web".to_owned(),
             labels: BTreeMap::new(),
             routed_ports: Default::default(),
+            expected_port: None,
             sharing: Default::default(),
         }),
         attachments: Ok(Vec::new()),
@@ -366,6 +367,7 @@ fn templates_are_filled_in_for_the_node_or_reject_the_task() {
             name: "web".to_owned(),
             labels,
             routed_ports: Default::default(),
+            expected_port: None,
             sharing: Default::default(),
         });
         Assignment {

@@ -669,6 +669,7 @@ mod round_trip {
             impairment: Some(Impairment {
                 kind: ImpairmentKind::DiskFull,
                 affects_volumes: true,
+                blocks_store: false,
                 since: WallTime(1),
                 detail: "its disk is full".to_owned(),
             }),

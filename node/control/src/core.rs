@@ -421,11 +421,14 @@ impl Control {
         if !self.contacts_voters() {
             self.strays.track_as_worker(
                 leases.voters(),
-                |node| self.nodes.health(node) == Health::Alive,
+                |node| {
+                    self.nodes.health(node) == Health::Alive
+                        && crate::fitness::can_vote(self.replica.store(), node)
+                },
                 now,
             );
         } else {
-            let has_quorum = leases.has_quorum(now.time);
+            let has_quorum = self.has_quorum(now.time);
             let answering = leases.answering(now.time).count();
             self.strays.track_as_manager(
                 self.replica.store(),

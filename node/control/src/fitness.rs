@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use shoal_protocol::lease::VoterSet;
 use shoal_protocol::spec::{ModeKind, OnNodeLoss, ServiceSpec, TaskTemplate};
 use shoal_protocol::value::{Impairment, ImpairmentKind, TaskReport};
 use shoal_protocol::{NodeId, WallTime};
@@ -29,6 +30,7 @@ pub(crate) struct Fitness {
     latest: Option<Impairment>,
     failures: u32,
     passes: u32,
+    has_passed: bool,
     reported: Option<Impairment>,
 }
 
@@ -49,14 +51,20 @@ impl Fitness {
     fn count_failure(&mut self, failure: Impairment) -> bool {
         self.passes = 0;
         self.failures = self.failures.saturating_add(1);
-        let is_same = self.latest.as_ref().is_some_and(|latest| {
-            latest.kind == failure.kind && latest.affects_volumes == failure.affects_volumes
-        });
-        if !is_same {
-            self.latest = Some(failure);
+        // A disk that is full from the start probably was before, and the node must not pass for fit meanwhile.
+        let was_full = !self.has_passed && failure.kind == ImpairmentKind::DiskFull;
+        let is_confirmed = was_full || self.failures >= FAILURES_MIN || self.reported.is_some();
+
+        match &mut self.latest {
+            Some(latest)
+                if latest.kind == failure.kind
+                    && latest.affects_volumes == failure.affects_volumes =>
+            {
+                latest.blocks_store = failure.blocks_store;
+            }
+            Some(_) | None => self.latest = Some(failure),
         }
 
-        let is_confirmed = self.failures >= FAILURES_MIN || self.reported.is_some();
         if !is_confirmed || self.reported == self.latest || self.is_shutting_down() {
             return false;
         }
@@ -70,6 +78,7 @@ impl Fitness {
     fn count_pass(&mut self) -> bool {
         self.latest = None;
         self.failures = 0;
+        self.has_passed = true;
         self.passes = self.passes.saturating_add(1);
         if self.passes < PASSES_MIN || self.reported.is_none() || self.is_shutting_down() {
             return false;
@@ -85,6 +94,7 @@ impl Fitness {
         self.reported.get_or_insert_with(|| Impairment {
             kind: ImpairmentKind::ShuttingDown,
             affects_volumes: false,
+            blocks_store: false,
             since: now,
             detail: "its machine is shutting down".to_owned(),
         });
@@ -105,6 +115,24 @@ pub fn impairment(store: &Store, node: NodeId) -> Option<&Impairment> {
 /// Returns the impairment of a node, unless that is only its shutdown.
 pub fn fault(store: &Store, node: NodeId) -> Option<&Impairment> {
     impairment(store, node).filter(|impairment| impairment.kind.is_fault())
+}
+
+/// Returns false if a node reports that its disk stores nothing. It then responds as a voter, but grants no lease and
+/// acknowledges no write.
+pub fn can_vote(store: &Store, node: NodeId) -> bool {
+    !impairment(store, node).is_some_and(|impairment| impairment.blocks_store)
+}
+
+/// Returns whether the voters that respond are a majority only with those whose disks have failed.
+pub fn disks_prevent_quorum(
+    store: &Store,
+    voters: &VoterSet,
+    responds: impl Fn(NodeId) -> bool,
+) -> bool {
+    let responding = voters.members.iter().filter(|voter| responds(**voter));
+    let (usable, failed): (Vec<NodeId>, Vec<NodeId>) =
+        responding.partition(|voter| can_vote(store, **voter));
+    !failed.is_empty() && usable.len() < voters.majority()
 }
 
 /// Returns whether most of the live nodes report a fault. The cause is then a common one, such as their storage network
@@ -149,6 +177,7 @@ mod tests {
         Impairment {
             kind,
             affects_volumes: true,
+            blocks_store: false,
             since: WallTime(at),
             detail: String::new(),
         }
@@ -178,6 +207,7 @@ mod tests {
     #[test]
     fn an_impairment_dates_from_the_first_check_that_found_it() {
         let mut fitness = Fitness::default();
+        fitness.observe(None);
         for at in 1..=5 {
             let has_changed = fitness.observe(Some(failure(ImpairmentKind::DiskFull, at)));
             assert_eq!(has_changed, at == 4);
@@ -187,6 +217,11 @@ mod tests {
         // Volumes could be written until the disk failed.
         assert!(fitness.observe(Some(failure(ImpairmentKind::DiskFailed, 6))));
         assert_eq!(fitness.impairment().unwrap().since, WallTime(6));
+    }
+
+    #[test]
+    fn a_disk_that_is_full_at_the_start_counts_at_once() {
+        assert!(Fitness::default().observe(Some(failure(ImpairmentKind::DiskFull, 1))));
     }
 
     #[test]

@@ -14,6 +14,7 @@ use shoal_protocol::value::{Slot, SlotTask};
 use shoal_protocol::{Level, NodeId, Now, ServiceId, TaskId, TaskState};
 
 use crate::data;
+use crate::fitness;
 use crate::orchestrator::{Observations, Stored};
 use crate::provisional::eligibility::{Excluded, Original};
 use crate::provisional::placement::{self, Survivors};
@@ -93,6 +94,7 @@ impl Scene {
             .members
             .iter()
             .filter(|voter| survivors.contains(voter) && self.has_caught_up(**voter))
+            .filter(|voter| fitness::can_vote(&self.store, **voter))
             .count();
         let keeps_quorum = voters >= self.voters.majority();
         let mut loss = Loss {

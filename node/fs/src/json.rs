@@ -1,6 +1,6 @@
 //! Reads JSON files, and replaces them atomically.
 
-use std::fmt::Display;
+use std::fmt::{self, Display};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::Path;
@@ -18,14 +18,28 @@ pub fn is_corrupt(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::InvalidData
 }
 
+/// Returns true if a file counts as corrupt only because the disk fails to read it. The whole file system may have
+/// failed, and the file be intact after a repair.
+pub fn is_disk_failure(error: &io::Error) -> bool {
+    error
+        .get_ref()
+        .is_some_and(|inner| inner.is::<DiskFailure>())
+}
+
+#[derive(Debug)]
+struct DiskFailure(String);
+
+impl Display for DiskFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for DiskFailure {}
+
 /// Reads a JSON file; `None` if it does not exist. See [`is_corrupt`] for its errors.
 pub fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
-    let corrupt = |error: &dyn Display| {
-        io::Error::new(
-            io::ErrorKind::InvalidData,
-            format!("{}: {error}", path.display()),
-        )
-    };
+    let describe = |error: &dyn Display| format!("{}: {error}", path.display());
     let is_disk_error = |error: &io::Error| {
         matches!(
             error.raw_os_error(),
@@ -41,9 +55,12 @@ pub fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
     match read {
         Ok(bytes) => serde_json::from_slice(&bytes)
             .map(Some)
-            .map_err(|error| corrupt(&error)),
+            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, describe(&error))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) if is_disk_error(&error) => Err(corrupt(&error)),
+        Err(error) if is_disk_error(&error) => Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            DiskFailure(describe(&error)),
+        )),
         Err(error) => Err(error),
     }
 }

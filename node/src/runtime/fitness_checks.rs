@@ -5,8 +5,8 @@
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
+use std::sync::{Arc, Weak};
 use std::thread;
 
 use shoal_containers::driver::Driver;
@@ -26,10 +26,10 @@ const FREE_BYTES_MIN: u64 = 1 << 20;
 const PROBE_BYTES: [u8; 4096] = [0; 4096];
 
 /// Starts the checks. They end when the receiver of `events` is gone.
-pub(super) fn spawn(driver: Arc<dyn Driver>, data_dir: PathBuf, events: mpsc::Sender<Event>) {
+pub(super) fn spawn(driver: &Arc<dyn Driver>, data_dir: PathBuf, events: mpsc::Sender<Event>) {
     let mut checks = Checks {
         runtime: Handle::current(),
-        driver,
+        driver: Arc::downgrade(driver),
         data: DiskCheck::new(data_dir, false),
         volumes: None,
         engine: None,
@@ -44,7 +44,8 @@ pub(super) fn spawn(driver: Arc<dyn Driver>, data_dir: PathBuf, events: mpsc::Se
 
 struct Checks {
     runtime: Handle,
-    driver: Arc<dyn Driver>,
+    /// Weak, because the next membership, as after a recovery, needs the devices that this driver holds.
+    driver: Weak<dyn Driver>,
     data: DiskCheck,
     /// `None` until the driver has said where its volumes are.
     volumes: Option<DiskCheck>,
@@ -65,16 +66,21 @@ impl Checks {
         let volumes = self.volumes.as_mut().and_then(DiskCheck::failure);
         let data = self.data.failure();
         let engine = self.engine_failure();
-        volumes.or(data).or(engine)
+        let blocks_store = data
+            .as_ref()
+            .is_some_and(|failure| failure.kind == ImpairmentKind::DiskFailed);
+        Some(Impairment {
+            blocks_store,
+            ..volumes.or(data).or(engine)?
+        })
     }
 
     fn start_engine_check(&mut self) {
-        if self.engine.is_some() {
+        let Some(driver) = self.driver.upgrade().filter(|_| self.engine.is_none()) else {
             return;
-        }
+        };
 
         let (sender, receiver) = sync_channel(1);
-        let driver = self.driver.clone();
         self.runtime.spawn(async move {
             let result = driver.check().await.map_err(|error| error.to_string());
             let _ = sender.send(result);
@@ -176,6 +182,7 @@ fn impairment(kind: ImpairmentKind, affects_volumes: bool, detail: &str) -> Impa
     Impairment {
         kind,
         affects_volumes,
+        blocks_store: false,
         since: clock::now().wall,
         detail: one_line(detail),
     }

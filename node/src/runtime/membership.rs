@@ -285,7 +285,7 @@ impl Daemon {
         found.into_iter().for_each(|event| member.handle(event));
         super::https::spawn(&member, &self.event_loop, &self.config);
         super::fitness_checks::spawn(
-            member.shells.driver.clone(),
+            &member.shells.driver,
             self.config.data_dir.clone(),
             member.shells.events.clone(),
         );

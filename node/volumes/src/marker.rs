@@ -10,7 +10,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use shoal_containers::driver::volumes::VolumeInfo;
-use shoal_fs::{is_corrupt, read_json, swap_json_durably, write_json_durably};
+use shoal_fs::{is_corrupt, is_disk_failure, read_json, swap_json_durably, write_json_durably};
 use shoal_protocol::volume::{Identity, StandbyCopy};
 use shoal_protocol::{NodeId, WallTime};
 
@@ -77,10 +77,11 @@ pub(crate) fn home(data: &Path) -> io::Result<&Path> {
     })
 }
 
-/// Reads a marker. A corrupt one vouches for nothing, like a missing one.
+/// Reads a marker. A corrupt one vouches for nothing, like a missing one. A failed disk is an error, or its volumes
+/// would count as removed.
 pub(crate) fn read(data: &Path) -> io::Result<Marker> {
     match home(data).map_or(Ok(None), |home| read_json(&home.join(FILE))) {
-        Err(error) if is_corrupt(&error) => Ok(Marker::default()),
+        Err(error) if is_corrupt(&error) && !is_disk_failure(&error) => Ok(Marker::default()),
         Ok(Some(Marker {
             leaving: Some(inode),
             ..

@@ -81,6 +81,8 @@ pub struct Impairment {
     pub kind: ImpairmentKind,
     /// True if it concerns the disk with the node's volumes.
     pub affects_volumes: bool,
+    /// True if the disk with the node's store hangs or fails, so that the node cannot vote.
+    pub blocks_store: bool,
     /// Time of the first check that found it, by the node's clock.
     pub since: WallTime,
     /// The cause, for operators.

@@ -106,6 +106,7 @@ impl Sim {
         Some(Impairment {
             kind,
             affects_volumes: true,
+            blocks_store: kind == ImpairmentKind::DiskFailed,
             since: self.hosts[index].clock(self.now()).wall,
             detail: detail.to_owned(),
         })

@@ -20,9 +20,15 @@ fn search(dir: &Path, arguments: &[&str]) -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_site_survives_stalled_daemons_and_a_hung_disk() -> Result<()> {
+fn a_site_survives_stalled_daemons_and_a_hung_or_failed_disk() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let arguments = ["chaos", "site", "--fault=stalls", "--fault=disk-hang"];
+    let arguments = [
+        "chaos",
+        "site",
+        "--fault=stalls",
+        "--fault=disk-hang",
+        "--fault=disk-failure",
+    ];
     search(&dir.path().join("lab"), &arguments)
 }
 

@@ -184,13 +184,13 @@ fn name(facts: &NodeFacts) -> String {
     }
 }
 
-/// Returns the names of the voters that do not answer.
+/// Returns the names of the voters that do not answer, or whose disks have failed.
 fn unreachable_voters(facts: &StatusFacts) -> Vec<String> {
     let silent = |voter: &&NodeId| {
         !facts
             .nodes
             .iter()
-            .any(|node| node.id == **voter && node.state == NodeState::Ready)
+            .any(|node| node.id == **voter && can_vote(node))
     };
     let name = |voter: &NodeId| {
         let node = facts.nodes.iter().find(|node| node.id == *voter);
@@ -208,8 +208,7 @@ fn unreachable_voters(facts: &StatusFacts) -> Vec<String> {
 /// Returns how many of the responding voters may fail before writes are refused.
 fn losses_tolerated(facts: &StatusFacts) -> u64 {
     let answering = facts.voters.members.len() - unreachable_voters(facts).len();
-    let unusable = new_voters(facts).len() + voters_without_disk(facts);
-    answering.saturating_sub(unusable + facts.voters.majority()) as u64
+    answering.saturating_sub(new_voters(facts).len() + facts.voters.majority()) as u64
 }
 
 /// Returns the names of the responding voters that have not caught up with the previous voters yet.
@@ -291,17 +290,10 @@ fn unfit_warning(node: &NodeFacts) -> Option<String> {
     ))
 }
 
-/// Returns the number of responding voters whose disk stores no writes.
-fn voters_without_disk(facts: &StatusFacts) -> usize {
-    let mut count = 0;
-    for node in &facts.nodes {
-        let impairment = node.status.as_ref().and_then(|it| it.impairment.as_ref());
-        let has_failed = impairment.is_some_and(|it| it.kind == ImpairmentKind::DiskFailed);
-        if has_failed && node.state == NodeState::Ready && facts.voters.contains(node.id) {
-            count += 1;
-        }
-    }
-    count
+/// Returns whether a node responds, and has a disk on which it can store its votes.
+fn can_vote(node: &NodeFacts) -> bool {
+    let impairment = node.status.as_ref().and_then(|it| it.impairment.as_ref());
+    node.state == NodeState::Ready && !impairment.is_some_and(|it| it.blocks_store)
 }
 
 fn check(facts: &StatusFacts) -> Findings {

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use shoal_protocol::lease::{LeaseId, SetVersion, VoterSet};
 use shoal_protocol::token::Role;
-use shoal_protocol::value::ImpairmentKind;
 use shoal_protocol::write::Write;
 use shoal_protocol::{NodeId, Stamp, Time};
 
@@ -153,16 +152,12 @@ impl Leadership {
     /// Removes the unfit candidates, if another one could take their leases. That takes a majority of voters that can
     /// store a grant.
     fn without_unfit(&self, candidates: Vec<NodeId>, store: &Store, nodes: &Nodes) -> Vec<NodeId> {
-        let voters = self.leases.voters();
-        let can_grant = |voter: &&NodeId| {
-            let kind = fitness::impairment(store, **voter).map(|impairment| impairment.kind);
-            nodes.is_alive(**voter) && kind != Some(ImpairmentKind::DiskFailed)
-        };
-        let granters = voters.members.iter().filter(can_grant).count();
+        let lacks_granters =
+            fitness::disks_prevent_quorum(store, self.leases.voters(), |it| nodes.is_alive(it));
 
         let mut fit = candidates.clone();
         fit.retain(|node| fitness::impairment(store, *node).is_none());
-        if fit.is_empty() || granters < voters.majority() {
+        if fit.is_empty() || lacks_granters {
             return candidates;
         }
         fit

@@ -20,6 +20,7 @@ use super::membership::nodes::Nodes;
 use super::membership::roles::Roles;
 use super::replication::replica::Replica;
 use crate::clock_skew::ClockSkew;
+use crate::fitness;
 use crate::lease::{Durable, Granted, Holder, Leases};
 use crate::stale_state::lineage_switch;
 use crate::store::Store;
@@ -69,7 +70,14 @@ pub(super) fn check_allowed(
     if !roles.is_manager(nodes.me()) {
         return Err(roles.not_manager());
     }
-    if leases.has_quorum(now.time) {
+    if !fitness::can_vote(store, nodes.me()) {
+        let text = "this node's disk has failed; run 'shoal recover' on another manager";
+        return Err(WriteError::Precondition(text.to_owned()));
+    }
+
+    let lacks_disks =
+        fitness::disks_prevent_quorum(store, leases.voters(), |voter| nodes.is_alive(voter));
+    if leases.has_quorum(now.time) && !lacks_disks {
         let text = "a majority of the managers that vote answers: there is nothing to recover";
         return Err(WriteError::Precondition(text.to_owned()));
     }
@@ -86,6 +94,7 @@ pub(super) fn check_allowed(
         .iter()
         .copied()
         .filter(|voter| *voter == nodes.me() || answering.contains(voter))
+        .filter(|voter| fitness::can_vote(store, *voter))
         .collect();
     if reachable.len() >= voters.majority() {
         let names: Vec<String> = reachable

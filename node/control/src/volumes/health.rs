@@ -338,9 +338,10 @@ fn single_copy_notes(store: &Store) -> Vec<String> {
         let Some(record) = store.volume(name).filter(|record| record.standby.is_some()) else {
             return false;
         };
-        store
-            .listed()
-            .any(|node| node != record.primary && copy_on(store, node, record).is_some())
+        // After a promotion the next copy is already being arranged.
+        let mut others = store.listed().filter(|node| *node != record.primary);
+        record.promoted_from.is_some() && record.standby != Some(record.primary)
+            || others.any(|node| copy_on(store, node, record).is_some())
     };
     let specs = store
         .services()

@@ -10,6 +10,7 @@ use shoal_protocol::{Level, NodeId, WallTime};
 
 use super::{Facts, Group, check_on, copied_at, rival};
 use crate::findings::one_line;
+use crate::fitness;
 use crate::store::Store;
 
 /// Time in which a primary has to report that it keeps the terms of a new fence.
@@ -42,7 +43,7 @@ pub(super) enum Obstacle {
     )]
     NoQuorum(String),
     #[error(
-        "the managers have no quorum without node {0} while another one is down; bring that one back"
+        "the managers have no quorum without node {0} while another one is down or unfit; bring that one back"
     )]
     NoSpareVoter(String),
     #[error(
@@ -112,7 +113,9 @@ pub(super) fn warning(facts: Facts<'_>, group: &Group<'_>, now: WallTime) -> Opt
 pub(super) fn keeps_quorum(facts: Facts<'_>, lost: NodeId) -> bool {
     facts.store.voters().is_none_or(|voters| {
         let others = voters.members.iter().filter(|voter| **voter != lost);
-        others.filter(|voter| !facts.is_down(**voter)).count() >= voters.majority()
+        let usable = others
+            .filter(|voter| !facts.is_down(**voter) && fitness::can_vote(facts.store, **voter));
+        usable.count() >= voters.majority()
     })
 }
 

@@ -169,6 +169,32 @@ fn a_hung_disk_moves_tasks_and_leases_and_blocks_no_update() {
 }
 
 #[test]
+fn a_hung_disk_and_a_dead_machine_are_no_quorum_so_the_last_node_covers_and_can_recover() {
+    for seed in 0..3 {
+        let mut site = Site::new(seed, 3);
+        let store = site.sim.hosts()[0].control().unwrap().store();
+        let cluster = Box::new(store.cluster().unwrap().clone().with_defaults());
+        site.sim.request(0, Write::UpdateCluster { cluster });
+        site.sim.hang_disk(0);
+        site.pass(80);
+
+        let scene = site.sim.hosts()[2].control().unwrap().scene(site.sim.now());
+        assert!(!scene.if_lost(site.sim.hosts()[1].id).keeps_quorum);
+        site.sim.crash(1, true);
+        site.pass(90);
+        let serving = site.serving().into_values();
+        assert_eq!(serving.filter(|host| *host == 2).count(), 3);
+
+        assert!(site.sim.recover(0).is_err());
+        site.sim.recover(2).unwrap();
+        site.pass(30);
+        site.calm();
+        let lineage = |at: usize| site.sim.hosts()[at].control().unwrap().store().lineage();
+        assert!(lineage(0).is_some_and(|lineage| !lineage.is_started_by_majority()));
+    }
+}
+
+#[test]
 fn nothing_moves_if_most_disks_are_full() {
     let mut site = Site::new(1, 3);
     let before = site.serving();

@@ -170,12 +170,12 @@ fn one_by_one(lab: &Lab) -> Result<()> {
 
     lab.node(6).crash()?;
     let killed = last.kill_tasks();
-    wait_until("the last peer serves what it had", LONG_WAIT, || {
+    wait_until("the last peer runs all replicas", LONG_WAIT, || {
         let new = last
             .tasks()
             .into_keys()
             .filter(|task| !killed.contains(task));
-        Ok(new.count() == killed.len() && evidence::whoami(lab, 7, PUBLISHED).is_ok())
+        Ok(new.count() == 4 && evidence::whoami(lab, 7, PUBLISHED).is_ok())
     })?;
     ensure!(last.shoal().json(&["service", "ls"])?.len() == 6);
     Ok(())

@@ -19,6 +19,7 @@ use crate::core::telemetry::TelemetryBatch;
 use crate::core::{Control, diagnostics, keys};
 use crate::drain::DrainStatus;
 use crate::findings::Findings;
+use crate::fitness;
 use crate::forecast::Scene;
 use crate::lease::Leases;
 use crate::overlay::Attachment;
@@ -79,10 +80,19 @@ impl Control {
     /// Returns whether a majority of the voters was reachable recently. A node that does not contact the voters
     /// decides by which of them are alive.
     pub fn has_quorum(&self, now: Time) -> bool {
+        if self.disks_prevent_quorum() {
+            return false;
+        }
         if self.contacts_voters() {
             return self.leases().has_quorum(now);
         }
         !self.leases().voters().members.is_empty() && self.nodes.hears_majority()
+    }
+
+    pub(in crate::core) fn disks_prevent_quorum(&self) -> bool {
+        fitness::disks_prevent_quorum(self.store(), self.leases().voters(), |voter| {
+            self.nodes.is_alive(voter)
+        })
     }
 
     /// Returns whether this node asks the voters for leases. Workers do not, nor do the spokes of a star.
@@ -208,7 +218,7 @@ impl Control {
     /// Returns the number of tasks that are still moving to other nodes after [`crate::core::Event::ShuttingDown`].
     /// None move without a quorum.
     pub fn tasks_to_hand_over(&self) -> usize {
-        if !self.nodes.hears_majority() {
+        if !self.nodes.hears_majority() || self.disks_prevent_quorum() {
             return 0;
         }
         handover::pending(self.store(), self.me)

@@ -1,6 +1,7 @@
 //! A node's data directory as an ext4 file system on a loop device, which can hang, fail and fill up.
 
 use std::fs::{self, File};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -19,6 +20,10 @@ const BLOCK_BYTES: u64 = 4096;
 
 /// Source: Linux, `Documentation/admin-guide/devices.txt`.
 const LOOP_MAJOR: u32 = 7;
+
+/// Source: Linux, `include/uapi/linux/ext4.h`, `EXT4_IOC_SHUTDOWN` and `EXT4_GOING_FLAGS_LOGFLUSH`.
+const SHUTDOWN: u32 = 0x8004_587d;
+const FLUSH_LOG: u32 = 1;
 
 /// Name of the file that fills the disk.
 const FILLER: &str = "filler";
@@ -56,9 +61,13 @@ impl Disk {
         run("fsfreeze", &["--unfreeze"], &[self.mounted()?]).map(drop)
     }
 
-    /// Shuts the file system down, as an I/O error does, until [`Disk::mount_again`].
+    /// Shuts the file system down, so that reads and writes fail until [`Disk::mount_again`].
     pub(super) fn abort(&self) -> Result<()> {
-        run("mount", &["-o", "remount,abort"], &[self.mounted()?]).map(drop)
+        let root = File::open(self.mounted()?)?;
+        // SAFETY: the call only reads the flags, which outlive it.
+        let result = unsafe { libc::ioctl(root.as_raw_fd(), SHUTDOWN as _, &FLUSH_LOG) };
+        ensure!(result == 0, std::io::Error::last_os_error());
+        Ok(())
     }
 
     /// Unmounts and mounts the file system. The node's processes must have ended.

@@ -18,7 +18,7 @@ pub(super) enum Fault {
     Reboot,
     /// Block all writes to the node's disk
     DiskHang,
-    /// Abort the node's file system, as an I/O error does
+    /// Shut the node's file system down, so that reads and writes fail
     DiskFailure,
     /// Fill the node's disk
     DiskFull,

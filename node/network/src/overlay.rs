@@ -313,6 +313,12 @@ impl Overlay {
             .await
     }
 
+    /// Releases the router's interface and sockets for another [`Overlay`] of this process, even while clones of this
+    /// one exist. The router stays, as when the daemon exits.
+    pub async fn stop(&self) -> io::Result<()> {
+        self.call_router(|reply| Request::Stop { reply }).await
+    }
+
     /// Removes the router. Call this only when no container is left.
     pub async fn close(&self) -> io::Result<()> {
         self.call_router(|reply| Request::Close { reply }).await

@@ -44,7 +44,7 @@ pub(super) fn spawn(driver: &Arc<dyn Driver>, data_dir: PathBuf, events: mpsc::S
 
 struct Checks {
     runtime: Handle,
-    /// Weak, because the next membership, as after a recovery, needs the devices that this driver holds.
+    /// Weak, so that the driver ends with its membership.
     driver: Weak<dyn Driver>,
     data: DiskCheck,
     /// `None` until the driver has said where its volumes are.

@@ -82,6 +82,10 @@ pub(super) enum Request {
         service: Option<String>,
         reply: oneshot::Sender<io::Result<Vec<TaskReachability>>>,
     },
+    /// Ends the thread, and leaves the router as it is.
+    Stop {
+        reply: oneshot::Sender<io::Result<()>>,
+    },
     /// Removes the router.
     Close {
         reply: oneshot::Sender<io::Result<()>>,
@@ -96,7 +100,7 @@ pub(super) struct AttachmentChange {
     pub(super) egress: Option<Egress>,
 }
 
-/// Starts the thread. It ends with the last sender of plans or requests.
+/// Starts the thread. It ends with [`Request::Stop`], or with the last sender of plans or requests.
 pub(super) fn spawn(
     node: NodeId,
     plans: watch::Receiver<Arc<Plan>>,
@@ -120,13 +124,20 @@ pub(super) fn spawn(
         packet_runtime,
         open: None,
         next_resync: None,
+        stopper: None,
     };
     let runtime = runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
     thread::Builder::new()
         .name("overlay".to_owned())
-        .spawn(move || runtime.block_on(worker.run()))
+        .spawn(move || {
+            let stopper = runtime.block_on(worker.run());
+            drop(runtime); // its tasks have the sockets of the DNS servers
+            if let Some(reply) = stopper {
+                let _ = reply.send(Ok(()));
+            }
+        })
         .map(drop)
 }
 
@@ -149,6 +160,8 @@ struct Worker {
     open: Option<DataPlane>,
     /// Time of the next full resync. `None` until there is a plan, so that the previous daemon's setup stays untouched.
     next_resync: Option<Instant>,
+    /// Set by [`Request::Stop`].
+    stopper: Option<oneshot::Sender<io::Result<()>>>,
 }
 
 /// The parts that exist once a container needs them.
@@ -198,17 +211,13 @@ async fn wakeup(open: &mut Option<DataPlane>) -> (&mut DataPlane, Wakeup) {
 }
 
 impl Worker {
-    async fn run(mut self) {
-        loop {
+    /// Returns the sender of the response if a request has stopped the thread.
+    async fn run(mut self) -> Option<oneshot::Sender<io::Result<()>>> {
+        while self.stopper.is_none() {
             tokio::select! {
-                request = self.requests.recv() => match request {
-                    Some(request) => self.handle_request(request).await,
-                    None => return,
-                },
+                request = self.requests.recv() => self.handle_request(request?).await,
                 changed = self.plans.changed() => {
-                    if changed.is_err() {
-                        return;
-                    }
+                    changed.ok()?;
                     tokio::time::sleep(DEBOUNCE).await;
                     self.reconcile_or_log().await;
                 }
@@ -223,6 +232,11 @@ impl Worker {
                 },
             }
         }
+
+        if let Some(open) = &mut self.open {
+            open.tunnel.close().await;
+        }
+        self.stopper.take()
     }
 
     async fn reconcile_or_log(&mut self) {
@@ -382,6 +396,7 @@ impl Worker {
                     }
                 });
             }
+            Request::Stop { reply } => self.stopper = Some(reply),
             Request::Close { reply } => {
                 let _ = reply.send(self.close().await);
             }

@@ -177,6 +177,14 @@ impl Tunnel {
         })
     }
 
+    /// Ends the tasks that use the interface, so that it is free as soon as this is dropped.
+    pub(super) async fn close(&mut self) {
+        for task in self.receiving.values_mut().chain([&mut self.sending]) {
+            task.abort();
+            let _ = task.await;
+        }
+    }
+
     /// Opens the interface again if another program has removed it.
     pub(super) fn repair(&mut self) -> io::Result<()> {
         if self.sending.is_finished() {

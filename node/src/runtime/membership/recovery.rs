@@ -319,8 +319,8 @@ impl Member {
         }
     }
 
-    /// Announces a restart to the peers and closes the links. This bypasses `Control`, which would hand over its
-    /// leases.
+    /// Announces a restart to the peers, and releases the links and networks. This bypasses `Control`, which would hand
+    /// over its leases.
     async fn disconnect_for_restart(&mut self) {
         for peer in self.transport.peers() {
             self.transport.send(
@@ -331,6 +331,10 @@ impl Member {
         }
         tokio::time::sleep(FLUSH_TIMEOUT).await;
         self.close().await;
+
+        if let Err(error) = self.shells.overlay.stop().await {
+            tracing::warn!(%error, "failed to release the networks; restart shoald if containers lose theirs");
+        }
     }
 
     /// Returns the addresses of the other managers that vote.

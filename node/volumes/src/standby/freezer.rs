@@ -79,19 +79,24 @@ fn thaw<'a>(groups: impl Iterator<Item = &'a str>) -> io::Result<()> {
 
 /// Thaws the containers that the list in `directory` names.
 pub(super) fn thaw_listed(directory: &Path) {
-    let path = directory.join(FILE);
-    let Ok(groups) = fs::read_to_string(&path) else {
-        return;
-    };
-    if let Err(error) = thaw(groups.lines()).and_then(|()| fs::remove_file(path)) {
-        tracing::error!(%error, "failed to thaw containers after a standby copy; use 'docker unpause'");
+    if let Ok(groups) = fs::read_to_string(directory.join(FILE)) {
+        thaw_and_forget(groups.lines(), directory);
     }
+}
+
+fn thaw_and_forget<'a>(groups: impl Iterator<Item = &'a str>, directory: &Path) {
+    if let Err(error) = thaw(groups) {
+        tracing::error!(%error, "failed to thaw containers after a standby copy; use 'docker unpause'");
+        return;
+    }
+    let _ = fs::remove_file(directory.join(FILE)); // a full disk has none
 }
 
 /// Frozen containers. They are thawed when this is dropped.
 pub(super) struct Frozen {
     /// `None` if there was nothing to freeze.
     helper: Option<Child>,
+    groups: Vec<String>,
     directory: PathBuf,
 }
 
@@ -102,19 +107,23 @@ impl Frozen {
         limit: Duration,
         directory: &Path,
     ) -> io::Result<Self> {
+        groups.retain(|group| !cgroup::is_frozen(group));
         let mut frozen = Self {
             helper: None,
+            groups,
             directory: directory.to_owned(),
         };
-        groups.retain(|group| !cgroup::is_frozen(group));
-        if groups.is_empty() {
+        if frozen.groups.is_empty() {
             return Ok(frozen);
         }
 
-        // The list comes first, so that the next daemon can thaw whatever was frozen.
-        fs::write(directory.join(FILE), groups.join("\n"))
-            .context("list the frozen containers in", directory)?;
-        let helper = frozen.helper.insert(spawn_helper(&groups, limit)?);
+        // The list comes first, so that the next daemon can thaw whatever was frozen. On a full disk a current copy
+        // matters more than that last safeguard.
+        match fs::write(directory.join(FILE), frozen.groups.join("\n")) {
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => {}
+            listed => listed.context("list the frozen containers in", directory)?,
+        }
+        let helper = frozen.helper.insert(spawn_helper(&frozen.groups, limit)?);
 
         // The helper writes a byte once all are frozen.
         if let Some(output) = &mut helper.stdout
@@ -165,7 +174,7 @@ impl Drop for Frozen {
     fn drop(&mut self) {
         if let Some(helper) = &mut self.helper {
             let _ = helper.wait();
-            thaw_listed(&self.directory);
+            thaw_and_forget(self.groups.iter().map(String::as_str), &self.directory);
         }
     }
 }

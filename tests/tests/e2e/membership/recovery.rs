@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::io::{Read, Write};
+use std::os::unix::net::UnixStream;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
@@ -11,7 +13,8 @@ use shoal_tests::shoal::{Shoal, text};
 use shoal_tests::wait::wait_until;
 
 use crate::{
-    CREATE, PUBLISHED, START_WAIT, WAIT, check, cluster, formed_with_roles, serve, wait_well,
+    CREATE, PUBLISHED, START_WAIT, WAIT, check, cluster, formed, formed_with_roles, serve,
+    wait_well,
 };
 
 /// Upper bound on the time until a recovered cluster accepts writes.
@@ -290,4 +293,44 @@ mod central {
         let cluster = cluster(3, Driver::Embedded, |config| config.bare = true)?;
         check(&cluster, restored(&cluster))
     }
+}
+
+/// A recovery replaces the node's membership while the daemon runs. A request that outlives the old one must not keep
+/// its network devices.
+#[test]
+#[ignore = "needs root"]
+fn containers_keep_their_networks_through_a_recovery() -> Result<()> {
+    let cluster = formed(3)?;
+    check(&cluster, recovered_with_network(&cluster))
+}
+
+fn recovered_with_network(lab: &Lab) -> Result<()> {
+    let shoal = lab.node(1).shoal();
+    let ports = format!("{PUBLISHED}:80");
+    let flags = "--name web --network shop --constraint node.hostname==n1 -p";
+    let flags: Vec<&str> = flags.split(' ').collect();
+    shoal.ok(&["network", "create", "-d", "overlay", "shop"])?;
+    shoal.ok(&[&CREATE[..], &flags, &[&ports, IMAGE]].concat())?;
+
+    lab.node(2).crash()?;
+    lab.node(3).crash()?;
+    wait_until("there is no quorum", WAIT, || {
+        Ok(shoal.status()?["Quorum"] == false)
+    })?;
+    let mut follower = UnixStream::connect(lab.node(1).dir().join("shoal.sock"))?;
+    follower.set_read_timeout(Some(WAIT))?;
+    follower.write_all(b"GET /services/web/logs?follow=1&stdout=1 HTTP/1.1\r\nHost: n1\r\n\r\n")?;
+    follower.read_exact(&mut [0])?;
+    shoal.ok(&["recover", "--yes"])?;
+    let log = fs::read_to_string(lab.node(1).log_path())?;
+    ensure!(
+        !log.contains("resource busy"),
+        "the old router is in the way"
+    );
+
+    wait_until("the task resolves and reaches its service", WAIT, || {
+        let asked = lab.get(1, PUBLISHED, "/ask?name=web", WAIT)?.fields();
+        Ok(asked.get("Service").is_some_and(|name| name == "web"))
+    })
+    .map(drop)
 }

@@ -15,6 +15,7 @@ use shoal_protocol::{NodeId, ServiceId, TaskId, TaskState, Time};
 use super::eligibility::Original;
 use super::placement::{self, Survivors};
 use super::{COVER_AFTER, Situation};
+use crate::fitness;
 use crate::orchestrator::restart_policy::{self, Attempts};
 use crate::scheduler::Cluster;
 use crate::view::Health;
@@ -192,7 +193,7 @@ fn need<'a>(situation: Situation<'_>, slot: &'a Slot, fenced: &BTreeSet<TaskId>)
             .is_some_and(|node| !situation.presence.is_lost(node))
     };
     let is_under_way = |task: &SlotTask| match situation.state(task) {
-        _ if task.desired == TaskState::Ready => false,
+        _ if task.desired == TaskState::Ready || is_written_off(situation, task) => false,
         Some(state) if state >= TaskState::Starting => !state.is_terminal(),
         Some(_) | None => task.desired == TaskState::Running && !fenced.contains(&task.id),
     };
@@ -228,6 +229,12 @@ fn need<'a>(situation: Situation<'_>, slot: &'a Slot, fenced: &BTreeSet<TaskId>)
         Some(task) => Need::Cover(task),
         None => Need::Nothing,
     }
+}
+
+/// Returns whether a task was told to end on another node that may be unable to stop it. It gets no traffic.
+fn is_written_off(situation: Situation<'_>, task: &SlotTask) -> bool {
+    let is_unfit = |node| node != situation.me && fitness::fault(situation.store, node).is_some();
+    task.desired > TaskState::Running && task.node.is_some_and(is_unfit)
 }
 
 /// Returns the held-back task of this node whose predecessor ran here too, and has ended.

@@ -19,14 +19,14 @@ ROW_BYTES = 1024
 DATABASE_TIMEOUT_SECONDS = 3
 
 
-def web(path):
+def web(path: str) -> bytes:
     if path == "/":
         return b"page\n"
     with urllib.request.urlopen(f"http://db:8000{path}", timeout=DATABASE_TIMEOUT_SECONDS) as response:
         return response.read()
 
 
-def db(path):
+def db(path: str) -> bytes:
     if path == "/rows":
         with open(ROWS, "rb") as rows:
             return b"\n".join(rows.read().replace(b"\0", b" ").split())
@@ -39,7 +39,7 @@ def db(path):
 
 
 class Handler(http.server.BaseHTTPRequestHandler):
-    def do_GET(self):
+    def do_GET(self) -> None:
         try:
             status, body = 200, ROLE(self.path)
         except (OSError, http.client.HTTPException) as error:
@@ -49,7 +49,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(body)
 
-    def log_message(self, *_):
+    def log_message(self, *_: object) -> None:
         """Logs nothing, so that a page does not depend on the node's disk."""
 
 
@@ -57,11 +57,11 @@ class Server(socketserver.ThreadingTCPServer):
     allow_reuse_address = True
     request_queue_size = 128
 
-    def handle_error(self, *_):
+    def handle_error(self, *_: object) -> None:
         """Ignores clients that have timed out."""
 
 
 ROLE = {"web": web, "db": db}[sys.argv[1]]
 signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
-time.sleep(float(os.environ.get("START_SECONDS", 0)))
+time.sleep(float(os.environ.get("START_SECONDS", "0")))
 Server(("", 8000), Handler).serve_forever()

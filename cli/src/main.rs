@@ -6,6 +6,7 @@
 mod attach;
 mod client;
 mod commands;
+mod compose;
 mod context;
 mod error;
 mod filter;

@@ -54,6 +54,12 @@ pub fn stack(request: &Request<'_>) -> Result<(Stack, Vec<String>), ComposeError
     })
 }
 
+/// Returns the name that [`stack`] gives the stack; empty if there is none. The services need not be valid.
+pub fn project_name(request: &Request<'_>) -> Result<String, ComposeError> {
+    let reader = Reader::new(request.read_file);
+    Ok(project::find(&reader, request)?.name)
+}
+
 fn with_project<T>(
     request: &Request<'_>,
     finish: impl FnOnce(&Reader<'_>, Merged) -> Result<T, Fault>,

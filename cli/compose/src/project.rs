@@ -66,31 +66,22 @@ pub(crate) struct Merged {
     pub(crate) legacy: BTreeMap<String, Legacy>,
 }
 
+/// A project whose files are parsed, but not yet checked or merged.
+pub(crate) struct Found {
+    pub(crate) name: String,
+    directory: String,
+    files: Vec<Rc<ComposeFile>>,
+    variables: Variables,
+}
+
 /// Reads the project of a request.
 pub(crate) fn load(reader: &Reader<'_>, request: &Request<'_>) -> Result<Merged, ComposeError> {
-    // `.env` may name the Compose files, and their directory may have another `.env`.
-    let mut variables = request.environment.clone();
-    let start = project_directory(request, request.files);
-    read_env_files(reader, request, &start, &mut variables)?;
-    let names = file_names(reader, request, &start, &variables)?;
-    let directory = project_directory(request, &names);
-    if directory != start {
-        read_env_files(reader, request, &directory, &mut variables)?;
-    }
-    let parse = |name: &String| match name.as_str() {
-        STDIN => reader.parse(STDIN, "stdin"),
-        name => reader.parse(&paths::join(request.working_directory, name), name),
-    };
-    let files = names.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
-    if let Some(empty) = files
-        .first()
-        .filter(|_| files.iter().all(|file| file.documents.is_empty()))
-    {
-        return Err(Fault::new("top-level object must be a mapping")
-            .in_file(&empty.name)
-            .into());
-    }
-    let name = project_name(reader, request, &files, &directory, &variables)?;
+    let Found {
+        name,
+        directory,
+        files,
+        mut variables,
+    } = find(reader, request)?;
     // Unlike Compose, a name on the command line does not replace the user's variable: volumes may be named after it.
     let variable = variables.entry(PROJECT_NAME.to_owned()).or_default();
     if variable.is_empty() {
@@ -132,6 +123,39 @@ pub(crate) fn load(reader: &Reader<'_>, request: &Request<'_>) -> Result<Merged,
         tree,
         inactive,
         legacy,
+    })
+}
+
+/// Finds the files, variables and name of a request's project.
+pub(crate) fn find(reader: &Reader<'_>, request: &Request<'_>) -> Result<Found, ComposeError> {
+    // `.env` may name the Compose files, and their directory may have another `.env`.
+    let mut variables = request.environment.clone();
+    let start = project_directory(request, request.files);
+    read_env_files(reader, request, &start, &mut variables)?;
+    let names = file_names(reader, request, &start, &variables)?;
+    let directory = project_directory(request, &names);
+    if directory != start {
+        read_env_files(reader, request, &directory, &mut variables)?;
+    }
+    let parse = |name: &String| match name.as_str() {
+        STDIN => reader.parse(STDIN, "stdin"),
+        name => reader.parse(&paths::join(request.working_directory, name), name),
+    };
+    let files = names.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
+    if let Some(empty) = files
+        .first()
+        .filter(|_| files.iter().all(|file| file.documents.is_empty()))
+    {
+        return Err(Fault::new("top-level object must be a mapping")
+            .in_file(&empty.name)
+            .into());
+    }
+    let name = project_name(reader, request, &files, &directory, &variables)?;
+    Ok(Found {
+        name,
+        directory,
+        files,
+        variables,
     })
 }
 

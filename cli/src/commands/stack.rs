@@ -18,6 +18,7 @@ mod ls;
 mod migrate_data;
 mod migrations;
 mod plan;
+mod project;
 mod ps;
 mod remarks;
 mod renames;

@@ -3,6 +3,7 @@
 use serde_json::json;
 
 use super::{Case, web};
+use crate::{Request, project_name, stack};
 
 #[test]
 fn dotenv_and_env_file_give_the_same_values() {
@@ -261,5 +262,28 @@ fn one_budget_limits_all_that_multiplies() {
         let case = Case::of(&[&text]).with("/srv/app/.env", &variables);
         let refusal = case.with("/srv/app/blank", &"\n".repeat(100_000)).refusal();
         assert!(refusal.contains("the files are larger than"), "{refusal}");
+    }
+}
+
+#[test]
+fn a_project_has_a_name_although_a_service_lacks_a_variable() {
+    let services = "services: {web: {image: '${IMAGE:?}'}}";
+    for (name, variables, want) in [
+        ("", "", "app"),
+        ("name: Shop", "", "shop"),
+        ("name: shop-${STAGE}", "STAGE=test", "shop-test"),
+        ("name: shop", "COMPOSE_PROJECT_NAME=blog", "blog"),
+    ] {
+        let case = Case::of(&[&format!("{name}\n{services}")]).with("/srv/app/.env", variables);
+
+        let found = case.load(|request| {
+            project_name(&Request {
+                name: None,
+                ..*request
+            })
+        });
+
+        assert_eq!(found.as_deref(), Ok(want));
+        assert!(case.load(stack).is_err());
     }
 }

@@ -1,12 +1,10 @@
-//! The flags that choose Compose files, and the file access for reading them.
-
-use std::fs::File;
-use std::io::{self, Read};
+//! The flags that choose Compose files.
 
 use clap::ValueHint;
-use shoal_compose::{ComposeError, FILE_BYTES_MAX, Request, STDIN, Stack};
+use shoal_compose::{ComposeError, Request, Stack};
 
 use crate::commands::service::warn;
+use crate::compose::Surroundings;
 use crate::error::CliError;
 
 /// Flags of the commands that read Compose files.
@@ -46,23 +44,13 @@ impl FileArgs {
         &self,
         load: impl FnOnce(Request<'_>) -> Result<(T, Vec<String>), ComposeError>,
     ) -> Result<T, CliError> {
-        let directory = std::env::current_dir().map_err(|error| {
-            CliError::Failed(format!("failed to find the current directory: {error}"))
-        })?;
-        // A variable that is not UTF-8 cannot be part of a spec.
-        let environment = std::env::vars_os().filter_map(|(name, value)| {
-            Some((name.into_string().ok()?, value.into_string().ok()?))
-        });
+        let surroundings = Surroundings::read()?;
         let loaded = load(Request {
             files: &self.compose_file,
             env_files: &self.env_file,
             profiles: &self.profile,
-            name: None,
             project_directory: self.project_directory.as_deref(),
-            working_directory: &directory.to_string_lossy(),
-            environment: &environment.collect(),
-            interpolates: true,
-            read_file: &read_file,
+            ..surroundings.request()
         });
         let (result, warnings) = loaded.map_err(|error| match error {
             ComposeError::NoFile => CliError::Misused(error.to_string()),
@@ -71,16 +59,4 @@ impl FileArgs {
         warn(&warnings);
         Ok(result)
     }
-}
-
-/// Reads a file, but at most one byte more than a file may have.
-fn read_file(path: &str) -> io::Result<Vec<u8>> {
-    let mut content = Vec::new();
-    let limit = FILE_BYTES_MAX as u64 + 1;
-    if path == STDIN {
-        io::stdin().lock().take(limit).read_to_end(&mut content)?;
-    } else {
-        File::open(path)?.take(limit).read_to_end(&mut content)?;
-    }
-    Ok(content)
 }

@@ -1,6 +1,7 @@
 //! The command `shoal stack ps`.
 
-use super::{of_stack, stack_name};
+use super::of_stack;
+use super::project::StackArg;
 use crate::client::Client;
 use crate::commands::tasks;
 use crate::error::CliError;
@@ -14,19 +15,16 @@ pub(crate) struct PsArgs {
     /// Do not map IDs to Names
     #[arg(long)]
     no_resolve: bool,
-    /// Name of the stack
-    #[arg(value_parser = stack_name)]
-    stack: String,
+    #[command(flatten)]
+    stack: StackArg,
 }
 
 /// Lists the tasks of a stack. Fails if there are none, as Docker's client does.
 pub(crate) async fn run(client: &Client, args: PsArgs) -> Result<(), CliError> {
-    let tasks = tasks::find(client, &args.list, &[of_stack(&args.stack)]).await?;
+    let stack = args.stack.name()?;
+    let tasks = tasks::find(client, &args.list, &[of_stack(&stack)]).await?;
     if tasks.is_empty() {
-        return Err(CliError::Failed(format!(
-            "nothing found in stack: {}",
-            args.stack
-        )));
+        return Err(CliError::Failed(format!("nothing found in stack: {stack}")));
     }
     tasks::show(client, tasks, &args.list, args.no_resolve).await
 }

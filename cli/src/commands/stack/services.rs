@@ -1,6 +1,7 @@
 //! The command `shoal stack services`.
 
-use super::{of_stack, stack_name};
+use super::of_stack;
+use super::project::StackArg;
 use crate::client::Client;
 use crate::commands::service;
 use crate::error::CliError;
@@ -11,16 +12,16 @@ use crate::output::ListArgs;
 pub(crate) struct ServicesArgs {
     #[command(flatten)]
     list: ListArgs,
-    /// Name of the stack
-    #[arg(value_parser = stack_name)]
-    stack: String,
+    #[command(flatten)]
+    stack: StackArg,
 }
 
 /// Lists the services of a stack.
 pub(crate) async fn run(client: &Client, args: ServicesArgs) -> Result<(), CliError> {
-    let services = service::ls::find(client, &args.list, &[of_stack(&args.stack)]).await?;
+    let stack = args.stack.name()?;
+    let services = service::ls::find(client, &args.list, &[of_stack(&stack)]).await?;
     if services.is_empty() {
-        eprintln!("Nothing found in stack: {}", args.stack);
+        eprintln!("Nothing found in stack: {stack}");
         return Ok(());
     }
     service::ls::show(services, &args.list)

@@ -41,6 +41,13 @@ pub(crate) async fn any_replica(client: &Client, name: &str) -> Result<Task, Cli
     client.get(&format!("/tasks/{}", escape(&name))).await
 }
 
+/// Returns the stack of a service, and the service's name in it.
+pub(crate) fn split(service: &Service) -> Option<(&str, &str)> {
+    let stack = service.spec.labels.get(NAMESPACE_LABEL)?;
+    let short = service.spec.name.strip_prefix(stack)?.strip_prefix('_')?;
+    Some((stack, short))
+}
+
 fn expand(name: &str, services: &[Service]) -> Result<String, CliError> {
     let means = |service: &str| {
         name.strip_prefix(service)
@@ -50,9 +57,8 @@ fn expand(name: &str, services: &[Service]) -> Result<String, CliError> {
         return Ok(name.to_owned());
     }
     let full_name = |service: &Service| {
-        let stack = service.spec.labels.get(NAMESPACE_LABEL)?;
-        means(service.spec.name.strip_prefix(stack)?.strip_prefix('_')?)
-            .then(|| format!("{stack}_{name}"))
+        let (stack, short) = split(service)?;
+        means(short).then(|| format!("{stack}_{name}"))
     };
     let mut found: Vec<String> = services.iter().filter_map(full_name).collect();
     if found.len() > 1 {
@@ -66,29 +72,19 @@ fn expand(name: &str, services: &[Service]) -> Result<String, CliError> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
     #[test]
     fn a_short_name_counts_if_one_stack_has_it_and_no_service_is_called_so() {
-        let services = [
+        let services = services(&[
             "shop_web",
             "shop_db",
             "blog_db",
             "shop_cache",
             "cache",
             "my_proxy",
-        ]
-        .map(|name| {
-            let mut service = Service::default();
-            service.spec.name = name.to_owned();
-            let stack = name.split_once('_').filter(|(stack, _)| *stack != "my");
-            service
-                .spec
-                .labels
-                .extend(stack.map(|(stack, _)| (NAMESPACE_LABEL.to_owned(), stack.to_owned())));
-            service
-        });
+        ]);
         for (name, want) in [
             ("web", "shop_web"),
             ("web.2", "shop_web.2"),
@@ -105,5 +101,22 @@ mod tests {
                 want
             );
         }
+    }
+
+    /// Returns services that belong to the stack before the `_` in their name, unless that is `my`.
+    pub(crate) fn services(names: &[&str]) -> Vec<Service> {
+        let mut services = Vec::new();
+        for name in names {
+            let mut service = Service::default();
+            service.spec.name = (*name).to_owned();
+            if let Some((stack, _)) = name.split_once('_').filter(|(stack, _)| *stack != "my") {
+                service
+                    .spec
+                    .labels
+                    .insert(NAMESPACE_LABEL.to_owned(), stack.to_owned());
+            }
+            services.push(service);
+        }
+        services
     }
 }

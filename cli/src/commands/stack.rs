@@ -14,6 +14,7 @@ mod files;
 mod history;
 mod images;
 mod lock;
+mod logs;
 mod ls;
 mod migrate_data;
 mod migrations;
@@ -51,6 +52,8 @@ pub(crate) enum StackCommand {
     Deploy(deploy::DeployArgs),
     /// Show who has deployed what to a stack, and when
     History(history::HistoryArgs),
+    /// Fetch the logs of the services in the stack
+    Logs(logs::LogsArgs),
     /// List stacks
     #[command(visible_alias = "list")]
     Ls(ls::LsArgs),
@@ -72,6 +75,7 @@ impl StackCommand {
             Self::Config(args) => config::run(&args),
             Self::Deploy(args) => deploy::run(client, args).await,
             Self::History(args) => history::run(client, args).await,
+            Self::Logs(args) => logs::run(client, args).await,
             Self::Ls(args) => ls::run(client, args).await,
             Self::Ps(args) => ps::run(client, args).await,
             Self::Rm(args) => rm::run(client, args).await,

@@ -4,18 +4,20 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use self::reorder::ReorderBuffer;
+use futures::{StreamExt, stream};
 use http_body_util::BodyExt;
-use hyper::body::Incoming;
 use shoal_protocol::WallTime;
 use shoal_protocol::docker_api::{Node, Service, Task};
+use tokio::sync::mpsc::{self, Receiver, Sender};
 use tokio::time::{Instant, timeout_at};
 
 use crate::client::{Client, escape};
 use crate::commands::tasks::slot_name;
 use crate::error::CliError;
-use crate::multiplex::FrameDecoder;
+use crate::multiplex::{FrameDecoder, Stream};
 use crate::output::short_id;
 use crate::short_names;
+use crate::table::printable;
 use crate::time;
 
 mod reorder;
@@ -24,10 +26,27 @@ mod reorder;
 const BACKLOG_WINDOW: Duration = Duration::from_secs(1);
 /// Time for which later lines are held back.
 const LIVE_WINDOW: Duration = Duration::from_millis(100);
+/// Upper bound on the logs that are read at once, unless they are followed. Others wait for their turn. Over ssh each
+/// takes one of the ten sessions that sshd allows by default.
+const READS_MAX: usize = 4;
+/// Upper bound on the logs that are followed, each on a connection of its own. More are refused.
+const FOLLOWED_MAX: usize = 64;
+/// Upper bound on the lines that wait for their prefix. While the queue is full, no answer is read.
+const QUEUED_LINES_MAX: usize = 1024;
 
 /// Flags of `service logs`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct LogsArgs {
+    #[command(flatten)]
+    options: LogOptions,
+    /// Name or ID of a service or task (e.g. shop_db, db or db.1)
+    #[arg(value_name = "SERVICE|TASK")]
+    name: String,
+}
+
+/// Flags of `service logs` and `stack logs`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct LogOptions {
     /// Follow log output
     #[arg(short, long)]
     follow: bool,
@@ -55,12 +74,9 @@ pub(crate) struct LogsArgs {
     /// Do not truncate output
     #[arg(long)]
     no_trunc: bool,
-    /// Name or ID of a service or task (e.g. shop_db, db or db.1)
-    #[arg(value_name = "SERVICE|TASK")]
-    name: String,
 }
 
-impl LogsArgs {
+impl LogOptions {
     /// Returns true unless the user asks only for the latest lines, which hundreds of removed tasks would bury.
     fn includes_removed_tasks(&self) -> bool {
         self.since.is_some() || self.until.is_some() || self.tail == "all" && !self.follow
@@ -75,19 +91,49 @@ fn tail(text: &str) -> Result<String, String> {
     }
 }
 
-/// Prints the output of tasks in the order of time.
+/// The log of a service or task.
+pub(crate) struct Source {
+    /// The name by which an error refers to it.
+    name: String,
+    path: String,
+}
+
+impl Source {
+    pub(crate) fn of_service(service: &Service) -> Self {
+        Self {
+            name: service.spec.name.clone(),
+            path: format!("/services/{}/logs", escape(&service.id)),
+        }
+    }
+
+    fn of_task(task: &Task) -> Self {
+        Self {
+            name: task.id.clone(),
+            path: format!("/tasks/{}/logs", escape(&task.id)),
+        }
+    }
+}
+
+/// What the readers of logs pass on for printing.
+enum Item {
+    /// An answer has begun, so earlier lines are about to arrive.
+    Opened,
+    Line(Stream, Vec<u8>),
+}
+
+/// Prints the output of a service or task.
 pub(crate) async fn run(client: &Client, args: LogsArgs) -> Result<(), CliError> {
     let name = short_names::resolve(client, &args.name).await?;
-    let path = match client
+    let source = match client
         .get::<Service>(&format!("/services/{}", escape(&name)))
         .await
     {
-        Ok(service) => format!("/services/{}/logs", escape(&service.id)),
+        Ok(service) => Source::of_service(&service),
         Err(error) if error.is_not_found() => match client
             .get::<Task>(&format!("/tasks/{}", escape(&name)))
             .await
         {
-            Ok(task) => format!("/tasks/{}/logs", escape(&task.id)),
+            Ok(task) => Source::of_task(&task),
             Err(error) if error.is_not_found() => {
                 return Err(CliError::Failed(format!(
                     "no such task or service: {}",
@@ -98,77 +144,153 @@ pub(crate) async fn run(client: &Client, args: LogsArgs) -> Result<(), CliError>
         },
         Err(error) => return Err(error),
     };
-    let query = format!(
-        "?follow={}&stdout=1&stderr=1&details=1&timestamps=1&tail={}&since={}",
+    show(client, &[source], &args.options).await
+}
+
+/// Prints the lines of all sources in the order of time.
+pub(crate) async fn show(
+    client: &Client,
+    sources: &[Source],
+    args: &LogOptions,
+) -> Result<(), CliError> {
+    if args.follow && sources.len() > FOLLOWED_MAX {
+        return Err(CliError::Failed(format!(
+            "cannot follow {} services at once; name at most {FOLLOWED_MAX}",
+            sources.len()
+        )));
+    }
+
+    // Reading goes on while a prefix is looked up, as that request may wait for its turn behind those for logs.
+    let (sender, receiver) = mpsc::channel(QUEUED_LINES_MAX);
+    let reading = async { Ok(read_all(client, sources, args, sender).await) };
+    let (outcome, ()) = tokio::try_join!(reading, print_lines(client, args, receiver))?;
+    outcome
+}
+
+/// Reads all sources to their end. If one of several fails, that is reported at once and the others go on.
+async fn read_all(
+    client: &Client,
+    sources: &[Source],
+    args: &LogOptions,
+    items: Sender<Item>,
+) -> Result<(), CliError> {
+    let items = &items;
+    if let [only] = sources {
+        return read_source(client, only, args, items).await;
+    }
+
+    let limit = if args.follow { FOLLOWED_MAX } else { READS_MAX };
+    let mut reads = stream::iter(sources)
+        .map(|source| async move { (source, read_source(client, source, args, items).await) })
+        .buffer_unordered(limit);
+
+    let mut outcome = Ok(());
+    while let Some((source, result)) = reads.next().await {
+        if let Err(error) = result {
+            eprintln!("{}", printable(&format!("{}: {error}", source.name)));
+            outcome = Err(CliError::Failed(String::new()));
+        }
+    }
+    outcome
+}
+
+/// Reads the lines of a source's removed tasks if they are wanted, and then those of the others.
+async fn read_source(
+    client: &Client,
+    source: &Source,
+    args: &LogOptions,
+    items: &Sender<Item>,
+) -> Result<(), CliError> {
+    let path = format!(
+        "{}?follow={}&stdout=1&stderr=1&details=1&timestamps=1&tail={}&since={}",
+        source.path,
         u8::from(args.follow),
         args.tail,
         args.since.as_deref().unwrap_or("0")
     );
-    let mut prefixes = Prefixes {
-        client,
-        args: &args,
-        known: BTreeMap::new(),
-        names: BTreeMap::new(),
-    };
-    let mut buffer = ReorderBuffer::default();
+
     let archived = if path.starts_with("/services/") && args.includes_removed_tasks() {
         let until = args.until.map_or_else(|| "0".to_owned(), time::api_seconds);
-        match client
-            .stream(&format!("/shoal{path}{query}&until={until}"))
-            .await
-        {
-            Ok(body) => read(body, &mut prefixes, &mut buffer).await,
+        match read(client, &format!("/shoal{path}&until={until}"), items).await {
             Err(error) if error.is_unknown_route() => Ok(()),
-            Err(error) => Err(error),
+            result => result,
         }
     } else {
         Ok(())
     };
 
-    let body = client.stream(&(path + &query)).await?;
-    let result = read(body, &mut prefixes, &mut buffer).await;
-    flush(&mut buffer)?;
-    result.and(archived)
+    read(client, &path, items).await.and(archived)
 }
 
-/// Reads lines into the buffer until the response ends. Prints them whenever the buffer is full or its time is up.
-async fn read(
-    mut body: Incoming,
-    prefixes: &mut Prefixes<'_>,
-    buffer: &mut ReorderBuffer,
-) -> Result<(), CliError> {
-    let follow = prefixes.args.follow;
+/// Passes on the lines of one answer until it ends.
+async fn read(client: &Client, path: &str, items: &Sender<Item>) -> Result<(), CliError> {
+    let mut body = client.stream(path).await?;
+    // Sending only fails after printing has, which ends the command.
+    let _ = items.send(Item::Opened).await;
+
     let mut frames = FrameDecoder::default();
-    let mut due = follow.then(|| Instant::now() + BACKLOG_WINDOW);
-    loop {
-        if buffer.is_full() || due.take_if(|due| *due <= Instant::now()).is_some() {
-            flush(buffer)?;
-        }
-        let chunk = match due {
-            Some(due) => timeout_at(due, body.frame()).await,
-            None => Ok(body.frame().await),
-        };
-        let Ok(chunk) = chunk else { continue };
-        let Some(chunk) = chunk else {
-            return frames.finish();
-        };
+    while let Some(chunk) = body.frame().await {
         let chunk =
             chunk.map_err(|error| CliError::Failed(format!("the output ended early: {error}")))?;
         frames.feed(&chunk.into_data().unwrap_or_default());
         while let Some((stream, line)) = frames.next()? {
-            match split_details(&line) {
-                Some((time, details, text)) => {
-                    let written = WallTime::parse(time).unwrap_or_default();
-                    if prefixes.args.until.is_some_and(|until| until < written) {
-                        continue;
-                    }
-                    let line = prefixes.render(time, details, text).await;
-                    buffer.push(details, written, stream, line);
-                }
-                None => buffer.push("", WallTime::default(), stream, line),
+            let _ = items.send(Item::Line(stream, line)).await;
+        }
+    }
+    frames.finish()
+}
+
+/// Collects lines until all readers have ended. Prints them whenever the buffer is full or its time is up.
+async fn print_lines(
+    client: &Client,
+    args: &LogOptions,
+    mut items: Receiver<Item>,
+) -> Result<(), CliError> {
+    let mut prefixes = Prefixes {
+        client,
+        args,
+        known: BTreeMap::new(),
+        names: BTreeMap::new(),
+    };
+    let mut buffer = ReorderBuffer::default();
+    let mut due: Option<Instant> = None;
+
+    loop {
+        if buffer.is_full() || due.take_if(|due| *due <= Instant::now()).is_some() {
+            flush(&mut buffer)?;
+        }
+
+        let item = match due {
+            Some(due) => timeout_at(due, items.recv()).await,
+            None => Ok(items.recv().await),
+        };
+        match item {
+            Err(_elapsed) => {}
+            Ok(None) => return flush(&mut buffer),
+            Ok(Some(Item::Opened)) => due = args.follow.then(|| Instant::now() + BACKLOG_WINDOW),
+            Ok(Some(Item::Line(stream, line))) => {
+                add_line(&mut buffer, &mut prefixes, stream, line).await;
+                due = due.or_else(|| args.follow.then(|| Instant::now() + LIVE_WINDOW));
             }
         }
-        due = due.or_else(|| follow.then(|| Instant::now() + LIVE_WINDOW));
+    }
+}
+
+async fn add_line(
+    buffer: &mut ReorderBuffer,
+    prefixes: &mut Prefixes<'_>,
+    stream: Stream,
+    line: Vec<u8>,
+) {
+    let Some((time, details, text)) = split_details(&line) else {
+        buffer.push("", WallTime::default(), stream, line);
+        return;
+    };
+
+    let written = WallTime::parse(time).unwrap_or_default();
+    if prefixes.args.until.is_none_or(|until| written <= until) {
+        let line = prefixes.render(time, details, text).await;
+        buffer.push(details, written, stream, line);
     }
 }
 
@@ -181,10 +303,10 @@ fn flush(buffer: &mut ReorderBuffer) -> Result<(), CliError> {
 /// The prefixes that tell which task wrote a line. Each task is looked up once.
 struct Prefixes<'a> {
     client: &'a Client,
-    args: &'a LogsArgs,
+    args: &'a LogOptions,
     known: BTreeMap<String, String>,
-    /// The names of the service and of the node, by the node's ID.
-    names: BTreeMap<String, (String, String)>,
+    /// The names of the service and of the node, by their IDs.
+    names: BTreeMap<(String, String), (String, String)>,
 }
 
 impl Prefixes<'_> {
@@ -228,10 +350,11 @@ impl Prefixes<'_> {
                 short_id(id).to_owned()
             }
         };
+        let ids = (service_id.to_owned(), node_id.to_owned());
         // An object that no longer exists is shown by its ID, because the line itself matters more.
         let (service, node) = if self.args.no_resolve {
-            (service_id.to_owned(), node_id.to_owned())
-        } else if let Some(names) = self.names.get(node_id) {
+            ids.clone()
+        } else if let Some(names) = self.names.get(&ids) {
             names.clone()
         } else {
             let service = self
@@ -247,8 +370,7 @@ impl Prefixes<'_> {
                 node.map_or_else(|_| shown(node_id), |node| node.description.hostname),
             )
         };
-        self.names
-            .insert(node_id.to_owned(), (service.clone(), node.clone()));
+        self.names.insert(ids, (service.clone(), node.clone()));
 
         // A removed task cannot be looked up, so its lines name its slot.
         let slot = match detail("slot") {

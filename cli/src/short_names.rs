@@ -1,12 +1,70 @@
 //! Resolves a service's name in its Compose file, such as `web`, to its name in the cluster, such as `shop_web`.
+//!
+//! A full name always wins. A short name means the service of the Compose project in the current directory. If that
+//! has none, it means the service of the only stack that has one, except to commands that change a service.
 
 use shoal_compose::NAMESPACE_LABEL;
 use shoal_protocol::TaskState;
 use shoal_protocol::docker_api::{Service, Task};
 
 use crate::client::{Client, escape};
+use crate::compose;
 use crate::error::CliError;
 use crate::filter::{Filter, query};
+
+/// What a command does with a service, which decides the stacks in which its short name counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Access {
+    /// It leaves the service as it is: any stack.
+    Use,
+    /// It changes or removes the service: only the project's stack. A script that removes `web` in case it exists must
+    /// not hit an unrelated `shop_web`.
+    Change,
+}
+
+/// Reads a service by its name, ID or short name. Also returns the name by which it was found.
+pub(crate) async fn service(
+    client: &Client,
+    name: &str,
+    access: Access,
+) -> Result<(String, Service), CliError> {
+    request(client, name, access, async |name| {
+        client.get(&format!("/services/{}", escape(name))).await
+    })
+    .await
+}
+
+/// Sends a request about a service. If the daemon knows no such name or ID, sends it again with the full name for a
+/// short one. Returns the name that was found, and the answer.
+pub(crate) async fn request<T>(
+    client: &Client,
+    name: &str,
+    access: Access,
+    send: impl AsyncFn(&str) -> Result<T, CliError>,
+) -> Result<(String, T), CliError> {
+    let not_found = match send(name).await {
+        Ok(answer) => return Ok((name.to_owned(), answer)),
+        // A name with a dot is that of a task.
+        Err(error) if error.is_not_found() && !name.contains('.') => error,
+        Err(error) => return Err(error),
+    };
+
+    let services: Vec<Service> = client.get("/services").await.unwrap_or_default();
+    match meaning(name, &services, access, current_project) {
+        Meaning::NotShort => Err(not_found),
+        Meaning::Short(full) => {
+            let answer = send(&full).await?;
+            Ok((full, answer))
+        }
+        Meaning::Undecided(candidates) => match access {
+            Access::Use => Err(ambiguous(name, &candidates)),
+            Access::Change => Err(not_found.with(&format!(
+                "Outside its Compose project's directory, this command needs a service's full name: {}",
+                candidates.join(" or ")
+            ))),
+        },
+    }
+}
 
 /// Returns the full name for `SERVICE` or `SERVICE.SLOT` with a short name, and any other name unchanged.
 pub(crate) async fn resolve(client: &Client, name: &str) -> Result<String, CliError> {
@@ -49,26 +107,79 @@ pub(crate) fn split(service: &Service) -> Option<(&str, &str)> {
 }
 
 fn expand(name: &str, services: &[Service]) -> Result<String, CliError> {
-    let means = |service: &str| {
-        name.strip_prefix(service)
-            .is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
-    };
-    if services.iter().any(|service| means(&service.spec.name)) {
-        return Ok(name.to_owned());
+    match meaning(name, services, Access::Use, current_project) {
+        Meaning::NotShort => Ok(name.to_owned()),
+        Meaning::Short(full) => Ok(full),
+        Meaning::Undecided(candidates) => Err(ambiguous(name, &candidates)),
     }
-    let full_name = |service: &Service| {
-        let (stack, short) = split(service)?;
-        means(short).then(|| format!("{stack}_{name}"))
-    };
-    let mut found: Vec<String> = services.iter().filter_map(full_name).collect();
-    if found.len() > 1 {
-        found.sort();
-        return Err(CliError::Failed(format!(
-            "{name} is ambiguous: several stacks have it; use {}",
-            found.join(" or ")
-        )));
+}
+
+/// What a name stands for.
+#[derive(Debug, PartialEq, Eq)]
+enum Meaning {
+    /// It is a full name, or no stack has it.
+    NotShort,
+    /// It is short for this name.
+    Short(String),
+    /// The user has to choose one of these full names.
+    Undecided(Vec<String>),
+}
+
+/// Decides what `SERVICE` or `SERVICE.SLOT` stands for. Only calls `project` if the answer depends on it.
+fn meaning(
+    name: &str,
+    services: &[Service],
+    access: Access,
+    project: impl FnOnce() -> Option<String>,
+) -> Meaning {
+    if services
+        .iter()
+        .any(|service| refers_to(name, &service.spec.name))
+    {
+        return Meaning::NotShort;
     }
-    Ok(found.pop().unwrap_or_else(|| name.to_owned()))
+
+    let mut stacks: Vec<&str> = services
+        .iter()
+        .filter_map(split)
+        .filter(|(_, short)| refers_to(name, short))
+        .map(|(stack, _)| stack)
+        .collect();
+    stacks.sort_unstable();
+
+    match stacks.as_slice() {
+        [] => Meaning::NotShort,
+        [stack] if access == Access::Use => Meaning::Short(format!("{stack}_{name}")),
+        _ => match project() {
+            Some(stack) if stacks.contains(&stack.as_str()) => {
+                Meaning::Short(format!("{stack}_{name}"))
+            }
+            _ => Meaning::Undecided(
+                stacks
+                    .iter()
+                    .map(|stack| format!("{stack}_{name}"))
+                    .collect(),
+            ),
+        },
+    }
+}
+
+/// Returns true if a name is that of the service, or of one of its tasks.
+fn refers_to(name: &str, service: &str) -> bool {
+    name.strip_prefix(service)
+        .is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+}
+
+/// A project that cannot be read counts as none, so that the user is asked for the full name.
+fn current_project() -> Option<String> {
+    compose::project_name().ok().flatten()
+}
+
+fn ambiguous(name: &str, candidates: &[String]) -> CliError {
+    CliError::Failed(format!(
+        "{name} is ambiguous: several stacks have it; use {}",
+        candidates.join(" or ")
+    ))
 }
 
 #[cfg(test)]
@@ -76,7 +187,8 @@ pub(crate) mod tests {
     use super::*;
 
     #[test]
-    fn a_short_name_counts_if_one_stack_has_it_and_no_service_is_called_so() {
+    fn a_short_name_means_the_project_or_else_the_only_stack_unless_it_is_changed() {
+        use Access::{Change, Use};
         let services = services(&[
             "shop_web",
             "shop_db",
@@ -85,21 +197,26 @@ pub(crate) mod tests {
             "cache",
             "my_proxy",
         ]);
-        for (name, want) in [
-            ("web", "shop_web"),
-            ("web.2", "shop_web.2"),
-            ("webs", "webs"),
-            ("cache", "cache"),
-            ("proxy", "proxy"),
-            (
-                "db",
-                "db is ambiguous: several stacks have it; use blog_db or shop_db",
-            ),
+        for (name, access, project, want) in [
+            ("web", Use, None, "shop_web"),
+            ("web", Use, Some("blog"), "shop_web"),
+            ("web.2", Use, None, "shop_web.2"),
+            ("webs", Use, None, "webs"),
+            ("cache", Use, Some("shop"), "cache"),
+            ("proxy", Use, Some("my"), "proxy"),
+            ("db", Use, Some("shop"), "shop_db"),
+            ("db", Use, Some("wiki"), "choose blog_db or shop_db"),
+            ("db", Change, Some("blog"), "blog_db"),
+            ("cache", Change, Some("shop"), "cache"),
+            ("web", Change, Some("blog"), "choose shop_web"),
+            ("web", Change, None, "choose shop_web"),
         ] {
-            assert_eq!(
-                expand(name, &services).unwrap_or_else(|error| error.to_string()),
-                want
-            );
+            let found = match meaning(name, &services, access, || project.map(str::to_owned)) {
+                Meaning::NotShort => name.to_owned(),
+                Meaning::Short(full) => full,
+                Meaning::Undecided(candidates) => format!("choose {}", candidates.join(" or ")),
+            };
+            assert_eq!(found, want, "{name}, {access:?} in {project:?}");
         }
     }
 

@@ -51,6 +51,37 @@ fn only_commands_that_change_nothing_guess_what_was_meant() {
     assert!(guesses > 0, "no command says what was meant");
 }
 
+#[test]
+fn outside_its_project_a_short_name_is_enough_to_look_but_not_to_change() {
+    let daemon = Daemon::start("shop_web", "worker");
+    for (line, changes) in [
+        ("service ps web", false),
+        ("service inspect web", false),
+        ("service rm web", true),
+        ("service update --force web", true),
+        ("service scale web=0", true),
+        ("service rollback web", true),
+        ("service rebalance web", true),
+        ("service run web", true),
+        ("service move web shop_web", true),
+        ("restart web", true),
+    ] {
+        let call: Vec<String> = line.split(' ').map(str::to_owned).collect();
+
+        let (outcome, requests) = daemon.run(&call);
+
+        let is_touched = requests
+            .iter()
+            .any(|request| request.contains("/services/shop_web"));
+        assert_eq!(is_touched, !changes, "{line}: {requests:?}");
+        if changes {
+            let message = outcome.unwrap_err().to_string();
+            assert!(message.contains("service web not found\n"), "{message}");
+            assert!(message.ends_with("full name: shop_web"), "{message}");
+        }
+    }
+}
+
 fn is_read(request: &str) -> bool {
     request.starts_with("GET ")
 }
@@ -165,7 +196,11 @@ fn serve(stream: &UnixStream, object: (&str, &str), heard: &Mutex<Vec<String>>) 
 }
 
 fn answer(is_read: bool, path: &[&str], (name, role): (&str, &str)) -> (u16, String) {
-    let object = json!({"ID": name, "Name": name, "Hostname": name, "Spec": {"Name": name, "Role": role}, "Version": {"Index": 1},
+    let labels = match name.split_once('_') {
+        Some((stack, _)) => json!({shoal_compose::NAMESPACE_LABEL: stack}),
+        None => json!({}),
+    };
+    let object = json!({"ID": name, "Name": name, "Hostname": name, "Spec": {"Name": name, "Role": role, "Labels": labels}, "Version": {"Index": 1},
         "Description": {"Hostname": name}, "Volumes": [{"Name": name}]});
     match path {
         [kind] if is_read && kind.ends_with('s') => (200, Value::from(vec![object]).to_string()),

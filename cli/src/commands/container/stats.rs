@@ -13,6 +13,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use crate::client::Client;
 use crate::error::CliError;
 use crate::output::{Listing, TABLE, print, short_id};
+use crate::short_names;
 use crate::usage::{Usages, percent};
 
 /// Time between the starts of two readings. An engine may take a second for one.
@@ -80,17 +81,13 @@ const LISTING: Listing = Listing {
 };
 
 /// Prints the resource usage of tasks, once or until the user interrupts.
-pub(crate) async fn run(client: &Client, args: StatsArgs) -> Result<(), CliError> {
+pub(crate) async fn run(client: &Client, mut args: StatsArgs) -> Result<(), CliError> {
     let mut moments = interval(POLL_INTERVAL);
     moments.set_missed_tick_behavior(MissedTickBehavior::Delay);
     moments.tick().await;
     let mut usages = Usages::default().refresh(client).await?;
-    if let Some(name) = args
-        .names
-        .iter()
-        .find(|name| !usages.tasks().any(|(_, task)| matches_name(task, name)))
-    {
-        return Err(CliError::Failed(format!("no such task or service: {name}")));
+    for name in &mut args.names {
+        *name = resolve(client, &usages, name).await?;
     }
     let is_screen = !args.no_stream && io::stdout().is_terminal();
     let mut warned = BTreeSet::new();
@@ -127,6 +124,20 @@ fn warning(node: &NodeUsage) -> String {
         "WARNING: node {} did not answer: {}",
         node.hostname, node.error
     )
+}
+
+/// Returns a name that refers to a running task: the given one, or else the full name for a short one.
+async fn resolve(client: &Client, usages: &Usages, name: &str) -> Result<String, CliError> {
+    if usages.tasks().any(|(_, task)| matches_name(task, name)) {
+        return Ok(name.to_owned());
+    }
+
+    let full = short_names::resolve(client, name).await?;
+    if usages.tasks().any(|(_, task)| matches_name(task, &full)) {
+        Ok(full)
+    } else {
+        Err(CliError::Failed(format!("no such task or service: {name}")))
+    }
 }
 
 /// Returns true if a name refers to a task: the name of its service, its own, or the start of an identifier.

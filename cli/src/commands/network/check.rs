@@ -10,6 +10,7 @@ use crate::client::{Client, escape};
 use crate::error::CliError;
 use crate::inspect;
 use crate::output::{TABLE, print};
+use crate::short_names::{self, Access};
 use crate::table;
 
 /// Flags of `network check`.
@@ -29,10 +30,17 @@ type Task<'a> = (&'a str, Natural<'a>, &'a str);
 /// Prints the time in which each node reaches each task. Fails if a node does not find or reach a task that another
 /// node finds.
 pub(crate) async fn run(client: &Client, args: CheckArgs) -> Result<(), CliError> {
-    let query = args.service.as_ref().map_or_else(String::new, |service| {
-        format!("?service={}", escape(service))
-    });
-    let found: Vec<Value> = client.get(&format!("/shoal/networks/check{query}")).await?;
+    let found: Vec<Value> = match &args.service {
+        Some(name) => {
+            let (_, found) = short_names::request(client, name, Access::Use, async |name| {
+                let path = format!("/shoal/networks/check?service={}", escape(name));
+                client.get(&path).await
+            })
+            .await?;
+            found
+        }
+        None => client.get("/shoal/networks/check").await?,
+    };
     let nodes: Result<Vec<NodeReachability>, _> =
         found.iter().cloned().map(serde_json::from_value).collect();
     let mut nodes = nodes.map_err(|error| {

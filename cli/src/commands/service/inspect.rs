@@ -18,6 +18,7 @@ use crate::flags::networks;
 use crate::flags::placement::generic;
 use crate::inspect;
 use crate::output::print;
+use crate::short_names::{self, Access};
 use crate::time;
 use shoal_protocol::units::{bytes_size, cpus, go_duration};
 
@@ -40,18 +41,18 @@ pub(crate) async fn run(client: &Client, args: InspectArgs) -> Result<(), CliErr
     let pretty_wanted = args.pretty || args.format.as_deref() == Some(inspect::PRETTY);
     let mut found: Vec<Value> = Vec::new();
     let outcome = for_each(&args.services, async |name| {
-        let path = format!(
-            "/services/{}?insertDefaults={}",
-            escape(name),
-            pretty_wanted
-        );
-        found.push(client.get(&path).await.map_err(|error| {
+        let answer = short_names::request(client, name, Access::Use, async |name| {
+            let path = format!("/services/{}?insertDefaults={pretty_wanted}", escape(name));
+            client.get(&path).await
+        });
+        let (_, service) = answer.await.map_err(|error| {
             if error.is_not_found() {
                 CliError::Failed(format!("Error: no such service: {name}"))
             } else {
                 error
             }
-        })?);
+        })?;
+        found.push(service);
         Ok(())
     })
     .await;

@@ -4,12 +4,13 @@ use serde_json::json;
 use shoal_protocol::docker_api::{Node, Service};
 use shoal_protocol::spec::node_loss::NODE;
 
-use super::update::{UpdateRequest, read, send};
+use super::update::{UpdateRequest, send};
 use super::{WaitArgs, volume};
 use crate::client::{Client, escape};
 use crate::error::CliError;
 use crate::output::print;
 use crate::progress::{self, Intent};
+use crate::short_names::{self, Access};
 
 /// Flags of `service move`.
 #[derive(Debug, clap::Args)]
@@ -34,24 +35,15 @@ pub(crate) async fn run(client: &Client, args: MoveArgs) -> Result<(), CliError>
     let node: Node = client
         .get(&format!("/nodes/{}", escape(&args.node)))
         .await?;
-    let service = read(client, &args.service).await?;
+    let (name, service) = short_names::service(client, &args.service, Access::Change).await?;
     let path = format!("/shoal/services/{}/move", escape(&service.id));
     let body = json!({"To": node.id, "LeaveData": args.leave_data});
     if volume::follow(client, &path, &body, args.wait.quiet).await? {
-        print(&format!("{}\n", args.service))?;
+        print(&format!("{name}\n"))?;
         let wait = args.wait;
         return match wait.detach {
             true => Ok(()),
-            false => {
-                progress::wait(
-                    client,
-                    &service.id,
-                    &args.service,
-                    Intent::Update,
-                    wait.quiet,
-                )
-                .await
-            }
+            false => progress::wait(client, &service.id, &name, Intent::Update, wait.quiet).await,
         };
     }
     let mut spec = service.spec.clone();
@@ -64,5 +56,5 @@ pub(crate) async fn run(client: &Client, args: MoveArgs) -> Result<(), CliError>
         unpinned: None,
         resolves: false,
     };
-    send(client, sent, &args.service, args.wait).await
+    send(client, sent, &name, args.wait).await
 }

@@ -1,12 +1,11 @@
 //! The command `shoal service ps`.
 
-use shoal_protocol::docker_api::Service;
-
-use crate::client::{Client, escape};
+use crate::client::Client;
 use crate::commands::{route, tasks};
 use crate::error::CliError;
 use crate::filter::Filter;
 use crate::output::ListArgs;
+use crate::short_names::{self, Access};
 
 /// Flags of `service ps`.
 #[derive(Debug, clap::Args)]
@@ -26,11 +25,9 @@ pub(crate) async fn run(client: &Client, args: PsArgs) -> Result<(), CliError> {
     let mut services = Vec::new();
     let mut missing = Vec::new();
     for name in &args.services {
-        match client
-            .get::<Service>(&format!("/services/{}", escape(name)))
-            .await
-        {
-            Ok(service) => services.push(service),
+        match short_names::service(client, name, Access::Use).await {
+            Ok((_, service)) => services.push(service),
+            Err(CliError::Failed(text)) => missing.push(text),
             Err(error) if error.is_not_found() => missing.push(format!("no such service: {name}")),
             Err(error) => return Err(error),
         }

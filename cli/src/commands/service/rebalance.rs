@@ -9,6 +9,7 @@ use crate::client::{Client, escape};
 use crate::error::CliError;
 use crate::output::print;
 use crate::progress::POLL_INTERVAL;
+use crate::short_names::{self, Access};
 use crate::table::printable;
 
 /// Flags of `service rebalance`.
@@ -39,9 +40,17 @@ pub(crate) async fn run(client: &Client, args: RebalanceArgs) -> Result<(), CliE
     if names.is_empty() {
         eprintln!("no service has several replicas");
     }
+    let access = if args.dry_run {
+        Access::Use
+    } else {
+        Access::Change
+    };
     for name in &names {
-        let path = format!("/shoal/services/{}/rebalance", escape(name));
-        let status: RebalanceStatus = client.get(&path).await?;
+        let (name, status) = short_names::request(client, name, access, async |name| {
+            client.get::<RebalanceStatus>(&path_of(name)).await
+        })
+        .await?;
+        let path = path_of(&name);
         if !status.refusal.is_empty() {
             let text = format!("{name} is not rebalanced: {}", status.refusal);
             if !args.services.is_empty() {
@@ -52,7 +61,7 @@ pub(crate) async fn run(client: &Client, args: RebalanceArgs) -> Result<(), CliE
             follow(
                 client,
                 &path,
-                name,
+                &name,
                 client.post(&path, &()).await?,
                 args.wait,
             )
@@ -60,7 +69,7 @@ pub(crate) async fn run(client: &Client, args: RebalanceArgs) -> Result<(), CliE
         } else if status.active {
             print(&format!("{name} is being rebalanced\n"))?;
         } else if status.moves.is_empty() {
-            print(&summary(name, 0))?;
+            print(&summary(&name, 0))?;
         } else {
             status
                 .moves
@@ -69,6 +78,10 @@ pub(crate) async fn run(client: &Client, args: RebalanceArgs) -> Result<(), CliE
         }
     }
     Ok(())
+}
+
+fn path_of(service: &str) -> String {
+    format!("/shoal/services/{}/rebalance", escape(service))
 }
 
 async fn with_several_replicas(client: &Client) -> Result<Vec<String>, CliError> {

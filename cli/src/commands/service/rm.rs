@@ -4,6 +4,7 @@ use crate::client::{Client, escape};
 use crate::commands::for_each;
 use crate::error::CliError;
 use crate::output::print;
+use crate::short_names::{self, Access};
 
 /// Flags of `service rm`.
 #[derive(Debug, clap::Args)]
@@ -16,9 +17,10 @@ pub(crate) struct RmArgs {
 /// Removes each of the given services.
 pub(crate) async fn run(client: &Client, args: RmArgs) -> Result<(), CliError> {
     for_each(&args.services, async |name| {
-        client
-            .delete(&format!("/services/{}", escape(name)))
-            .await?;
+        let (name, ()) = short_names::request(client, name, Access::Change, async |name| {
+            client.delete(&format!("/services/{}", escape(name))).await
+        })
+        .await?;
         print(&format!("{name}\n"))
     })
     .await

@@ -7,6 +7,7 @@ use crate::client::{Client, escape};
 use crate::error::CliError;
 use crate::output::print;
 use crate::progress::{self, Changed, Intent, POLL_INTERVAL};
+use crate::short_names::{self, Access};
 
 /// Flags of `service run`.
 #[derive(Debug, clap::Args)]
@@ -22,20 +23,20 @@ pub(crate) struct RunArgs {
 
 /// Starts a run of a scheduled job and waits for its end.
 pub(crate) async fn run(client: &Client, args: RunArgs) -> Result<(), CliError> {
-    let started: Service = client
-        .post(
-            &format!("/shoal/services/{}/run", escape(&args.service)),
-            &(),
-        )
+    let (name, started) =
+        short_names::request(client, &args.service, Access::Change, async |name| {
+            let path = format!("/shoal/services/{}/run", escape(name));
+            client.post::<_, Service>(&path, &()).await
+        })
         .await?;
-    print(&format!("{}\n", args.service))?;
+    print(&format!("{name}\n"))?;
     if args.wait.detach {
         return Ok(());
     }
     let time = runs(&started)?.last_run.clone();
     let job = Changed {
         id: started.id,
-        name: args.service,
+        name,
         intent: Intent::Update,
     };
     let mut shown = String::new();

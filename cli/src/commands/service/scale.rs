@@ -2,13 +2,14 @@
 
 use std::str::FromStr;
 
-use shoal_protocol::docker_api::{Service, Updated};
+use shoal_protocol::docker_api::Updated;
 
 use crate::client::{Client, escape};
 use crate::commands::service::{WaitArgs, warn, warn_of_split_volumes};
 use crate::error::CliError;
 use crate::output::print;
 use crate::progress::{self, Intent};
+use crate::short_names::{self, Access};
 
 /// Flags of `service scale`.
 #[derive(Debug, clap::Args)]
@@ -47,9 +48,9 @@ pub(crate) async fn run(client: &Client, args: ScaleArgs) -> Result<(), CliError
     let mut scaled = Vec::new();
     for scale in &args.scales {
         match scale_one(client, scale).await {
-            Ok((id, intent)) => {
-                print(&format!("{} scaled to {}\n", scale.service, scale.replicas))?;
-                scaled.push((id, intent, &scale.service));
+            Ok((id, intent, name)) => {
+                print(&format!("{name} scaled to {}\n", scale.replicas))?;
+                scaled.push((id, intent, name));
             }
             Err(error @ CliError::Unreachable { .. }) => return Err(error),
             Err(error) => failures.push(format!("{}: {error}", scale.service)),
@@ -57,7 +58,7 @@ pub(crate) async fn run(client: &Client, args: ScaleArgs) -> Result<(), CliError
     }
     if !args.wait.detach {
         for (id, intent, name) in scaled {
-            if let Err(error) = progress::wait(client, &id, name, intent, args.wait.quiet).await {
+            if let Err(error) = progress::wait(client, &id, &name, intent, args.wait.quiet).await {
                 failures.push(format!("{name}: {error}"));
             }
         }
@@ -69,11 +70,9 @@ pub(crate) async fn run(client: &Client, args: ScaleArgs) -> Result<(), CliError
     }
 }
 
-/// Changes the number of tasks of a service. Returns its identifier, and what to wait for.
-async fn scale_one(client: &Client, scale: &Scale) -> Result<(String, Intent), CliError> {
-    let mut service: Service = client
-        .get(&format!("/services/{}", escape(&scale.service)))
-        .await?;
+/// Changes the number of tasks of a service. Returns its identifier, what to wait for, and its name.
+async fn scale_one(client: &Client, scale: &Scale) -> Result<(String, Intent, String), CliError> {
+    let (name, mut service) = short_names::service(client, &scale.service, Access::Change).await?;
     let intent = Intent::of_write(&service.spec, &service);
     let old = service.spec.clone();
     if !service.spec.mode.scale(scale.replicas) {
@@ -89,7 +88,7 @@ async fn scale_one(client: &Client, scale: &Scale) -> Result<(String, Intent), C
     let updated: Updated = client.post(&path, &service.spec).await?;
     warn(&updated.warnings.unwrap_or_default());
     warn_of_split_volumes(&service.spec, Some(&old));
-    Ok((service.id, intent))
+    Ok((service.id, intent, name))
 }
 
 #[cfg(test)]

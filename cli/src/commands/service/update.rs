@@ -21,6 +21,7 @@ use crate::flags::service::{self, SpecArgs};
 use crate::output::print;
 use crate::progress::{self, Intent};
 use crate::registry::{self, RegistryArgs};
+use crate::short_names::{self, Access};
 
 /// Flags of `service update`.
 #[derive(Debug, clap::Args)]
@@ -122,7 +123,7 @@ pub(crate) struct SingleServiceArgs {
 
 /// Changes a service's spec and waits until the service has converged.
 pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliError> {
-    let service = read(client, &args.service).await?;
+    let (name, service) = short_names::service(client, &args.service, Access::Change).await?;
     let mut spec = service.spec.clone();
     let networks = spec.networks().to_vec();
     let template = &mut spec.task_template;
@@ -177,12 +178,12 @@ pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliErro
         unpinned,
         resolves,
     };
-    send(client, sent, &args.service, args.wait).await
+    send(client, sent, &name, args.wait).await
 }
 
 /// Restores a service's previous spec and waits until the service has converged.
 pub(crate) async fn run_rollback(client: &Client, args: SingleServiceArgs) -> Result<(), CliError> {
-    let service = read(client, &args.service).await?;
+    let (name, service) = short_names::service(client, &args.service, Access::Change).await?;
     let sent = UpdateRequest {
         service,
         intent: Intent::Rollback,
@@ -190,12 +191,12 @@ pub(crate) async fn run_rollback(client: &Client, args: SingleServiceArgs) -> Re
         unpinned: None,
         resolves: false,
     };
-    send(client, sent, &args.service, args.wait).await
+    send(client, sent, &name, args.wait).await
 }
 
 /// Replaces all tasks of a service, as an update does, and waits until the service has converged.
 pub(crate) async fn run_restart(client: &Client, args: SingleServiceArgs) -> Result<(), CliError> {
-    let mut service = read(client, &args.service).await?;
+    let (name, mut service) = short_names::service(client, &args.service, Access::Change).await?;
     let template = &mut service.spec.task_template;
     template.force_update = template.force_update.wrapping_add(1);
     send(
@@ -207,14 +208,10 @@ pub(crate) async fn run_restart(client: &Client, args: SingleServiceArgs) -> Res
             unpinned: None,
             resolves: false,
         },
-        &args.service,
+        &name,
         args.wait,
     )
     .await
-}
-
-pub(super) async fn read(client: &Client, name: &str) -> Result<Service, CliError> {
-    client.get(&format!("/services/{}", escape(name))).await
 }
 
 /// The content of an update request.

@@ -30,6 +30,9 @@ pub(crate) struct ExecArgs {
     /// Allocate a pseudo-TTY
     #[arg(short, long)]
     tty: bool,
+    /// Allocate no pseudo-TTY and forward STDIN, as 'docker compose exec -T' does
+    #[arg(short = 'T', long, alias = "no-TTY", conflicts_with = "tty")]
+    no_tty: bool,
     #[command(flatten)]
     process: ProcessArgs,
     /// Task name (SERVICE.SLOT) or ID, container ID, or name of a service for its first running task
@@ -45,11 +48,18 @@ pub(crate) struct ExecArgs {
     command: Vec<String>,
 }
 
+impl ExecArgs {
+    /// Returns true if the program gets this command's input. Compose forwards it without `-i`.
+    fn forwards_input(&self) -> bool {
+        (self.interactive || self.no_tty) && !self.detach
+    }
+}
+
 /// Runs a program in a task's container and ends with its exit status.
 pub(crate) async fn run(client: &Client, args: ExecArgs) -> Result<(), CliError> {
     let env = args.env.read()?;
     let task = short_names::any_replica(client, &args.task).await?;
-    let typed = args.interactive && !args.detach;
+    let typed = args.forwards_input();
     session::check_input(typed, args.tty)?;
     let size = if args.tty { terminal::size() } else { None };
     let program = json!({
@@ -99,5 +109,31 @@ pub(crate) async fn run(client: &Client, args: ExecArgs) -> Result<(), CliError>
         None => Err(CliError::Failed(
             "the connection ended before the command did".to_owned(),
         )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use crate::Cli;
+    use crate::commands::Command;
+
+    #[test]
+    fn input_is_forwarded_without_a_terminal_as_in_compose() {
+        for (flag, want) in [
+            ("-T", true),
+            ("--no-TTY", true),
+            ("--no-tty", true),
+            ("-iT", true),
+            ("-dT", false),
+            ("--env=A=1", false),
+        ] {
+            let cli = Cli::parse_from(["shoal", "exec", flag, "db", "psql"]);
+            let Command::Exec(args) = cli.command else {
+                panic!("{flag}: another command");
+            };
+            assert_eq!((args.forwards_input(), args.tty), (want, false), "{flag}");
+        }
     }
 }

@@ -50,6 +50,9 @@ pub(crate) struct RunArgs {
     /// Allocate a pseudo-TTY
     #[arg(short, long)]
     tty: bool,
+    /// Allocate no pseudo-TTY and forward STDIN, as 'docker compose run -T' does
+    #[arg(short = 'T', long, alias = "no-TTY", conflicts_with = "tty")]
+    no_tty: bool,
     #[command(flatten)]
     env: EnvArgs,
     /// Overwrite the default ENTRYPOINT of the image
@@ -89,9 +92,16 @@ pub(crate) struct RunArgs {
     args: Vec<String>,
 }
 
+impl RunArgs {
+    /// Returns true if the program's input is open. Compose forwards it without `-i`.
+    fn has_input(&self) -> bool {
+        self.interactive || self.no_tty && !self.detach
+    }
+}
+
 /// Runs a program, shows its output and ends with its exit status. A signal stops the program and removes the job.
 pub(crate) async fn run(client: &Client, args: RunArgs) -> Result<(), CliError> {
-    session::check_input(args.interactive && !args.detach, args.tty)?;
+    session::check_input(args.has_input() && !args.detach, args.tty)?;
     let job = create(client, &args).await?;
     if args.detach {
         return print(&format!("{job}\n"));
@@ -230,9 +240,9 @@ fn build(args: &RunArgs, base: ServiceSpec) -> Result<ServiceSpec, CliError> {
         }
     }
     container.tty = args.tty;
-    container.open_stdin = args.interactive;
+    container.open_stdin = args.has_input();
     // As with `docker run`, the program's input ends with this command's. Docker Engine would end a terminal, too.
-    if args.interactive && !args.tty && !args.detach {
+    if args.has_input() && !args.tty && !args.detach {
         container
             .labels
             .insert(STDIN_ONCE.to_owned(), true.to_string());
@@ -254,7 +264,7 @@ async fn attach_to_job(client: &Client, job: &str, args: &RunArgs) -> Result<Out
         return Ok(outcome);
     }
     let keys = args
-        .interactive
+        .has_input()
         .then(|| args.detach_keys.clone().unwrap_or_default());
     AttachedTask::new(client, &task, args.tty, keys)
         .attach_from_start(began)
@@ -281,5 +291,31 @@ async fn wait_for_start(client: &Client, job: &str) -> Result<(Task, Instant), C
             Some(_) | None => {}
         }
         tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use crate::Cli;
+    use crate::commands::Command;
+
+    #[test]
+    fn input_is_forwarded_without_a_terminal_as_in_compose() {
+        for (flag, want) in [
+            ("-T", true),
+            ("--no-TTY", true),
+            ("--no-tty", true),
+            ("-iT", true),
+            ("-dT", false),
+            ("--env=A=1", false),
+        ] {
+            let cli = Cli::parse_from(["shoal", "run", flag, "db", "psql"]);
+            let Command::Run(args) = cli.command else {
+                panic!("{flag}: another command");
+            };
+            assert_eq!((args.has_input(), args.tty), (want, false), "{flag}");
+        }
     }
 }

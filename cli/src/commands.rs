@@ -51,7 +51,7 @@ pub(crate) enum Command {
     /// Manage services
     #[command(subcommand)]
     Service(service::ServiceCommand),
-    /// Manage Swarm stacks
+    /// Deploy Compose files, and manage them as stacks
     #[command(subcommand)]
     Stack(stack::StackCommand),
     /// Manage networks

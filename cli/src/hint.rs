@@ -55,7 +55,12 @@ pub(crate) fn instead_of(parent: &str, command: &str) -> Option<String> {
         }
         ("", "load") => "use 'shoal image load'",
         ("", "rmi") => "use 'shoal image rm'",
-        ("", "compose" | "up") => "use 'shoal stack deploy -c FILE NAME'",
+        ("", "deploy" | "up") => {
+            "use 'shoal stack deploy' beside the Compose file, or with -c FILE"
+        }
+        ("", "compose") => {
+            "use 'shoal stack deploy' for up, 'shoal stack rm NAME' for down, 'shoal stack ps' or 'shoal stack logs'"
+        }
         ("", "down") => "use 'shoal stack rm NAME'",
         ("" | "image", "build") => {
             "use 'shoal stack deploy --build', or give a builder's archive to 'shoal image load --all'"

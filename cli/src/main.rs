@@ -18,6 +18,7 @@ mod lines;
 mod manual_examples;
 mod multiplex;
 mod output;
+mod overview;
 mod progress;
 mod prompt;
 mod registry;
@@ -30,19 +31,20 @@ mod terminal;
 mod time;
 mod top;
 mod usage;
+mod wrap;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{CommandFactory, Parser};
+use clap::{CommandFactory, FromArgMatches, Parser};
 
 use crate::client::{Client, Target, TargetArgs};
 use crate::commands::Command;
 use crate::context::ContextStore;
 use crate::error::CliError;
 
-/// Manage a shoal cluster
+/// Deploy Compose files to a cluster of your own machines, and keep them running
 #[derive(Debug, Parser)]
 // As in Docker's client, the last of several values counts.
 #[command(
@@ -60,7 +62,7 @@ struct Cli {
 
 fn main() -> ExitCode {
     let words: Vec<OsString> = std::env::args_os().collect();
-    let cli = Cli::try_parse_from(&words).unwrap_or_else(|error| explain(error, &words).exit());
+    let cli = parse(&words).unwrap_or_else(|error| explain(error, &words).exit());
     match run(cli) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -73,15 +75,17 @@ fn main() -> ExitCode {
     }
 }
 
+fn parse(words: &[OsString]) -> Result<Cli, clap::Error> {
+    let mut command = overview::apply(Cli::command());
+    let mut matches = command.try_get_matches_from_mut(words)?;
+    Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))
+}
+
 /// Replaces clap's advice for an unknown flag, which is to pass it as a value, by a reference to the list of Docker's
 /// flags. For a command of Docker's client it says what to type, not which name looks alike.
 fn explain(mut error: clap::Error, words: &[OsString]) -> clap::Error {
-    let parent = words
-        .iter()
-        .find(|word| Cli::command().find_subcommand(word).is_some());
     if let Some(ContextValue::String(typed)) = error.get(ContextKind::InvalidSubcommand)
-        && let Some(advice) =
-            hint::instead_of(parent.and_then(|word| word.to_str()).unwrap_or(""), typed)
+        && let Some(advice) = hint::instead_of(parent_of(typed, words), typed)
     {
         error.remove(ContextKind::SuggestedSubcommand);
         error.insert(
@@ -102,6 +106,17 @@ fn explain(mut error: clap::Error, words: &[OsString]) -> clap::Error {
         );
     }
     error
+}
+
+/// Returns the command before a word of the command line; empty if there is none.
+fn parent_of<'a>(typed: &str, words: &'a [OsString]) -> &'a str {
+    let root = Cli::command();
+    words
+        .iter()
+        .filter_map(|word| word.to_str())
+        .take_while(|word| *word != typed)
+        .find(|word| root.find_subcommand(word).is_some())
+        .unwrap_or_default()
 }
 
 fn run(cli: Cli) -> Result<(), CliError> {
@@ -159,6 +174,10 @@ mod tests {
                 "use 'shoal stack deploy",
                 "'completion'",
             ),
+            ("shoal deploy", "use 'shoal stack deploy'", "similar"),
+            ("shoal up -d", "use 'shoal stack deploy'", "similar"),
+            ("shoal down", "use 'shoal stack rm NAME'", "similar"),
+            ("shoal compose logs", "'shoal stack logs'", "similar"),
             ("shoal service exec web sh", "use 'shoal exec'", "similar"),
             ("shoal scale web=2", "use 'shoal service scale'", "'secret'"),
             ("shoal system df", "'shoal volume ls'", "similar"),

@@ -33,7 +33,7 @@ fn directory() -> PathBuf {
 
 /// Returns the help of every visible command, with the name of its file.
 fn helps() -> Vec<(String, String)> {
-    let mut root = crate::Cli::command();
+    let mut root = crate::overview::apply(crate::Cli::command());
     root.build();
     let mut helps = Vec::new();
     let mut left = vec![("shoal".to_owned(), root)];

@@ -7,6 +7,7 @@ pub(crate) mod keyboard;
 pub(crate) mod log;
 pub(crate) mod pane;
 pub(crate) mod poll;
+pub(crate) mod problems;
 pub(crate) mod render;
 pub(crate) mod rows;
 pub(crate) mod screen;

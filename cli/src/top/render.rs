@@ -8,6 +8,7 @@ use ratatui::widgets::{Block, Clear, Paragraph, Wrap};
 use shoal_protocol::docker_api::Service;
 
 use crate::top::pane::Pane;
+use crate::top::problems;
 use crate::top::rows::{Cell, Column, Row, Tone, clean, columns, layout};
 use crate::top::state::{Overlay, State};
 
@@ -15,6 +16,8 @@ use crate::top::state::{Overlay, State};
 const EVENTS_HEIGHT_MIN: u16 = 24;
 /// Number of these events.
 const EVENTS_SHOWN: u16 = 5;
+/// Problems get at most one line for this many rows of the screen.
+const ROWS_PER_PROBLEM_LINE: u16 = 4;
 
 const HELP: [(&str, &str); 11] = [
     ("↑ ↓ k j", "select a row; also PgUp PgDn, Home g, End G"),
@@ -72,7 +75,7 @@ impl Theme {
 /// The areas of the screen.
 struct Areas {
     head: Rect,
-    word: Rect,
+    problems: Rect,
     tabs: Rect,
     title: Rect,
     headings: Rect,
@@ -85,16 +88,15 @@ impl Areas {
     /// Divides the screen. Areas without room get a height of 0; the list has priority.
     fn divide(area: Rect, state: &State) -> Self {
         let one = |yes: bool| Constraint::Length(u16::from(yes));
-        let has_word =
-            state.outage_message().is_some() || !state.snapshot().status.warnings.is_empty();
+        let problem_count = problem_lines(state, area).len();
         let events = if area.height >= EVENTS_HEIGHT_MIN && state.pane() != Pane::Events {
             EVENTS_SHOWN + 1
         } else {
             0
         };
-        let [head, word, tabs, title, headings, list, events, foot] = Layout::vertical([
+        let [head, problems, tabs, title, headings, list, events, foot] = Layout::vertical([
             one(area.height >= 5),
-            one(area.height >= 4 && has_word),
+            Constraint::Length(u16::try_from(problem_count).unwrap_or(u16::MAX)),
             one(area.height >= 6),
             one(area.height >= 8),
             one(area.height >= 3),
@@ -105,7 +107,7 @@ impl Areas {
         .areas(area);
         Self {
             head,
-            word,
+            problems,
             tabs,
             title,
             headings,
@@ -129,7 +131,10 @@ pub(crate) fn draw(frame: &mut Frame<'_>, state: &State, theme: Theme) {
     }
     let places = Areas::divide(area, state);
     frame.render_widget(header(state, theme), places.head);
-    frame.render_widget(problem_line(state, theme), places.word);
+    frame.render_widget(
+        Paragraph::new(problem_lines(state, area).join("\n")).style(theme.style(Tone::Bad)),
+        places.problems,
+    );
     frame.render_widget(tabs(state, theme, places.tabs.width), places.tabs);
     frame.render_widget(
         Line::styled(format!(" {}", state.title()), theme.accent()),
@@ -221,16 +226,18 @@ fn header(state: &State, theme: Theme) -> Line<'static> {
     Line::from(spans)
 }
 
-/// Returns the line with the most important problem; empty if there is none.
-fn problem_line(state: &State, theme: Theme) -> Line<'static> {
-    let warnings = &state.snapshot().status.warnings;
-    let text = match (state.outage_message(), warnings.as_slice()) {
-        (Some(silence), _) => silence,
-        (None, []) => return Line::default(),
-        (None, [only]) => only.clone(),
-        (None, [first, rest @ ..]) => format!("{first} (and {} more: shoal status)", rest.len()),
-    };
-    Line::styled(format!(" ! {}", clean(&text)), theme.style(Tone::Bad))
+/// Returns the lines with the cluster's problems, or with the reason why the daemon does not answer.
+fn problem_lines(state: &State, area: Rect) -> Vec<String> {
+    let width = usize::from(area.width);
+    let lines_max = usize::from(area.height / ROWS_PER_PROBLEM_LINE);
+    match state.outage_message() {
+        Some(outage) => {
+            let mut lines = problems::marked(&outage, width);
+            lines.truncate(lines_max);
+            lines
+        }
+        None => problems::lines(&state.snapshot().status.warnings, width, lines_max),
+    }
 }
 
 fn tabs(state: &State, theme: Theme, width: u16) -> Line<'static> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc::{self, Receiver};
 use tokio::sync::watch::Sender;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
 
 use crate::client::Client;
 use crate::error::CliError;
@@ -22,6 +22,8 @@ const INTERVALS: std::ops::RangeInclusive<Duration> =
 const QUEUED_UPDATES_MAX: usize = 256;
 /// Time between two redraws if nothing but the time has changed.
 const TICK: Duration = Duration::from_secs(1);
+/// Time for which further updates are collected before a redraw.
+const REDRAW_DELAY: Duration = Duration::from_millis(50);
 
 /// Flags of `top`.
 #[derive(Debug, clap::Args)]
@@ -98,16 +100,23 @@ async fn show(
             },
             Some(item) = updates.recv() => {
                 apply_update(&mut state, item);
-                // Events come in bursts, so all waiting ones are taken before the next redraw.
-                while let Ok(item) = updates.try_recv() {
-                    apply_update(&mut state, item);
-                }
+                apply_until(&mut state, &mut updates, Instant::now() + REDRAW_DELAY).await;
             }
             _ = tick.tick() => state.tick(now_nanos()),
             _ = interrupt.recv() => return Ok(()),
             _ = terminate.recv() => return Err(CliError::Failed("ended by a signal".to_owned())),
             _ = hangup.recv() => return Err(CliError::Failed(String::new())),
         }
+    }
+}
+
+/// Applies the updates that arrive before a deadline. The connection yields the events of a burst one at a time, so
+/// taking only those that already wait would redraw the screen for each.
+async fn apply_until(state: &mut State, updates: &mut Receiver<Update>, deadline: Instant) {
+    while Instant::now() < deadline
+        && let Ok(Some(item)) = timeout_at(deadline, updates.recv()).await
+    {
+        apply_update(state, item);
     }
 }
 
@@ -124,6 +133,29 @@ fn apply_update(state: &mut State, item: Update) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::top::state::tests::{NOW, event, state};
+
+    #[tokio::test]
+    async fn events_that_arrive_one_at_a_time_share_a_redraw() {
+        let mut state = state();
+        let (sender, mut updates) = mpsc::channel(1);
+        let burst = async move {
+            for age in 0..20 {
+                tokio::task::yield_now().await;
+                assert!(
+                    sender
+                        .send(Update::Event(event(NOW - age, "web")))
+                        .await
+                        .is_ok()
+                );
+            }
+        };
+
+        let deadline = Instant::now() + Duration::from_secs(60);
+        tokio::join!(burst, apply_until(&mut state, &mut updates, deadline));
+
+        assert_eq!(state.latest_events(100).len(), 20);
+    }
 
     #[test]
     fn intervals_are_read_within_bounds() {

@@ -50,7 +50,7 @@ pub mod tunnel;
 mod udp;
 
 pub use forwarders::Forwarders;
-pub use front_door::Certificates;
+pub use front_door::{Certificates, TaskFindings};
 
 use crate::connection_tracker::{Connection, ConnectionTracker};
 use metrics::IngressMetrics;
@@ -181,7 +181,7 @@ struct Shared {
     trunks_served: TaskTracker,
     buffers: Arc<Budget>,
     phase: watch::Sender<Phase>,
-    failing_tasks: watch::Sender<BTreeMap<TaskId, String>>,
+    task_findings: watch::Sender<TaskFindings>,
     flows_served: Semaphore,
     metrics: Arc<IngressMetrics>,
     port_errors: watch::Sender<BTreeMap<PublishedPort, String>>,
@@ -236,7 +236,7 @@ impl Ingress {
             trunks_served: TaskTracker::new(),
             buffers: Budget::new(BUFFER_BUDGET_BYTES, 1),
             phase: watch::Sender::default(),
-            failing_tasks: watch::Sender::default(),
+            task_findings: watch::Sender::default(),
             flows_served: Semaphore::new(FLOWS_SERVED_MAX),
             metrics: config.metrics.clone(),
             port_errors: watch::Sender::default(),

@@ -51,7 +51,7 @@ pub use stats::{
     BlockIo, BlockIoStats, ContainerStats, CpuStats, CpuUsage, InterfaceStats, MemoryStats,
     PidsStats, Throttling,
 };
-pub use status_text::{CompletedRollback, TaskBlocker};
+pub use status_text::{CompletedRollback, TaskBlocker, UpdateMessage};
 pub use swarm::{Info, JoinTokens, LocalNodeState, Peer, Swarm, SwarmInfo, TlsInfo};
 pub use task::{
     ContainerStatus, Driver, PortStatus, Task, TaskNetwork, TaskNetworkAttachment, TaskNetworkSpec,

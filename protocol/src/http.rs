@@ -78,6 +78,26 @@ impl RouteStatus {
     }
 }
 
+/// A request for one response of a route's application. Source: shoal's own API, `POST /shoal/routes/check`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct CheckRequest {
+    /// Host name of the route.
+    pub host: String,
+    /// Its path prefix.
+    pub path: String,
+}
+
+/// The result of a [`CheckRequest`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct CheckResult {
+    /// Status of the application's response; `None` if there was none.
+    pub status: Option<u16>,
+    /// Why there was no response; empty if there was one.
+    pub error: String,
+}
+
 /// A request to replace keys before they are due. Source: shoal's own API, `POST /shoal/routes/renew`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]

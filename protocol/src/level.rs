@@ -113,6 +113,10 @@ impl Level {
     /// From this level on, a node reports that it cannot work ([`crate::value::NodeStatus::impairment`]).
     pub const FITNESS: Level = Level(6);
 
+    /// From this level on, updates can be guarded ([`crate::spec::guard`]), and front doors report their verdicts on new
+    /// tasks ([`crate::value::NodeStatus::verdicts`]).
+    pub const GUARDED_UPDATES: Level = Level(6);
+
     /// Returns the level of a version such as `0.2.0`; `None` if this version does not know it.
     pub fn from_version(version: &str) -> Option<Level> {
         let mut numbers = version.split('.').map(str::parse::<u16>);

@@ -25,6 +25,7 @@ pub(crate) mod encoding;
 pub(crate) mod error;
 pub mod file;
 pub mod generic;
+pub mod guard;
 mod health;
 pub mod image_volumes;
 mod maybe;

@@ -33,7 +33,8 @@ pub use alerts::Alerts;
 pub use cluster::{ClusterObject, FORMER_ROOTS_MAX};
 pub(crate) use node_status::EMBEDDED;
 pub use node_status::{
-    FAILING_TASKS_MAX, Impairment, ImpairmentKind, NodeStatus, RANGES_MAX, STRAYS_MAX, VOLUMES_MAX,
+    FAILING_TASKS_MAX, Impairment, ImpairmentKind, NodeStatus, RANGES_MAX, STRAYS_MAX,
+    VERDICTS_MAX, VOLUMES_MAX, Verdict,
 };
 pub use provisional::{
     PROVISIONAL_PER_SLOT_MAX, PROVISIONAL_TASKS_MAX, ProvisionalTask, ProvisionalTasks,
@@ -666,13 +667,7 @@ mod round_trip {
         // The last field is there only if it says something.
         let status = NodeStatus {
             hostname: "n1".to_owned(),
-            impairment: Some(Impairment {
-                kind: ImpairmentKind::DiskFull,
-                affects_volumes: true,
-                blocks_store: false,
-                since: WallTime(1),
-                detail: "its disk is full".to_owned(),
-            }),
+            verdicts: [(crate::TaskId(1), Verdict::Passed)].into(),
             ..NodeStatus::default()
         };
         let status = Value::NodeStatus(status);

@@ -23,7 +23,7 @@ use shoal_protocol::docker_api::KnownVolume;
 use shoal_protocol::docker_api::{
     ContainerStats, DiskSpace, JoinTokens, PeerLink, RebalanceStatus, TaskReachability,
 };
-use shoal_protocol::http::{HttpRoute, RenewRequest};
+use shoal_protocol::http::{CheckRequest, CheckResult, HttpRoute, RenewRequest};
 use shoal_protocol::object::Sealed;
 use shoal_protocol::settings::ClusterSettings;
 use shoal_protocol::spec::{Availability, ServiceSpec};
@@ -221,6 +221,9 @@ pub trait ShoalBackend {
 
     /// Returns the root of the private CA in PEM format; `None` until a route has needed it.
     async fn private_root(&self) -> Result<Option<String>, ApiError>;
+
+    /// Requests the root of a route from one of its tasks. Returns `None` if there is no such route.
+    async fn check_route(&self, request: &CheckRequest) -> Result<Option<CheckResult>, ApiError>;
 
     /// Makes keys for HTTPS due for their replacement.
     async fn renew_certificates(&self, request: RenewRequest) -> Result<(), ApiError>;

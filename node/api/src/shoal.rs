@@ -44,6 +44,7 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
         )
         .route("/shoal/routes", get(http_routes::list))
         .route("/shoal/routes/ca", get(http_routes::private_root))
+        .route("/shoal/routes/check", post(http_routes::check))
         .route("/shoal/routes/renew", post(http_routes::renew))
         .route("/shoal/status", get(status::status))
         .route("/shoal/status/if-lost", get(node_loss::if_lost))

@@ -8,8 +8,10 @@ use std::time::Duration;
 use rand::{Rng, RngExt};
 
 pub use self::client::client_key;
+pub use self::rollout::{Role, Rollout, Scrutiny};
 
 mod client;
+mod rollout;
 
 /// Time after which an attempt to connect counts as failed. It continues while the next backend is tried.
 pub const HEDGE_DELAY: Duration = Duration::from_millis(250);

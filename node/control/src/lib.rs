@@ -22,6 +22,7 @@ pub mod fitness;
 pub mod flows;
 pub mod forecast;
 pub mod founding;
+mod guard;
 pub mod http;
 pub mod images;
 pub mod lease;

@@ -27,6 +27,7 @@ use shoal_protocol::value::{
 use shoal_protocol::{NodeId, Now, ServiceId, TaskId, TaskState, Time, WallTime};
 
 use crate::allocator;
+use crate::guard::Verdicts;
 use crate::scheduler::{Cluster, Node, Request};
 
 mod observations;
@@ -202,6 +203,10 @@ pub struct Input<'a> {
     pub waits_for_data: bool,
     /// True if all nodes can read [`Slot::home`].
     pub remembers_homes: bool,
+    /// True if all nodes support guarded updates.
+    pub guards: bool,
+    /// The verdicts of front doors; `None` unless new tasks are being judged by their responses.
+    pub verdicts: Option<&'a Verdicts>,
     /// The other services that mount volumes of this one.
     pub sharers: &'a VolumeSharers,
     /// Current time on both clocks.

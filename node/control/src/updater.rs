@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use shoal_protocol::docker_api::CompletedRollback;
+use shoal_protocol::docker_api::{CompletedRollback, UpdateMessage};
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::{FailureAction, UpdateConfig};
 use shoal_protocol::value::{Progress, UpdateState};
@@ -33,7 +33,7 @@ pub enum Phase {
         /// for it.
         was_refused: bool,
     },
-    /// The slot is between two tasks: the old one is stopping or the new one is starting.
+    /// The slot is between two tasks: the old one is stopping, or the new one is starting or has yet to prove itself.
     Replacing,
     /// The update has replaced the slot's task, but no node takes the new one.
     Unplaced,
@@ -77,7 +77,7 @@ pub struct Input<'a> {
     pub progress: Option<&'a Progress>,
     /// All slots in use with their phases.
     pub slots: &'a [(SlotName, Phase)],
-    /// Number of this update's tasks that ended before their monitor period was over.
+    /// Number of this update's tasks that have failed it.
     pub failures: usize,
     /// The last of those failed tasks, with its error.
     pub failed: Option<(TaskId, &'a str)>,
@@ -246,8 +246,9 @@ fn continue_update(input: &Input<'_>, progress: &Progress, dirty: &[Dirty]) -> S
         ..Step::default()
     };
     if let Some((task, error)) = input.failed
-        && input.policy.failure_action != FailureAction::Continue
-        && input.failures as f64 > input.policy.max_failure_ratio * input.slots.len() as f64
+        && input
+            .policy
+            .is_exceeded_by(input.failures, input.slots.len())
     {
         let (state, what) = match (input.rolls_back, input.policy.failure_action) {
             (true, _) => (UpdateState::RollbackPaused, "rollback paused"),
@@ -258,12 +259,14 @@ fn continue_update(input: &Input<'_>, progress: &Progress, dirty: &[Dirty]) -> S
                 (UpdateState::Paused, "update paused")
             }
         };
-        let colon = if error.is_empty() { "" } else { ": " };
-        let message =
-            format!("{what} due to failure or early termination of task {task}{colon}{error}");
+        let message = UpdateMessage::Failed {
+            consequence: what,
+            task: &task.to_string(),
+            cause: error,
+        };
         return store(Progress {
             state,
-            message,
+            message: message.to_string(),
             ..progress.clone()
         });
     }
@@ -322,11 +325,8 @@ fn continue_update(input: &Input<'_>, progress: &Progress, dirty: &[Dirty]) -> S
 
 /// Returns the message of an update in progress, with what it waits for.
 fn progress_message(input: &Input<'_>) -> String {
-    let refusal = input
-        .refusal
-        .map(|refusal| format!(": {refusal}"))
-        .unwrap_or_default();
-    format!("update in progress{refusal}")
+    let reason = input.refusal.unwrap_or_default();
+    UpdateMessage::InProgress { reason }.to_string()
 }
 
 /// Returns the future times at which updated tasks will have run for `period`.

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32};
 use parking_lot::Mutex;
 use rand::Rng;
 use rustls::pki_types::ServerName;
-use shoal_balancer::{Candidate, Tier, ejection_time};
+use shoal_balancer::{Candidate, Role, Rollout, Scrutiny, Tier, ejection_time};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -19,7 +19,11 @@ use crate::budget::Share;
 use crate::clock::AtomicInstant;
 use crate::error::Error;
 use crate::pool::Pool;
+use crate::responses::Responses;
 use crate::table::{Backend, Endpoint, Protocol};
+
+/// What the connections in one pool have in common.
+pub(crate) type UpstreamKey = (Endpoint, Protocol, Option<ServerName<'static>>);
 
 /// The state of a backend. It is shared by all routes that have the backend, and outlives changes of the table.
 pub(crate) struct Upstream {
@@ -39,6 +43,12 @@ pub(crate) struct Upstream {
     pub(crate) retired: CancellationToken,
     /// Cancelled if it does so because its node restarts.
     pub(crate) interrupted: CancellationToken,
+    pub(crate) responses: Responses,
+    rollout: Mutex<Rollout>,
+    /// True while its role is [`Role::Serving`], so that a request needs no lock to find out.
+    is_serving: AtomicBool,
+    /// Until then a backend in reserve serves like any other.
+    recalled_until: AtomicInstant,
     /// False from an unanswered request until the next response.
     has_answered: AtomicBool,
     probing: Mutex<Probing>,
@@ -76,6 +86,10 @@ impl Upstream {
             buffers,
             retired: CancellationToken::new(),
             interrupted: CancellationToken::new(),
+            responses: Responses::new(now),
+            rollout: Mutex::new(backend.rollout),
+            is_serving: AtomicBool::new(backend.rollout.role == Role::Serving),
+            recalled_until: AtomicInstant::new(now),
             has_answered: AtomicBool::new(true),
             probing: Mutex::new(Probing::Off),
             is_suspect: AtomicBool::new(backend.suspect),
@@ -85,12 +99,43 @@ impl Upstream {
         }
     }
 
+    pub(crate) fn key(&self) -> UpstreamKey {
+        (self.endpoint, self.protocol, self.server_name.clone())
+    }
+
     pub(crate) fn is_suspect(&self) -> bool {
         self.is_suspect.load(Relaxed)
     }
 
     pub(crate) fn set_suspect(&self, is_suspect: bool) {
         self.is_suspect.store(is_suspect, Relaxed);
+    }
+
+    pub(crate) fn rollout(&self) -> Rollout {
+        *self.rollout.lock()
+    }
+
+    pub(crate) fn set_rollout(&self, rollout: Rollout) {
+        *self.rollout.lock() = rollout;
+        self.is_serving
+            .store(rollout.role == Role::Serving, Relaxed);
+    }
+
+    pub(crate) fn role(&self) -> Role {
+        if self.is_serving.load(Relaxed) {
+            return Role::Serving;
+        }
+        self.rollout().role
+    }
+
+    /// Returns true for a new task of a guarded update.
+    pub(crate) fn is_on_trial(&self) -> bool {
+        self.rollout().scrutiny != Scrutiny::None
+    }
+
+    /// Gives a backend in reserve its share of the visitors for a while.
+    pub(crate) fn recall(&self, until: Instant) {
+        self.recalled_until.set(until);
     }
 
     /// Records that the backend accepted a connection, which clears its failures.
@@ -168,7 +213,9 @@ impl Upstream {
     }
 
     fn tier(&self, now: Instant) -> Tier {
-        let is_ejected = now < self.ejected_until.get() || self.failure().is_some();
+        let is_in_reserve = self.role() == Role::Reserve && self.recalled_until.get() <= now;
+        let is_ejected =
+            now < self.ejected_until.get() || self.failure().is_some() || is_in_reserve;
         Tier::new(self.is_suspect(), is_ejected)
     }
 }
@@ -190,7 +237,7 @@ impl Drop for Selected {
     }
 }
 
-/// Chooses a backend that is not in `tried`.
+/// Chooses a backend that is neither in `tried` nor held.
 pub(crate) fn choose(
     all: &[Arc<Upstream>],
     tried: &[Endpoint],
@@ -198,7 +245,7 @@ pub(crate) fn choose(
     now: Instant,
 ) -> Option<Selected> {
     let describe = |upstream: &Arc<Upstream>| {
-        if tried.contains(&upstream.endpoint) {
+        if tried.contains(&upstream.endpoint) || upstream.role() == Role::Held {
             return None;
         }
         Some(Candidate {
@@ -230,6 +277,7 @@ mod tests {
                 name: "web".into(),
                 local: false,
                 suspect: false,
+                rollout: Rollout::default(),
             };
             Arc::new(Upstream::new(
                 &backend,

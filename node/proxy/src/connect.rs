@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use shoal_balancer::HEDGE_DELAY;
+use hyper::Response;
+use hyper::body::Incoming;
+use shoal_balancer::{HEDGE_DELAY, Role};
 use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 
@@ -39,6 +41,15 @@ impl Checkout {
     }
 }
 
+/// The head of a response.
+pub(crate) struct Forwarded {
+    pub(crate) response: Response<Incoming>,
+    /// The connection on which its body arrives.
+    pub(crate) checkout: Checkout,
+    /// The backend that took the request, even if the response is that of another version.
+    pub(crate) chosen: Endpoint,
+}
+
 /// Returns a connection to a backend of `route`: one that has been idle for less than `idle_max`, or a new one. It leads
 /// to `pinned` unless that fails.
 pub(crate) async fn checkout(
@@ -49,7 +60,7 @@ pub(crate) async fn checkout(
     now: Instant,
 ) -> Result<Checkout, Error> {
     let chosen = match pinned {
-        Some(pinned) if !pinned.is_suspect() && pinned.failure().is_none() => Some(pinned.select()),
+        Some(pinned) if is_usable(pinned) => Some(pinned.select()),
         Some(_) | None => balancer::choose(&route.upstreams, &[], &mut *worker.rng.lock(), now),
     };
     let pooled = chosen
@@ -65,6 +76,10 @@ pub(crate) async fn checkout(
     }
 }
 
+fn is_usable(backend: &Upstream) -> bool {
+    !backend.is_suspect() && backend.failure().is_none() && backend.role() != Role::Held
+}
+
 /// Returns a connection for a request that failed at `failed`, to another backend if there is one. It is a new
 /// connection, since pooled ones may lead to the same dead node.
 pub(crate) async fn reconnect(
@@ -75,7 +90,7 @@ pub(crate) async fn reconnect(
     let has_other = route
         .upstreams
         .iter()
-        .any(|upstream| upstream.endpoint != failed);
+        .any(|upstream| upstream.endpoint != failed && upstream.role() != Role::Held);
     let tried = if has_other { vec![failed] } else { Vec::new() };
     Box::pin(connect(worker, route, None, tried, Duration::ZERO)).await
 }
@@ -198,7 +213,8 @@ impl<'a> Patience<'a> {
     }
 }
 
-async fn attempt(
+/// Takes an idle connection to one backend, or opens one.
+pub(crate) async fn attempt(
     worker: &Worker,
     backend: Selected,
     idle_max: Duration,

@@ -7,35 +7,34 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use hyper::body::{Body, Incoming};
-use hyper::{Request, Response};
+use hyper::Request;
+use hyper::body::Body;
 use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 
 use crate::balancer::Upstream;
-use crate::connect::{self, Checkout};
+use crate::connect::{self, Checkout, Forwarded};
 use crate::error::Error;
+use crate::judge::SLOW_RESPONSE;
 use crate::probe::Unanswered;
 use crate::request_body::{Progress, RequestBody};
+use crate::responses::{Outcome, Visit};
 use crate::router::ActiveRoute;
 use crate::worker::Worker;
-use crate::{pool, target};
+use crate::{pool, rollout, target};
 
 /// Maximum number of connections on which a request is tried. After that it gets 502.
 const ATTEMPTS_MAX: usize = 4;
 
-/// A request that cannot be repeated takes no connection that has been idle for longer, as it would be lost if the
-/// backend closed that connection at the same moment. Gunicorn does so after two seconds.
-const UNREPEATABLE_IDLE_MAX: Duration = Duration::from_secs(1);
-
-/// Returns the head of the response, and the connection on which its body arrives.
+/// Returns the response to a request. `visit` is set while the route's service is updated.
 pub(crate) async fn forward(
     worker: &Worker,
     route: &Arc<ActiveRoute>,
     pinned: Option<&Arc<Upstream>>,
     mut request: Request<RequestBody>,
+    visit: Option<Visit>,
     now: Instant,
-) -> Result<(Response<Incoming>, Checkout), Error> {
+) -> Result<Forwarded, Error> {
     let timeout = route
         .config
         .timeout
@@ -46,7 +45,7 @@ pub(crate) async fn forward(
     let idle_max = if spare.is_some() {
         pool::IDLE_MAX
     } else {
-        UNREPEATABLE_IDLE_MAX
+        pool::UNREPEATABLE_IDLE_MAX
     };
     let mut checkout = connect::checkout(worker, route, pinned, idle_max, now).await?;
 
@@ -68,17 +67,32 @@ pub(crate) async fn forward(
             sent = connection.send(request) => match sent {
                 Ok(response) => {
                     unanswered.answered();
-                    return Ok((response, checkout));
+                    backend.responses.record(Outcome::Status(response.status().as_u16()), visit);
+                    let chosen = backend.endpoint;
+                    let first = Forwarded { response, checkout, chosen };
+                    return Ok(match spare.filter(|_| visit.is_some()) {
+                        Some(spare) => Box::pin(rollout::improve(worker, route, first, spare, visit)).await,
+                        None => first,
+                    });
                 }
                 Err(mut failure) => {
                     debug!(task = %backend.name, error = ?failure.error(), "a request to a backend failed");
-                    (Error::of_request(failure.error(), progress.is_some()), failure.take_message())
+                    let error = Error::of_request(failure.error(), progress.is_some());
+                    let unsent = failure.take_message();
+                    if unsent.is_none() && error.status().is_server_error() {
+                        backend.responses.record(Outcome::Silent(error), visit);
+                    }
+                    (error, unsent)
                 }
             },
             error = silence(timeout, progress.as_deref()) => return Err(error),
             () = has_better(worker, route, backend), if spare.is_some() && !backend.is_local => {
                 debug!(task = %backend.name, "giving up a request to a suspect node");
                 (Error::ConnectionTerminated, None)
+            }
+            () = is_too_slow(route, backend, progress.as_deref(), visit, spare.is_some()), if visit.is_some() => {
+                debug!(task = %backend.name, "giving up a request to a slow task of a new version");
+                (Error::ResponseTimeout, None)
             }
         };
         drop(unanswered);
@@ -126,6 +140,24 @@ async fn silence(timeout: Duration, upload: Option<&Progress>) -> Error {
             Some(_) | None => return Error::ResponseTimeout,
         }
     }
+}
+
+/// Counts a request as failed if it is slow. Then completes if the backend is on trial, and an old task can take the
+/// request.
+async fn is_too_slow(
+    route: &ActiveRoute,
+    backend: &Upstream,
+    upload: Option<&Progress>,
+    visit: Option<Visit>,
+    is_repeatable: bool,
+) {
+    if silence(SLOW_RESPONSE, upload).await == Error::ResponseTimeout {
+        backend.responses.record_slow(visit);
+        if is_repeatable && backend.is_on_trial() && route.old_backends().next().is_some() {
+            return;
+        }
+    }
+    std::future::pending().await
 }
 
 /// Completes when the node of `backend` is suspect and that of another backend is not. A machine that loses power

@@ -21,6 +21,7 @@ use crate::error::Error;
 use crate::exchange::{Content, Exchange, ResponseBody, Session};
 use crate::forward::forward;
 use crate::request_body::{self, RequestBody};
+use crate::responses::Visit;
 use crate::router::ActiveRoute;
 use crate::table::{Endpoint, Protocol, Scheme};
 use crate::upgrade::Upgrade;
@@ -50,6 +51,8 @@ struct Forwarding {
     pinned: Option<Arc<Upstream>>,
     /// The client's side of the upgrade that the request asks for.
     upgrade: Option<OnUpgrade>,
+    /// Set while the route's service is updated.
+    visit: Option<Visit>,
 }
 
 impl Service<Request<Incoming>> for Handler {
@@ -77,12 +80,13 @@ impl Service<Request<Incoming>> for Handler {
                 &forwarding.route,
                 forwarding.pinned.as_ref(),
                 request,
+                forwarding.visit,
                 exchange.started,
             )
             .await;
-            let result = forwarded.and_then(|(response, checkout)| {
-                let response = forwarding.prepare_response(response, checkout.backend.endpoint)?;
-                exchange.checkout = Some(checkout);
+            let result = forwarded.and_then(|forwarded| {
+                let response = forwarding.prepare_response(forwarded.response, forwarded.chosen)?;
+                exchange.checkout = Some(forwarded.checkout);
                 Ok(response)
             });
 
@@ -172,6 +176,9 @@ fn decide(
         scheme: client.scheme,
         pinned: affinity::pinned(route, &head.headers).cloned(),
         upgrade: if is_upgrade { upgrade } else { None },
+        visit: route
+            .is_updating
+            .then(|| Visit::new(client.address, head.uri.path())),
     };
 
     // These come last, so that a client cannot have them removed by naming them in `Connection`.

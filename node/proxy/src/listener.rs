@@ -15,9 +15,12 @@ use tracing::{debug, warn};
 
 use crate::config::Config;
 use crate::handshake::Accepted;
+use crate::judge::Verdict;
+use crate::responses::Outcome;
 use crate::router::Router;
 use crate::server;
-use crate::table::{Scheme, Table};
+use crate::table::{Route, Scheme, Table};
+use crate::trial::{self, Trials};
 use crate::worker::{Shared, Worker};
 
 /// Delay after a failed accept, so that other connections can close and free descriptors or memory.
@@ -35,7 +38,7 @@ pub struct Proxy {
     shared: Arc<Shared>,
     workers: Arc<[Arc<Worker>]>,
     /// Held while a table is applied, as each builds on the one before.
-    applying: Arc<Mutex<()>>,
+    trials: Arc<Mutex<Trials>>,
 }
 
 impl Proxy {
@@ -52,14 +55,14 @@ impl Proxy {
         Self {
             shared,
             workers,
-            applying: Arc::default(),
+            trials: Arc::default(),
         }
     }
 
     /// Replaces the table for all further requests and handshakes. No client connection is closed. Connections to
     /// backends that are no longer listed are closed as soon as they are idle.
     pub fn apply(&self, table: Table) {
-        let _applying = self.applying.lock();
+        let mut trials = self.trials.lock();
         let Shared {
             router, metrics, ..
         } = &*self.shared;
@@ -75,17 +78,47 @@ impl Proxy {
         ));
         router.send_replace(next.clone());
         previous.retire(&next);
+        trials.follow(&next, &self.workers[0]);
     }
 
-    /// Returns the tasks that have answered nothing for at least `duration`, each with the cause.
+    /// Returns the verdicts on the tasks that are on trial, the most important first.
+    pub fn verdicts(&self) -> Vec<(u128, Verdict)> {
+        self.trials.lock().verdicts()
+    }
+
+    /// Completes when a verdict may have changed since the last call.
+    pub async fn verdicts_changed(&self) {
+        self.shared.verdicts_changed.notified().await;
+    }
+
+    /// Requests the root of a route from one of its backends, and returns the status or why there is none. The route need
+    /// not be in the table.
+    pub async fn check(&self, route: Route) -> Result<u16, String> {
+        let shared = self.shared.clone();
+        let checked = self.workers[0].runtime.spawn(trial::check(shared, route));
+        match checked.await {
+            Ok(Outcome::Status(status)) => Ok(status),
+            Ok(Outcome::Silent(error)) => Err(error.to_string()),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+
+    /// Returns the tasks that have answered nothing, or mostly with server errors, for at least `duration`. Each has the
+    /// cause.
     pub fn failing_tasks(&self, duration: Duration) -> BTreeMap<u128, String> {
+        let now = Instant::now();
         let mut failing = BTreeMap::new();
         for upstream in self.shared.router.borrow().upstreams.values() {
-            if let Some((since, error)) = upstream.failure()
-                && since.elapsed() >= duration
-                && !upstream.is_suspect()
-            {
-                failing.insert(upstream.endpoint.task, error.to_string());
+            let (since, cause) = if let Some((since, error)) = upstream.failure() {
+                (since, format!("{error}; check the route's protocol"))
+            } else if let Some((since, status)) = upstream.responses.server_errors(now) {
+                (since, format!("most responses have status {status}"))
+            } else {
+                continue;
+            };
+
+            if now - since >= duration && !upstream.is_suspect() {
+                failing.insert(upstream.endpoint.task, cause);
             }
         }
         failing

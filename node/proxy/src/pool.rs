@@ -29,7 +29,11 @@ use crate::table::Protocol;
 /// Idle time after which a connection is not used again. Node.js and Apache close theirs after five seconds.
 pub(crate) const IDLE_MAX: Duration = Duration::from_secs(3);
 
-/// Interval at which such connections are closed.
+/// A request that cannot be repeated takes no connection that has been idle for longer, as it would be lost if the
+/// backend closed that connection at the same moment. Gunicorn does so after two seconds.
+pub(crate) const UNREPEATABLE_IDLE_MAX: Duration = Duration::from_secs(1);
+
+/// Interval at which idle connections are closed.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum number of idle connections in one pool. Further ones are closed.

@@ -3,19 +3,21 @@
 //! The request itself proves nothing: it may be a long poll, or a stranger's way to steer the load. So the proxy sends
 //! one of its own, and only that decides. Backends that answer their requests are never probed.
 
+use std::net::Ipv4Addr;
 use std::pin::pin;
 use std::sync::Arc;
 
-use hyper::Request;
-use hyper::header::{HOST, USER_AGENT};
+use hyper::header::{ACCEPT, HOST, HeaderValue, USER_AGENT};
+use hyper::{Method, Request};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use crate::balancer::Upstream;
 use crate::error::Error;
-
+use crate::forwarded::Client;
 use crate::request_body::RequestBody;
 use crate::router::ActiveRoute;
+use crate::table::{Route, Scheme};
 use crate::target;
 use crate::worker::{Shared, Worker};
 
@@ -56,6 +58,43 @@ pub(crate) fn start(worker: &Worker, route: &Arc<ActiveRoute>, backend: &Arc<Ups
     });
 }
 
+/// Sends a request of the proxy's own for the root of a route, and returns the status of the response.
+///
+/// It has the headers of a visitor's request. Without them, many applications would only redirect it to HTTPS.
+pub(crate) async fn request(
+    shared: &Shared,
+    route: &Route,
+    backend: &Upstream,
+    method: Method,
+) -> Result<u16, Error> {
+    let prefix = if route.strip_prefix { "" } else { &route.path };
+    let host = route.canonical.as_ref().unwrap_or(&route.host);
+    let host = HeaderValue::try_from(host.replace('*', "probe")).map_err(|_| Error::NoRoute)?;
+    let mut request = Request::builder()
+        .method(method)
+        .uri(format!("{prefix}/"))
+        .header(HOST, &host)
+        .header(ACCEPT, "*/*")
+        .header(USER_AGENT, "shoal-probe")
+        .body(RequestBody::default())
+        .map_err(|_| Error::NoRoute)?;
+
+    let scheme = if route.https {
+        Scheme::Https
+    } else {
+        Scheme::Http
+    };
+    Client::new(Ipv4Addr::UNSPECIFIED.into(), scheme).set_headers(request.headers_mut(), &host);
+    target::set_form(&mut request, backend.protocol)?;
+
+    let opened = shared.connect(backend).await;
+    let mut connection = opened.map_err(|error| Error::of_connect(&error))?;
+    match connection.send(request).await {
+        Ok(response) => Ok(response.status().as_u16()),
+        Err(failure) => Err(Error::of_request(failure.error(), false)),
+    }
+}
+
 struct Probe {
     shared: Arc<Shared>,
     route: Arc<ActiveRoute>,
@@ -91,25 +130,13 @@ impl Probe {
 
     /// Sends `OPTIONS`, which has no effect and is cheap to refuse. Any status will do.
     async fn send(&self) -> Result<(), Error> {
-        let config = &self.route.config;
-        let prefix = if config.strip_prefix {
-            ""
-        } else {
-            &config.path
-        };
-        let mut request = Request::options(format!("{prefix}/"))
-            .header(HOST, config.host.replace('*', "probe"))
-            .header(USER_AGENT, "shoal-probe")
-            .body(RequestBody::default())
-            .map_err(|_| Error::NoRoute)?;
-        target::set_form(&mut request, self.backend.protocol)?;
-
-        let opened = self.shared.connect(&self.backend).await;
-        let mut connection = opened.map_err(|error| Error::of_connect(&error))?;
-        match connection.send(request).await {
-            Ok(_) => Ok(()),
-            Err(failure) => Err(Error::of_request(failure.error(), false)),
-        }
+        let sent = request(
+            &self.shared,
+            &self.route.config,
+            &self.backend,
+            Method::OPTIONS,
+        );
+        sent.await.map(drop)
     }
 
     fn fail(&self, error: Error) {

@@ -6,13 +6,14 @@ use std::sync::Arc;
 use hyper::header::HeaderValue;
 use rustls::pki_types::ServerName;
 use rustls::sign::CertifiedKey;
+use shoal_balancer::Rollout;
 use tokio::time::Instant;
 
-use crate::balancer::Upstream;
+use crate::balancer::{Upstream, UpstreamKey};
 use crate::budget::{Budget, Share};
 use crate::forwarded::TrustedProxies;
 use crate::metrics::{Metrics, RouteMetrics};
-use crate::table::{Endpoint, Protocol, Route, Table};
+use crate::table::{Protocol, Route, Table};
 
 /// The limits of which each service has a share.
 pub(crate) struct Budgets {
@@ -26,15 +27,14 @@ struct Shares {
     buffers: Arc<Share>,
 }
 
-/// What the connections in one pool have in common.
-type UpstreamKey = (Endpoint, Protocol, Option<ServerName<'static>>);
-
 /// One version of the table.
 #[derive(Default)]
 pub(crate) struct Router {
     /// By name. A wildcard stands without its star, as `.example.com`.
     hosts: HashMap<String, VirtualHost>,
     pub(crate) upstreams: HashMap<UpstreamKey, Arc<Upstream>>,
+    /// The first route of each backend that is on trial.
+    pub(crate) trials: HashMap<UpstreamKey, Arc<ActiveRoute>>,
     /// By the name of the service.
     shares: HashMap<String, Shares>,
     restarting: BTreeSet<u128>,
@@ -59,6 +59,8 @@ pub(crate) struct ActiveRoute {
     /// Its path has no final slash, and its backends have been moved to `upstreams`.
     pub(crate) config: Route,
     pub(crate) upstreams: Vec<Arc<Upstream>>,
+    /// True while two versions run, or a backend is on trial.
+    pub(crate) is_updating: bool,
     pub(crate) hsts: Option<HeaderValue>,
     pub(crate) metrics: Arc<RouteMetrics>,
     /// Its service's share of the requests in flight.
@@ -88,6 +90,7 @@ impl Router {
         let mut router = Self {
             hosts: HashMap::new(),
             upstreams: HashMap::new(),
+            trials: HashMap::new(),
             shares: HashMap::new(),
             restarting,
             is_cut_off: cut_off,
@@ -102,12 +105,17 @@ impl Router {
             config.path.truncate(path_length);
 
             let shares = router.add_shares(&config.service, previous, budgets);
+            let is_updating = config
+                .backends
+                .iter()
+                .any(|it| it.rollout != Rollout::default());
             let upstreams = router.add_upstreams(&mut config, &shares, previous, workers, now);
             let certificate = certificates.get(&config.host).cloned();
 
             let route = ActiveRoute {
                 requests: shares.requests,
                 upstreams,
+                is_updating,
                 hsts: config
                     .hsts
                     .and_then(|age| format!("max-age={}", age.as_secs()).try_into().ok()),
@@ -165,6 +173,7 @@ impl Router {
             };
 
             upstream.set_suspect(backend.suspect);
+            upstream.set_rollout(backend.rollout);
             self.upstreams.insert(key, upstream.clone());
             upstreams.push(upstream);
         }
@@ -173,12 +182,24 @@ impl Router {
 
     /// Adds a route, unless its host has one with the same path.
     fn add_route(&mut self, route: ActiveRoute, certificate: Option<Arc<CertifiedKey>>) {
+        let route = Arc::new(route);
+        for backend in route.upstreams.iter().filter(|it| it.is_on_trial()) {
+            // A wildcard has no name to probe with, so any other route is better.
+            let known = self
+                .trials
+                .entry(backend.key())
+                .or_insert_with(|| route.clone());
+            if known.config.host.starts_with('*') {
+                known.clone_from(&route);
+            }
+        }
+
         let host = self.hosts.entry(route.host_key().to_owned()).or_default();
         host.certificate = certificate;
         host.prefix_length_max = host.prefix_length_max.max(route.config.path.len());
         host.routes
             .entry(route.config.path.clone())
-            .or_insert_with(|| Arc::new(route));
+            .or_insert(route);
     }
 
     /// Closes the pools of backends that `next` does not have, and wakes the requests that wait for suspect ones.
@@ -246,6 +267,12 @@ impl Router {
 }
 
 impl ActiveRoute {
+    /// Returns the backends with which those on trial are compared.
+    pub(crate) fn old_backends(&self) -> impl Iterator<Item = &Arc<Upstream>> {
+        let backends = self.upstreams.iter();
+        backends.filter(|backend| !backend.is_on_trial() && !backend.is_suspect())
+    }
+
     fn host_key(&self) -> &str {
         self.config.host.trim_start_matches('*')
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use rustls::sign::CertifiedKey;
+use shoal_balancer::Rollout;
 
 /// All settings that may change while the proxy runs.
 #[derive(Debug, Clone, Default)]
@@ -82,6 +83,8 @@ pub struct Backend {
     pub local: bool,
     /// True if the task's node is suspect; it is then used only if no other one is left.
     pub suspect: bool,
+    /// Its part in an update of its service.
+    pub rollout: Rollout,
 }
 
 /// Identifies a backend to the [`crate::Connector`]. The proxy only compares endpoints.

@@ -5,4 +5,5 @@ mod fixture;
 mod limits;
 mod messages;
 mod options;
+mod rollouts;
 mod tls;

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use tokio::runtime::Handle;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
@@ -42,6 +42,7 @@ pub(crate) struct Shared {
     pub(crate) handshakes: RateLimiter,
     pub(crate) resets: RateLimiter,
     pub(crate) metrics: Arc<Metrics>,
+    pub(crate) verdicts_changed: Notify,
 }
 
 impl Shared {
@@ -65,6 +66,7 @@ impl Shared {
             handshakes: RateLimiter::new(limits.handshakes_per_second, now),
             resets: RateLimiter::new(limits.resets_per_second, now),
             metrics: config.metrics.clone(),
+            verdicts_changed: Notify::new(),
         }
     }
 

@@ -1,5 +1,5 @@
 //! Runs the HTTP proxy on the ingress's threads: opens ports 80 and 443 while the table has them, passes it the
-//! routes, and reports the tasks that it finds failing.
+//! routes, and reports what it finds out about tasks.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -10,13 +10,15 @@ use ipnet::IpNet;
 use rustls::sign::CertifiedKey;
 use shoal_containers::driver::Capacity;
 use shoal_control::http::table::{HttpTable, Upstream};
-use shoal_protocol::http::{BackendProtocol, HTTPS_PORT, HttpRoute, TlsMode};
+use shoal_protocol::http::{
+    BackendProtocol, CheckRequest, CheckResult, HTTPS_PORT, HttpRoute, TlsMode,
+};
 use shoal_protocol::spec::{PublishedPort, Transport};
-use shoal_protocol::value::FAILING_TASKS_MAX;
+use shoal_protocol::value::{FAILING_TASKS_MAX, VERDICTS_MAX, Verdict};
 use shoal_protocol::{NodeId, TaskId};
 use shoal_proxy::{Backend, Endpoint, Limits, Protocol, Proxy, Route, Scheme, Table};
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::connector::TaskConnector;
@@ -44,6 +46,15 @@ static INTERIM_CERTIFICATE: LazyLock<Option<Arc<CertifiedKey>>> = LazyLock::new(
 /// The certificates that a front door serves, by host name.
 pub type Certificates = BTreeMap<String, Arc<CertifiedKey>>;
 
+/// What a front door has found out about tasks, for its node's status.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct TaskFindings {
+    /// The tasks that keep giving no response or server errors, each with the cause.
+    pub failing: BTreeMap<TaskId, String>,
+    /// The verdicts on the new tasks of guarded updates.
+    pub verdicts: BTreeMap<TaskId, Verdict>,
+}
+
 impl IngressHandle {
     /// Replaces the HTTP routes. Connections of clients stay open.
     pub fn apply_http(&self, table: Arc<HttpTable>) {
@@ -60,9 +71,24 @@ impl IngressHandle {
         self.shared.certificates.clone()
     }
 
-    /// Returns a watch on the tasks from which the proxy keeps getting no response, each with the cause.
-    pub fn failing_tasks(&self) -> watch::Receiver<BTreeMap<TaskId, String>> {
-        self.shared.failing_tasks.subscribe()
+    /// Returns a watch on what the proxy has found out about tasks.
+    pub fn task_findings(&self) -> watch::Receiver<TaskFindings> {
+        self.shared.task_findings.subscribe()
+    }
+
+    /// Requests the root of a route from one of its tasks. Returns `None` if there is no such route.
+    pub async fn check_route(&self, request: &CheckRequest) -> Option<CheckResult> {
+        let table = self.http.borrow().clone();
+        let mut routes = table.routes.iter();
+        let (route, upstream) =
+            routes.find(|(route, _)| route.host == request.host && route.path == request.path)?;
+
+        let route = convert_route(route, upstream, &table, self.shared.config.node);
+        let result = self.proxy.check(route).await;
+        Some(CheckResult {
+            status: result.as_ref().ok().copied(),
+            error: result.err().unwrap_or_default(),
+        })
     }
 }
 
@@ -130,18 +156,32 @@ pub(super) async fn run(
 async fn monitor(shared: Arc<Shared>, proxy: Proxy) {
     let mut peak = Peak::default();
     loop {
-        sleep(MONITOR_INTERVAL).await;
+        let _ = timeout(MONITOR_INTERVAL, proxy.verdicts_changed()).await;
         peak.observe(proxy.requests() + shared.tunnels_in_use());
 
-        let failing = proxy
-            .failing_tasks(FAILING_MIN)
-            .into_iter()
-            .take(FAILING_TASKS_MAX);
-        let failing = failing.map(|(task, cause)| (TaskId(task), cause)).collect();
-        if *shared.failing_tasks.borrow() != failing {
-            shared.failing_tasks.send_replace(failing);
+        let findings = task_findings(&proxy);
+        if *shared.task_findings.borrow() != findings {
+            shared.task_findings.send_replace(findings);
         }
     }
+}
+
+fn task_findings(proxy: &Proxy) -> TaskFindings {
+    let mut findings = TaskFindings::default();
+    let failing = proxy.failing_tasks(FAILING_MIN).into_iter();
+    for (task, cause) in failing.take(FAILING_TASKS_MAX) {
+        findings.failing.insert(TaskId(task), cause);
+    }
+
+    for (task, verdict) in proxy.verdicts().into_iter().take(VERDICTS_MAX) {
+        let verdict = match verdict {
+            shoal_proxy::Verdict::Passed => Verdict::Passed,
+            shoal_proxy::Verdict::Waiting(cause) => Verdict::Waiting(cause),
+            shoal_proxy::Verdict::Failed(cause) => Verdict::Failed(cause),
+        };
+        findings.verdicts.insert(TaskId(task), verdict);
+    }
+    findings
 }
 
 async fn listen(shared: Arc<Shared>, proxy: Proxy, port: u16, mut has_keys: watch::Receiver<bool>) {
@@ -209,6 +249,7 @@ fn convert_route(route: &HttpRoute, upstream: &Upstream, table: &HttpTable, here
         name: backend.name.clone(),
         local: backend.node == here,
         suspect: backend.suspect,
+        rollout: upstream.rollouts.get(task).copied().unwrap_or_default(),
     });
     Route {
         host: route.host.clone(),

@@ -37,7 +37,7 @@ use shoal_identity::{Backup, Purpose, UnlockKey};
 use shoal_protocol::docker_api::{
     ContainerStats, DiskSpace, JoinTokens, KnownVolume, PeerLink, RebalanceStatus, TaskReachability,
 };
-use shoal_protocol::http::{HttpRoute, RenewRequest};
+use shoal_protocol::http::{CheckRequest, CheckResult, HttpRoute, RenewRequest};
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::object::Sealed;
 use shoal_protocol::settings::CERTIFICATE_DEFAULT;
@@ -571,6 +571,13 @@ impl ShoalBackend for NodeBackend {
                 .map(|root| root.chain.clone())
         })
         .await
+    }
+
+    async fn check_route(&self, request: &CheckRequest) -> Result<Option<CheckResult>, ApiError> {
+        let ingress = self
+            .event_loop
+            .read_member(|member| Ok(member.ingress.clone()));
+        Ok(ingress.await?.check_route(request).await)
     }
 
     async fn renew_certificates(&self, request: RenewRequest) -> Result<(), ApiError> {

@@ -28,7 +28,7 @@ use super::metrics::Telemetry;
 use super::shells::Shells;
 use crate::agent::AgentHandle;
 use crate::disk::KnownPeer;
-use crate::ingress::IngressHandle;
+use crate::ingress::{IngressHandle, TaskFindings};
 use crate::transport::{
     JoinRefusal, JoinReply, JoinRequest, Priority, TransportEvent, TransportHandle,
 };
@@ -65,7 +65,7 @@ pub(super) enum MemberEvent {
     Renewed(Box<Outcome>),
     /// A manager has drained or resumed this node at its request, or has failed to.
     Drain(Result<DrainRequest, String>),
-    FailingTasks,
+    TaskFindings,
     PortErrors,
     PathObstacles,
     /// The set of this node's volumes has changed.
@@ -139,7 +139,7 @@ pub(super) struct Member {
     pub(super) incarnations: BTreeMap<NodeId, u64>,
     pub(super) driver_reports: mpsc::Receiver<(TaskId, DriverReport)>,
     pub(super) file_requests: mpsc::Receiver<FileRequest>,
-    pub(super) failing_tasks: watch::Receiver<BTreeMap<TaskId, String>>,
+    pub(super) task_findings: watch::Receiver<TaskFindings>,
     pub(super) port_errors: watch::Receiver<BTreeMap<PublishedPort, String>>,
     pub(super) path_obstacles: watch::Receiver<Obstacles>,
     pub(super) volumes: watch::Receiver<BTreeMap<String, Option<NodeId>>>,
@@ -184,7 +184,7 @@ impl Member {
             (node, address) = self.discovery.next() => MemberEvent::Announcement(node, address),
             renewed = self.renewer.next() => MemberEvent::Renewed(Box::new(renewed)),
             answer = self.drainer.next() => MemberEvent::Drain(answer),
-            Ok(()) = self.failing_tasks.changed() => MemberEvent::FailingTasks,
+            Ok(()) = self.task_findings.changed() => MemberEvent::TaskFindings,
             Ok(()) = self.port_errors.changed() => MemberEvent::PortErrors,
             Ok(()) = self.path_obstacles.changed() => MemberEvent::PathObstacles,
             Ok(()) = self.volumes.changed() => MemberEvent::Volumes,
@@ -244,11 +244,12 @@ impl Member {
                 }
             }
             MemberEvent::Drain(answer) => self.drainer.handle_result(answer, clock::now().time),
-            MemberEvent::FailingTasks => {
-                let failing_tasks = self.failing_tasks.borrow_and_update().clone();
+            MemberEvent::TaskFindings => {
+                let findings = self.task_findings.borrow_and_update().clone();
                 let status = self.control.local_status().clone();
                 self.handle(Event::Status(Box::new(NodeStatus {
-                    failing_tasks,
+                    failing_tasks: findings.failing,
+                    verdicts: findings.verdicts,
                     ..status
                 })));
             }

@@ -236,7 +236,7 @@ impl Daemon {
             ),
             control,
             membership: start.membership,
-            failing_tasks: ingress.failing_tasks(),
+            task_findings: ingress.task_findings(),
             port_errors: ingress.port_errors(),
             path_obstacles: overlay.path_obstacles(),
             volumes: Moves::watch(standby.as_deref().map(Standby::moves), status.volumes),

@@ -96,6 +96,11 @@ pub struct UpdateStatus {
 }
 
 impl Service {
+    /// Returns the state of the last update, if there was one.
+    pub fn update_state(&self) -> Option<UpdateState> {
+        self.update_status.as_ref().map(|update| update.state)
+    }
+
     /// Returns the runs of a scheduled job; `None` for other services.
     pub fn schedule(&self) -> Option<&ScheduleStatus> {
         self.job_status.as_ref()?.schedule.as_ref()

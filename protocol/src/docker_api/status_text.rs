@@ -64,9 +64,99 @@ impl fmt::Display for CompletedRollback<'_> {
     }
 }
 
+/// The message of an update that is in progress or has failed. Source: SwarmKit, `orchestrator/update`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UpdateMessage<'a> {
+    /// The update is in progress.
+    InProgress {
+        /// What it waits for; may be empty.
+        reason: &'a str,
+    },
+    /// A task has failed the update.
+    Failed {
+        /// What has become of the update, such as `update paused`.
+        consequence: &'a str,
+        /// ID of the task.
+        task: &'a str,
+        /// Its error; may be empty.
+        cause: &'a str,
+    },
+}
+
+impl<'a> UpdateMessage<'a> {
+    const IN_PROGRESS: &'static str = "update in progress";
+    const DUE_TO: &'static str = " due to failure or early termination of task ";
+
+    /// Reads such a message, also if other words precede that of a failure.
+    pub fn parse(message: &'a str) -> Option<Self> {
+        if let Some(rest) = message.strip_prefix(Self::IN_PROGRESS) {
+            let reason = rest.trim_start_matches(": ");
+            return Some(Self::InProgress { reason });
+        }
+
+        let (consequence, rest) = message.split_once(Self::DUE_TO)?;
+        let (task, cause) = rest.split_once(": ").unwrap_or((rest, ""));
+        Some(Self::Failed {
+            consequence,
+            task,
+            cause,
+        })
+    }
+}
+
+impl fmt::Display for UpdateMessage<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let detail = match *self {
+            Self::InProgress { reason } => {
+                f.write_str(Self::IN_PROGRESS)?;
+                reason
+            }
+            Self::Failed {
+                consequence,
+                task,
+                cause,
+            } => {
+                write!(f, "{consequence}{}{task}", Self::DUE_TO)?;
+                cause
+            }
+        };
+
+        if detail.is_empty() {
+            return Ok(());
+        }
+        write!(f, ": {detail}")
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn updates_are_read_and_written_as_released_daemons_do() {
+        let failed = |cause| UpdateMessage::Failed {
+            consequence: "update paused",
+            task: "t1",
+            cause,
+        };
+        let paused = "update paused due to failure or early termination of task t1";
+
+        for (text, message) in [
+            (
+                "update in progress",
+                UpdateMessage::InProgress { reason: "" },
+            ),
+            (
+                "update in progress: a: b",
+                UpdateMessage::InProgress { reason: "a: b" },
+            ),
+            (paused, failed("")),
+            (&format!("{paused}: a: b"), failed("a: b")),
+        ] {
+            assert_eq!(UpdateMessage::parse(text), Some(message));
+            assert_eq!(message.to_string(), text);
+        }
+    }
 
     #[test]
     fn task_errors_of_released_daemons_are_recognised() {

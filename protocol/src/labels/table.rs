@@ -72,6 +72,31 @@ pub const DISCOVERY: Label = service(
     "whether its [names behave as with Compose](stacks.md#how-services-find-each-other)",
 );
 
+/// See [`crate::spec::guard`].
+pub const UPDATE: Label = service(
+    "shoal.update",
+    Choice(&["guarded", "swarm"]),
+    "whether its old version [serves until the new one has proved itself](stacks.md#guarded-updates)",
+)
+.needing(Feature {
+    only_for: Some("guarded"),
+    ..feature("a guarded update", Level::GUARDED_UPDATES)
+});
+
+/// See [`crate::spec::guard`]. A node needs a minute to report that a task does not listen.
+pub const UPDATE_START_TIMEOUT: Label = service(
+    "shoal.update.start-timeout",
+    DurationBetween("1m", "24h"),
+    "time in which a task of a guarded update has to listen, and then to respond; 90s by default",
+);
+
+/// See [`crate::spec::guard`].
+pub const IMPLIED_ORDER: Label = internal(
+    "shoal.stack.implied-order",
+    Place::Service,
+    "its file does not ask for `start-first`, so a task stops first where its successor does not fit",
+);
+
 /// See [`crate::spec::standby`].
 pub const STANDBY: Label = service(
     "shoal.standby",
@@ -156,6 +181,13 @@ const STANDBYS: Feature = feature("a standby copy", Level::STANDBY);
 const SCHEDULES: Feature = feature("a schedule", Level::SCHEDULES);
 const ROUTES: Feature = feature("an HTTP route", Level::HTTP_ROUTES);
 
+/// The label of a stack's lock.
+pub const LOCKED_BY: Label = internal(
+    "shoal.stack.locked-by",
+    Place::File,
+    "the command that holds a stack's lock",
+);
+
 /// All labels, in the order of the reference page.
 pub const ALL: &[Label] = &[
     ON_NODE_LOSS,
@@ -165,6 +197,8 @@ pub const ALL: &[Label] = &[
     IMAGE_VOLUMES,
     REPLACES,
     DISCOVERY,
+    UPDATE,
+    UPDATE_START_TIMEOUT,
     STANDBY,
     STANDBY_MAX_PAUSE,
     STANDBY_MAX_RATE,
@@ -294,6 +328,7 @@ pub const ALL: &[Label] = &[
         "its availability before it drained itself",
     ),
     DATA_OF,
+    IMPLIED_ORDER,
     internal(
         "shoal.network.id",
         Place::Network,
@@ -345,10 +380,11 @@ pub const ALL: &[Label] = &[
         "how the command of that entry has ended",
     ),
     internal(
-        "shoal.stack.locked-by",
+        "shoal.stack.revision",
         Place::File,
-        "the command that holds a stack's lock",
+        "the revision of a stack whose specs it holds",
     ),
+    LOCKED_BY,
 ];
 
 const fn row(name: &'static str, place: Place, value: ValueType, meaning: &'static str) -> Label {

@@ -64,6 +64,12 @@ impl UpdateConfig {
         }
     }
 
+    /// Returns true if so many failed tasks are more than a service with so many replicas tolerates.
+    pub fn is_exceeded_by(&self, failures: usize, replicas: usize) -> bool {
+        self.failure_action != FailureAction::Continue
+            && failures as f64 > self.max_failure_ratio * replicas as f64
+    }
+
     /// Returns the policy with defaults filled in, as Swarm does.
     pub fn with_defaults(&self) -> Self {
         Self {

@@ -107,6 +107,7 @@ pub fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
     super::volume_sharing::validate(spec)?;
     crate::labels::table::IMAGE_VOLUMES.choice(&spec.labels)?;
     crate::labels::table::DISCOVERY.choice(&spec.labels)?;
+    super::guard::validate(spec)?;
     refuse_unsupported(&spec.task_template)?;
     let container = &spec.task_template.container_spec;
     if container.image.trim().is_empty() {

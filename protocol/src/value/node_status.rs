@@ -72,6 +72,20 @@ pub struct NodeStatus {
     pub oversized_copies: BTreeSet<String>,
     /// The reason why the node cannot work. `None` if it can, and below [`crate::Level::FITNESS`].
     pub impairment: Option<Impairment>,
+    /// What this front door has found out about the new tasks of guarded updates, at most [`VERDICTS_MAX`]. Empty below
+    /// [`crate::Level::GUARDED_UPDATES`].
+    pub verdicts: BTreeMap<TaskId, Verdict>,
+}
+
+/// A front door's verdict on a new task. Of two that differ, the greater counts.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Verdict {
+    /// The task has not responded well yet, for this reason.
+    Waiting(String),
+    /// It responds no worse than the old version.
+    Passed,
+    /// It keeps responding worse, in this way.
+    Failed(String),
 }
 
 /// A condition that keeps a live node from running tasks.
@@ -112,6 +126,9 @@ impl ImpairmentKind {
 /// Upper bound on the failing tasks that a front door reports. Further ones are left out.
 pub const FAILING_TASKS_MAX: usize = 32;
 
+/// Upper bound on the verdicts that a front door reports. Those on the oldest tasks that have passed are left out.
+pub const VERDICTS_MAX: usize = 256;
+
 /// Upper bound on the lineages that a node reports as stray. The oldest are left out, since the cluster soon starts a
 /// lineage that is newer than all of them.
 pub const STRAYS_MAX: usize = 8;
@@ -135,6 +152,7 @@ impl NodeStatus {
     /// Returns the number of trailing fields that are zero. Each encodes to one byte.
     pub(super) fn trailing_zero_fields(&self) -> usize {
         let unset = [
+            self.verdicts.is_empty(),
             self.impairment.is_none(),
             self.oversized_copies.is_empty(),
             self.failing_tasks.is_empty(),

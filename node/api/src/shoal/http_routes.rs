@@ -3,7 +3,7 @@
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
-use shoal_protocol::http::{RouteStatus, labels};
+use shoal_protocol::http::{CheckRequest, CheckResult, RouteStatus, labels};
 use shoal_protocol::spec::ServiceSpec;
 
 use crate::server::query;
@@ -22,6 +22,21 @@ pub(super) async fn private_root(State(api): State<Api>) -> Result<String, ApiEr
         .private_root()
         .await?
         .ok_or_else(|| ApiError::new(StatusCode::NOT_FOUND, missing))
+}
+
+/// `POST /shoal/routes/check`.
+pub(super) async fn check(
+    State(api): State<Api>,
+    body: String,
+) -> Result<Json<CheckResult>, ApiError> {
+    let request: CheckRequest = query::json_body(&body)?;
+    match api.backend.check_route(&request).await? {
+        Some(result) => Ok(Json(result)),
+        None => Err(ApiError::new(
+            StatusCode::NOT_FOUND,
+            format!("route {}{} not found", request.host, request.path),
+        )),
+    }
 }
 
 /// `POST /shoal/routes/renew`.

@@ -1,5 +1,7 @@
 //! How the fake node answers the calls of the API.
 
+use shoal_protocol::http::{CheckRequest, CheckResult};
+
 use super::*;
 
 impl SystemBackend for FakeBackend {
@@ -414,6 +416,10 @@ impl LogsBackend for FakeBackend {
 impl ShoalBackend for FakeBackend {
     async fn check_certificates(&self, _: &[HttpRoute]) -> Result<(), ApiError> {
         Ok(())
+    }
+
+    async fn check_route(&self, _: &CheckRequest) -> Result<Option<CheckResult>, ApiError> {
+        Ok(None)
     }
 
     async fn private_root(&self) -> Result<Option<String>, ApiError> {

@@ -6,7 +6,9 @@
 use std::collections::BTreeMap;
 
 use shoal_protocol::TaskState;
+use shoal_protocol::labels::table;
 use shoal_protocol::spec::data::{DataMount, Storage, replaced};
+use shoal_protocol::spec::guard::IMPLIED_ORDER;
 use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, WAIT};
 use shoal_protocol::spec::volume_sharing::{SHARED, VOLUMES};
 use shoal_protocol::spec::{ServiceSpec, UpdateOrder};
@@ -82,13 +84,22 @@ pub fn overridden_order(store: &Store, service: Service<'_>) -> Option<String> {
         keeps_data: keeps_data(store, id),
         has_image_volumes: !image_volumes(store, service).is_empty(),
     };
-    needs_stop_first(spec, observed).then(|| {
-        format!(
-            "{} is updated stop-first, not start-first, because two tasks would write to its data at once; mount them \
-             read-only, or set the label {VOLUMES}={SHARED} if the program allows several writers",
-            spec.name
-        )
-    })
+    if !needs_stop_first(spec, observed) {
+        return None;
+    }
+
+    let name = &spec.name;
+    if spec.labels.contains_key(IMPLIED_ORDER) && observed.has_image_volumes {
+        return Some(format!(
+            "{name} is updated stop-first and without a guard, because it keeps a volume of its image; if that holds no \
+             data, set the label {}=discard",
+            table::IMAGE_VOLUMES.name
+        ));
+    }
+    Some(format!(
+        "{name} is updated stop-first, not start-first, because two tasks would write to its data at once; mount them \
+         read-only, or set the label {VOLUMES}={SHARED} if the program allows several writers"
+    ))
 }
 
 /// Warns when a service goes from one replica to several that mount the same storage.

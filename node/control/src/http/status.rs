@@ -48,7 +48,7 @@ pub fn check(
     let failing = failing_tasks(store, &health);
     let mut warnings = BTreeMap::new();
     let mut statuses = Vec::new();
-    for (service, route, upstream) in with_upstreams(&declared, store, &health) {
+    for (service, route, upstream) in with_upstreams(&declared, store, None, &health) {
         let HttpRoute {
             host,
             path,
@@ -124,8 +124,11 @@ fn task_problem(upstream: &Upstream, failing: &FailingTasks<'_>, store: &Store) 
     upstream.backends.iter().find_map(|(task, backend)| {
         let (node, cause) = failing.get(task)?;
         Some(format!(
-            "requests from node {} to task {} keep failing: {}; see 'shoal service logs {}', and check the route's protocol",
-            store.hostname_or_id(*node), backend.name, one_line(cause), upstream.service
+            "requests from node {} to task {} keep failing: {}; see 'shoal service logs {}'",
+            store.hostname_or_id(*node),
+            backend.name,
+            one_line(cause),
+            upstream.service
         ))
     })
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use shoal_balancer::Rollout;
 use shoal_protocol::docker_api::TaskBlocker;
 use shoal_protocol::http::{HttpRoute, HttpSettings};
 use shoal_protocol::spec::{OnNodeLoss, PublishMode, ServiceSpec, validate};
@@ -14,6 +15,7 @@ use shoal_protocol::{Key, NodeId, ServiceId, TaskId, TaskState};
 use super::conflicts::{port_owners, port_owners_on};
 use super::declared::{Declared, front_doors, ports_of, routes_of};
 use super::isolation::{Isolation, is_lost, without_database};
+use super::rollout;
 use crate::findings::one_line;
 use crate::routes::{Backend, expects_backend};
 use crate::store::Store;
@@ -65,6 +67,8 @@ pub struct Upstream {
     pub has_lost_tasks: bool,
     /// Names a task that is overdue to listen, and the cause.
     pub not_listening: Option<String>,
+    /// The parts of the healthy tasks in an update. Empty without one.
+    pub rollouts: BTreeMap<TaskId, Rollout>,
 }
 
 impl HttpTable {
@@ -96,7 +100,7 @@ pub fn http_table(
     health: impl Fn(NodeId) -> Health,
 ) -> HttpTable {
     let declared = Declared::new(store);
-    let routes = with_upstreams(&declared, store, &health)
+    let routes = with_upstreams(&declared, store, Some(me), &health)
         .map(|(_, route, upstream)| (route.clone(), upstream));
     let routes: Vec<_> = routes.collect();
     if routes.is_empty() || !front_doors(store).contains(&me) {
@@ -218,17 +222,18 @@ pub fn authorize_key<'a>(
     certificate.ok_or(KeyAccessError::NoCertificate)
 }
 
-/// Returns each route with its service and its tasks.
+/// Returns each route with its service and its tasks. Their parts in an update are filled in for the node `me`.
 pub(super) fn with_upstreams<'a>(
     declared: &'a Declared,
     store: &Store,
+    me: Option<NodeId>,
     health: &impl Fn(NodeId) -> Health,
 ) -> impl Iterator<Item = (ServiceId, &'a HttpRoute, Arc<Upstream>)> {
     let mut upstreams = BTreeMap::new();
     declared.routes.iter().map(move |(service, route)| {
         // All routes to one port of a service share its tasks.
         let shared = upstreams.entry((*service, route.port)).or_insert_with(|| {
-            Arc::new(upstream(*service, route, store, health).unwrap_or_default())
+            Arc::new(upstream(*service, route, store, me, health).unwrap_or_default())
         });
         (*service, route, shared.clone())
     })
@@ -238,6 +243,7 @@ fn upstream(
     id: ServiceId,
     route: &HttpRoute,
     store: &Store,
+    me: Option<NodeId>,
     health: &impl Fn(NodeId) -> Health,
 ) -> Option<Upstream> {
     let spec = store.service_spec(id)?;
@@ -303,6 +309,9 @@ fn upstream(
 
     if upstream.healthy == 0 {
         upstream.backends = last_resort;
+    } else if let Some(me) = me {
+        let is_backend = |task| upstream.backends.contains_key(&task);
+        upstream.rollouts = rollout::of_service(id, store, me, health, is_backend);
     }
     Some(upstream)
 }

@@ -26,6 +26,12 @@ const RESTARTS_MAX: usize = 1_000;
 pub struct Observations {
     /// Time at which each task was first seen running.
     pub(super) running: BTreeMap<TaskId, Time>,
+    /// Time at which each new task of a guarded update was first seen starting.
+    pub(super) starting: BTreeMap<TaskId, Time>,
+    /// Time at which each such task was first known to respond well.
+    pub(super) passed: BTreeMap<TaskId, Time>,
+    /// Service index of the last update whose version has outlasted the canary period.
+    pub(super) proven_update: u64,
     /// Time at which each task that should run was first seen to have ended.
     pub(super) ended: BTreeMap<TaskId, Time>,
     /// Times at which tasks of each slot were restarted, oldest first, and the service's index for which those tasks
@@ -41,7 +47,7 @@ pub struct Observations {
     run: u64,
     /// Service index of the update that `update_failures` belongs to.
     update: u64,
-    /// Tasks of the present update that ended too early.
+    /// Tasks that have failed the present update.
     update_failures: BTreeSet<TaskId>,
     update_failed_last: Option<TaskId>,
 }
@@ -89,23 +95,20 @@ impl Observations {
     }
 
     pub(super) fn note_update_failure(&mut self, index: u64, task: TaskId) {
-        self.track_update(index);
+        if self.update != index {
+            self.update = index;
+            self.update_failures.clear();
+        }
         self.update_failures.insert(task);
         self.update_failed_last = Some(task);
     }
 
-    /// Returns the number of tasks that ended too early during an update, and the last of them.
-    pub(super) fn update_failures(&mut self, index: u64) -> (usize, Option<TaskId>) {
-        self.track_update(index);
-        (self.update_failures.len(), self.update_failed_last)
-    }
-
-    fn track_update(&mut self, index: u64) {
+    /// Returns the number of tasks that have failed an update, and the last of them.
+    pub(super) fn update_failures(&self, index: u64) -> (usize, Option<TaskId>) {
         if self.update != index {
-            self.update = index;
-            self.update_failures.clear();
-            self.update_failed_last = None;
+            return (0, None);
         }
+        (self.update_failures.len(), self.update_failed_last)
     }
 
     /// Returns the nodes that should be used only as a last resort.
@@ -138,6 +141,8 @@ impl Observations {
             .map(|task| task.id)
             .collect();
         self.running.retain(|task, _| tasks.contains(task));
+        self.starting.retain(|task, _| tasks.contains(task));
+        self.passed.retain(|task, _| tasks.contains(task));
         self.ended.retain(|task, _| tasks.contains(task));
         self.restarts.retain(|name, _| slots.contains_key(name));
         self.rejections.retain(|name, _| slots.contains_key(name));

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use shoal_protocol::record::SlotName;
+use shoal_protocol::spec::guard::Guard;
 use shoal_protocol::spec::{
     Availability, GenericResources, ModeKind, OnNodeLoss, Reservations, RestartCondition,
     UpdateConfig, UpdateOrder,
@@ -18,6 +19,7 @@ use crate::scheduler::{Cluster, Node, Placer, Refusals, Request, TaskResources};
 mod colocation;
 mod false_alarm;
 mod global;
+mod guard;
 mod home;
 mod jobs;
 mod locality;
@@ -39,6 +41,8 @@ pub(super) struct Reconciler<'a, 'w> {
     request: Request<'a>,
     placer: Option<Placer>,
     policy: UpdateConfig,
+    /// Set if the service's updates are guarded.
+    guard: Option<Guard>,
     /// True if a task that has to move keeps running until its successor runs. Otherwise a slot never has two running
     /// tasks, except when the node of one of them is lost.
     starts_first: bool,
@@ -92,6 +96,10 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             policy.order = UpdateOrder::StopFirst;
         }
 
+        // The guard is a default for stateless services. It must not stop a program that is slow to convert its data.
+        let guard = desired.spec.guard();
+        let guard = guard.filter(|guard| input.guards && !(has_one_writer && guard.may_stop_first));
+
         Self {
             input,
             desired,
@@ -101,6 +109,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             request,
             placer: None,
             policy,
+            guard,
             starts_first,
             has_one_writer,
             prepares: input.prepares && !desired.spec.mode.is_job(),
@@ -276,6 +285,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         if state == TaskState::Running {
             self.observations.running.entry(task.id).or_insert(now);
         }
+        self.observe_candidate(task, state);
         if !state.is_terminal() || self.observations.ended.contains_key(&task.id) {
             return;
         }
@@ -292,7 +302,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         }
     }
 
-    /// Returns whether a task of the update in progress has ended within its monitor period.
+    /// Returns whether the end of a task counts as a failure of the update in progress.
     fn fails_the_update(&self, task: &SlotTask, state: TaskState) -> bool {
         let is_updating = self.input.progress.is_some_and(|progress| {
             progress.index == self.desired.update
@@ -301,17 +311,23 @@ impl<'a, 'w> Reconciler<'a, 'w> {
                     UpdateState::Updating | UpdateState::RollbackStarted
                 )
         });
-        let monitor = Duration::from_nanos(self.policy.monitor);
-        let ran_long = self
-            .observations
-            .running
-            .get(&task.id)
-            .is_some_and(|since| self.input.now.time.since(*since) >= monitor);
         // A one-off task that completed is not a failure: a rollback would make the old version do its work again.
         let is_done = state == TaskState::Complete
             && self.restart_policy().condition != RestartCondition::Any;
+        if !is_updating || !self.desired.is_updated(task) || is_done {
+            return false;
+        }
 
-        is_updating && self.desired.is_updated(task) && !ran_long && !is_done
+        // A crash counts until the update ends, unless the user has limited that to a monitor period.
+        let counts_late = self.guard.is_some()
+            || (state == TaskState::Failed && self.desired.spec.chosen_monitor().is_none());
+        if counts_late && !self.desired.rolled_back {
+            return true;
+        }
+
+        let monitor = Duration::from_nanos(self.policy.monitor);
+        let since = self.observations.running.get(&task.id);
+        since.is_none_or(|since| self.input.now.time.since(*since) < monitor)
     }
 
     fn reconcile_slot(&mut self, name: SlotName, slot: &mut Slot) {
@@ -402,8 +418,8 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         }
 
         let stops_first = is_held_back(&slot.tasks[position]) || self.stops_first(slot);
-        match self.place(name, slot, stops_first) {
-            Ok(placed) => {
+        match self.place_in_order(name, slot, stops_first) {
+            Ok((placed, stops_first)) => {
                 slot.tasks[position].node = Some(placed.node);
                 slot.tasks[position].generic = placed.generic;
                 slot.tasks[position].note.clear();
@@ -438,7 +454,11 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             self.reconcile_ended(name, slot, position, state);
             return;
         }
+        if self.reject_candidate(slot, position) {
+            return;
+        }
 
+        let task = &slot.tasks[position];
         let note = self.node_wait_note(task).unwrap_or_default();
         if task.note != note {
             slot.tasks[position].note = note;
@@ -468,7 +488,9 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             if self.desired.matches(task) {
                 self.observations.rejections.remove(&name);
             }
-            self.stop_predecessors(slot, position, |_, _| true);
+            if !self.withdraw_outdated(slot, position) {
+                self.retire_predecessors(slot, position);
+            }
         } else if state == Some(TaskState::Ready) && self.has_one_writer {
             // The task was placed start-first before the data were known, and its node now waits for the predecessor.
             self.stop_predecessors(slot, position, |_, _| true);
@@ -494,9 +516,15 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         if self.node_takes_no_tasks(name) {
             return;
         }
-        let (node, generic, note) = match self.place(name, slot, stops_first) {
-            Ok(placed) => (Some(placed.node), placed.generic, String::new()),
-            Err(note) => (None, GenericResources::default(), note),
+        let (node, generic, note, stops_first) = match self.place_in_order(name, slot, stops_first)
+        {
+            Ok((placed, stops_first)) => (
+                Some(placed.node),
+                placed.generic,
+                String::new(),
+                stops_first,
+            ),
+            Err(note) => (None, GenericResources::default(), note, stops_first),
         };
         let task = SlotTask {
             id: (self.ids)(),

@@ -8,6 +8,7 @@ use shoal_protocol::value::Slot;
 use shoal_protocol::{Level, Now, ServiceId, TaskId};
 
 use super::{Desired, Input, Observations, Plan, VolumeSharers, reconcile};
+use crate::guard;
 use crate::scheduler::Cluster;
 use crate::store::Store;
 
@@ -75,6 +76,7 @@ impl Stored<'_> {
         let slots = &slots;
         let report = &report;
         let sharers = &VolumeSharers::find(service, store, cluster);
+        let verdicts = guard::verdicts(service, store);
         let input = Input {
             service,
             desired,
@@ -85,6 +87,8 @@ impl Stored<'_> {
             prepares,
             waits_for_data,
             remembers_homes: store.level() >= Level::REMEMBERED_DATA,
+            guards: store.level() >= Level::GUARDED_UPDATES,
+            verdicts: verdicts.as_ref(),
             sharers,
             now,
         };

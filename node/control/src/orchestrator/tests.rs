@@ -13,6 +13,7 @@ use crate::scheduler::{Node, Usage};
 
 mod data_policy;
 mod flaky_nodes;
+mod guarded;
 mod homes;
 mod jobs;
 mod locality;
@@ -44,6 +45,7 @@ struct World {
     prepares: bool,
     waits_for_data: bool,
     sharers: VolumeSharers,
+    verdicts: Option<Verdicts>,
     /// Images that no node can get.
     missing: BTreeSet<&'static str>,
     /// A node that can get no image any more.
@@ -80,6 +82,7 @@ impl World {
             prepares: true,
             waits_for_data: false,
             sharers: VolumeSharers::default(),
+            verdicts: None,
             missing: BTreeSet::new(),
             cut_off: None,
             told: Vec::new(),
@@ -144,6 +147,8 @@ impl World {
             prepares: self.prepares,
             waits_for_data: self.waits_for_data,
             remembers_homes: true,
+            guards: true,
+            verdicts: self.verdicts.as_ref(),
             sharers: &self.sharers,
             now: self.now,
         };

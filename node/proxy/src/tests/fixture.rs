@@ -51,6 +51,7 @@ pub(super) fn route(tasks: &[u128]) -> Route {
             name: format!("web.{task}").into(),
             local: false,
             suspect: false,
+            rollout: Default::default(),
         }
     };
     let backends = tasks.iter().map(backend).collect();

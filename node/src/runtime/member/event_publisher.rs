@@ -11,6 +11,8 @@ use shoal_api::snapshot::NodeState;
 use shoal_control::core::{ChangeFeed, Control};
 use shoal_control::task::plan::container_plan;
 use shoal_control::task::{Assignment, NodeIdentity, ServiceAnnotations};
+use shoal_protocol::docker_api::FileBody;
+use shoal_protocol::labels::table;
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::object::ObjectHead;
 use shoal_protocol::spec::{Availability, ModeKind, TaskTemplate};
@@ -79,7 +81,10 @@ impl Object {
         match self {
             Self::Node(node) => node_facts(control, node),
             Self::Service(service) => service_facts(control, service),
-            Self::Other(kind, id) => control.store().object(kind, id).map(object_facts),
+            Self::Other(kind, id) => {
+                let object = control.store().object(kind, id)?;
+                (!is_deployment_lock(object)).then(|| object_facts(object))
+            }
         }
     }
 }
@@ -246,6 +251,12 @@ fn service_facts(control: &Control, service: ServiceId) -> Option<ObjectState> {
         updated,
         tracked,
     })
+}
+
+/// Returns true for the config by which a client locks a stack. It is renewed every few seconds, and gives no events.
+fn is_deployment_lock(object: &ObjectHead) -> bool {
+    let spec = serde_json::from_str::<FileBody>(&object.spec);
+    spec.is_ok_and(|spec| spec.labels.contains_key(table::LOCKED_BY.name))
 }
 
 fn object_facts(object: &ObjectHead) -> ObjectState {

@@ -20,6 +20,7 @@ impl Control {
             if let Key::Cluster
             | Key::LEVEL
             | Key::Node(_)
+            | Key::NodeStatus(_)
             | Key::Object(..)
             | Key::Other { tag: TLS_TAG, .. } = *key
             {

@@ -77,6 +77,9 @@ impl LocalStatus {
         if level < Level::MOUNTED_DATA {
             status.oversized_copies.clear();
         }
+        if level < Level::GUARDED_UPDATES {
+            status.verdicts.clear();
+        }
         if level >= Level::FITNESS {
             status.impairment = self.fitness.impairment().cloned();
         }

@@ -62,7 +62,7 @@ impl Traffic {
         self.is_overlay_stale = true;
     }
 
-    /// Notes that certificates, the cluster's settings or the labels of nodes have changed.
+    /// Notes that certificates, the cluster's settings, or the labels or verdicts of nodes have changed.
     pub(crate) fn mark_http_stale(&mut self) {
         self.is_http_stale = true;
     }

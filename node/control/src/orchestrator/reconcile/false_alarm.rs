@@ -58,12 +58,11 @@ impl Reconciler<'_, '_> {
             "cancelling a replacement, as the original task serves again"
         );
         let state = self.state(&slot.tasks[position]);
-        self.shut_down(
-            slot,
-            position,
-            state,
-            "cancelled: the original task serves again",
-        );
+        let note = match state {
+            Some(TaskState::Failed) => self.error_of(&slot.tasks[position]),
+            _ => "cancelled: the original task serves again".to_owned(),
+        };
+        self.shut_down(slot, position, state, &note);
         reinstate(slot, original);
         self.needs_another_round = true;
         true

@@ -147,14 +147,35 @@ impl Reconciler<'_, '_> {
         }
     }
 
-    /// Chooses the node for the next task of a slot, or returns the reason why the task has to wait. In stop-first
-    /// order the next task may reuse the resources of the running one.
-    pub(super) fn place(
+    /// Returns whether a task stops first if its successor fits nowhere beside it.
+    pub(super) fn may_stop_first(&self) -> bool {
+        self.prepares && self.guard.is_some_and(|guard| guard.may_stop_first)
+    }
+
+    /// Places the next task of a slot, in stop-first order if only that fits and is allowed. Returns whether its
+    /// predecessor has to stop first.
+    pub(super) fn place_in_order(
         &mut self,
         name: SlotName,
         slot: &Slot,
         stops_first: bool,
-    ) -> Result<Placed, String> {
+    ) -> Result<(Placed, bool), String> {
+        let refusal = match self.place(name, slot, stops_first) {
+            Ok(placed) => return Ok((placed, stops_first)),
+            Err(refusal) => refusal,
+        };
+        if stops_first || !self.may_stop_first() {
+            return Err(refusal);
+        }
+
+        let placed = self.place(name, slot, true)?;
+        tracing::info!(slot = %name, refusal, "stopping a task first, as its successor does not fit beside it");
+        Ok((placed, true))
+    }
+
+    /// Chooses the node for the next task of a slot, or returns the reason why the task has to wait. In stop-first
+    /// order the next task may reuse the resources of the running one.
+    fn place(&mut self, name: SlotName, slot: &Slot, stops_first: bool) -> Result<Placed, String> {
         let placed = self.choose(name, slot, stops_first)?;
 
         // If an old task of the slot is still stopping on that node, the next task is held back until it has ended.

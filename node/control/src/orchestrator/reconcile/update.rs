@@ -26,7 +26,7 @@ impl Reconciler<'_, '_> {
         if phases.iter().any(|(_, phase)| *phase == Phase::Unplaced) {
             self.mark_irreplaceable_tasks(&mut phases);
         }
-        let refusal = self.refusal(&phases);
+        let refusal = self.refusal(&phases).or_else(|| self.pending_proof());
         let (failures, failed) = self.observations.update_failures(self.desired.update);
         let failed = failed.map(|id| (id, self.error_of_task(id)));
         let step = updater::step(&updater::Input {
@@ -59,17 +59,19 @@ impl Reconciler<'_, '_> {
         }
         if let Some(progress) = step.progress {
             self.progress = progress;
+            // A rollback that finds all old tasks in place is complete as it begins.
+            self.needs_another_round |= self.desired.rolled_back;
         }
     }
 
+    /// Returns why a task has failed. The note of one that was ended for its failure outlasts its node's report.
     fn error_of_task(&self, id: TaskId) -> String {
-        let task = self
-            .input
-            .slots
-            .values()
-            .flat_map(|slot| &slot.tasks)
-            .find(|task| task.id == id);
-        task.map(|task| self.error_of(task)).unwrap_or_default()
+        let mut tasks = self.slots.values().flat_map(|slot| &slot.tasks);
+        match tasks.find(|task| task.id == id) {
+            Some(task) if !should_run(task) && !task.note.is_empty() => task.note.clone(),
+            Some(task) => self.error_of(task),
+            None => String::new(),
+        }
     }
 
     fn phase(&self, name: SlotName, slot: &Slot) -> Phase {
@@ -110,6 +112,7 @@ impl Reconciler<'_, '_> {
             Some(state) if state.is_terminal() && slot::is_held_back(task) => Phase::Unplaced,
             Some(state) if self.is_on_trial(name, slot, position, state) => Phase::Replacing,
             Some(state) if state.is_terminal() => Phase::Settled,
+            Some(TaskState::Running) if self.is_being_proved(slot, task) => Phase::Replacing,
             Some(TaskState::Running) => {
                 let since = self
                     .observations
@@ -216,7 +219,7 @@ impl Reconciler<'_, '_> {
             ports: &task.ports,
             generic: &task.generic,
         };
-        if self.policy.order == UpdateOrder::StartFirst {
+        if self.policy.order == UpdateOrder::StartFirst && !self.may_stop_first() {
             return self.request.refusal(node, self.cluster).is_none();
         }
         self.cluster.vacate(node, self.input.service, resources);

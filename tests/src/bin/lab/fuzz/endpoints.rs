@@ -240,6 +240,9 @@ pub const ENDPOINTS: &[Endpoint] = &[
     },
     node("GET", "/shoal/routes", |_| plain(NO_NAMES)),
     node("GET", "/shoal/routes/ca", |_| plain(NO_NAMES)),
+    node("POST", "/shoal/routes/check", |_| {
+        body(NO_NAMES, json!({"Host": "a.test", "Path": ""}))
+    }),
     node("POST", "/shoal/routes/renew", |_| {
         body(NO_NAMES, json!({"Host": "a.test", "NewRoot": true}))
     }),

@@ -1,0 +1,47 @@
+//! The facts of a guarded update that both the orchestrator and the table of routes need: whether one is in progress,
+//! and what front doors have found out about its tasks.
+
+use std::collections::BTreeMap;
+
+use shoal_protocol::spec::ServiceSpec;
+use shoal_protocol::value::{UpdateState, Verdict};
+use shoal_protocol::{Level, ServiceId, TaskId};
+
+use crate::http::declared::{front_doors, routes_of};
+use crate::store::Store;
+
+/// The verdict on each task that has one.
+pub type Verdicts = BTreeMap<TaskId, Verdict>;
+
+/// Returns the verdicts on the new tasks of a service, or `None` unless they are being judged by their responses.
+pub fn verdicts(service: ServiceId, store: &Store) -> Option<Verdicts> {
+    let object = store.service(service)?;
+    let state = object.progress_of_update(store.progress(service))?.state;
+    let is_undecided = matches!(state, UpdateState::Updating | UpdateState::RollbackStarted);
+    if !is_undecided || object.rolled_back || !is_judged(store.service_spec(service)?, store) {
+        return None;
+    }
+
+    let front_doors = front_doors(store);
+    if front_doors.is_empty() {
+        return None;
+    }
+
+    let mut verdicts = Verdicts::new();
+    let statuses = front_doors
+        .into_iter()
+        .filter_map(|node| store.node_status(node));
+    for (task, verdict) in statuses.flat_map(|status| &status.verdicts) {
+        if verdicts.get(task).is_none_or(|known| known < verdict) {
+            verdicts.insert(*task, verdict.clone());
+        }
+    }
+    Some(verdicts)
+}
+
+/// Returns whether the updates of a service are judged by its responses.
+fn is_judged(spec: &ServiceSpec, store: &Store) -> bool {
+    store.level() >= Level::GUARDED_UPDATES
+        && spec.guard().is_some()
+        && !routes_of(spec, store).is_empty()
+}

@@ -1,0 +1,234 @@
+//! Guarded updates: keeps an old task until its successor has proved itself, and fails a successor that does not.
+//!
+//! A task has proved itself once a front door has let it pass, and any task of its version has run for the canary
+//! period. Front doors judge responses; only the time limits are decided here.
+
+use std::time::Duration;
+
+use shoal_protocol::docker_api::TaskBlocker;
+use shoal_protocol::spec::guard::{Guard, START_TIMEOUT};
+use shoal_protocol::value::{Slot, SlotTask, UpdateState, Verdict};
+use shoal_protocol::{TaskState, Time};
+
+use super::Reconciler;
+use crate::findings::one_line;
+use crate::orchestrator::slot::{current_positions, reinstate};
+
+/// Time for which the last old task stays after its successor has taken the visitors. Pages that it has just served
+/// still get their assets from it.
+const ASSET_GRACE: Duration = Duration::from_secs(5);
+
+impl Reconciler<'_, '_> {
+    /// Returns the guard and the state of an update that is in progress, or has failed and awaits its rollback.
+    fn guarded_update(&self) -> Option<(Guard, UpdateState)> {
+        let progress = self.progress.as_ref()?;
+        let is_undecided = matches!(
+            progress.state,
+            UpdateState::Updating | UpdateState::RollbackStarted
+        );
+        let is_current = progress.index == self.desired.update && !self.desired.rolled_back;
+        (is_undecided && is_current).then_some((self.guard?, progress.state))
+    }
+
+    fn verdict(&self, task: &SlotTask) -> Option<&Verdict> {
+        self.input.verdicts?.get(&task.id)
+    }
+
+    /// Records when a new task has started and passed, and whether its version has outlasted the canary period.
+    pub(super) fn observe_candidate(&mut self, task: &SlotTask, state: TaskState) {
+        let Some((guard, _)) = self.guarded_update() else {
+            return;
+        };
+        if !self.desired.is_updated(task) {
+            return;
+        }
+
+        let now = self.input.now.time;
+        if state == TaskState::Starting {
+            self.observations.starting.entry(task.id).or_insert(now);
+        }
+        if state != TaskState::Running {
+            return;
+        }
+
+        let has_passed = match self.verdict(task) {
+            Some(verdict) => *verdict == Verdict::Passed,
+            None => self.input.verdicts.is_none() || self.is_overlooked(task, guard),
+        };
+        if has_passed {
+            self.observations.passed.entry(task.id).or_insert(now);
+        }
+        if let Some(passed) = self.observations.passed.get(&task.id) {
+            let end = *passed + guard.canary_period;
+            if self.has_come(end) {
+                self.observations.proven_update = self.desired.update;
+            }
+        }
+    }
+
+    /// Returns whether a task of a proven version has waited in vain for a verdict, as in a service with more tasks than
+    /// a front door reports on.
+    fn is_overlooked(&self, task: &SlotTask, guard: Guard) -> bool {
+        let since = self.observations.running.get(&task.id);
+        self.observations.proven_update == self.desired.update
+            && since.is_some_and(|since| self.input.now.time.since(*since) >= guard.start_timeout)
+    }
+
+    /// Returns whether a time has come. If it has not, schedules a plan for then.
+    fn has_come(&mut self, time: Time) -> bool {
+        let has_come = time <= self.input.now.time;
+        if !has_come {
+            self.wake_at(time);
+        }
+        has_come
+    }
+
+    /// Returns whether a running task is of a guarded update, and has yet to prove itself.
+    pub(super) fn is_unproven(&self, task: &SlotTask) -> bool {
+        let Some((_, state)) = self.guarded_update() else {
+            return false;
+        };
+        let (failures, _) = self.observations.update_failures(self.desired.update);
+        let is_proven = state == UpdateState::Updating
+            && !self.policy.is_exceeded_by(failures, self.input.slots.len())
+            && self.observations.proven_update == self.desired.update
+            && self.observations.passed.contains_key(&task.id);
+        self.desired.is_updated(task) && !is_proven
+    }
+
+    /// Returns whether a slot keeps a guarded update from continuing, although its newest task runs.
+    pub(super) fn is_being_proved(&self, slot: &Slot, task: &SlotTask) -> bool {
+        self.is_unproven(task) || (self.guarded_update().is_some() && slot.current().count() > 1)
+    }
+
+    /// Returns what the first unproven task waits for, for the message of the update.
+    pub(super) fn pending_proof(&self) -> Option<String> {
+        let (guard, _) = self.guarded_update()?;
+        let mut tasks = self.slots.values().flat_map(Slot::current);
+        let task = tasks.find(|task| self.serves(task) && self.is_unproven(task))?;
+
+        Some(match self.verdict(task) {
+            Some(Verdict::Waiting(cause)) => {
+                format!("waiting for a good response: {}", one_line(cause))
+            }
+            _ if self.observations.passed.contains_key(&task.id) => {
+                format!(
+                    "watching the new version for {} s",
+                    guard.canary_period.as_secs()
+                )
+            }
+            _ => "waiting for a good response".to_owned(),
+        })
+    }
+
+    /// Stops the tasks before the running one at `position`, except an old task that is still needed.
+    pub(super) fn retire_predecessors(&mut self, slot: &mut Slot, position: usize) {
+        let task = &slot.tasks[position];
+        let is_needed =
+            slot.current().count() > 1 && (self.is_unproven(task) || self.keeps_assets(task));
+        self.stop_predecessors(slot, position, |reconciler, older| {
+            !is_needed || !reconciler.serves(older) || reconciler.desired.is_updated(older)
+        });
+    }
+
+    /// Returns whether the predecessor of a task is the last of its version, and pages may still need its assets.
+    fn keeps_assets(&mut self, task: &SlotTask) -> bool {
+        let Some(&passed) = self.observations.passed.get(&task.id) else {
+            return false;
+        };
+        let is_last = !self
+            .slots
+            .values()
+            .flat_map(Slot::current)
+            .any(|other| self.serves(other) && !self.desired.is_updated(other));
+        self.input.verdicts.is_some() && is_last && !self.has_come(passed + ASSET_GRACE)
+    }
+
+    /// Ends the new task at `position` if it has failed its guarded update. Returns whether it has.
+    pub(super) fn reject_candidate(&mut self, slot: &mut Slot, position: usize) -> bool {
+        let Some(cause) = self.candidate_failure(&slot.tasks[position]) else {
+            return false;
+        };
+
+        let task = &slot.tasks[position];
+        tracing::info!(task = %task.id.short(), cause, "a new task has failed its update");
+        self.observations
+            .note_update_failure(self.desired.update, task.id);
+        self.withdraw(slot, position, &cause);
+        true
+    }
+
+    fn candidate_failure(&mut self, task: &SlotTask) -> Option<String> {
+        let (guard, _) = self.guarded_update()?;
+        if !self.desired.is_updated(task) || self.is_abandoned(task) {
+            return None;
+        }
+        if let Some(Verdict::Failed(cause)) = self.verdict(task) {
+            return Some(one_line(cause));
+        }
+
+        let (since, cause) = match self.state(task)? {
+            TaskState::Starting => self.wait_for_port(task)?,
+            TaskState::Running => self.wait_for_verdict(task)?,
+            _ => return None,
+        };
+        let seconds = guard.start_timeout.as_secs();
+        self.has_come(since + guard.start_timeout).then(|| {
+            format!(
+                "not ready after {seconds} s: {cause} (the label {START_TIMEOUT} allows more time)"
+            )
+        })
+    }
+
+    /// Returns since when a task is expected to listen, and what it does instead. A task with a health check is left to
+    /// that.
+    fn wait_for_port(&self, task: &SlotTask) -> Option<(Time, String)> {
+        let error = self.error_of(task);
+        if TaskBlocker::parse(&error) != Some(TaskBlocker::NotListening) {
+            return None;
+        }
+        let since = *self.observations.starting.get(&task.id)?;
+        Some((since, format!("it {}", one_line(&error))))
+    }
+
+    /// Returns since when a task is expected to respond well, and what it does instead.
+    fn wait_for_verdict(&self, task: &SlotTask) -> Option<(Time, String)> {
+        if self.observations.passed.contains_key(&task.id) {
+            return None;
+        }
+
+        let cause = match self.verdict(task) {
+            Some(Verdict::Waiting(cause)) => one_line(cause),
+            Some(_) | None => "no front door has checked it; see 'shoal route ls'".to_owned(),
+        };
+        Some((*self.observations.running.get(&task.id)?, cause))
+    }
+
+    /// Ends the task at `position` if its version is no longer wanted and its predecessor still serves, as after a
+    /// rollback. Returns whether it did.
+    pub(super) fn withdraw_outdated(&mut self, slot: &mut Slot, position: usize) -> bool {
+        if self.mode.is_job() || self.desired.matches(&slot.tasks[position]) {
+            return false;
+        }
+
+        // Without a guard, a task that runs is as good as the one before it, unless that has the wanted version.
+        let older = &slot.tasks[position + 1..];
+        let has_better = older
+            .iter()
+            .any(|task| self.serves(task) && (self.guard.is_some() || self.desired.matches(task)));
+        if has_better {
+            self.withdraw(slot, position, "");
+        }
+        has_better
+    }
+
+    /// Ends the task at `position`, and gives the slot back to its predecessor.
+    fn withdraw(&mut self, slot: &mut Slot, position: usize, note: &str) {
+        let state = self.state(&slot.tasks[position]);
+        self.shut_down(slot, position, state, note);
+        if let Some(&older) = current_positions(slot, position).first() {
+            reinstate(slot, older);
+        }
+        self.needs_another_round = true;
+    }
+}

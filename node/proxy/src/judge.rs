@@ -1,0 +1,282 @@
+//! Judges a new task by comparing its responses with those of the old version. Pure.
+//!
+//! Only a difference counts. A database that is down, or a URL that has always been broken, fails both versions alike.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::responses::{Outcome, Sample, Tally, Visit};
+
+/// Time after which a request of an update counts as failed, although its response may still come.
+pub(crate) const SLOW_RESPONSE: Duration = Duration::from_secs(5);
+
+/// Time for which a task has to respond worse than the old version before it fails.
+const WORSE_FOR: Duration = Duration::from_secs(10);
+
+/// Number of probes in a row that have to agree, unless the task responds well.
+const PROBES_MIN: u32 = 3;
+
+/// Number of requests that each version must have had before visitors decide.
+const REQUESTS_MIN: u64 = 5;
+
+/// Failures count if they concern this many clients, or this many paths.
+const CLIENTS_MIN: usize = 2;
+const PATHS_MIN: usize = 3;
+
+/// Upper bound on the failed visits that are kept to count their clients and paths.
+const FAILED_VISITS_MAX: usize = 64;
+
+/// The verdict on a new task. Of those on the ports of one task, the greatest counts.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Verdict {
+    /// It responds no worse than the old version.
+    Passed,
+    /// It has not responded well yet, for this reason.
+    Waiting(String),
+    /// It keeps responding worse, in this way.
+    Failed(String),
+}
+
+/// The evidence on one task.
+#[derive(Debug)]
+pub(crate) struct Judge {
+    verdict: Option<Verdict>,
+    /// True if the site failed before the task came. This stands in for the old version if no task of that is left.
+    was_site_failing: bool,
+    /// The number of probes in a row that both versions have failed.
+    shared_failures: u32,
+    /// The time of the first, and the number, of the probes in a row that only this task has failed.
+    own_failures: Option<(Instant, u32)>,
+    doubt: Option<Doubt>,
+}
+
+/// The visits since the task began to fail nearly all of them.
+#[derive(Debug)]
+struct Doubt {
+    since: Instant,
+    own: Tally,
+    old: Tally,
+    failed_visits: BTreeSet<Visit>,
+}
+
+impl Judge {
+    pub(crate) fn new(was_site_failing: bool) -> Self {
+        Self {
+            verdict: None,
+            was_site_failing,
+            shared_failures: 0,
+            own_failures: None,
+            doubt: None,
+        }
+    }
+
+    pub(crate) fn verdict(&self) -> Option<&Verdict> {
+        self.verdict.as_ref()
+    }
+
+    /// Returns true while the old version needs visitors to be compared by.
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        self.doubt.is_some()
+    }
+
+    /// Takes the outcome of a probe of `path`. `old` is that of the same probe of an old task; `None` if there is none.
+    pub(crate) fn on_probe(
+        &mut self,
+        path: &str,
+        own: Outcome,
+        old: Option<Outcome>,
+        now: Instant,
+    ) {
+        let has_passed = self.verdict == Some(Verdict::Passed);
+        let is_worse = match old {
+            Some(old) => own.severity() > old.severity(),
+            None if has_passed || self.was_site_failing => false,
+            None => own.is_failure(),
+        };
+
+        if !is_worse {
+            self.own_failures = None;
+            self.shared_failures += 1;
+            if !own.is_failure() || self.shared_failures >= PROBES_MIN {
+                self.verdict = Some(Verdict::Passed);
+            }
+            return;
+        }
+
+        self.shared_failures = 0;
+        let (since, count) = self.own_failures.get_or_insert((now, 0));
+        *count += 1;
+        let cause = match old {
+            Some(old) => format!("GET {path} gets {own}, and {old} from the old version"),
+            None => format!("GET {path} gets {own}"),
+        };
+
+        // A task that may be starting gets no visitors yet, so it has until the update's time limit.
+        let is_lasting = *count >= PROBES_MIN && now - *since >= WORSE_FOR;
+        if is_lasting && (has_passed || !own.may_be_starting()) {
+            self.verdict = Some(Verdict::Failed(cause));
+        } else if !has_passed {
+            self.verdict = Some(Verdict::Waiting(cause));
+        }
+    }
+
+    /// Takes the task's visits since the last call, and the requests of the old tasks in that time.
+    pub(crate) fn on_visits(&mut self, sample: Sample, old: Tally, now: Instant) {
+        let doubt = match &mut self.doubt {
+            Some(doubt) => {
+                doubt.old.served += old.served;
+                doubt.old.failed += old.failed;
+                doubt
+            }
+            None if sample.failed.is_empty() => return,
+            // The old tasks may have served their requests just before a dependency failed, so those do not count.
+            None => self.doubt.insert(Doubt::new(now)),
+        };
+
+        doubt.own.served += sample.served.len() as u64;
+        doubt.own.failed += sample.failed.len() as u64;
+        if doubt.failed_visits.len() < FAILED_VISITS_MAX {
+            doubt.failed_visits.extend(sample.failed);
+        }
+
+        if !is_nearly_all(doubt.own.failed, doubt.own)
+            || !is_nearly_all(doubt.old.served, doubt.old)
+        {
+            self.doubt = None;
+        } else if let Some(outcome) = sample.last_failure
+            && doubt.is_conclusive(now)
+        {
+            self.verdict = Some(Verdict::Failed(format!(
+                "nearly all of its visitors get {outcome}, while the old version serves them"
+            )));
+        }
+    }
+}
+
+impl Doubt {
+    fn new(now: Instant) -> Self {
+        Self {
+            since: now,
+            own: Tally::default(),
+            old: Tally::default(),
+            failed_visits: BTreeSet::new(),
+        }
+    }
+
+    fn is_conclusive(&self, now: Instant) -> bool {
+        let clients: BTreeSet<_> = self.failed_visits.iter().map(|it| it.client).collect();
+        let paths: BTreeSet<_> = self.failed_visits.iter().map(|it| it.path).collect();
+
+        now - self.since >= WORSE_FOR
+            && self.own.failed >= REQUESTS_MIN
+            && self.old.served >= REQUESTS_MIN
+            && (clients.len() >= CLIENTS_MIN || paths.len() >= PATHS_MIN)
+    }
+}
+
+/// Returns whether `part` is at least four fifths of all requests.
+fn is_nearly_all(part: u64, all: Tally) -> bool {
+    5 * part >= 4 * (all.served + all.failed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::error::Error;
+
+    const OK: Outcome = Outcome::Status(200);
+    const ERROR: Outcome = Outcome::Status(500);
+    const BUSY: Outcome = Outcome::Status(503);
+    const HUNG: Outcome = Outcome::Silent(Error::ResponseTimeout);
+
+    /// Returns the kind of verdict after runs of probes, one a second.
+    fn after_probes(was_failing: bool, runs: &[(u32, Outcome, Option<Outcome>)]) -> &'static str {
+        let mut judge = Judge::new(was_failing);
+        let mut now = Instant::now();
+        for &(count, own, old) in runs {
+            for _ in 0..count {
+                judge.on_probe("/", own, old, now);
+                now += Duration::from_secs(1);
+            }
+        }
+
+        match judge.verdict() {
+            None => "none",
+            Some(Verdict::Passed) => "passed",
+            Some(Verdict::Waiting(_)) => "waiting",
+            Some(Verdict::Failed(_)) => "failed",
+        }
+    }
+
+    #[test]
+    fn probes_fail_a_task_only_for_what_the_old_version_does_better() {
+        let cases: [(&[_], &str); 12] = [
+            (&[(1, OK, None)], "passed"),
+            (&[(1, Outcome::Status(404), None)], "passed"),
+            (&[(10, ERROR, Some(OK))], "waiting"),
+            (&[(11, ERROR, Some(OK))], "failed"),
+            (&[(80, BUSY, Some(OK))], "waiting"),
+            (&[(80, HUNG, Some(OK)), (1, OK, None)], "passed"),
+            (&[(80, HUNG, Some(ERROR))], "waiting"),
+            (&[(1, OK, None), (11, HUNG, Some(OK))], "failed"),
+            // The database is down, goes down, or comes back.
+            (&[(2, ERROR, Some(ERROR))], "none"),
+            (&[(60, ERROR, Some(ERROR))], "passed"),
+            (&[(1, OK, None), (60, ERROR, None)], "passed"),
+            (
+                &[(9, ERROR, Some(ERROR)), (5, ERROR, Some(OK)), (1, OK, None)],
+                "passed",
+            ),
+        ];
+        for (runs, want) in cases {
+            assert_eq!(after_probes(false, runs), want, "{runs:?}");
+        }
+    }
+
+    #[test]
+    fn without_an_old_task_the_site_before_the_update_is_the_measure() {
+        assert_eq!(after_probes(false, &[(11, ERROR, None)]), "failed");
+        assert_eq!(after_probes(true, &[(11, ERROR, None)]), "passed");
+    }
+
+    /// Returns whether a task fails that has these visits, as client and path, in each of 30 seconds.
+    fn fails(served: &[(u8, &str)], failed: &[(u8, &str)], old: Tally) -> bool {
+        let visits = |all: &[(u8, &str)]| {
+            let visit = |&(client, path): &(u8, &str)| Visit::new([10, 0, 0, client].into(), path);
+            all.iter().map(visit).collect()
+        };
+
+        let mut judge = Judge::new(false);
+        let start = Instant::now();
+        for second in 0..30 {
+            let sample = Sample {
+                served: visits(served),
+                failed: visits(failed),
+                last_failure: Some(ERROR),
+            };
+            judge.on_visits(sample, old, start + Duration::from_secs(second));
+        }
+        matches!(judge.verdict(), Some(Verdict::Failed(_)))
+    }
+
+    #[test]
+    fn visitors_fail_a_task_unless_one_url_or_a_dependency_is_to_blame() {
+        let tally = |served, failed| Tally { served, failed };
+        let pages = [(1, "/a"), (1, "/b"), (1, "/c")];
+
+        assert!(fails(&[], &pages, tally(3, 0)));
+        assert!(fails(&[], &[(1, "/a"), (2, "/a")], tally(3, 0)));
+        assert!(
+            !fails(&[], &[(1, "/a")], tally(100, 0)),
+            "one client and URL"
+        );
+        assert!(!fails(&[], &pages, tally(1, 3)), "both versions fail");
+        assert!(!fails(&[], &pages, tally(0, 0)), "nothing to compare with");
+        assert!(
+            !fails(&[(2, "/"), (3, "/")], &pages, tally(3, 0)),
+            "others are served"
+        );
+    }
+}

@@ -1,0 +1,263 @@
+//! What a backend has answered to visitors: its recent server errors and, during an update, the evidence for a trial.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::net::IpAddr;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use shoal_balancer::client_key;
+use tokio::time::Instant;
+
+use crate::error::Error;
+
+/// Time after its last server error at which a backend without visitors no longer counts as failing.
+const ERRORS_EXPIRY: Duration = Duration::from_secs(120);
+
+/// Upper bound on the visits of each kind that a [`Sample`] keeps.
+const VISITS_MAX: usize = 64;
+
+/// What has become of a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    Status(u16),
+    Silent(Error),
+}
+
+impl Outcome {
+    pub(crate) fn is_failure(self) -> bool {
+        self.severity() > 0
+    }
+
+    pub(crate) fn severity(self) -> u8 {
+        match self {
+            Self::Status(..500) => 0,
+            Self::Status(_) => 1,
+            Self::Silent(_) => 2,
+        }
+    }
+
+    /// Returns true for the ways in which a server that is still starting fails.
+    pub(crate) fn may_be_starting(self) -> bool {
+        matches!(self, Self::Status(502..=504) | Self::Silent(_))
+    }
+}
+
+impl fmt::Display for Outcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Status(status) => write!(f, "status {status}"),
+            Self::Silent(error) => write!(f, "no response ({error})"),
+        }
+    }
+}
+
+/// Who has requested which path. Repeated requests are one visit, so that no client outweighs the others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Visit {
+    pub(crate) client: IpAddr,
+    /// A hash of the path.
+    pub(crate) path: u64,
+}
+
+impl Visit {
+    pub(crate) fn new(client: IpAddr, path: &str) -> Self {
+        let mut hasher = DefaultHasher::new();
+        path.hash(&mut hasher);
+        Self {
+            client: client_key(client),
+            path: hasher.finish(),
+        }
+    }
+}
+
+/// The visits that a backend has had since the last sample.
+#[derive(Debug, Default)]
+pub(crate) struct Sample {
+    pub(crate) served: BTreeSet<Visit>,
+    pub(crate) failed: BTreeSet<Visit>,
+    pub(crate) last_failure: Option<Outcome>,
+}
+
+/// Numbers of requests.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Tally {
+    pub(crate) served: u64,
+    pub(crate) failed: u64,
+}
+
+/// Which of the last 32 responses were failures. The highest set bit marks how many there have been.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct History(u64);
+
+impl Default for History {
+    fn default() -> Self {
+        Self(1)
+    }
+}
+
+impl History {
+    const FULL: u64 = 1 << 32;
+
+    /// Returns the history with one more response.
+    pub(crate) fn with(self, is_failure: bool) -> Self {
+        let bits = self.0 << 1 | u64::from(is_failure);
+        if bits < Self::FULL {
+            return Self(bits);
+        }
+        Self((bits % Self::FULL) | Self::FULL)
+    }
+
+    fn failures(self) -> u32 {
+        self.0.count_ones() - 1
+    }
+
+    pub(crate) fn is_mostly_failures(self) -> bool {
+        self.failures() >= 3 && 2 * self.failures() > self.0.ilog2() && !self.has_recovered()
+    }
+
+    /// Returns true if failures have become rare, or the last eight responses were good.
+    fn has_recovered(self) -> bool {
+        4 * self.failures() <= self.0.ilog2() || self.0.trailing_zeros() >= 8
+    }
+}
+
+/// The responses of one backend.
+pub(crate) struct Responses {
+    /// A [`History`]. Threads may overwrite each other's entries, which only thins it out.
+    history: AtomicU64,
+    state: Mutex<State>,
+}
+
+struct State {
+    failing_since: Option<Instant>,
+    /// The time and the status of the last server error.
+    last_error: (Instant, u16),
+    sample: Sample,
+    tally: Tally,
+}
+
+impl Responses {
+    pub(crate) fn new(now: Instant) -> Self {
+        Self {
+            history: AtomicU64::new(History::default().0),
+            state: Mutex::new(State {
+                failing_since: None,
+                last_error: (now, 0),
+                sample: Sample::default(),
+                tally: Tally::default(),
+            }),
+        }
+    }
+
+    /// Records the outcome of a request. Outside an update, a healthy backend costs no lock and no write.
+    pub(crate) fn record(&self, outcome: Outcome, visit: Option<Visit>) {
+        if let Outcome::Status(status) = outcome {
+            let before = History(self.history.load(Relaxed));
+            let after = before.with(outcome.is_failure());
+            if after != before {
+                self.history.store(after.0, Relaxed);
+            }
+            if outcome.is_failure() {
+                self.state.lock().last_error = (Instant::now(), status);
+            }
+        }
+
+        if let Some(visit) = visit {
+            self.state.lock().record_visit(outcome, visit);
+        }
+    }
+
+    /// Records that a request is still waiting for its response.
+    pub(crate) fn record_slow(&self, visit: Option<Visit>) {
+        self.record(Outcome::Silent(Error::ResponseTimeout), visit);
+    }
+
+    /// Returns the visits since the last call.
+    pub(crate) fn take_sample(&self) -> Sample {
+        std::mem::take(&mut self.state.lock().sample)
+    }
+
+    /// Returns the requests of all updates so far.
+    pub(crate) fn tally(&self) -> Tally {
+        self.state.lock().tally
+    }
+
+    /// Returns since which call most responses have been server errors, and the status of the last one.
+    pub(crate) fn server_errors(&self, now: Instant) -> Option<(Instant, u16)> {
+        let history = History(self.history.load(Relaxed));
+        let mut state = self.state.lock();
+        let (last_error, status) = state.last_error;
+
+        if history.has_recovered() || now - last_error >= ERRORS_EXPIRY {
+            state.failing_since = None;
+        } else if history.is_mostly_failures() {
+            state.failing_since.get_or_insert(now);
+        }
+        Some((state.failing_since?, status))
+    }
+}
+
+impl State {
+    fn record_visit(&mut self, outcome: Outcome, visit: Visit) {
+        let visits = if outcome.is_failure() {
+            self.tally.failed += 1;
+            self.sample.last_failure = Some(outcome);
+            &mut self.sample.failed
+        } else {
+            self.tally.served += 1;
+            &mut self.sample.served
+        };
+
+        if visits.len() < VISITS_MAX {
+            visits.insert(visit);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn record(responses: &Responses, status: u16, count: usize) {
+        for _ in 0..count {
+            responses.record(Outcome::Status(status), None);
+        }
+    }
+
+    #[test]
+    fn a_backend_fails_from_a_majority_of_server_errors_until_it_recovers() {
+        let now = Instant::now();
+        let responses = Responses::new(now);
+        record(&responses, 404, 1000);
+        record(&responses, 500, 16);
+        assert_eq!(responses.server_errors(now), None);
+
+        record(&responses, 503, 1);
+        assert_eq!(responses.server_errors(now), Some((now, 503)));
+
+        record(&responses, 200, 7);
+        let later = now + Duration::from_secs(9);
+        assert_eq!(responses.server_errors(later), Some((now, 503)));
+        record(&responses, 200, 1);
+        assert_eq!(responses.server_errors(later), None);
+    }
+
+    #[test]
+    fn a_quiet_backend_fails_after_three_errors_and_not_forever() {
+        let now = Instant::now();
+        let responses = Responses::new(now);
+        record(&responses, 500, 2);
+        assert_eq!(responses.server_errors(now), None);
+
+        record(&responses, 500, 1);
+        assert!(responses.server_errors(now).is_some());
+        assert_eq!(
+            responses.server_errors(Instant::now() + ERRORS_EXPIRY),
+            None
+        );
+    }
+}

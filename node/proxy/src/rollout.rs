@@ -1,0 +1,91 @@
+//! While two versions of a service run, repeats a request that one of them cannot serve on the other.
+//!
+//! A page names the assets of its own version, which the other one lacks. The same rule spares visitors the server errors
+//! of a bad version. It needs no cookie, so it also works behind a cache, and for requests from another origin.
+
+use std::sync::Arc;
+
+use hyper::body::Incoming;
+use hyper::{Request, Response, StatusCode};
+use tokio::time::{Instant, timeout};
+use tracing::debug;
+
+use crate::balancer::{self, Selected};
+use crate::connect::{self, Checkout, Forwarded};
+use crate::judge::SLOW_RESPONSE;
+use crate::pool::UNREPEATABLE_IDLE_MAX;
+use crate::request_body::RequestBody;
+use crate::responses::{Outcome, Visit};
+use crate::router::ActiveRoute;
+use crate::target;
+use crate::worker::Worker;
+
+/// Returns `first`, unless it is a miss and another version serves `request`, which must be repeatable.
+pub(crate) async fn improve(
+    worker: &Worker,
+    route: &Arc<ActiveRoute>,
+    first: Forwarded,
+    request: Request<RequestBody>,
+    visit: Option<Visit>,
+) -> Forwarded {
+    if !is_miss(first.response.status()) {
+        return first;
+    }
+    let Some(other) = other_version(worker, route, &first.checkout.backend) else {
+        return first;
+    };
+
+    debug!(task = %other.name, status = %first.response.status(), "repeating a request on another version");
+    let backend = Arc::clone(&other);
+    let Ok(sent) = timeout(SLOW_RESPONSE, send(worker, other, request)).await else {
+        backend.responses.record_slow(visit);
+        return first;
+    };
+    let Some((response, checkout)) = sent else {
+        return first;
+    };
+
+    let status = response.status();
+    backend
+        .responses
+        .record(Outcome::Status(status.as_u16()), visit);
+    if is_miss(status) {
+        return first;
+    }
+    Forwarded {
+        response,
+        checkout,
+        chosen: first.chosen,
+    }
+}
+
+fn is_miss(status: StatusCode) -> bool {
+    status == StatusCode::NOT_FOUND || status.is_server_error()
+}
+
+fn other_version(worker: &Worker, route: &ActiveRoute, first: &Selected) -> Option<Selected> {
+    let version = first.rollout().version;
+    let mut others = route.upstreams.clone();
+    others.retain(|other| other.rollout().version != version && !other.is_suspect());
+    balancer::choose(&others, &[], &mut *worker.rng.lock(), Instant::now())
+}
+
+async fn send(
+    worker: &Worker,
+    backend: Selected,
+    mut request: Request<RequestBody>,
+) -> Option<(Response<Incoming>, Checkout)> {
+    target::set_form(&mut request, backend.protocol).ok()?;
+    // The backend may have closed an idle connection, and there is no further attempt.
+    let (backend, connection) = connect::attempt(worker, backend, UNREPEATABLE_IDLE_MAX).await;
+
+    let mut connection = connection.ok()?;
+    let response = connection.send(request).await.ok()?;
+    Some((
+        response,
+        Checkout {
+            backend,
+            connection,
+        },
+    ))
+}

@@ -1,0 +1,213 @@
+//! Runs the trial of each new task of a guarded update: probes it, and passes the evidence to its [`Judge`].
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::Method;
+use parking_lot::Mutex;
+use rustls::pki_types::ServerName;
+use shoal_balancer::{Role, Scrutiny};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+use tracing::info;
+
+use crate::balancer::{Upstream, UpstreamKey};
+use crate::error::Error;
+use crate::judge::{Judge, SLOW_RESPONSE, Verdict};
+use crate::probe;
+use crate::responses::{Outcome, Tally};
+use crate::router::{ActiveRoute, Router};
+use crate::table::{Endpoint, Route};
+use crate::worker::{Shared, Worker};
+
+/// Time for which a doubt about a task brings the old tasks back from reserve. It outlasts the longest round.
+const RECALL_TIME: Duration = SLOW_RESPONSE.saturating_mul(3);
+
+/// The trials in progress.
+#[derive(Default)]
+pub(crate) struct Trials(HashMap<UpstreamKey, Handle>);
+
+struct Handle {
+    backend: Arc<Upstream>,
+    started: Instant,
+    verdict: Arc<Mutex<Option<Verdict>>>,
+    _task: AbortOnDropHandle<()>,
+}
+
+impl Trials {
+    /// Starts and ends trials, so that there is one for each backend that the table has on trial.
+    pub(crate) fn follow(&mut self, router: &Router, worker: &Worker) {
+        self.0.retain(|key, _| router.trials.contains_key(key));
+
+        for (key, route) in &router.trials {
+            if self.0.contains_key(key) {
+                continue;
+            }
+
+            let trial = Trial {
+                shared: worker.shared.clone(),
+                backend: router.upstreams[key].clone(),
+                judge: Judge::new(route.metrics.is_failing()),
+                verdict: Arc::default(),
+                old_tallies: BTreeMap::new(),
+                rounds: 0,
+            };
+            let handle = Handle {
+                backend: trial.backend.clone(),
+                started: Instant::now(),
+                verdict: trial.verdict.clone(),
+                _task: AbortOnDropHandle::new(worker.runtime.spawn(trial.run())),
+            };
+            self.0.insert(key.clone(), handle);
+        }
+    }
+
+    /// Returns the verdict on each task: failures first, and then those of the youngest trials.
+    pub(crate) fn verdicts(&self) -> Vec<(u128, Verdict)> {
+        let mut by_task: BTreeMap<u128, (Verdict, Instant)> = BTreeMap::new();
+        for handle in self.0.values() {
+            let Some(verdict) = handle.verdict.lock().clone() else {
+                continue;
+            };
+            if verdict == Verdict::Passed && self.has_undecided_port(handle.backend.endpoint.task) {
+                continue;
+            }
+
+            let found = (verdict, handle.started);
+            let known = by_task
+                .entry(handle.backend.endpoint.task)
+                .or_insert_with(|| found.clone());
+            *known = found.max(known.clone());
+        }
+
+        let mut verdicts = Vec::from_iter(by_task);
+        verdicts.sort_by_key(|(_, found)| Reverse(found.clone()));
+        verdicts
+            .into_iter()
+            .map(|(task, (verdict, _))| (task, verdict))
+            .collect()
+    }
+
+    fn has_undecided_port(&self, task: u128) -> bool {
+        let mut handles = self.0.values();
+        handles.any(|it| it.backend.endpoint.task == task && it.verdict.lock().is_none())
+    }
+}
+
+struct Trial {
+    shared: Arc<Shared>,
+    backend: Arc<Upstream>,
+    judge: Judge,
+    /// The judge's verdict, for the owner of the proxy.
+    verdict: Arc<Mutex<Option<Verdict>>>,
+    /// The tallies of the old tasks in the last round.
+    old_tallies: BTreeMap<Endpoint, Tally>,
+    rounds: usize,
+}
+
+impl Trial {
+    async fn run(mut self) {
+        while !matches!(self.judge.verdict(), Some(Verdict::Failed(_))) {
+            let route = self
+                .shared
+                .router
+                .borrow()
+                .trials
+                .get(&self.backend.key())
+                .cloned();
+            let Some(route) = route else { return };
+
+            if self.backend.rollout().scrutiny == Scrutiny::Probed {
+                self.probe(&route).await;
+            }
+            self.weigh_visits(&route);
+            self.publish();
+            sleep(self.shared.limits.probe_interval).await;
+        }
+    }
+
+    /// Probes the task and, if that fails, the old tasks in turn.
+    async fn probe(&mut self, route: &ActiveRoute) {
+        let own = get_root(&self.shared, &route.config, &self.backend).await;
+
+        let old_backends = Vec::from_iter(route.old_backends());
+        let mut old = None;
+        if own.is_failure() && !old_backends.is_empty() {
+            self.rounds += 1;
+            let backend = old_backends[self.rounds % old_backends.len()];
+            old = Some(get_root(&self.shared, &route.config, backend).await);
+        }
+
+        // The silence of a node says nothing about the version.
+        if !self.backend.is_suspect() {
+            let path = format!("{}/", route.config.path);
+            self.judge.on_probe(&path, own, old, Instant::now());
+        }
+    }
+
+    fn weigh_visits(&mut self, route: &ActiveRoute) {
+        let now = Instant::now();
+        let mut old = Tally::default();
+        let before = std::mem::take(&mut self.old_tallies);
+        for backend in route.old_backends() {
+            let tally = backend.responses.tally();
+            let earlier = before.get(&backend.endpoint).unwrap_or(&tally);
+            old.served += tally.served.saturating_sub(earlier.served);
+            old.failed += tally.failed.saturating_sub(earlier.failed);
+            self.old_tallies.insert(backend.endpoint, tally);
+        }
+
+        let sample = self.backend.responses.take_sample();
+        if !self.backend.is_suspect() {
+            self.judge.on_visits(sample, old, now);
+        }
+        if self.judge.is_in_doubt() {
+            for backend in route.old_backends() {
+                backend.recall(now + RECALL_TIME);
+            }
+        }
+    }
+
+    fn publish(&self) {
+        let verdict = self.judge.verdict();
+        let mut published = self.verdict.lock();
+        if published.as_ref() != verdict {
+            info!(task = %self.backend.name, ?verdict, "judged a task of a new version");
+            *published = verdict.cloned();
+            self.shared.verdicts_changed.notify_one();
+        }
+    }
+}
+
+/// Requests the root of a route from a backend that gets visitors.
+pub(crate) async fn check(shared: Arc<Shared>, route: Route) -> Outcome {
+    let backends = route.backends.iter();
+    let Some(backend) =
+        backends.min_by_key(|it| (it.rollout.role != Role::Serving, it.suspect, !it.local))
+    else {
+        return Outcome::Silent(Error::Unavailable);
+    };
+
+    let server_name = ServerName::try_from(route.host.clone()).ok();
+    let buffers = shared.budgets.buffers.share();
+    let backend = Upstream::new(
+        backend,
+        route.protocol,
+        server_name,
+        buffers,
+        0,
+        Instant::now(),
+    );
+    get_root(&shared, &route, &backend).await
+}
+
+async fn get_root(shared: &Shared, route: &Route, backend: &Upstream) -> Outcome {
+    let sent = probe::request(shared, route, backend, Method::GET);
+    match timeout(SLOW_RESPONSE, sent).await {
+        Ok(Ok(status)) => Outcome::Status(status),
+        Ok(Err(error)) => Outcome::Silent(error),
+        Err(_) => Outcome::Silent(Error::ResponseTimeout),
+    }
+}

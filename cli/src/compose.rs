@@ -63,7 +63,7 @@ pub(crate) fn project_name() -> Result<Option<String>, CliError> {
 }
 
 /// `COMPOSE_FILE` may name standard input, which belongs to the command that asks for the project's name.
-fn read_file_except_stdin(path: &str) -> io::Result<Vec<u8>> {
+pub(crate) fn read_file_except_stdin(path: &str) -> io::Result<Vec<u8>> {
     if path == STDIN {
         return Err(io::Error::other(
             "this command does not read it; name the stack",

@@ -1,6 +1,6 @@
 //! Shared flags and output formats of all listings: table, JSON or a template.
 
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 
 use serde::Serialize;
 use serde_json::Value;
@@ -171,6 +171,11 @@ pub(crate) fn capital(text: &str) -> String {
     chars.next().map_or_else(String::new, |first| {
         first.to_uppercase().chain(chars).collect()
     })
+}
+
+/// Returns true if all output goes to a terminal. Otherwise a program may read it, and it keeps its released form.
+pub(crate) fn is_for_people() -> bool {
+    io::stdout().is_terminal() && io::stderr().is_terminal()
 }
 
 #[cfg(test)]

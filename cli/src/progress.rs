@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use shoal_protocol::TaskState;
-use shoal_protocol::docker_api::{CompletedRollback, Service, Task};
+use shoal_protocol::docker_api::{CompletedRollback, Service, Task, UpdateMessage};
+use shoal_protocol::spec::guard::START_TIMEOUT;
 use shoal_protocol::spec::{ModeKind, RestartCondition, ServiceSpec};
 use shoal_protocol::value::UpdateState;
 use tokio::sync::Semaphore;
@@ -42,6 +43,8 @@ struct Progress {
     running: u64,
     /// The error of a task that has failed and is not started again.
     final_error: Option<String>,
+    /// What the update waits for; empty if it does not say.
+    wait: String,
     /// State and error of each slot, by its name.
     slots: BTreeMap<String, (TaskState, String)>,
 }
@@ -140,9 +143,7 @@ pub(crate) async fn wait_for_stack<'a>(
             let error = converge(client, service, &permits, Some(watchdog), display)
                 .await
                 .err();
-            error
-                .iter()
-                .for_each(|error| display.verify(&error.to_string()));
+            display.conclude(error.is_none());
             display.finish();
             error.map(|error| (service, format!("{}: {error}", service.name)))
         });
@@ -191,6 +192,8 @@ async fn converge(
         let permit = permits.acquire().await;
         let (service, tasks) = read(client, changed).await?;
         drop(permit);
+        observations.has_own_limit =
+            service.spec.labels.contains_key(START_TIMEOUT) && is_updating(&service);
         let verdict = match service.spec.mode.is_job() {
             true if service.schedule().is_some() => Verdict::Done, // a change starts no run
             true => show_job(&service, &tasks, display),
@@ -207,6 +210,13 @@ async fn converge(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+fn is_updating(service: &Service) -> bool {
+    matches!(
+        service.update_state(),
+        Some(UpdateState::Updating | UpdateState::RollbackStarted)
+    )
 }
 
 fn show_job(service: &Service, tasks: &[Task], display: &mut Display) -> Verdict {
@@ -242,10 +252,7 @@ impl Convergence {
         let update = service.update_status.as_ref();
         let state = update.map(|update| update.state);
         let message = update.map_or("", |update| update.message.as_str());
-        let is_updating = matches!(
-            state,
-            Some(UpdateState::Updating | UpdateState::RollbackStarted)
-        );
+        let is_updating = is_updating(service);
         let all_run = progress.running == progress.total && !is_updating;
         display.show(&progress);
         match state {
@@ -266,7 +273,7 @@ impl Convergence {
             Some(UpdateState::RollbackStarted)
                 if intent == Intent::Update && self.rollback_reason.is_none() =>
             {
-                display.verify(message);
+                display.announce_rollback(message);
                 self.rollback_reason = Some(message.to_owned());
             }
             // The update itself has already watched its tasks for the monitor period.
@@ -341,7 +348,9 @@ fn rolled_back(state: Option<UpdateState>, intent: Intent, message: &str) -> Opt
 }
 
 fn converged(name: &str, failure: Option<String>, display: &mut Display) -> Verdict {
-    display.verify(&format!("Service {name} converged"));
+    if failure.is_none() || !display.is_of_stack() {
+        display.verify(&format!("Service {name} converged"));
+    }
     match failure {
         Some(reason) => Verdict::Failed(format!("service rolled back: {reason}")),
         None => Verdict::Done,
@@ -410,7 +419,17 @@ fn measure(service: &Service, tasks: &[Task]) -> Progress {
         total,
         running,
         final_error,
+        wait: wait_of(service).to_owned(),
         slots: by_slot.into_values().map(shown).collect(),
+    }
+}
+
+/// Returns what the update of a service waits for; empty if it does not say.
+fn wait_of(service: &Service) -> &str {
+    let update = service.update_status.as_ref();
+    match update.and_then(|update| UpdateMessage::parse(&update.message)) {
+        Some(UpdateMessage::InProgress { reason }) => reason,
+        Some(UpdateMessage::Failed { .. }) | None => "",
     }
 }
 

@@ -17,8 +17,8 @@ use crate::filter::{Filter, query};
 pub(crate) enum Access {
     /// It leaves the service as it is: any stack.
     Use,
-    /// It changes or removes the service: only the project's stack. A script that removes `web` in case it exists must
-    /// not hit an unrelated `shop_web`.
+    /// It changes the service, or tells scripts whether it exists: only the project's stack. A script that inspects or
+    /// removes `web` must not hit an unrelated `shop_web`.
     Change,
 }
 

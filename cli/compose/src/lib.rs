@@ -34,8 +34,8 @@ pub use legacy::Legacy;
 pub use project::Request;
 pub use reader::{FILE_BYTES_MAX, ReadFile, STDIN};
 pub use stack::{
-    Bind, Build, Condition, Dependency, IMAGE_LABEL, Inactive, NAMESPACE_LABEL, ReplicaVolumes,
-    Stack, StackService,
+    Bind, Build, Condition, Dependency, ExplicitSettings, IMAGE_LABEL, Inactive, NAMESPACE_LABEL,
+    ReplicaVolumes, Stack, StackService,
 };
 
 use crate::model::Project;

@@ -63,6 +63,8 @@ pub struct StackService {
     pub has_host_network: bool,
     /// What the file expects of the named volumes of its replicas.
     pub replica_volumes: ReplicaVolumes,
+    /// The update settings that the file chooses.
+    pub explicit: ExplicitSettings,
     /// How its image is built.
     pub build: Option<Build>,
     /// The bind mounts of the spec.
@@ -95,6 +97,17 @@ impl StackService {
             self.spec.task_template.restart_policy = Maybe::default();
         }
     }
+}
+
+/// Which update settings a file chooses. In a spec, the others have Swarm's defaults.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ExplicitSettings {
+    /// True if it has `update_config.order`.
+    pub order: bool,
+    /// True if it has `update_config.failure_action`.
+    pub failure_action: bool,
+    /// True if it has `rollback_config.order`.
+    pub rollback_order: bool,
 }
 
 /// The meaning of a named volume for the replicas of a service that has no label for it.

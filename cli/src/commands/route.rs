@@ -7,6 +7,7 @@ use crate::error::CliError;
 use crate::output::print;
 
 mod config;
+pub(super) mod deployed;
 pub(super) mod ls;
 mod renew;
 

@@ -11,21 +11,26 @@ mod deploy;
 mod discovery;
 mod failure;
 mod files;
+mod git;
 mod history;
+mod history_record;
 mod images;
 mod lock;
 mod logs;
 mod ls;
 mod migrate_data;
 mod migrations;
+mod outcome;
 mod plan;
 mod project;
 mod ps;
 mod remarks;
 mod renames;
+mod revisions;
 mod rm;
 mod rollback;
 mod rollback_record;
+mod selection;
 mod services;
 #[cfg(test)]
 mod testing;
@@ -62,7 +67,7 @@ pub(crate) enum StackCommand {
     /// Remove one or more stacks
     #[command(visible_aliases = ["remove", "down"])]
     Rm(rm::RmArgs),
-    /// Revert the last deployment of a stack
+    /// Revert the last deployment of a stack, or return to a revision
     Rollback(rollback::RollbackArgs),
     /// List the services in the stack
     Services(services::ServicesArgs),

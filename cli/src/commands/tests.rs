@@ -56,7 +56,6 @@ fn outside_its_project_a_short_name_is_enough_to_look_but_not_to_change() {
     let daemon = Daemon::start("shop_web", "worker");
     for (line, changes) in [
         ("service ps web", false),
-        ("service inspect web", false),
         ("service rm web", true),
         ("service update --force web", true),
         ("service scale web=0", true),
@@ -80,6 +79,9 @@ fn outside_its_project_a_short_name_is_enough_to_look_but_not_to_change() {
             assert!(message.ends_with("full name: shop_web"), "{message}");
         }
     }
+
+    let (outcome, _) = daemon.run(&["service", "inspect", "web"].map(str::to_owned));
+    assert!(outcome.is_err(), "scripts ask so whether a service exists");
 }
 
 fn is_read(request: &str) -> bool {

@@ -18,6 +18,7 @@ pub(super) enum Display {
     Lines {
         prefix: String,
         overall: Vec<String>,
+        /// The last reason by slot, and that of the whole update under an empty name.
         reasons: BTreeMap<String, String>,
         verify: String,
     },
@@ -102,6 +103,11 @@ impl Display {
                     .filter(|sum| !overall.contains(*sum))
                     .for_each(|sum| print_line(&format!("{prefix}{sum}")));
                 overall.clone_from(&progress.summary);
+                if let Some(wait) = unexplained_wait(progress)
+                    && reasons.insert(String::new(), wait.to_owned()).as_deref() != Some(wait)
+                {
+                    print_line(&format!("{prefix}{wait}"));
+                }
                 for (slot, (state, reason)) in &progress.slots {
                     if !reason.is_empty()
                         && reasons.insert(slot.clone(), reason.clone()).as_ref() != Some(reason)
@@ -127,6 +133,9 @@ impl Display {
                     .iter()
                     .zip(&progress.summary)
                     .for_each(|(bar, sum)| bar.set_message(sum.clone()));
+                if let Some(wait) = unexplained_wait(progress) {
+                    verify.set_message(crate::table::printable(wait));
+                }
                 if progress.total > BARS_MAX {
                     return;
                 }
@@ -175,6 +184,30 @@ impl Display {
         }
     }
 
+    /// Returns true if this is one of the services of a stack, whose failures are reported at the end.
+    pub(super) fn is_of_stack(&self) -> bool {
+        match self {
+            Self::Row { .. } => true,
+            Self::Lines { prefix, .. } => !prefix.is_empty(),
+            Self::Silent | Self::Bars { .. } => false,
+        }
+    }
+
+    pub(super) fn announce_rollback(&mut self, message: &str) {
+        if self.is_of_stack() {
+            self.verify("rolling back");
+        } else {
+            self.verify(message);
+        }
+    }
+
+    /// Replaces a service's line by its result.
+    pub(super) fn conclude(&mut self, has_succeeded: bool) {
+        if matches!(self, Self::Row { .. }) {
+            self.verify(if has_succeeded { "done" } else { "failed" });
+        }
+    }
+
     pub(super) fn finish(&mut self) {
         match self {
             Self::Silent | Self::Lines { .. } => {}
@@ -213,10 +246,19 @@ fn in_one_line(progress: &Progress) -> String {
         .map(|sum| sum.split_once(": ").map_or(&**sum, |(_, counts)| counts));
     crate::table::printable(
         &sum.into_iter()
-            .chain(reason.map(String::as_str))
+            .chain(reason.map(String::as_str).or(unexplained_wait(progress)))
             .collect::<Vec<_>>()
             .join("; "),
     )
+}
+
+/// Returns what the update waits for, unless the line of a slot says so.
+fn unexplained_wait(progress: &Progress) -> Option<&str> {
+    let is_told = progress
+        .slots
+        .values()
+        .any(|(_, reason)| !reason.is_empty());
+    (!is_told && !progress.wait.is_empty()).then_some(&progress.wait)
 }
 
 fn line() -> ProgressBar {

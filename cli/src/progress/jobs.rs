@@ -99,6 +99,7 @@ pub(super) fn measure(service: &Service, tasks: &[Task]) -> (Progress, Verdict) 
         total,
         running: active,
         final_error: None,
+        wait: String::new(),
         slots: by_slot.into_values().map(describe).collect(),
     };
     (progress, verdict)

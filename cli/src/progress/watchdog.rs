@@ -34,6 +34,8 @@ pub(crate) struct Watchdog {
 /// What the watchdog has seen of one service.
 #[derive(Default)]
 pub(crate) struct Observations {
+    /// True while the cluster applies a limit to slow starts that the user has chosen.
+    pub(super) has_own_limit: bool,
     /// The IDs of the tasks that have ended; `None` before the first poll, whose ended tasks do not count.
     ended: Option<BTreeSet<String>>,
     /// The number of failed attempts by slot.
@@ -97,10 +99,11 @@ impl Watchdog {
                 task.status.state.name()
             ));
         }
+        let allows_slow_start = self.has_timeout() || seen.has_own_limit;
         let is_blocked = |task: &Task| match task.status.state {
             // With a timeout, the user has said how slow a start may be.
             TaskState::Starting => {
-                !self.has_timeout()
+                !allows_slow_start
                     && TaskBlocker::parse(&task.status.err) == Some(TaskBlocker::NotListening)
             }
             state => state == TaskState::Pending && !task.status.err.is_empty(),

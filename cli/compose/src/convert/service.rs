@@ -12,7 +12,7 @@ use super::{
 use crate::error::Fault;
 use crate::legacy::{Effect, Legacy};
 use crate::model::{self, Service};
-use crate::stack::{IMAGE_LABEL, ReplicaVolumes, StackService};
+use crate::stack::{ExplicitSettings, IMAGE_LABEL, ReplicaVolumes, StackService};
 
 /// Converts a service and checks it as the daemon does.
 pub(super) fn convert(
@@ -42,10 +42,21 @@ pub(super) fn convert(
         is_one_shot: context.one_shots.contains(key),
         has_host_network: networks::node_network(service) == Some("host"),
         replica_volumes: replica_volumes(context, service),
+        explicit: explicit_settings(service),
         build: build::convert(context, service).map_err(|fault| fault.within("build"))?,
         binds: mounts::binds(service),
         legacy,
     })
+}
+
+fn explicit_settings(service: &Service) -> ExplicitSettings {
+    let update = service.deploy().update_config.as_ref();
+    let rollback = service.deploy().rollback_config.as_ref();
+    ExplicitSettings {
+        order: update.is_some_and(|config| config.order.is_some()),
+        failure_action: update.is_some_and(|config| config.failure_action.is_some()),
+        rollback_order: rollback.is_some_and(|config| config.order.is_some()),
+    }
 }
 
 /// Judges a service by its own keys and the file's version, so that no edit of another service changes the answer.
@@ -210,7 +221,7 @@ fn update_config(config: &model::UpdateConfig) -> UpdateConfig {
         failure_action: config.failure_action.unwrap_or_default(),
         monitor: config.monitor.nanos,
         max_failure_ratio: config.max_failure_ratio,
-        order: config.order,
+        order: config.order.unwrap_or_default(),
     }
 }
 

@@ -29,7 +29,7 @@ pub(crate) struct UpdateConfig {
     pub(crate) failure_action: Option<FailureAction>,
     pub(crate) monitor: Duration,
     pub(crate) max_failure_ratio: f64,
-    pub(crate) order: UpdateOrder,
+    pub(crate) order: Option<UpdateOrder>,
 }
 
 #[derive(Debug, Default, Deserialize)]

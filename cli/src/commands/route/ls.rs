@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 use shoal_protocol::docker_api::Service;
-use shoal_protocol::http::{RouteStatus, TlsMode, labels};
+use shoal_protocol::http::{RouteStatus, labels};
 use shoal_protocol::spec::ServiceSpec;
 
 use crate::client::Client;
@@ -11,7 +11,7 @@ use crate::output::{Listing, TABLE, print};
 use crate::table;
 
 /// Upper bound on the routes that `shoal status` shows.
-const SUMMARY_MAX: usize = 20;
+pub(super) const SUMMARY_MAX: usize = 20;
 
 /// Flags of `route ls`.
 #[derive(Debug, clap::Args)]
@@ -109,38 +109,12 @@ pub(crate) fn summary(routes: &[RouteStatus]) -> String {
     }
 }
 
-/// Prints the routes of services that were just deployed to stderr.
-pub(crate) async fn show_deployed(client: &Client, specs: impl Iterator<Item = &ServiceSpec>) {
-    let routes = of_services(client, specs).await;
-    eprint!("{}", summary(&routes));
-    warn(&routes);
-    for route in routes.iter().take(SUMMARY_MAX) {
-        eprintln!("{}", table::printable(&url_and_state(route)));
-    }
-}
-
-fn url_and_state(route: &RouteStatus) -> String {
-    let has_tls = route.tls.parse() != Ok(TlsMode::Off);
-    let state = if !route.problem.is_empty() {
-        "has a problem"
-    } else if route.backends == 0 {
-        "waits for its tasks"
-    } else if has_tls && route.not_after.is_none() {
-        "waits for its certificate; see 'shoal route ls'"
-    } else {
-        "is ready"
-    };
-
-    let scheme = if has_tls { "https" } else { "http" };
-    format!("{scheme}://{} {state}", route.name())
-}
-
 /// Prints the problems of these services' routes to stderr.
 pub(crate) async fn warn_of_problems(client: &Client, services: &[Service]) {
     warn(&of_services(client, services.iter().map(|service| &service.spec)).await);
 }
 
-async fn of_services(
+pub(super) async fn of_services(
     client: &Client,
     specs: impl Iterator<Item = &ServiceSpec>,
 ) -> Vec<RouteStatus> {
@@ -158,7 +132,7 @@ async fn of_services(
         .collect()
 }
 
-fn warn(routes: &[RouteStatus]) {
+pub(super) fn warn(routes: &[RouteStatus]) {
     for route in routes.iter().filter(|route| !route.problem.is_empty()) {
         eprintln!(
             "{}",

@@ -41,7 +41,7 @@ pub(crate) async fn run(client: &Client, args: InspectArgs) -> Result<(), CliErr
     let pretty_wanted = args.pretty || args.format.as_deref() == Some(inspect::PRETTY);
     let mut found: Vec<Value> = Vec::new();
     let outcome = for_each(&args.services, async |name| {
-        let answer = short_names::request(client, name, Access::Use, async |name| {
+        let answer = short_names::request(client, name, Access::Change, async |name| {
             let path = format!("/services/{}?insertDefaults={pretty_wanted}", escape(name));
             client.get(&path).await
         });

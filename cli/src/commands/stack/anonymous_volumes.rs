@@ -262,7 +262,7 @@ mod tests {
         let mount = &mut deployed.task_template.container_spec.mounts[0];
         (mount.source, mount.volume_options) = (String::new(), None);
         let plan = fixture.plan(&file).unwrap();
-        assert_eq!(plan.describe(), [""; 0]);
+        assert_eq!(plan.describe(false), [""; 0]);
         assert!(plan.warnings.concat().contains("an empty /data"));
     }
 }

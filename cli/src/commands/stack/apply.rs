@@ -13,19 +13,19 @@ use shoal_protocol::units::{Nanos, UnitError};
 use super::binds::{NewStorage, local};
 use super::build::Images;
 use super::cluster::Cluster;
-use super::history::{self, Outcome};
 use super::lock::{self, Lock, Purpose};
+use super::outcome::{self, Outcome};
 use super::plan::{
-    self, Action, Plan, RecordChange, Removal, ServiceStep, diff, handover, versions,
+    self, Action, Plan, RecordChange, Removal, ServiceStep, diff, handover, terms, versions,
 };
-use super::{failure, migrate_data, rm, rollback_record, wait};
+use super::{failure, history, migrate_data, rm, rollback_record, wait};
 use crate::client::{Client, escape};
 use crate::commands::cluster::node_loss;
 use crate::commands::route;
 use crate::commands::service::warn;
 use crate::commands::volume::{self, estimate_pause};
 use crate::error::CliError;
-use crate::output::print;
+use crate::output::{is_for_people, print};
 use crate::progress::{self, Changed, Intent, Watchdog};
 use crate::registry::{self, RegistryArgs};
 use crate::table::printable;
@@ -100,7 +100,7 @@ impl Executor<'_> {
     /// Carries out the plan. After a failure or an interruption, the changes so far stay and nothing is pruned.
     pub(super) async fn run(&self, images: Images) -> Result<(), CliError> {
         warn(&self.plan.warnings);
-        let lines = [images.describe(), self.plan.describe()].concat();
+        let lines = [images.describe(), self.plan.describe(is_for_people())].concat();
         if lines.is_empty() {
             say("nothing to change")?;
         }
@@ -146,14 +146,16 @@ impl Executor<'_> {
             let outcome =
                 progress::wait_for_stack(self.client, &services, &watchdog, self.args.quiet).await;
             if !outcome.failures.is_empty() {
-                return Err(self.report(&outcome.failures).await);
+                return Err(self
+                    .report(&outcome.failures, self.plan.services.len())
+                    .await);
             }
             if outcome.is_interrupted {
                 let stack = &self.plan.stack;
                 eprintln!(
                     "Operation continuing in background.\nUse `shoal stack ps {stack}` to check progress."
                 );
-                self.warn_of_unpruned();
+                warn(&self.plan.describe_interruption(self.plan.services.len()));
                 return Ok(Outcome::Detached);
             }
             for service in &services {
@@ -178,7 +180,7 @@ impl Executor<'_> {
 
         if !self.args.detach && !self.args.quiet {
             let specs = self.plan.services.iter().map(|step| &step.spec);
-            route::ls::show_deployed(self.client, specs).await;
+            route::deployed::show(self.client, specs, writes > 0).await;
         }
         Ok(if self.args.detach {
             Outcome::Detached
@@ -273,7 +275,7 @@ impl Executor<'_> {
     ) -> Result<Vec<Changed>, CliError> {
         let mut written: BTreeMap<&str, Changed> = BTreeMap::new();
         let mut versions = Versions::new();
-        for step in &self.plan.services {
+        for (done, step) in self.plan.services.iter().enumerate() {
             let name = &step.spec.name;
             for dependency in &step.after {
                 let Some(other) = written.get(&*dependency.service) else {
@@ -293,7 +295,7 @@ impl Executor<'_> {
                         "is left as it was"
                     };
                     return Err(self
-                        .report(&[(other, format!("{name} {state}, as {reason}"))])
+                        .report(&[(other, format!("{name} {state}, as {reason}"))], done)
                         .await);
                 }
                 warn(&[format!("{name} goes on, though {reason}")]);
@@ -308,16 +310,31 @@ impl Executor<'_> {
                 versions.insert(former.name.clone(), version);
             }
 
+            // The daemon carries a write out even if Ctrl-C keeps its response from arriving.
+            let mut farewell = vec!["Interrupted.".to_owned()];
+            farewell.extend(self.plan.describe_interruption(done + 1));
+            self.lock.set_farewell(farewell);
+
             let version = versions.get(name).copied();
             match self.write_service(step, version, ids).await {
                 Ok(changed) => written.insert(name, changed),
                 Err(error) => return Err(self.restart_stopped(step, error).await),
             };
         }
-        let lasting = self.plan.services.iter().filter(|step| !step.is_one_shot);
-        Ok(lasting
+
+        let steps = self.plan.services.iter();
+        Ok(steps
+            .filter(|step| self.is_awaited(step))
             .filter_map(|step| written.remove(&*step.spec.name))
             .collect())
+    }
+
+    /// Returns false for a migration, which was waited for already, and for an unchanged service that runs well.
+    fn is_awaited(&self, step: &ServiceStep) -> bool {
+        let running = self.cluster.services.get(&step.spec.name);
+        let is_steady = step.action == Action::Keep
+            && running.is_some_and(|service| outcome::is_steady(service, self.cluster));
+        !step.is_one_shot && !is_steady
     }
 
     /// Stops and removes the services whose ports or data a step takes over, and copies its data.
@@ -460,18 +477,8 @@ impl Executor<'_> {
             });
         };
         let id = running.id.clone();
-        if step.action != Action::Keep {
-            say(&format!("Updating service {name} (id: {id})"))?;
-        }
-        if !self.args.quiet {
-            warn(
-                &step
-                    .changes
-                    .iter()
-                    .map(|change| format!("  {change}"))
-                    .collect::<Vec<_>>(),
-            );
-        }
+        self.announce_update(step, &id)?;
+
         // The daemon does not reveal a stored login, so an unchanged service gets it too.
         if step.action != Action::Keep || auth.is_some() {
             let path = format!(
@@ -511,6 +518,26 @@ impl Executor<'_> {
         })
     }
 
+    fn announce_update(&self, step: &ServiceStep, id: &str) -> Result<(), CliError> {
+        if step.action == Action::Keep {
+            return Ok(());
+        }
+
+        let name = &step.spec.name;
+        if is_for_people() {
+            say(&format!("Updating service {name}"))?;
+        } else {
+            say(&format!("Updating service {name} (id: {id})"))?;
+        }
+
+        if !self.args.quiet {
+            for change in terms::describe(&step.changes, is_for_people()) {
+                warn(&[format!("  {change}")]);
+            }
+        }
+        Ok(())
+    }
+
     /// Prints those of the daemon's warnings that the plan has not given already.
     fn warn_once(&self, mut warnings: Vec<String>) {
         warnings.retain(|warning| !self.plan.warnings.contains(warning));
@@ -538,25 +565,30 @@ impl Executor<'_> {
         Ok(())
     }
 
-    /// Prints what helps with services that failed, and returns the error with their reasons.
-    async fn report(&self, failures: &[(&Changed, String)]) -> CliError {
-        for (service, _) in failures {
-            warn(&failure::explain(self.client, service, self.cluster).await);
+    /// Prints what helps with services that failed after `done` steps, and returns the error with their reasons.
+    async fn report(&self, failures: &[(&Changed, String)], done: usize) -> CliError {
+        let mut remaining = self.plan.written(done);
+        let mut reasons = Vec::new();
+        for (service, reason) in failures {
+            let explanation = failure::explain(self.client, service, self.cluster).await;
+            warn(&explanation.lines);
+            if explanation.is_rolled_back {
+                remaining.retain(|name| *name != service.name);
+            }
+
+            let plain = is_for_people()
+                .then(|| failure::in_plain_words(&service.name, reason, &explanation));
+            reasons.push(plain.flatten().unwrap_or_else(|| reason.clone()));
         }
+
         self.warn_of_unpruned();
-        if matches!(self.plan.record, RecordChange::Replace(Some(_))) {
+        if matches!(self.plan.record, RecordChange::Replace(Some(_))) && !remaining.is_empty() {
             warn(&[format!(
                 "To undo this deployment, run: shoal stack rollback {}",
                 self.plan.stack
             )]);
         }
-        CliError::Failed(
-            failures
-                .iter()
-                .map(|(_, reason)| &**reason)
-                .collect::<Vec<_>>()
-                .join("\n"),
-        )
+        CliError::Failed(reasons.join("\n"))
     }
 
     fn warn_of_unpruned(&self) {

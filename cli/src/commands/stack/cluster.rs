@@ -8,12 +8,13 @@ use shoal_protocol::docker_api::{
     NodeVolumes, PathStatus, PlanRequest, PlanReview, Service, Task, Upgrade,
 };
 use shoal_protocol::spec::ServiceSpec;
-use shoal_protocol::{Kind, Level};
+use shoal_protocol::{Kind, Level, TaskState};
 
 use super::{belongs, of_stack};
 use crate::client::{Client, escape};
 use crate::error::CliError;
 use crate::filter::{Filter, query};
+use crate::progress::newest_by_slot;
 
 /// Upper bound on the names in the filter of one request. More names take more requests.
 const NAMES_PER_REQUEST_MAX: usize = 64;
@@ -195,6 +196,16 @@ impl Cluster {
         self.services
             .values()
             .filter(move |service| belongs(&service.spec.labels, stack))
+    }
+
+    /// Returns the states of a service's tasks that have ended and have no successor.
+    pub(super) fn final_states(&self, service: &Service) -> Vec<TaskState> {
+        let newest =
+            newest_by_slot(self.tasks.get(&service.id).into_iter().flatten()).into_values();
+        let ended = newest.filter(|task| {
+            task.desired_state == TaskState::Shutdown && task.status.state.is_terminal()
+        });
+        ended.map(|task| task.status.state).collect()
     }
 
     /// Returns the spec that a service has now.

@@ -11,8 +11,9 @@ use super::lock::{Lock, Purpose};
 use super::plan::deployment::{self, Options};
 use super::plan::versions::{self, Versions};
 use super::plan::{Plan, review, volumes};
+use super::selection::{self, Selection};
 use super::{
-    anonymous_volumes, binds, build, discovery, migrate_data, migrations, of_stack, renames,
+    anonymous_volumes, binds, build, discovery, git, migrate_data, migrations, of_stack, renames,
     stack_name,
 };
 use crate::client::Client;
@@ -40,6 +41,12 @@ pub(crate) struct DeployArgs {
     /// Query the registry to resolve image digest and supported platforms
     #[arg(long, value_enum, default_value = "always", value_name = "WHEN")]
     resolve_image: ResolveImage,
+    /// Run a migration even if it is older than the one that ran last
+    #[arg(long)]
+    run_old_migrations: bool,
+    /// Deploy only this service, with the migrations that it depends on
+    #[arg(long, value_name = "NAME", conflicts_with = "prune")]
+    service: Vec<String>,
     /// Name of the stack [default: the name of the Compose project]
     #[arg(value_parser = stack_name)]
     stack: Option<String>,
@@ -49,11 +56,32 @@ pub(crate) struct DeployArgs {
 pub(crate) async fn run(client: &Client, args: DeployArgs) -> Result<(), CliError> {
     let stack = args.files.load_stack(args.stack.as_deref())?;
     let name = stack.name.clone();
+    if args.stack.is_some() {
+        refuse_copy(client, &args, &stack).await?;
+    }
+
     // The lock covers the build too. Otherwise a slow build would be deployed over a later, faster one.
     let work = async |lock: &Lock<'_>| deploy(client, &args, stack, lock).await;
     args.apply
         .locked(client, &name, Purpose::Deploy, work)
         .await
+}
+
+/// Fails if the name of a new stack is more likely meant as a service of the project, as in `docker compose up web`.
+async fn refuse_copy(client: &Client, args: &DeployArgs, stack: &Stack) -> Result<(), CliError> {
+    if !stack
+        .services
+        .iter()
+        .any(|service| service.key == stack.name)
+    {
+        return Ok(());
+    }
+    let Some(project) = args.files.project_name() else {
+        return Ok(());
+    };
+
+    let running: Vec<Service> = client.get("/services").await?;
+    selection::check_stack_name(stack, &project, &running).map_err(CliError::Failed)
 }
 
 async fn deploy(
@@ -65,6 +93,10 @@ async fn deploy(
     let running: Vec<Service> = client
         .get(&format!("/services?{}", query(&[of_stack(&stack.name)])))
         .await?;
+    let selection = Selection::new(&stack, &args.service, &running).map_err(CliError::Failed)?;
+    selection.drop_builds_of_others(&mut stack);
+    let commit = git::commit(&stack.directory).await;
+
     let mode = build::Mode {
         rebuild: args.build,
         dry_run: args.apply.dry_run,
@@ -83,6 +115,9 @@ async fn deploy(
         cluster = Cluster::read(client, &stack.name).await?;
     }
     for spec in stack.services.iter_mut().map(|service| &mut service.spec) {
+        if !selection.contains(&spec.name) {
+            continue;
+        }
         let running = cluster.services.get(&spec.name);
         if images::pin(
             client,
@@ -104,16 +139,19 @@ async fn deploy(
     let mut options = Options {
         prunes: args.prune,
         migrates: args.migrate_data == Some(true),
+        runs_old_migrations: args.run_old_migrations,
+        selection,
     };
-    let mut plan = make_plan(client, stack.clone(), options, &mut cluster).await?;
+    let mut plan = make_plan(client, stack.clone(), &options, &mut cluster).await?;
     if options.migrates {
         migrate_data::require_complete(&plan.question)?;
     }
     let may_ask = args.migrate_data.is_none() && !args.apply.dry_run;
     if may_ask && migrate_data::ask(&plan.question).await? {
         options.migrates = true;
-        plan = make_plan(client, stack, options, &mut cluster).await?;
+        plan = make_plan(client, stack, &options, &mut cluster).await?;
     }
+    plan.commit = commit;
     plan.warnings
         .extend(migrate_data::offer(&plan, args.apply.dry_run));
 
@@ -132,7 +170,7 @@ async fn deploy(
 async fn make_plan(
     client: &Client,
     mut stack: Stack,
-    options: Options,
+    options: &Options,
     cluster: &mut Cluster,
 ) -> Result<Plan, CliError> {
     let renames = renames::label(&mut stack, cluster, options.prunes || options.migrates);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use http_body_util::{BodyExt, Limited};
 use shoal_protocol::TaskState;
-use shoal_protocol::docker_api::{Service, Task, frame};
+use shoal_protocol::docker_api::{Service, Task, UpdateMessage, frame};
 use shoal_protocol::value::UpdateState;
 use tokio::time::timeout;
 
@@ -21,15 +21,52 @@ const LOG_LINES: usize = 15;
 const LOG_BYTES_MAX: usize = 1 << 20;
 const LOG_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Returns lines for the user. Leaves out what cannot be fetched, as the failure itself matters more.
-pub(super) async fn explain(client: &Client, changed: &Changed, before: &Cluster) -> Vec<String> {
+/// The start of the error of a task that its health check has ended, in Docker's words.
+const UNHEALTHY: &str = "dockerexec: unhealthy container";
+
+/// The state of a service after a failed deployment.
+#[derive(Debug, Default)]
+pub(super) struct Explanation {
+    /// Lines for the user.
+    pub(super) lines: Vec<String>,
+    /// True if the cluster has restored the spec from before.
+    pub(super) is_rolled_back: bool,
+}
+
+/// Returns the reason of a failed update without the wording of Docker's API; `None` for any other reason.
+pub(super) fn in_plain_words(
+    name: &str,
+    reason: &str,
+    explanation: &Explanation,
+) -> Option<String> {
+    let UpdateMessage::Failed { cause, .. } = UpdateMessage::parse(reason)? else {
+        return None;
+    };
+
+    let cause = match cause.split_once(UNHEALTHY) {
+        Some((_, output)) => format!("its health check failed{output}"),
+        None if cause.is_empty() => "it exited with 0".to_owned(),
+        None => cause.trim_start_matches("task: ").to_owned(),
+    };
+    let state = if explanation.is_rolled_back {
+        "was rolled back"
+    } else {
+        "its update is paused"
+    };
+    Some(format!(
+        "{name}: the new version failed, and {state}: {cause}"
+    ))
+}
+
+/// Leaves out what cannot be fetched, as the failure itself matters more.
+pub(super) async fn explain(client: &Client, changed: &Changed, before: &Cluster) -> Explanation {
     let name = &changed.name;
     let path = format!("/tasks?{}", query(&[Filter::new("service", &changed.id)]));
     let (Ok((service, current)), Ok(all)) = (
         progress::read(client, changed).await,
         client.get::<Vec<Task>>(&path).await,
     ) else {
-        return Vec::new();
+        return Explanation::default();
     };
     let earlier: BTreeSet<&String> = before
         .tasks
@@ -62,7 +99,11 @@ pub(super) async fn explain(client: &Client, changed: &Changed, before: &Cluster
         lines.extend(output.lines().map(|line| format!("  | {line}")));
     }
     lines.extend(running_versions(&service, &current, &all));
-    lines
+
+    Explanation {
+        lines,
+        is_rolled_back: service.update_state() == Some(UpdateState::RollbackCompleted),
+    }
 }
 
 async fn last_output(client: &Client, task: &Task) -> Option<String> {
@@ -131,5 +172,34 @@ fn running_versions(service: &Service, current: &[Task], all: &[Task]) -> Vec<St
         vec![format!("{name}: no task is running")]
     } else {
         lines
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_is_told_without_the_wording_of_the_api() {
+        let rolled_back = Explanation {
+            is_rolled_back: true,
+            ..Explanation::default()
+        };
+        let start = "s_web: service rolled back: update rolled back due to failure or early termination of task t1";
+
+        for (cause, want) in [
+            (": task: non-zero exit (1)", "non-zero exit (1)"),
+            (
+                ": task: non-zero exit (137): dockerexec: unhealthy container: 404",
+                "its health check failed: 404",
+            ),
+            ("", "it exited with 0"),
+        ] {
+            assert_eq!(
+                in_plain_words("s_web", &format!("{start}{cause}"), &rolled_back).unwrap(),
+                format!("s_web: the new version failed, and was rolled back: {want}")
+            );
+        }
+        assert_eq!(in_plain_words("s_web", "timed out", &rolled_back), None);
     }
 }

@@ -4,7 +4,7 @@ use clap::ValueHint;
 use shoal_compose::{ComposeError, Request, Stack};
 
 use crate::commands::service::warn;
-use crate::compose::Surroundings;
+use crate::compose::{Surroundings, read_file_except_stdin};
 use crate::error::CliError;
 
 /// Flags of the commands that read Compose files.
@@ -28,6 +28,18 @@ impl FileArgs {
     /// Returns the stack that the files describe, and prints warnings. Without a name it has that of the project.
     pub(super) fn load_stack(&self, name: Option<&str>) -> Result<Stack, CliError> {
         self.load(|request| shoal_compose::stack(&Request { name, ..request }))
+    }
+
+    /// Returns the name of the files' project, unless they come from standard input, which can only be read once.
+    pub(super) fn project_name(&self) -> Option<String> {
+        let name = self.load(|request| {
+            let request = Request {
+                read_file: &read_file_except_stdin,
+                ..request
+            };
+            Ok((shoal_compose::project_name(&request)?, Vec::new()))
+        });
+        name.ok()
     }
 
     /// Returns the merged files as one document, and prints warnings.

@@ -12,6 +12,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 use shoal_protocol::docker_api::{Created, File, FileBody};
+use shoal_protocol::labels::table;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{sleep, timeout};
 
@@ -22,7 +23,7 @@ use crate::filter::{Filter, query};
 use crate::progress::POLL_INTERVAL;
 
 /// The label of a lock. Its value describes the holder.
-const HOLDER_LABEL: &str = "shoal.stack.locked-by";
+const HOLDER_LABEL: &str = table::LOCKED_BY.name;
 /// Time between two renewals.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 /// Time without a renewal after which the holder counts as dead.
@@ -52,6 +53,8 @@ pub(super) struct Lock<'a> {
     id: RefCell<Option<String>>,
     /// True while [`Self::until_interrupted`] answers the first signal.
     is_signal_handled: Cell<bool>,
+    /// What the user is told if a signal ends the work now.
+    farewell: RefCell<Vec<String>>,
 }
 
 /// Does `work` while no other command changes the stack. Gives it up half-way if the lock is lost or a signal arrives.
@@ -67,7 +70,12 @@ pub(super) async fn hold<T>(
         stack,
         id: RefCell::new(None),
         is_signal_handled: Cell::new(false),
+        farewell: RefCell::default(),
     };
+    if matches!(purpose, Purpose::Deploy | Purpose::Rollback) {
+        lock.set_farewell(vec!["Interrupted. No service was changed.".to_owned()]);
+    }
+
     let locked_work = async {
         lock.acquire(purpose, limit.max(WAIT_MIN)).await?;
         tokio::select! {
@@ -89,6 +97,9 @@ pub(super) async fn hold<T>(
         result = locked_work => result,
         signal = unhandled_signal => Err(signal),
     };
+    if matches!(result, Err(CliError::Exited(_))) {
+        warn(&lock.farewell.take());
+    }
     lock.release().await;
     result
 }
@@ -108,6 +119,11 @@ async fn interrupted() -> CliError {
 }
 
 impl Lock<'_> {
+    /// Sets the lines that are printed if a signal ends the work.
+    pub(super) fn set_farewell(&self, lines: Vec<String>) {
+        self.farewell.replace(lines);
+    }
+
     /// Runs work after which the caller has to clean up, also after Ctrl-C. Only a second signal cuts that short.
     pub(super) async fn until_interrupted(
         &self,

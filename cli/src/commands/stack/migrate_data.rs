@@ -99,7 +99,7 @@ pub(super) async fn copy(client: &Client, copy: &DataCopy, quiet: bool) -> Resul
 /// Returns a warning for each volume that a service has lost or gained without its plan saying so. The plan cannot know
 /// which volumes a new image declares.
 pub(super) fn unannounced(plan: &Plan, before: &Cluster, after: &[KnownVolume]) -> Vec<String> {
-    let announced = [plan.warnings.clone(), plan.describe()].concat();
+    let announced = [plan.warnings.clone(), plan.describe(false)].concat();
     let mut warnings = Vec::new();
     for volume in after {
         let place = describe(volume);

@@ -14,12 +14,15 @@ use super::binds::{NewStorage, SOURCE_LABEL};
 mod checks;
 pub(super) mod deployment;
 pub(super) mod diff;
+mod guard;
 pub(super) mod handover;
 #[cfg(test)]
 mod handover_tests;
+mod old_migrations;
 pub(super) mod review;
 pub(super) mod rollback;
 mod routes;
+pub(super) mod terms;
 #[cfg(test)]
 mod tests;
 pub(super) mod versions;
@@ -38,6 +41,8 @@ pub(super) struct Plan {
     pub(super) question: review::Question,
     /// Names of the services that have left the file, and stay.
     pub(super) departed: Vec<String>,
+    /// The commit of the project's files; empty if there is none.
+    pub(super) commit: String,
     pub(super) record: RecordChange,
     pub(super) networks: Vec<NetworkRequest>,
     pub(super) new_files: Vec<(Kind, FileBody)>,
@@ -69,7 +74,7 @@ pub(super) struct ServiceStep {
     pub(super) spec: ServiceSpec,
     pub(super) action: Action,
     /// The reasons for an update, for the user.
-    pub(super) changes: Vec<String>,
+    pub(super) changes: Vec<diff::Change>,
     pub(super) after: Vec<Dependency>,
     /// True if another service waits for this one to complete.
     pub(super) is_one_shot: bool,
@@ -123,8 +128,40 @@ impl Plan {
             .collect()
     }
 
-    /// Returns a line for each note and each change.
-    pub(super) fn describe(&self) -> Vec<String> {
+    /// Returns the services that the first `done` steps change.
+    pub(super) fn written(&self, done: usize) -> Vec<&str> {
+        changed_names(&self.services[..done])
+    }
+
+    /// Says what the cluster continues and what it does not, if the client ends after `done` steps.
+    pub(super) fn describe_interruption(&self, done: usize) -> Vec<String> {
+        let written = self.written(done);
+        let mut lines = Vec::new();
+        if written.is_empty() {
+            lines.push("No service was changed.".to_owned());
+        } else {
+            lines.push(format!(
+                "The cluster continues with {}; 'shoal stack history {}' will show the result.",
+                written.join(", "),
+                self.stack
+            ));
+        }
+
+        let left = changed_names(&self.services[done..]);
+        if !left.is_empty() {
+            lines.push(format!(
+                "Not deployed: {}. Run the command again to finish.",
+                left.join(", ")
+            ));
+        }
+        for service in &self.pruned {
+            lines.push(format!("{} is not removed yet", service.name));
+        }
+        lines
+    }
+
+    /// Returns a line for each note and each change. `is_for_people` chooses Compose's terms over those of the API.
+    pub(super) fn describe(&self, is_for_people: bool) -> Vec<String> {
         let remove = |removal: &Removal| format!("remove {} {}", removal.kind, removal.name);
         let mut lines = self.describe_notes();
         for new in &self.networks {
@@ -161,7 +198,7 @@ impl Plan {
                 ));
             }
             lines.extend(
-                step.changes
+                terms::describe(&step.changes, is_for_people)
                     .iter()
                     .map(|change| format!("update service {name}: {change}")),
             );
@@ -169,6 +206,11 @@ impl Plan {
         lines.extend(self.pruned.iter().chain(&self.unused_files).map(remove));
         lines
     }
+}
+
+fn changed_names(steps: &[ServiceStep]) -> Vec<&str> {
+    let changed = steps.iter().filter(|step| step.action != Action::Keep);
+    changed.map(|step| &*step.spec.name).collect()
 }
 
 pub(super) fn describe_file(kind: Kind, body: &FileBody) -> String {

@@ -5,8 +5,9 @@ use super::build::Images;
 use super::cluster::{self, Cluster};
 use super::lock::{Lock, Purpose};
 use super::plan::review;
+use super::project::StackArg;
 use super::rollback_record::Record;
-use super::{migrations, plan, stack_name};
+use super::{migrations, plan, revisions};
 use crate::client::Client;
 use crate::error::CliError;
 
@@ -15,31 +16,49 @@ use crate::error::CliError;
 pub(crate) struct RollbackArgs {
     #[command(flatten)]
     apply: ApplyArgs,
-    /// Name of the stack
-    #[arg(value_parser = stack_name)]
-    stack: String,
+    /// Return to this revision or commit of 'stack history', instead of undoing the last deployment
+    #[arg(long, aliases = ["revision", "to-revision"], value_name = "REVISION")]
+    to: Option<String>,
+    #[command(flatten)]
+    stack: StackArg,
 }
 
-/// Takes the services of a stack back to before its last deployment.
+/// Takes the services of a stack back to before its last deployment, or to a revision.
 pub(crate) async fn run(client: &Client, args: RollbackArgs) -> Result<(), CliError> {
-    let work = async |lock: &Lock<'_>| roll_back(client, &args, lock).await;
+    let stack = args.stack.name()?;
+    let work = async |lock: &Lock<'_>| roll_back(client, &args, &stack, lock).await;
     args.apply
-        .locked(client, &args.stack, Purpose::Rollback, work)
+        .locked(client, &stack, Purpose::Rollback, work)
         .await
 }
 
-async fn roll_back(client: &Client, args: &RollbackArgs, lock: &Lock<'_>) -> Result<(), CliError> {
-    let stack = &args.stack;
+/// Returns the specs to go back to, with their commit if that is known.
+fn target(to: Option<&str>, stack: &str, cluster: &Cluster) -> Result<(Record, String), String> {
+    if let Some(name) = to {
+        return revisions::find(cluster, stack, name);
+    }
+    if let Some(record) = Record::last(cluster, stack) {
+        return Ok((record, String::new()));
+    }
+
+    if cluster.services_of(stack).next().is_none() {
+        return Err(format!("nothing found in stack: {stack}"));
+    }
+    Err(format!(
+        "stack {stack} has no earlier deployment on record; {}",
+        revisions::advice(cluster, stack)
+    ))
+}
+
+async fn roll_back(
+    client: &Client,
+    args: &RollbackArgs,
+    stack: &str,
+    lock: &Lock<'_>,
+) -> Result<(), CliError> {
     let mut cluster = Cluster::read(client, stack).await?;
-    let Some(record) = Record::last(&cluster, stack) else {
-        return Err(CliError::Failed(match cluster.services_of(stack).next() {
-            None => format!("nothing found in stack: {stack}"),
-            Some(_) => format!(
-                "stack {stack} has no earlier deployment on record; deploy the older file, or use 'shoal service \
-                 rollback'"
-            ),
-        }));
-    };
+    let (record, commit) = target(args.to.as_deref(), stack, &cluster).map_err(CliError::Failed)?;
+
     let under_way = migrations::before_rollback(&record, &cluster);
     if !under_way.is_empty() && !args.apply.dry_run {
         migrations::wait(client, &under_way, &cluster, args.apply.wait_limit()).await?;
@@ -56,6 +75,7 @@ async fn roll_back(client: &Client, args: &RollbackArgs, lock: &Lock<'_>) -> Res
         .await?;
 
     let mut plan = plan::rollback::plan(stack, record, &cluster).map_err(CliError::Failed)?;
+    plan.commit = commit;
     if let Some(answer) = cluster::review(client, &review::request(&plan, &cluster)).await? {
         review::apply(&mut plan, answer, false, &cluster).map_err(CliError::Failed)?;
     }

@@ -10,13 +10,15 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use shoal_compose::NAMESPACE_LABEL;
-use shoal_protocol::Kind;
-use shoal_protocol::docker_api::{File, FileBody};
+use shoal_protocol::docker_api::{File, FileBody, Service};
 use shoal_protocol::object::check_data;
 use shoal_protocol::spec::ServiceSpec;
+use shoal_protocol::spec::image_volumes::DATA_OF;
+use shoal_protocol::value::UpdateState;
+use shoal_protocol::{Kind, TaskState};
 
-use super::belongs;
 use super::cluster::Cluster;
+use super::{belongs, history_record, renames};
 
 /// The label of a record, with its sequence number.
 const RECORD_LABEL: &str = "shoal.stack.rollback";
@@ -41,6 +43,38 @@ pub(super) struct Previous {
     pub(super) runs_once: bool,
 }
 
+/// Returns what a rollback needs to create a pruned service again. The new one has another identifier, so it is told
+/// whose image volumes to mount.
+pub(super) fn before_removal(service: &Service, cluster: &Cluster) -> Previous {
+    let name = service.spec.name.clone();
+    let mut spec = last_good_spec(service).clone();
+    if renames::has_image_volumes(&name, cluster) {
+        let owner = renames::owner(&service.spec, cluster);
+        spec.labels.insert(DATA_OF.to_owned(), owner.to_string());
+    }
+
+    let ends =
+        service.spec.mode.is_job() || cluster.final_states(service).contains(&TaskState::Complete);
+    Previous {
+        name,
+        spec: Some(spec),
+        runs_once: ends && service.schedule().is_none(),
+    }
+}
+
+/// Returns the spec to go back to: the present one, unless its update has not completed.
+pub(super) fn last_good_spec(service: &Service) -> &ServiceSpec {
+    let is_unproven = matches!(
+        service.update_state(),
+        Some(UpdateState::Updating | UpdateState::Paused)
+    );
+    service
+        .previous_spec
+        .as_ref()
+        .filter(|_| is_unproven)
+        .unwrap_or(&service.spec)
+}
+
 /// Returns the records of a stack, oldest first. Only the last one counts.
 pub(super) fn stored<'a>(cluster: &'a Cluster, stack: &str) -> Vec<&'a File> {
     let own = cluster
@@ -59,17 +93,28 @@ fn number(file: &File) -> Option<u64> {
 impl Record {
     /// Returns the last record of a stack; `None` if it has no readable one.
     pub(super) fn last(cluster: &Cluster, stack: &str) -> Option<Self> {
-        let data = STANDARD
-            .decode(stored(cluster, stack).last()?.spec.data.as_ref()?)
-            .ok()?;
+        Self::read(stored(cluster, stack).last()?)
+    }
+
+    /// Reads the data of a config.
+    pub(super) fn read(config: &File) -> Option<Self> {
+        let data = STANDARD.decode(config.spec.data.as_ref()?).ok()?;
         crate::client::decode(&data).ok()
+    }
+
+    /// Returns the data for a config; `None` if the record is too large for one.
+    pub(super) fn to_data(&self) -> Option<String> {
+        let data = serde_json::to_vec(self).expect("specs consist of JSON's types");
+        check_data(Kind::Config, data.len()).ok()?;
+        Some(STANDARD.encode(data))
     }
 
     /// Returns the record for a deployment. After one that failed, a rollback has to go back beyond both.
     pub(super) fn next(cluster: &Cluster, stack: &str, changed: Vec<Previous>) -> Self {
         let has_failed = stored(cluster, stack)
             .last()
-            .is_some_and(|file| file.spec.labels.contains_key(UNFINISHED_LABEL));
+            .is_some_and(|file| file.spec.labels.contains_key(UNFINISHED_LABEL))
+            && history_record::last_succeeded(cluster, stack).is_none();
         let mut record = Self::last(cluster, stack)
             .filter(|_| has_failed)
             .unwrap_or_default();
@@ -89,8 +134,6 @@ impl Record {
     /// Returns the config that stores the record; `None` if it is too large for one. Two deployments at the same time
     /// choose the same name, so the second one fails before it changes anything.
     pub(super) fn to_config(&self, cluster: &Cluster, stack: &str) -> Option<FileBody> {
-        let data = serde_json::to_vec(self).expect("specs consist of JSON's types");
-        check_data(Kind::Config, data.len()).ok()?;
         let number = stored(cluster, stack)
             .last()
             .and_then(|file| number(file))
@@ -106,7 +149,7 @@ impl Record {
             labels: labels
                 .map(|(name, value)| (name.to_owned(), value.to_owned()))
                 .into(),
-            data: Some(STANDARD.encode(data)),
+            data: Some(self.to_data()?),
             ..FileBody::default()
         })
     }

@@ -14,7 +14,9 @@ use super::files::FileArgs;
 use super::plan::deployment::Options;
 use super::plan::versions::{self, Versions};
 use super::plan::{Action, Plan, RecordChange, deployment, handover};
-use super::{anonymous_volumes, binds, discovery, renames, rollback_record};
+use super::{
+    anonymous_volumes, binds, discovery, history_record, renames, revisions, rollback_record,
+};
 
 #[derive(Parser)]
 struct Flags {
@@ -53,7 +55,7 @@ impl Fixture {
             up: vec!["n1", "n2"],
             options: Options {
                 prunes: true,
-                migrates: false,
+                ..Options::default()
             },
             choices: Vec::new(),
         }
@@ -122,7 +124,7 @@ impl Fixture {
                 .filter(|file| file.spec.data == body.data)
         });
         self.cluster.unchanged_files = same.map(|file| file.id.clone()).collect();
-        deployment::plan(stack, binds, &renames, self.options, &self.cluster)
+        deployment::plan(stack, binds, &renames, &self.options, &self.cluster)
     }
 
     /// Deploys a file with success, and returns the lines of the plan.
@@ -133,7 +135,29 @@ impl Fixture {
             .files
             .values_mut()
             .for_each(|file| drop(file.spec.labels.remove(rollback_record::UNFINISHED_LABEL)));
-        plan.describe()
+        plan.describe(false)
+    }
+
+    /// Deploys a file with success, and records that in the stack's history.
+    pub(super) fn release(&mut self, file: &str, commit: &str) {
+        let mut plan = self.plan(file).unwrap();
+        commit.clone_into(&mut plan.commit);
+        let snapshot = revisions::snapshot(&self.cluster, "s");
+        let mut history = history_record::next(&plan, &self.cluster);
+        history.labels.insert(
+            history_record::RESULT_LABEL.to_owned(),
+            "succeeded".to_owned(),
+        );
+
+        let expired = revisions::expired(&self.cluster, "s");
+        let expired = Vec::from_iter(expired.into_iter().map(|file| file.id.clone()));
+        self.cluster
+            .files
+            .retain(|_, file| !expired.contains(&file.id));
+        for config in snapshot.iter().chain([&history]) {
+            self.store(Kind::Config, config);
+        }
+        self.apply(&plan);
     }
 
     /// Carries out a plan, but does not mark the deployment as finished.

@@ -489,7 +489,7 @@ fn files_that_were_deployed_read_only_stay_so_until_the_file_asks_for_writes() {
 
         fixture.cluster.level = Some(Level::CURRENT);
         let plan = fixture.plan(&file(&[mount])).unwrap();
-        assert_eq!(plan.describe(), [""; 0], "{mount}");
+        assert_eq!(plan.describe(false), [""; 0], "{mount}");
         assert!(
             plan.warnings.concat().contains("mount it with :rw"),
             "{plan:?}"

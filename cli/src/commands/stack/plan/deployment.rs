@@ -5,29 +5,31 @@ use std::collections::BTreeSet;
 use shoal_compose::{Stack, StackService};
 use shoal_protocol::docker_api::Service;
 use shoal_protocol::spec::ServiceSpec;
-use shoal_protocol::spec::image_volumes::DATA_OF;
 use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, WAIT};
 use shoal_protocol::spec::schedule::{self, Schedule};
 use shoal_protocol::value::UpdateState;
 use shoal_protocol::{TaskState, labels};
 
+use super::diff::Change;
 use super::{
-    Action, Plan, RecordChange, Removal, ServiceStep, checks, diff, handover, routes, versions,
-    volumes,
+    Action, Plan, RecordChange, Removal, ServiceStep, checks, diff, guard, handover,
+    old_migrations, routes, versions, volumes,
 };
 use crate::commands::service::split_volume_warnings;
 use crate::commands::stack::belongs;
 use crate::commands::stack::binds::Translation;
 use crate::commands::stack::cluster::Cluster;
 use crate::commands::stack::renames::{self, Renames};
-use crate::commands::stack::rollback_record::{Previous, Record};
-use crate::progress::newest_by_slot;
+use crate::commands::stack::rollback_record::{Previous, Record, before_removal, last_good_spec};
+use crate::commands::stack::selection::Selection;
 
 /// The flags of a deployment that shape its plan.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Options {
     pub(crate) prunes: bool,
     pub(crate) migrates: bool,
+    pub(crate) runs_old_migrations: bool,
+    pub(crate) selection: Selection,
 }
 
 /// Returns the plan for a stack whose bind mounts are translated, or the reasons why it cannot be deployed.
@@ -35,7 +37,7 @@ pub(crate) fn plan(
     stack: Stack,
     binds: Translation,
     renames: &Renames,
-    options: Options,
+    options: &Options,
     cluster: &Cluster,
 ) -> Result<Plan, String> {
     let departed = renames::departed(&stack, cluster);
@@ -60,6 +62,9 @@ pub(crate) fn plan(
 
     let mut changed = Vec::new();
     for mut service in stack.services {
+        if !options.selection.contains(&service.spec.name) {
+            continue;
+        }
         versions::resolve(&mut service.spec, &chosen, cluster);
         let replaced = handover::still_replaced(&service.spec, &listed, cluster);
         service.spec.set_replaced(replaced);
@@ -76,7 +81,19 @@ pub(crate) fn plan(
             .extend(split_volume_warnings(&service.spec, old));
         plan.warnings
             .extend(constraint_warning(&service.spec, cluster));
+        let inherits_swarm_updates = guard::apply(&mut service, old, cluster, &mut plan);
         let mut step = service_step(service, running, cluster);
+        if inherits_swarm_updates {
+            guard::offer(&mut step, &mut plan);
+        }
+        if let Some(running) = running
+            && !options.runs_old_migrations
+            && old_migrations::hold_back(&mut step, running, cluster, &mut plan)
+        {
+            plan.services.push(step);
+            continue;
+        }
+
         plan.notes.extend(note_rename(&mut step, renames));
         if step.action != Action::Keep {
             changed.push(Previous {
@@ -91,6 +108,8 @@ pub(crate) fn plan(
         }
         plan.services.push(step);
     }
+
+    options.selection.drop_objects_of_others(&mut plan);
 
     let mut staying: Vec<&ServiceSpec> = Vec::new();
     for service in &departed {
@@ -173,25 +192,6 @@ fn stop_former_names(plan: &mut Plan, staying: &[&ServiceSpec]) {
     }
 }
 
-/// Returns what a rollback needs to create a pruned service again. The new one has another identifier, so it is told
-/// whose image volumes to mount.
-fn before_removal(service: &Service, cluster: &Cluster) -> Previous {
-    let name = service.spec.name.clone();
-    let mut spec = last_good_spec(service).clone();
-    if renames::has_image_volumes(&name, cluster) {
-        let owner = renames::owner(&service.spec, cluster);
-        spec.labels.insert(DATA_OF.to_owned(), owner.to_string());
-    }
-
-    let ends =
-        service.spec.mode.is_job() || final_states(service, cluster).contains(&TaskState::Complete);
-    Previous {
-        name,
-        spec: Some(spec),
-        runs_once: ends && service.schedule().is_none(),
-    }
-}
-
 /// Plans the networks that do not exist. A network cannot be changed, so the others stay as they are.
 fn plan_networks(stack: &Stack, cluster: &Cluster, plan: &mut Plan) {
     for wanted in &stack.networks {
@@ -258,10 +258,10 @@ fn service_step(
         step.spec.task_template.force_update = running.spec.task_template.force_update;
         step.changes = diff::changes(&running.spec, &step.spec);
         if cluster.new_images.contains(&step.spec.name) {
-            step.changes.push(format!(
+            step.changes.push(Change::Other(format!(
                 "{} is a new image",
                 step.spec.task_template.container_spec.image
-            ));
+            )));
         }
         step.action = if step.changes.is_empty() {
             Action::Keep
@@ -277,18 +277,19 @@ fn plan_rerun(step: &mut ServiceStep, running: &Service, cluster: &Cluster) {
     if step.spec.mode.is_job() {
         if step.action == Action::Keep && running.schedule().is_none() {
             step.action = Action::Update;
-            step.changes
-                .push("the job runs again, as with each deployment".to_owned());
+            step.changes.push(Change::Other(
+                "the job runs again, as with each deployment".to_owned(),
+            ));
         }
         return;
     }
     let is_failure = |state: &TaskState| {
         *state == TaskState::Failed || step.is_one_shot && *state != TaskState::Complete
     };
-    let reason = if final_states(running, cluster).iter().any(is_failure) {
+    let reason = if cluster.final_states(running).iter().any(is_failure) {
         "it runs again, as it failed last time"
     } else if matches!(
-        update_state(running),
+        running.update_state(),
         Some(UpdateState::Paused | UpdateState::RollbackPaused)
     ) {
         "its paused update is tried again"
@@ -304,34 +305,8 @@ fn plan_rerun(step: &mut ServiceStep, running: &Service, cluster: &Cluster) {
         step.action = Action::Update;
         step.spec.task_template.force_update =
             running.spec.task_template.force_update.wrapping_add(1);
-        step.changes.push(reason.to_owned());
+        step.changes.push(Change::Other(reason.to_owned()));
     }
-}
-
-/// Returns the states of a service's tasks that have ended and have no successor.
-fn final_states(service: &Service, cluster: &Cluster) -> Vec<TaskState> {
-    let newest = newest_by_slot(cluster.tasks.get(&service.id).into_iter().flatten()).into_values();
-    let ended = newest.filter(|task| {
-        task.desired_state == TaskState::Shutdown && task.status.state.is_terminal()
-    });
-    ended.map(|task| task.status.state).collect()
-}
-
-fn update_state(service: &Service) -> Option<UpdateState> {
-    service.update_status.as_ref().map(|update| update.state)
-}
-
-/// Returns the spec to go back to: the present one, unless its update has not completed.
-fn last_good_spec(service: &Service) -> &ServiceSpec {
-    let is_unproven = matches!(
-        update_state(service),
-        Some(UpdateState::Updating | UpdateState::Paused)
-    );
-    service
-        .previous_spec
-        .as_ref()
-        .filter(|_| is_unproven)
-        .unwrap_or(&service.spec)
 }
 
 /// Plans the rollback record, and returns the one that counts after the deployment.

@@ -1,13 +1,37 @@
 //! Describes the differences between two specs of a service.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 use serde_json::{Value, json};
 use shoal_protocol::spec::{ContainerSpec, ServiceSpec, sent_files};
 
-/// Returns a line for each setting that differs. Variables come first, and without their values, since plans end up in
+use crate::commands::stack::short_hash;
+
+/// A reason for an update.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Change {
+    /// A field of Docker's API gets another value.
+    Field {
+        path: String,
+        old: Value,
+        new: Value,
+    },
+    Other(String),
+}
+
+impl fmt::Display for Change {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Field { path, old, new } => write!(f, "{path}: {old} -> {new}"),
+            Self::Other(text) => f.write_str(text),
+        }
+    }
+}
+
+/// Returns each setting that differs. Variables come first, and without their values, since plans end up in
 /// the logs of pipelines.
-pub(super) fn changes(old: &ServiceSpec, new: &ServiceSpec) -> Vec<String> {
+pub(super) fn changes(old: &ServiceSpec, new: &ServiceSpec) -> Vec<Change> {
     let mut specs = [old.as_shown(), new.as_shown()];
     let [old, new] = specs
         .each_ref()
@@ -28,10 +52,13 @@ pub(super) fn changes(old: &ServiceSpec, new: &ServiceSpec) -> Vec<String> {
 /// Returns true if two specs run the same program with the same variables and files. Scaling, moving or restarting a
 /// service changes none of these.
 pub(crate) fn is_same_version(one: &ServiceSpec, other: &ServiceSpec) -> bool {
-    let [one, other] = [one, other].map(|spec| &spec.task_template.container_spec);
-    (&one.image, &one.command, &one.args) == (&other.image, &other.command, &other.args)
-        && variables(one) == variables(other)
-        && file_names(one) == file_names(other)
+    version_of(&one.task_template.container_spec) == version_of(&other.task_template.container_spec)
+}
+
+/// Returns a hash of what [`is_same_version`] compares.
+pub(crate) fn version_of(container: &ContainerSpec) -> String {
+    let program = (&container.image, &container.command, &container.args);
+    short_hash(&json!([program, variables(container), file_names(container)]).to_string())
 }
 
 fn file_names(container: &ContainerSpec) -> BTreeSet<&str> {
@@ -73,20 +100,20 @@ fn files(container: &ContainerSpec) -> BTreeMap<String, Vec<impl PartialEq>> {
 fn compare_entries<T: PartialEq>(
     old: &BTreeMap<String, T>,
     new: &BTreeMap<String, T>,
-    changes: &mut Vec<String>,
+    changes: &mut Vec<Change>,
 ) {
     for name in old.keys().chain(new.keys()).collect::<BTreeSet<_>>() {
         match (old.get(name), new.get(name)) {
-            (None, _) => changes.push(format!("{name} is added")),
-            (_, None) => changes.push(format!("{name} is removed")),
-            (old, new) if old != new => changes.push(format!("{name} changes")),
+            (None, _) => changes.push(Change::Other(format!("{name} is added"))),
+            (_, None) => changes.push(Change::Other(format!("{name} is removed"))),
+            (old, new) if old != new => changes.push(Change::Other(format!("{name} changes"))),
             _ => {}
         }
     }
 }
 
 /// Adds a line for each value that differs. Lists are compared as a whole.
-fn compare(path: &str, old: &Value, new: &Value, changes: &mut Vec<String>) {
+fn compare(path: &str, old: &Value, new: &Value, changes: &mut Vec<Change>) {
     match (old, new) {
         (old, new) if old == new => {}
         (Value::Object(old), Value::Object(new)) => {
@@ -96,6 +123,10 @@ fn compare(path: &str, old: &Value, new: &Value, changes: &mut Vec<String>) {
                 compare(&format!("{path}{dot}{name}"), old, new, changes);
             }
         }
-        (old, new) => changes.push(format!("{path}: {old} -> {new}")),
+        (old, new) => changes.push(Change::Field {
+            path: path.to_owned(),
+            old: old.clone(),
+            new: new.clone(),
+        }),
     }
 }

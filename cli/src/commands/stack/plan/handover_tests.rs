@@ -35,7 +35,7 @@ fn a_renamed_service_stops_its_former_name_and_a_rollback_returns() {
     let renamed = file(&format!("pg: {DB}"));
     let plan = fixture.plan(&renamed).unwrap();
     assert_eq!(
-        plan.describe(),
+        plan.describe(false),
         ["stop service s_db", "create service s_pg from pg"]
     );
     assert_eq!(plan.services[0].spec.labels[REPLACES], "s_db");
@@ -43,7 +43,11 @@ fn a_renamed_service_stops_its_former_name_and_a_rollback_returns() {
 
     fixture.deploy(&renamed);
     let again = fixture.plan(&renamed).unwrap();
-    assert!(again.describe().is_empty(), "{:?}", again.describe());
+    assert!(
+        again.describe(false).is_empty(),
+        "{:?}",
+        again.describe(false)
+    );
     assert!(again.warnings[0].starts_with("s_db has left the file and is stopped;"));
 
     let record = Record::last(&fixture.cluster, "s").unwrap();
@@ -68,7 +72,7 @@ fn another_program_shares_a_volume_only_if_that_is_asked_for() {
     ] {
         let plan = fixture.plan(&file(&services)).unwrap();
         assert_eq!(
-            plan.describe(),
+            plan.describe(false),
             ["create service s_backup from tar"],
             "{services}"
         );

@@ -39,7 +39,15 @@ pub(crate) fn plan(stack: &str, record: Record, cluster: &Cluster) -> Result<Pla
             ));
             continue;
         }
-        versions::resolve(&mut spec, &versions::Chosen::new(), cluster);
+        let chosen = versions::successors(&spec, cluster);
+        for ((kind, old), current) in &chosen {
+            plan.warnings.push(format!(
+                "{name} gets {} {current}, as {old} is no longer stored",
+                kind.name()
+            ));
+        }
+        versions::resolve(&mut spec, &chosen, cluster);
+
         let changes = running
             .map(|running| differences(&running.spec, &spec))
             .unwrap_or_default();
@@ -65,11 +73,14 @@ pub(crate) fn plan(stack: &str, record: Record, cluster: &Cluster) -> Result<Pla
     Ok(plan)
 }
 
-fn differences(from: &ServiceSpec, to: &ServiceSpec) -> Vec<String> {
+fn differences(from: &ServiceSpec, to: &ServiceSpec) -> Vec<diff::Change> {
     let mut changes = diff::changes(from, to);
     let [from, to] = [from, to].map(|spec| &spec.task_template.container_spec);
     if from.image == to.image && from.resolved_images != to.resolved_images {
-        changes.push(format!("{} is the earlier image again", to.image));
+        changes.push(diff::Change::Other(format!(
+            "{} is the earlier image again",
+            to.image
+        )));
     }
     changes
 }

@@ -166,7 +166,7 @@ fn a_value_that_is_now_read_differently_is_named_first() {
         ))
         .unwrap();
     assert!(plan.warnings[0].contains("PASSWORD"), "{:?}", plan.warnings);
-    assert!(!(plan.warnings.concat() + &plan.describe().concat()).contains("hidden"));
+    assert!(!(plan.warnings.concat() + &plan.describe(false).concat()).contains("hidden"));
 }
 
 #[test]
@@ -224,7 +224,7 @@ fn a_rollback_undoes_the_last_deployment_and_no_earlier_one() {
         "update service s_web: Mode.Replicated.Replicas: 2 -> 1",
         "remove service s_new",
     ];
-    assert_eq!(plan.describe(), want);
+    assert_eq!(plan.describe(false), want);
     assert_eq!(plan.services[1].action, Action::Rollback);
     assert!(plan.warnings[0].starts_with("s_job is not run again"));
 }
@@ -241,7 +241,7 @@ fn a_rollback_goes_back_beyond_all_deployments_that_failed() {
     }
     let plan = roll_back(&fixture);
     assert_eq!(
-        plan.describe(),
+        plan.describe(false),
         ["update service s_a: Mode.Replicated.Replicas: 3 -> 1"]
     );
     assert_eq!(plan.services[0].action, Action::Update);

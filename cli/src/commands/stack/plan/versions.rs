@@ -14,7 +14,8 @@ use shoal_protocol::spec::ServiceSpec;
 use super::{Plan, Removal};
 use crate::commands::stack::binds::SOURCE_LABEL;
 use crate::commands::stack::cluster::Cluster;
-use crate::commands::stack::{belongs, suffixed_name};
+use crate::commands::stack::rollback_record::Record;
+use crate::commands::stack::{belongs, revisions, suffixed_name};
 use crate::flags::secrets::VERSION_OF_LABEL;
 
 /// Stands for the ID of an object that does not exist yet.
@@ -181,6 +182,27 @@ pub(crate) fn used_ids<'a>(
         .chain(for_tls)
 }
 
+/// Returns the current version of each secret or config that an earlier spec uses, and that was removed since.
+pub(super) fn successors(spec: &ServiceSpec, cluster: &Cluster) -> Chosen {
+    let versions = Versions::new(cluster);
+    let mounted = spec.task_template.container_spec.files();
+    let used = mounted
+        .map(|file| (file.kind, file.name))
+        .chain(labels::secrets(&spec.labels).map(|name| (Kind::Secret, name)));
+
+    let mut chosen = Chosen::new();
+    for (kind, name) in used.filter(|(kind, name)| cluster.file(*kind, name).is_none()) {
+        let first_name = name.rsplit_once(".v").map_or(name, |(first, _)| first);
+        let current = versions
+            .current(kind, name)
+            .or(versions.current(kind, first_name));
+        if let Some(current) = current {
+            chosen.insert((kind, name.to_owned()), current.spec.name.clone());
+        }
+    }
+    chosen
+}
+
 /// Points a spec's references to the chosen versions.
 pub(super) fn resolve(spec: &mut ServiceSpec, chosen: &Chosen, cluster: &Cluster) {
     labels::rename_secrets(&mut spec.labels, |name| {
@@ -197,15 +219,32 @@ pub(super) fn resolve(spec: &mut ServiceSpec, chosen: &Chosen, cluster: &Cluster
     }
 }
 
+/// Returns true for a secret that stands for a bind mount.
+pub(super) fn is_sent(secret: &str, cluster: &Cluster) -> bool {
+    let file = cluster.file(Kind::Secret, secret);
+    file.is_some_and(|file| file.spec.labels.contains_key(SOURCE_LABEL))
+}
+
 /// Returns the stack's versions that were superseded, or whose mount is gone, and that no spec in `needed` uses. A
 /// secret that the file merely no longer defines stays, as the cluster may have the only copy.
+///
+/// Earlier revisions keep their configs and sent files. They do not keep a declared secret, which may have been replaced
+/// because it leaked.
 pub(super) fn unused<'a>(
     stack: &str,
     chosen: &Chosen,
     needed: impl Iterator<Item = &'a ServiceSpec>,
     cluster: &Cluster,
 ) -> Vec<Removal> {
-    let needed: BTreeSet<&str> = needed.flat_map(|spec| used_ids(spec, cluster)).collect();
+    let mut needed: BTreeSet<&str> = needed.flat_map(|spec| used_ids(spec, cluster)).collect();
+    let revisions = revisions::all(cluster, stack);
+    let earlier = revisions.values().flat_map(Record::specs);
+    for used in earlier.flat_map(|spec| spec.task_template.container_spec.files()) {
+        if used.kind == Kind::Config || is_sent(used.name, cluster) {
+            needed.insert(used.id);
+        }
+    }
+
     let is_obsolete = |kind: Kind, file: &File| match chosen.get(&(kind, first_name(file).clone()))
     {
         Some(current) => *current != file.spec.name,

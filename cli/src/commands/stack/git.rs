@@ -1,0 +1,31 @@
+//! Finds the commit that a deployment is made from.
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use tokio::process::Command;
+use tokio::time::timeout;
+
+/// The end of a commit whose work tree has changes.
+pub(super) const DIRTY: &str = "-dirty";
+
+/// Time after which a deployment continues without its commit.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Returns the abbreviated commit of the work tree that has `directory`; empty if there is none, or no git.
+pub(super) async fn commit(directory: &str) -> String {
+    let output = Command::new("git")
+        .args(["describe", "--always", "--exclude=*", "--abbrev=10"])
+        .arg(format!("--dirty={DIRTY}"))
+        .current_dir(directory)
+        .stdin(Stdio::null())
+        .kill_on_drop(true)
+        .output();
+
+    match timeout(TIMEOUT, output).await {
+        Ok(Ok(output)) if output.status.success() => {
+            String::from_utf8_lossy(&output.stdout).trim().to_owned()
+        }
+        Ok(_) | Err(_) => String::new(),
+    }
+}

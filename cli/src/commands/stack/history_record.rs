@@ -1,0 +1,196 @@
+//! The history of a stack as it is stored. Pure.
+//!
+//! The history is one config of the stack, which the holder of the stack's lock replaces before its first change. The
+//! data of a config cannot change, so the result of the last entry is a label. If that is no success, the state of the
+//! services decides, since the cluster continues without the client.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde::{Deserialize, Serialize};
+use shoal_compose::NAMESPACE_LABEL;
+use shoal_protocol::docker_api::{File, FileBody};
+
+use super::cluster::Cluster;
+use super::outcome::{self, Expected, Outcome};
+use super::plan::{Action, Plan, RecordChange};
+use super::{author, belongs, suffixed_name};
+use crate::client::decode;
+use crate::commands::tasks::image_name;
+use crate::output::ellipsis;
+use crate::time;
+
+const REVISION_LABEL: &str = "shoal.stack.history";
+pub(super) const RESULT_LABEL: &str = "shoal.stack.result";
+
+/// Upper bounds on the entries, of which the oldest are dropped, and on the description of one's changes.
+const ENTRIES_MAX: usize = 50;
+const CHANGES_CHARS_MAX: usize = 1000;
+
+/// A deployment or rollback that has changed a service.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct Entry {
+    pub(super) revision: u64,
+    created_at: String,
+    author: String,
+    command: String,
+    pub(super) result: String,
+    changes: String,
+    pub(super) commit: String,
+    /// What the command has set out to do. Only the last entry has it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    expected: Vec<Expected>,
+}
+
+/// Returns the history of a stack, oldest entry first.
+pub(super) fn read(cluster: &Cluster, stack: &str) -> Vec<Entry> {
+    let config = stored(cluster, stack).pop();
+    config
+        .map(|config| entries(config, cluster))
+        .unwrap_or_default()
+}
+
+/// Returns the number of the last revision if that has succeeded.
+pub(super) fn last_succeeded(cluster: &Cluster, stack: &str) -> Option<u64> {
+    let last = read(cluster, stack).pop()?;
+    (last.result == Outcome::Succeeded.name()).then_some(last.revision)
+}
+
+/// Returns the config with the history so far, and an entry for a plan.
+pub(super) fn next(plan: &Plan, cluster: &Cluster) -> FileBody {
+    let command = match plan.record {
+        RecordChange::Consume => "rollback",
+        RecordChange::Keep | RecordChange::Replace(_) => "deploy",
+    };
+    let entry = Entry {
+        author: author(),
+        command: command.to_owned(),
+        changes: describe(plan, cluster),
+        commit: plan.commit.clone(),
+        expected: outcome::expected(plan, cluster),
+        ..Entry::default()
+    };
+
+    let earlier = stored(cluster, &plan.stack).pop();
+    append(&plan.stack, earlier, entry, cluster)
+}
+
+/// Names the services that change, and their new images. Other values are left out, as they may be passwords.
+pub(super) fn describe(plan: &Plan, cluster: &Cluster) -> String {
+    let mut changes = Vec::new();
+    for step in &plan.services {
+        let name = &step.spec.name;
+        let verb = match step.action {
+            Action::Keep => continue,
+            Action::Create => "create",
+            Action::Update | Action::Rollback => "update",
+        };
+        let image = &step.spec.task_template.container_spec.image;
+        let before = cluster
+            .spec(name)
+            .map(|spec| &spec.task_template.container_spec.image);
+        if before == Some(image) && !cluster.new_images.contains(name) {
+            changes.push(format!("{verb} {name}"));
+        } else {
+            changes.push(format!("{verb} {name} ({})", image_name(image, false)));
+        }
+    }
+
+    let replaced = plan.services.iter().flat_map(|step| &step.replaces);
+    changes.extend(
+        replaced
+            .chain(&plan.pruned)
+            .map(|removal| format!("remove {}", removal.name)),
+    );
+    ellipsis(&changes.join(", "), CHANGES_CHARS_MAX)
+}
+
+/// Returns the configs with a stack's history, oldest first. There are several only after an interruption.
+pub(super) fn stored<'a>(cluster: &'a Cluster, stack: &str) -> Vec<&'a File> {
+    let is_history = |file: &&File| belongs(&file.spec.labels, stack) && revision(file).is_some();
+    let mut configs: Vec<&File> = cluster.files.values().filter(is_history).collect();
+    configs.sort_by_key(|config| revision(config));
+    configs
+}
+
+fn revision(config: &File) -> Option<u64> {
+    config.spec.labels.get(REVISION_LABEL)?.parse().ok()
+}
+
+/// Reads a history. Its last entry gets its time from the config, so all times are by the cluster's clock.
+fn entries(config: &File, cluster: &Cluster) -> Vec<Entry> {
+    let data = STANDARD.decode(config.spec.data.as_deref().unwrap_or_default());
+    let mut entries: Vec<Entry> = decode(&data.unwrap_or_default()).unwrap_or_default();
+    if let Some(last) = entries.last_mut() {
+        let nanos = time::parse_rfc3339(&config.created_at).unwrap_or_default();
+        last.created_at = time::utc((nanos / time::SECOND_NANOS) as i64);
+
+        let reported = config.spec.labels.get(RESULT_LABEL);
+        let reported = Outcome::from_name(reported.map_or("", String::as_str));
+        let outcome = outcome::settle(reported, &std::mem::take(&mut last.expected), cluster);
+        outcome.name().clone_into(&mut last.result);
+    }
+    entries
+}
+
+/// Returns the config that has the `earlier` history and one more entry.
+fn append(stack: &str, earlier: Option<&File>, entry: Entry, cluster: &Cluster) -> FileBody {
+    let revision = earlier.and_then(revision).unwrap_or(0).saturating_add(1);
+    let mut entries = earlier
+        .map(|config| entries(config, cluster))
+        .unwrap_or_default();
+    entries.push(Entry { revision, ..entry });
+    let newest = &entries[entries.len().saturating_sub(ENTRIES_MAX)..];
+
+    let labels = [
+        (NAMESPACE_LABEL, stack),
+        (REVISION_LABEL, &revision.to_string()),
+        (RESULT_LABEL, Outcome::Unfinished.name()),
+    ];
+    FileBody {
+        name: suffixed_name(stack, &format!(".history.{revision}")),
+        labels: labels
+            .map(|(name, value)| (name.to_owned(), value.to_owned()))
+            .into(),
+        data: Some(
+            STANDARD.encode(serde_json::to_vec(newest).expect("entries consist of JSON's types")),
+        ),
+        ..FileBody::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_history_keeps_its_newest_entries_with_their_times_and_results() {
+        let mut config = None;
+        for minute in 1..=55 {
+            let mut spec = append(
+                "shop",
+                config.as_ref(),
+                Entry::default(),
+                &Cluster::default(),
+            );
+            if minute == 6 {
+                spec.labels
+                    .insert(RESULT_LABEL.to_owned(), "failed".to_owned());
+            }
+            config = Some(File {
+                spec,
+                created_at: format!("2026-01-02T03:{minute:02}:00.5Z"),
+                ..File::default()
+            });
+        }
+
+        let entries = entries(&config.unwrap(), &Cluster::default());
+        assert_eq!(entries.len(), ENTRIES_MAX);
+        assert_eq!((entries[0].revision, &*entries[0].result), (6, "failed"));
+        assert_eq!(entries[0].created_at, "2026-01-02 03:06:00 +0000 UTC");
+        assert_eq!(
+            (entries[49].revision, &*entries[49].result),
+            (55, "unfinished")
+        );
+    }
+}

@@ -1,0 +1,143 @@
+//! Keeps an old migration from running on a schema that a newer one has changed, as it would after a rollback.
+//!
+//! A migration is older than another if it appears earlier in the stack's revisions.
+
+use shoal_protocol::docker_api::Service;
+use shoal_protocol::spec::ServiceSpec;
+use shoal_protocol::{Kind, TaskState};
+
+use super::{Action, Plan, ServiceStep, versions};
+use crate::commands::stack::cluster::Cluster;
+use crate::commands::stack::revisions;
+
+/// What decides which schema a migration leads to.
+#[derive(Debug, PartialEq, Eq)]
+struct Program<'a> {
+    image: &'a str,
+    command: &'a [String],
+    args: &'a [String],
+    /// The names of its configs and sent files.
+    files: Vec<&'a str>,
+}
+
+impl<'a> Program<'a> {
+    fn of(spec: &'a ServiceSpec, cluster: &Cluster) -> Self {
+        let container = &spec.task_template.container_spec;
+        let files = container
+            .files()
+            .filter(|file| file.kind == Kind::Config || versions::is_sent(file.name, cluster));
+        Self {
+            image: &container.image,
+            command: &container.command,
+            args: &container.args,
+            files: files.map(|file| file.name).collect(),
+        }
+    }
+}
+
+/// Makes a step keep its migration as it is, if that has completed and the step's is older. Returns whether it did.
+pub(super) fn hold_back(
+    step: &mut ServiceStep,
+    running: &Service,
+    cluster: &Cluster,
+    plan: &mut Plan,
+) -> bool {
+    let name = &running.spec.name;
+    let has_completed = cluster.final_states(running).contains(&TaskState::Complete);
+    if !step.is_one_shot || !has_completed || cluster.new_images.contains(name) {
+        return false;
+    }
+
+    let revisions = revisions::all(cluster, &plan.stack);
+    let mut earlier = Vec::new();
+    for (number, record) in &revisions {
+        earlier.extend(
+            record
+                .specs()
+                .find(|spec| spec.name == *name)
+                .map(|spec| (*number, spec)),
+        );
+    }
+    let Some(revision) = older_revision(&step.spec, &running.spec, &earlier, cluster) else {
+        return false;
+    };
+
+    plan.warnings.push(format!(
+        "{name} is not run, as it is that of revision {revision} and a newer one has run since; to run it anyway, \
+         deploy with --run-old-migrations"
+    ));
+    step.spec.clone_from(&running.spec);
+    step.action = Action::Keep;
+    step.changes.clear();
+    true
+}
+
+/// Returns the first revision that had the migration `planned`, if none before it had `running`. Variables only tell
+/// two migrations apart if these have the same program.
+fn older_revision(
+    planned: &ServiceSpec,
+    running: &ServiceSpec,
+    earlier: &[(u64, &ServiceSpec)],
+    cluster: &Cluster,
+) -> Option<u64> {
+    let by_variables = Program::of(planned, cluster) == Program::of(running, cluster);
+    for (number, spec) in earlier {
+        if is_same(spec, running, by_variables, cluster) {
+            return None;
+        }
+        if is_same(spec, planned, by_variables, cluster) {
+            return Some(*number);
+        }
+    }
+    None
+}
+
+fn is_same(one: &ServiceSpec, other: &ServiceSpec, by_variables: bool, cluster: &Cluster) -> bool {
+    let has_same_variables =
+        one.task_template.container_spec.env == other.task_template.container_spec.env;
+    Program::of(one, cluster) == Program::of(other, cluster)
+        && (has_same_variables || !by_variables)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use shoal_protocol::json::read_value;
+
+    use super::*;
+    use crate::commands::stack::testing::Fixture;
+
+    fn file(image: u32, password: &str) -> String {
+        format!(
+            "services:
+  migrate: {{image: 'app:{image}', environment: {{PASSWORD: {password}}}}}
+  web: {{image: 'app:{image}', depends_on: {{migrate: {{condition: service_completed_successfully}}}}}}"
+        )
+    }
+
+    fn runs(fixture: &mut Fixture, file: &str) -> bool {
+        fixture.plan(file).unwrap().services[0].action != Action::Keep
+    }
+
+    #[test]
+    fn only_a_migration_older_than_the_last_one_needs_to_be_asked_for() {
+        let mut fixture = Fixture::upgraded();
+        let task = json!({"Slot": 1, "DesiredState": "shutdown", "Status": {"State": "complete"}});
+        fixture
+            .cluster
+            .tasks
+            .insert("s_migrate".to_owned(), vec![read_value(task).unwrap()]);
+        fixture.release(&file(1, "a"), "");
+        fixture.release(&file(2, "a"), "");
+
+        assert!(!runs(&mut fixture, &file(1, "a")));
+        assert!(!runs(&mut fixture, &file(1, "b")), "a new password");
+        assert!(runs(&mut fixture, &file(2, "b")) && runs(&mut fixture, &file(3, "a")));
+
+        fixture.options.runs_old_migrations = true;
+        assert!(runs(&mut fixture, &file(1, "a")));
+        fixture.release(&file(1, "a"), "");
+        fixture.options.runs_old_migrations = false;
+        assert!(runs(&mut fixture, &file(2, "a")), "forward again");
+    }
+}

@@ -1,0 +1,196 @@
+//! The services that a deployment is limited to. Pure.
+//!
+//! The whole file is still read and translated, so a service gets the same spec as in a deployment of all.
+
+use std::collections::BTreeSet;
+
+use shoal_compose::{Condition, Stack, StackService};
+use shoal_protocol::docker_api::Service;
+use shoal_protocol::http::labels;
+use shoal_protocol::spec::ServiceSpec;
+
+use super::belongs;
+use super::plan::Plan;
+
+/// The names of the selected services in the cluster; `None` for all.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Selection(Option<BTreeSet<String>>);
+
+impl Selection {
+    /// Selects the named services, their migrations, and those of their dependencies that are not `running`.
+    pub(super) fn new(
+        stack: &Stack,
+        names: &[String],
+        running: &[Service],
+    ) -> Result<Self, String> {
+        if names.is_empty() {
+            return Ok(Self(None));
+        }
+
+        let mut selected = BTreeSet::new();
+        for name in names {
+            let mut services = stack.services.iter();
+            let Some(service) = services.find(|it| it.key == *name || it.spec.name == *name) else {
+                let keys: Vec<&str> = stack.services.iter().map(|it| &*it.key).collect();
+                return Err(format!(
+                    "the file has no active service {name}; it has {}",
+                    keys.join(", ")
+                ));
+            };
+            selected.insert(service.spec.name.clone());
+        }
+
+        // A service comes after those that it depends on.
+        for service in stack.services.iter().rev() {
+            if !selected.contains(&service.spec.name) {
+                continue;
+            }
+            for dependency in &service.after {
+                let exists = running.iter().any(|it| it.spec.name == dependency.service);
+                if dependency.condition == Condition::Completed || !exists {
+                    selected.insert(dependency.service.clone());
+                }
+            }
+        }
+        Ok(Self(Some(selected)))
+    }
+
+    pub(super) fn contains(&self, name: &str) -> bool {
+        self.0.as_ref().is_none_or(|names| names.contains(name))
+    }
+
+    /// Keeps only the builds of the images that selected services run.
+    pub(super) fn drop_builds_of_others(&self, stack: &mut Stack) {
+        let selected = stack
+            .services
+            .iter()
+            .filter(|it| self.contains(&it.spec.name));
+        let images: BTreeSet<String> = selected.map(|it| image(it).to_owned()).collect();
+
+        for service in &mut stack.services {
+            let Some(build) = &service.build else {
+                continue;
+            };
+            if !images.contains(image(service))
+                && !build.tags.iter().any(|tag| images.contains(tag))
+            {
+                service.build = None;
+            }
+        }
+    }
+
+    /// Keeps only the new objects that the services of a plan use.
+    pub(super) fn drop_objects_of_others(&self, plan: &mut Plan) {
+        if self.0.is_none() {
+            return;
+        }
+
+        let used: BTreeSet<&str> = plan
+            .services
+            .iter()
+            .flat_map(|step| used_names(&step.spec))
+            .collect();
+        plan.networks
+            .retain(|network| used.contains(&*network.name));
+        plan.new_files
+            .retain(|(_, body)| used.contains(&*body.name));
+        plan.relabelled_files
+            .retain(|(_, file)| used.contains(&*file.spec.name));
+        plan.storage
+            .retain(|new| used.contains(new.volume.as_deref().unwrap_or(&new.source)));
+    }
+}
+
+fn image(service: &StackService) -> &str {
+    &service.spec.task_template.container_spec.image
+}
+
+/// Returns the names of the networks, secrets, configs and storage that a spec refers to.
+fn used_names(spec: &ServiceSpec) -> Vec<&str> {
+    let container = &spec.task_template.container_spec;
+    let mut names: Vec<&str> = labels::secrets(&spec.labels).collect();
+    names.extend(spec.networks().iter().map(|network| &*network.target));
+    names.extend(container.files().map(|file| file.name));
+    names.extend(container.mounts.iter().map(|mount| &*mount.source));
+    names
+}
+
+/// Fails if a stack that is named after one of its services would be a new copy of the one that its project runs.
+pub(super) fn check_stack_name(
+    stack: &Stack,
+    project: &str,
+    running: &[Service],
+) -> Result<(), String> {
+    let name = &stack.name;
+    if running
+        .iter()
+        .any(|service| belongs(&service.spec.labels, name))
+    {
+        return Ok(());
+    }
+
+    let is_copy = stack.services.iter().any(|service| {
+        let original = format!("{project}_{}", service.key);
+        running.iter().any(|service| service.spec.name == original)
+    });
+    if !is_copy {
+        return Ok(());
+    }
+    Err(format!(
+        "this would run all services of stack {project} a second time, as stack {name}; to deploy only the service, \
+         run 'shoal stack deploy --service {name}'; for a second stack, set COMPOSE_PROJECT_NAME={name}"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::stack::testing::Fixture;
+    use crate::short_names::tests::services;
+
+    fn file(tag: u32) -> String {
+        format!(
+            "services:
+  db: {{image: 'db:{tag}', volumes: ['./conf:/conf:ro']}}
+  migrate: {{image: 'app:{tag}', depends_on: {{db: {{condition: service_healthy}}}}}}
+  web: {{image: 'app:{tag}', depends_on: {{migrate: {{condition: service_completed_successfully}}}}}}
+  worker: {{image: 'app:{tag}'}}"
+        )
+    }
+
+    #[test]
+    fn a_service_is_deployed_with_its_migrations_and_nothing_else() {
+        let mut fixture = Fixture::upgraded();
+        fixture.options.prunes = false;
+        fixture.write("conf", "1");
+        let stack = fixture.load(&file(1));
+        let web = ["web".to_owned()];
+        assert!(Selection::new(&stack, &web, &[]).unwrap().contains("s_db"));
+        assert!(Selection::new(&stack, &["wob".to_owned()], &[]).is_err());
+
+        fixture.deploy(&file(1));
+        fixture.write("conf", "2");
+        fixture.options.selection = Selection::new(&stack, &web, &services(&["s_db"])).unwrap();
+        let plan = fixture.plan(&file(2)).unwrap();
+
+        assert_eq!(plan.written(plan.services.len()), ["s_migrate", "s_web"]);
+        assert!(
+            plan.new_files.is_empty() && plan.unused_files.is_empty() && plan.departed.is_empty()
+        );
+    }
+
+    #[test]
+    fn a_stack_may_be_named_after_a_service_unless_that_copies_the_project() {
+        let fixture = Fixture::new();
+        let stack = fixture.load("services: {s: {image: a}, db: {image: b}}");
+        for (running, is_allowed) in [
+            (&[][..], true),
+            (&["app_other"], true),
+            (&["app_db"], false),
+            (&["app_db", "s_db"], true),
+        ] {
+            let checked = check_stack_name(&stack, "app", &services(running));
+            assert_eq!(checked.is_ok(), is_allowed, "{running:?}");
+        }
+    }
+}

@@ -150,6 +150,10 @@ prepare_https() {
   need pebble pebble
   need_python_module websockets python3-websockets
   need_python_module grpc python3-grpcio
+  need_python_module flask python3-flask
+  need gunicorn gunicorn
+  need chromedriver chromium-driver
+  need git git
 }
 
 prepare_images() {

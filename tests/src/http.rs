@@ -56,6 +56,19 @@ pub fn get_from_host(
     send(address, &request, |_| false, limit)
 }
 
+/// Sends an empty `POST` like [`get_from_host`].
+pub fn post_to_host(
+    address: SocketAddr,
+    host: &str,
+    path: &str,
+    limit: Duration,
+) -> Result<Answer> {
+    let request = format!(
+        "POST {path} HTTP/1.1\r\nHost: {host}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
+    );
+    send(address, &request, |_| false, limit)
+}
+
 /// Sends a request with a JSON body on a new connection and returns the response, which must have a `Content-Length`.
 /// Does not wait for the server to close the connection. `limit` is for the whole exchange.
 pub fn request(

@@ -8,4 +8,5 @@ mod crowds;
 mod manual;
 mod pebble;
 mod protocols;
+mod releases;
 mod site;

@@ -1,0 +1,398 @@
+//! Good and bad releases of a Flask application whose Compose file has no health check and no `update_config`.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+use shoal_tests::browser::Browser;
+use shoal_tests::http;
+use shoal_tests::lab::{IMAGE, Lab};
+use shoal_tests::shoal::{self, Output};
+use shoal_tests::wait::wait_until;
+
+use super::changes::on_three_nodes;
+use super::manual::with_programs;
+use super::site::{PYTHON, Site};
+use crate::WAIT;
+
+/// Chromium resolves this name to the loopback address.
+const HOST: &str = "shop.localhost";
+const DEPLOY: &str = "stack deploy --resolve-image never";
+
+/// The directory of the Compose project `shop`.
+struct Project<'a> {
+    lab: &'a Lab,
+    directory: PathBuf,
+    file: Value,
+}
+
+impl<'a> Project<'a> {
+    fn new(lab: &'a Lab, replicas: usize) -> Result<Self> {
+        let directory = lab.config.dir.join("shop");
+        fs::create_dir(&directory)?;
+        fs::write(
+            directory.join("shop.py"),
+            include_str!("../../../front_door/shop.py"),
+        )?;
+
+        let mut web = with_programs();
+        let server = "-m gunicorn --preload --threads 4 --worker-tmp-dir /dev/shm --bind :8000 --chdir /app shop:app";
+        web["entrypoint"] = format!("{PYTHON} {server}").into();
+        web["volumes"]
+            .as_array_mut()
+            .unwrap()
+            .push("./shop.py:/app/shop.py:ro".into());
+        web["deploy"] = json!({"replicas": replicas, "labels": {"shoal.http.8000": HOST, "shoal.http.8000.tls": "off"}});
+        let file = json!({"services": {"db": {"image": IMAGE}, "web": web}});
+        Ok(Self {
+            lab,
+            directory,
+            file,
+        })
+    }
+
+    fn edit(&mut self, version: usize, fault: &str) -> Result<()> {
+        let variables = &mut self.file["services"]["web"]["environment"];
+        variables["VERSION"] = version.to_string().into();
+        variables["FAULT"] = fault.into();
+        Ok(fs::write(
+            self.directory.join("compose.yml"),
+            self.file.to_string(),
+        )?)
+    }
+
+    fn command(&self, line: &str) -> Command {
+        let mut command = self
+            .lab
+            .node(1)
+            .shoal()
+            .command(&Vec::from_iter(line.split_whitespace()));
+        command.current_dir(&self.directory);
+        command
+    }
+
+    fn shoal(&self, line: &str) -> Result<Output> {
+        shoal::run(self.command(line), WAIT * 4)
+    }
+
+    fn deploy(&mut self, version: usize, fault: &str) -> Result<Output> {
+        self.edit(version, fault)?;
+        self.shoal(DEPLOY)
+    }
+
+    fn git(&self, line: &str) -> Result<String> {
+        let mut command = Command::new("git");
+        command.args(["-c", "user.name=test", "-c", "user.email=test@shop.test"]);
+        command.args(line.split(' ')).current_dir(&self.directory);
+        shoal::run(command, WAIT)?.success()
+    }
+
+    fn address(&self, node: usize) -> SocketAddr {
+        SocketAddr::new(self.lab.node(node).address(), 80)
+    }
+
+    fn expect_version(&self, version: usize) -> Result<()> {
+        http::in_namespace(self.lab.client_namespace().as_deref(), || {
+            for node in [1, 2, 3].repeat(4) {
+                let page = http::get_from_host(self.address(node), HOST, "/", WAIT)?;
+                let text = String::from_utf8_lossy(&page.body);
+                ensure!(text.contains(&format!("version {version}<")), "{text}");
+            }
+            Ok(())
+        })
+    }
+
+    /// Runs a command while ten visitors a second come, of whom one orders. Returns how many failed, and of how many.
+    fn visited(&self, line: &str, path: &str) -> Result<(Output, usize, usize)> {
+        let failed = AtomicUsize::new(0);
+        let mut visitors = 0;
+        let visit = |number: usize| {
+            let address = self.address(1 + number % 3);
+            let limit = Duration::from_secs(10);
+            let answer = http::enter(self.lab.client_namespace().as_deref()).and_then(|()| {
+                match number % 10 {
+                    0 => http::post_to_host(address, HOST, "/orders", limit),
+                    _ => http::get_from_host(address, HOST, path, limit),
+                }
+            });
+            if !answer.is_ok_and(|answer| answer.status == 200) {
+                failed.fetch_add(1, Relaxed);
+            }
+        };
+
+        let output = thread::scope(|scope| {
+            let client = scope.spawn(|| self.shoal(line));
+            while !client.is_finished() {
+                visitors += 1;
+                scope.spawn(move || visit(visitors));
+                thread::sleep(Duration::from_millis(100));
+            }
+            client.join().unwrap()
+        })?;
+        Ok((output, failed.into_inner(), visitors))
+    }
+}
+
+fn bad_versions_are_rolled_back(replicas: usize) -> Result<()> {
+    on_three_nodes(|lab| {
+        let mut project = Project::new(lab, replicas)?;
+        project.deploy(1, "")?.success()?;
+        let serving = "service ps -q -f desired-state=running web";
+        let tasks = project.shoal(serving)?.success()?;
+
+        for (fault, cause) in [
+            ("exit", "No module named 'flsak'"),
+            ("never-listen", "it listens on no port"),
+            ("crash", "non-zero exit (1)"),
+            ("500", "gets status 500"),
+            ("late-500", "status 500"),
+            ("hang", "did not answer in time"),
+        ] {
+            project.edit(2, fault)?;
+            let (output, failed, visitors) = project.visited(DEPLOY, "/")?;
+            println!(
+                "{fault}: {failed} of {visitors} requests failed; verdict after {:.0?}",
+                output.took
+            );
+
+            ensure!(
+                output.code == 1 && output.stderr.contains(cause),
+                "{output:?}"
+            );
+            ensure!(!output.stderr.contains("To undo"), "{output:?}");
+            ensure!(
+                project.shoal(serving)?.success()? == tasks,
+                "{fault} cost an old task"
+            );
+            // Only a version that has responded well gets visitors.
+            ensure!(
+                failed == 0 || ["crash", "late-500"].contains(&fault),
+                "{failed} requests failed"
+            );
+            project.expect_version(1)?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "needs root"]
+fn bad_versions_of_one_replica_are_rolled_back() -> Result<()> {
+    bad_versions_are_rolled_back(1)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn bad_versions_of_three_replicas_are_rolled_back() -> Result<()> {
+    bad_versions_are_rolled_back(3)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn twenty_good_versions_stay_whatever_the_database_and_one_client_do() -> Result<()> {
+    on_three_nodes(|lab| {
+        let mut project = Project::new(lab, 2)?;
+        project.deploy(0, "")?.success()?;
+        let deploy = format!("{DEPLOY} --service web");
+
+        for version in 1..=20 {
+            // The database is down throughout, goes down during the update, or comes back during it.
+            let (before, during) = [(1, 1), (0, 0), (0, 1), (1, 1), (1, 0)][version % 5];
+            let path = match version % 5 {
+                3 => format!("/broken-in-{version}"),
+                _ => "/".to_owned(),
+            };
+            project
+                .shoal(&format!("service scale db={before}"))?
+                .success()?;
+            project.edit(version, "")?;
+
+            let (output, ..) = thread::scope(|scope| {
+                scope.spawn(|| {
+                    wait_until("the update runs", WAIT, || {
+                        Ok(project
+                            .shoal("service inspect web")?
+                            .stdout
+                            .contains("watching"))
+                    })?;
+                    project.shoal(&format!("service scale -d db={during}"))
+                });
+                project.visited(&deploy, &path)
+            })?;
+
+            let is_ready = output.stderr.contains("is ready");
+            ensure!(
+                output.code == 0 && !(is_ready && during == 0),
+                "version {version}: {output:?}"
+            );
+        }
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_browser_misses_no_asset_during_an_update() -> Result<()> {
+    on_three_nodes(|lab| {
+        let mut project = Project::new(lab, 3)?;
+        project.deploy(1, "")?.success()?;
+        let profile = tempfile::tempdir()?;
+        let browser = Browser::start(lab.node(1).namespace().as_deref(), profile.path())?;
+
+        project.edit(2, "")?;
+        let mut pages = [0, 0];
+        thread::scope(|scope| {
+            let client = scope.spawn(|| project.shoal(DEPLOY)?.success());
+            while !client.is_finished() {
+                browser.open(&format!("http://{HOST}/"))?;
+                let assets = browser.run("return [getComputedStyle(document.querySelector('p')).order, window.hasScript]")?;
+                ensure!(assets == json!(["7", true]), "a page has {assets}");
+                pages[usize::from(browser.text()? == "version 2")] += 1;
+            }
+            client.join().unwrap()
+        })?;
+
+        println!("pages of the old and the new version: {pages:?}");
+        ensure!(!pages.contains(&0), "{pages:?}");
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_site_that_answers_500_is_not_ready_and_shows_as_a_problem() -> Result<()> {
+    on_three_nodes(|lab| {
+        let mut project = Project::new(lab, 1)?;
+        let first = project.deploy(1, "500")?;
+        ensure!(
+            first
+                .stderr
+                .contains("has a problem: it responds with status 500"),
+            "{first:?}"
+        );
+
+        let site = Site {
+            lab,
+            name: "shop",
+            node: 2,
+        };
+        for _ in 0..5 {
+            site.expect("", &format!("http://{HOST}/"), "500")?;
+        }
+        site.wait_status("most responses have status 500")?;
+        ensure!(site.shoal("route ls")?.contains("status 500"));
+
+        let fixed = project.deploy(2, "")?;
+        ensure!(fixed.stderr.ends_with("is ready\n"), "{fixed:?}");
+        site.wait_status("")
+    })
+}
+
+#[test]
+#[ignore = "needs root"]
+fn history_follows_the_cluster_and_a_rollback_can_name_a_commit() -> Result<()> {
+    on_three_nodes(|lab| {
+        let mut project = Project::new(lab, 1)?;
+        let services = &mut project.file["services"];
+        services["migrate"] = with_programs();
+        services["web"]["depends_on"] =
+            json!({"migrate": {"condition": "service_completed_successfully"}});
+        services["web"]["deploy"]["update_config"] = json!({"monitor": "10s"});
+        project.git("init -q")?;
+
+        let mut commits = Vec::new();
+        for (version, fault) in [(1, ""), (2, ""), (3, "500"), (4, "")] {
+            project.file["services"]["migrate"]["entrypoint"] =
+                format!("/usr/bin/echo {version}").into();
+            project.edit(version, fault)?;
+            project.git("add .")?;
+            project.git(&format!("commit -qm {version}"))?;
+            commits.push(project.git("rev-parse HEAD")?[..10].to_owned());
+            if version == 1 || version == 4 {
+                project.shoal(DEPLOY)?.success()?;
+                continue;
+            }
+
+            let client = project
+                .command(DEPLOY)
+                .stdout(Stdio::null())
+                .stderr(Stdio::piped())
+                .spawn()?;
+            wait_until("the update runs", WAIT, || {
+                Ok(project
+                    .shoal("service inspect web")?
+                    .stdout
+                    .contains("\"updating\""))
+            })?;
+            kill_process(Pid::from_child(&client), Signal::INT)?;
+            let told = String::from_utf8(client.wait_with_output()?.stderr)?;
+            ensure!(
+                told.contains("The cluster continues with shop_migrate, shop_web"),
+                "{told}"
+            );
+
+            let want = if fault.is_empty() {
+                "succeeded\n"
+            } else {
+                "failed\n"
+            };
+            wait_until(want, WAIT, || {
+                Ok(project
+                    .shoal("stack history --format {{.Result}}")?
+                    .stdout
+                    .ends_with(want))
+            })?;
+        }
+
+        let history = project
+            .shoal("stack history --format {{.Commit}}")?
+            .success()?;
+        ensure!(history.lines().eq(&commits), "{history}");
+        project.shoal("stack rollback")?.success()?;
+        project.expect_version(2)?;
+        ensure!(
+            project
+                .shoal("stack rollback --to 3")?
+                .stderr
+                .contains("it did not succeed")
+        );
+        project
+            .shoal(&format!("stack rollback --to {}", commits[0]))?
+            .success()?;
+        project.expect_version(1)?;
+
+        project.git(&format!("checkout -q {}", commits[0]))?;
+        let again = project.shoal(DEPLOY)?;
+        ensure!(
+            again.stderr.contains("shop_migrate is not run"),
+            "{again:?}"
+        );
+        ensure!(again.success()? == "nothing to change\n");
+        ensure!(
+            project
+                .shoal("stack logs migrate")?
+                .success()?
+                .ends_with("| 4\n")
+        );
+
+        ensure!(
+            project
+                .shoal(&format!("{DEPLOY} web"))?
+                .stderr
+                .contains("--service web")
+        );
+        let events = project.shoal("events --since 1h --until 0s")?.success()?;
+        ensure!(
+            events.contains("shop_web") && !events.contains("deploy-lock"),
+            "{events}"
+        );
+        Ok(())
+    })
+}

@@ -9,7 +9,6 @@ services:
     deploy:
       replicas: 3
       labels: {shoal.http.8000: "${SITE:?set it to the name of your site}"}
-      update_config: {order: start-first, failure_action: rollback}
 
   db:
     image: postgres:15

@@ -2,6 +2,8 @@
 //!
 //! A migration is older than another if it appears earlier in the stack's revisions.
 
+use std::collections::BTreeSet;
+
 use shoal_protocol::docker_api::Service;
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::{Kind, TaskState};
@@ -21,11 +23,11 @@ struct Program<'a> {
 }
 
 impl<'a> Program<'a> {
-    fn of(spec: &'a ServiceSpec, cluster: &Cluster) -> Self {
+    fn of(spec: &'a ServiceSpec, sent: &BTreeSet<&str>) -> Self {
         let container = &spec.task_template.container_spec;
         let files = container
             .files()
-            .filter(|file| file.kind == Kind::Config || versions::is_sent(file.name, cluster));
+            .filter(|file| file.kind == Kind::Config || sent.contains(file.name));
         Self {
             image: &container.image,
             command: &container.command,
@@ -58,7 +60,8 @@ pub(super) fn hold_back(
                 .map(|spec| (*number, spec)),
         );
     }
-    let Some(revision) = older_revision(&step.spec, &running.spec, &earlier, cluster) else {
+    let sent = versions::sent_names(cluster, &plan.new_files);
+    let Some(revision) = older_revision(&step.spec, &running.spec, &earlier, &sent) else {
         return false;
     };
 
@@ -78,25 +81,29 @@ fn older_revision(
     planned: &ServiceSpec,
     running: &ServiceSpec,
     earlier: &[(u64, &ServiceSpec)],
-    cluster: &Cluster,
+    sent: &BTreeSet<&str>,
 ) -> Option<u64> {
-    let by_variables = Program::of(planned, cluster) == Program::of(running, cluster);
+    let by_variables = Program::of(planned, sent) == Program::of(running, sent);
     for (number, spec) in earlier {
-        if is_same(spec, running, by_variables, cluster) {
+        if is_same(spec, running, by_variables, sent) {
             return None;
         }
-        if is_same(spec, planned, by_variables, cluster) {
+        if is_same(spec, planned, by_variables, sent) {
             return Some(*number);
         }
     }
     None
 }
 
-fn is_same(one: &ServiceSpec, other: &ServiceSpec, by_variables: bool, cluster: &Cluster) -> bool {
+fn is_same(
+    one: &ServiceSpec,
+    other: &ServiceSpec,
+    by_variables: bool,
+    sent: &BTreeSet<&str>,
+) -> bool {
     let has_same_variables =
         one.task_template.container_spec.env == other.task_template.container_spec.env;
-    Program::of(one, cluster) == Program::of(other, cluster)
-        && (has_same_variables || !by_variables)
+    Program::of(one, sent) == Program::of(other, sent) && (has_same_variables || !by_variables)
 }
 
 #[cfg(test)]
@@ -115,18 +122,24 @@ mod tests {
         )
     }
 
-    fn runs(fixture: &mut Fixture, file: &str) -> bool {
-        fixture.plan(file).unwrap().services[0].action != Action::Keep
-    }
-
-    #[test]
-    fn only_a_migration_older_than_the_last_one_needs_to_be_asked_for() {
+    /// Returns a cluster in which the migration always completes.
+    fn completed() -> Fixture {
         let mut fixture = Fixture::upgraded();
         let task = json!({"Slot": 1, "DesiredState": "shutdown", "Status": {"State": "complete"}});
         fixture
             .cluster
             .tasks
             .insert("s_migrate".to_owned(), vec![read_value(task).unwrap()]);
+        fixture
+    }
+
+    fn runs(fixture: &mut Fixture, file: &str) -> bool {
+        fixture.plan(file).unwrap().services[0].action != Action::Keep
+    }
+
+    #[test]
+    fn only_a_migration_older_than_the_last_one_needs_to_be_asked_for() {
+        let mut fixture = completed();
         fixture.release(&file(1, "a"), "");
         fixture.release(&file(2, "a"), "");
 
@@ -139,5 +152,21 @@ mod tests {
         fixture.release(&file(1, "a"), "");
         fixture.options.runs_old_migrations = false;
         assert!(runs(&mut fixture, &file(2, "a")), "forward again");
+    }
+
+    #[test]
+    fn a_migration_whose_sent_files_change_is_old_only_with_old_files() {
+        let mut fixture = completed();
+        let mounting =
+            file(1, "a").replace("environment", "volumes: ['./sql:/sql:ro'], environment");
+        fixture.release(&file(1, "a"), "");
+        for schema in ["1", "2"] {
+            fixture.write("sql", schema);
+            assert!(runs(&mut fixture, &mounting));
+            fixture.release(&mounting, "");
+        }
+
+        fixture.write("sql", "1");
+        assert!(!runs(&mut fixture, &mounting));
     }
 }

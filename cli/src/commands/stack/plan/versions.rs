@@ -219,10 +219,16 @@ pub(super) fn resolve(spec: &mut ServiceSpec, chosen: &Chosen, cluster: &Cluster
     }
 }
 
-/// Returns true for a secret that stands for a bind mount.
-pub(super) fn is_sent(secret: &str, cluster: &Cluster) -> bool {
-    let file = cluster.file(Kind::Secret, secret);
-    file.is_some_and(|file| file.spec.labels.contains_key(SOURCE_LABEL))
+/// Returns the names of the stored and the `planned` files that stand for bind mounts.
+pub(super) fn sent_names<'a>(
+    cluster: &'a Cluster,
+    planned: &'a [(Kind, FileBody)],
+) -> BTreeSet<&'a str> {
+    let stored = cluster.files.values().map(|file| &file.spec);
+    let all = stored.chain(planned.iter().map(|(_, body)| body));
+    all.filter(|body| body.labels.contains_key(SOURCE_LABEL))
+        .map(|body| &*body.name)
+        .collect()
 }
 
 /// Returns the stack's versions that were superseded, or whose mount is gone, and that no spec in `needed` uses. A
@@ -237,10 +243,11 @@ pub(super) fn unused<'a>(
     cluster: &Cluster,
 ) -> Vec<Removal> {
     let mut needed: BTreeSet<&str> = needed.flat_map(|spec| used_ids(spec, cluster)).collect();
+    let sent = sent_names(cluster, &[]);
     let revisions = revisions::all(cluster, stack);
     let earlier = revisions.values().flat_map(Record::specs);
     for used in earlier.flat_map(|spec| spec.task_template.container_spec.files()) {
-        if used.kind == Kind::Config || is_sent(used.name, cluster) {
+        if used.kind == Kind::Config || sent.contains(used.name) {
             needed.insert(used.id);
         }
     }

@@ -19,7 +19,7 @@ const WORSE_FOR: Duration = Duration::from_secs(10);
 const PROBES_MIN: u32 = 3;
 
 /// Number of requests that each version must have had before visitors decide.
-const REQUESTS_MIN: u64 = 5;
+const REQUESTS_MIN: u64 = 3;
 
 /// Failures count if they concern this many clients, or this many paths.
 const CLIENTS_MIN: usize = 2;
@@ -212,9 +212,15 @@ mod tests {
 
     #[test]
     fn probes_fail_a_task_only_for_what_the_old_version_does_better() {
-        let cases: [(&[_], &str); 12] = [
+        let cases: [(&[_], &str); 15] = [
             (&[(1, OK, None)], "passed"),
             (&[(1, Outcome::Status(404), None)], "passed"),
+            (
+                &[(1, Outcome::Status(404), Some(Outcome::Status(404)))],
+                "passed",
+            ),
+            (&[(1, Outcome::Status(401), Some(OK))], "passed"),
+            (&[(11, Outcome::Status(404), Some(OK))], "failed"),
             (&[(10, ERROR, Some(OK))], "waiting"),
             (&[(11, ERROR, Some(OK))], "failed"),
             (&[(80, BUSY, Some(OK))], "waiting"),

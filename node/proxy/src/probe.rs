@@ -7,8 +7,9 @@ use std::net::Ipv4Addr;
 use std::pin::pin;
 use std::sync::Arc;
 
-use hyper::header::{ACCEPT, HOST, HeaderValue, USER_AGENT};
-use hyper::{Method, Request};
+use hyper::header::{ACCEPT, HOST, HeaderValue, LOCATION, SET_COOKIE, USER_AGENT};
+use hyper::http::response::Parts;
+use hyper::{Method, Request, StatusCode, Uri};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
@@ -20,6 +21,9 @@ use crate::router::ActiveRoute;
 use crate::table::{Route, Scheme};
 use crate::target;
 use crate::worker::{Shared, Worker};
+
+/// Upper bound on the requests of one [`visit`].
+const REDIRECTS_MAX: usize = 8;
 
 /// A request that a backend has yet to answer. If it is dropped before that, for any reason, the backend is probed.
 pub(crate) struct Unanswered<'a> {
@@ -58,39 +62,87 @@ pub(crate) fn start(worker: &Worker, route: &Arc<ActiveRoute>, backend: &Arc<Ups
     });
 }
 
-/// Sends a request of the proxy's own for the root of a route, and returns the status of the response.
+/// Requests the root of a route and follows redirects within the route, as to a login page. Returns the last status.
+///
+/// A loop counts as 508. A redirect that sets a cookie is not followed, as the probe keeps none.
+pub(crate) async fn visit(
+    shared: &Shared,
+    route: &Route,
+    backend: &Upstream,
+) -> Result<u16, Error> {
+    let mut path = root(route);
+    for _ in 0..REDIRECTS_MAX {
+        let head = request(shared, route, backend, Method::GET, &path).await?;
+        let location = head.headers.get(LOCATION).and_then(|it| it.to_str().ok());
+        let is_followed = head.status.is_redirection() && !head.headers.contains_key(SET_COOKIE);
+        match location.and_then(|location| path_within(route, location)) {
+            Some(next) if is_followed => path = next,
+            Some(_) | None => return Ok(head.status.as_u16()),
+        }
+    }
+    Ok(StatusCode::LOOP_DETECTED.as_u16())
+}
+
+/// Returns the path by which a backend is asked for the root of a route.
+fn root(route: &Route) -> String {
+    let prefix = if route.strip_prefix { "" } else { &route.path };
+    format!("{prefix}/")
+}
+
+fn host(route: &Route) -> String {
+    route
+        .canonical
+        .as_ref()
+        .unwrap_or(&route.host)
+        .replace('*', "probe")
+}
+
+fn scheme(route: &Route) -> Scheme {
+    if route.https {
+        Scheme::Https
+    } else {
+        Scheme::Http
+    }
+}
+
+/// Returns the path by which a backend is asked for a URL; `None` if that does not belong to the route.
+fn path_within(route: &Route, location: &str) -> Option<String> {
+    let origin = format!("{}://{}", scheme(route).as_str(), host(route));
+    let path = location.strip_prefix(&origin).unwrap_or(location);
+    let rest = path.strip_prefix(&route.path)?.strip_prefix('/')?;
+
+    let is_path = !rest.starts_with('/') && path.parse::<Uri>().is_ok();
+    is_path.then(|| format!("{}{rest}", root(route)))
+}
+
+/// Sends a request of the proxy's own, and returns the head of the response.
 ///
 /// It has the headers of a visitor's request. Without them, many applications would only redirect it to HTTPS.
-pub(crate) async fn request(
+async fn request(
     shared: &Shared,
     route: &Route,
     backend: &Upstream,
     method: Method,
-) -> Result<u16, Error> {
-    let prefix = if route.strip_prefix { "" } else { &route.path };
-    let host = route.canonical.as_ref().unwrap_or(&route.host);
-    let host = HeaderValue::try_from(host.replace('*', "probe")).map_err(|_| Error::NoRoute)?;
+    path: &str,
+) -> Result<Parts, Error> {
+    let host = HeaderValue::try_from(host(route)).map_err(|_| Error::NoRoute)?;
     let mut request = Request::builder()
         .method(method)
-        .uri(format!("{prefix}/"))
+        .uri(path)
         .header(HOST, &host)
         .header(ACCEPT, "*/*")
         .header(USER_AGENT, "shoal-probe")
         .body(RequestBody::default())
         .map_err(|_| Error::NoRoute)?;
 
-    let scheme = if route.https {
-        Scheme::Https
-    } else {
-        Scheme::Http
-    };
-    Client::new(Ipv4Addr::UNSPECIFIED.into(), scheme).set_headers(request.headers_mut(), &host);
+    Client::new(Ipv4Addr::UNSPECIFIED.into(), scheme(route))
+        .set_headers(request.headers_mut(), &host);
     target::set_form(&mut request, backend.protocol)?;
 
     let opened = shared.connect(backend).await;
     let mut connection = opened.map_err(|error| Error::of_connect(&error))?;
     match connection.send(request).await {
-        Ok(response) => Ok(response.status().as_u16()),
+        Ok(response) => Ok(response.into_parts().0),
         Err(failure) => Err(Error::of_request(failure.error(), false)),
     }
 }
@@ -130,12 +182,9 @@ impl Probe {
 
     /// Sends `OPTIONS`, which has no effect and is cheap to refuse. Any status will do.
     async fn send(&self) -> Result<(), Error> {
-        let sent = request(
-            &self.shared,
-            &self.route.config,
-            &self.backend,
-            Method::OPTIONS,
-        );
+        let route = &self.route.config;
+        let path = root(route);
+        let sent = request(&self.shared, route, &self.backend, Method::OPTIONS, &path);
         sent.await.map(drop)
     }
 

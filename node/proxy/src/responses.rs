@@ -29,14 +29,16 @@ pub(crate) enum Outcome {
 
 impl Outcome {
     pub(crate) fn is_failure(self) -> bool {
-        self.severity() > 0
+        !matches!(self, Self::Status(..500))
     }
 
+    /// Ranks the outcomes of a probe; 0 is the best. A site that has lost its files or its host name answers 404 or 400.
     pub(crate) fn severity(self) -> u8 {
         match self {
+            Self::Status(400 | 404) => 1,
             Self::Status(..500) => 0,
-            Self::Status(_) => 1,
-            Self::Silent(_) => 2,
+            Self::Status(_) => 2,
+            Self::Silent(_) => 3,
         }
     }
 
@@ -65,12 +67,16 @@ pub(crate) struct Visit {
 
 impl Visit {
     pub(crate) fn new(client: IpAddr, path: &str) -> Self {
-        let mut hasher = DefaultHasher::new();
-        path.hash(&mut hasher);
         Self {
             client: client_key(client),
-            path: hasher.finish(),
+            path: Self::hash_path(path),
         }
+    }
+
+    pub(crate) fn hash_path(path: &str) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        path.hash(&mut hasher);
+        hasher.finish()
     }
 }
 

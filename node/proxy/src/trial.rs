@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::Method;
 use parking_lot::Mutex;
 use rustls::pki_types::ServerName;
 use shoal_balancer::{Role, Scrutiny};
@@ -17,7 +16,7 @@ use crate::balancer::{Upstream, UpstreamKey};
 use crate::error::Error;
 use crate::judge::{Judge, SLOW_RESPONSE, Verdict};
 use crate::probe;
-use crate::responses::{Outcome, Tally};
+use crate::responses::{Outcome, Tally, Visit};
 use crate::router::{ActiveRoute, Router};
 use crate::table::{Endpoint, Route};
 use crate::worker::{Shared, Worker};
@@ -128,13 +127,13 @@ impl Trial {
         }
     }
 
-    /// Probes the task and, if that fails, the old tasks in turn.
+    /// Probes the task and, if it does not respond well, the old tasks in turn.
     async fn probe(&mut self, route: &ActiveRoute) {
         let own = get_root(&self.shared, &route.config, &self.backend).await;
 
         let old_backends = Vec::from_iter(route.old_backends());
         let mut old = None;
-        if own.is_failure() && !old_backends.is_empty() {
+        if own.severity() > 0 && !old_backends.is_empty() {
             self.rounds += 1;
             let backend = old_backends[self.rounds % old_backends.len()];
             old = Some(get_root(&self.shared, &route.config, backend).await);
@@ -159,7 +158,11 @@ impl Trial {
             self.old_tallies.insert(backend.endpoint, tally);
         }
 
-        let sample = self.backend.responses.take_sample();
+        // Probes judge the root. It is often a static page, whose visits would hide that all others fail.
+        let root = Visit::hash_path(&format!("{}/", route.config.path));
+        let mut sample = self.backend.responses.take_sample();
+        sample.served.retain(|visit| visit.path != root);
+
         if !self.backend.is_suspect() {
             self.judge.on_visits(sample, old, now);
         }
@@ -204,7 +207,7 @@ pub(crate) async fn check(shared: Arc<Shared>, route: Route) -> Outcome {
 }
 
 async fn get_root(shared: &Shared, route: &Route, backend: &Upstream) -> Outcome {
-    let sent = probe::request(shared, route, backend, Method::GET);
+    let sent = probe::visit(shared, route, backend);
     match timeout(SLOW_RESPONSE, sent).await {
         Ok(Ok(status)) => Outcome::Status(status),
         Ok(Err(error)) => Outcome::Silent(error),

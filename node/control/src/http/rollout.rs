@@ -79,6 +79,7 @@ struct Update {
 impl Update {
     /// Sets the role and the scrutiny of each task. The tasks of a slot are ordered newest first.
     fn assign(&self, slots: &[Vec<&SlotTask>], rollouts: &mut BTreeMap<TaskId, Rollout>) {
+        let has_old_tasks = slots.iter().flatten().any(|task| task.index < self.index);
         for tasks in slots {
             let mut has_passed = false;
             for task in tasks {
@@ -95,8 +96,8 @@ impl Update {
                 rollout.scrutiny = self.scrutiny(task);
                 match self.verdicts.get(&task.id) {
                     Some(Verdict::Passed) => has_passed = true,
-                    // Its predecessor is gone, so it has passed before, or nothing can serve in its place.
-                    None if tasks.len() == 1 => {}
+                    // Its verdict may have been lost with a front door.
+                    None if !has_old_tasks => {}
                     Some(_) | None => rollout.role = Role::Held,
                 }
             }
@@ -178,6 +179,12 @@ mod tests {
             assert_eq!(Vec::from_iter(parts.iter().map(|it| it.role)), want);
             assert_eq!(Vec::from_iter(parts.iter().map(|it| it.version)), [0, 1, 1]);
         }
+    }
+
+    #[test]
+    fn a_new_replica_is_held_too() {
+        let (new, old) = (task(1, 1, 2), task(2, 2, 1));
+        assert_eq!(parts(&[vec![&new], vec![&old]], None)[0].role, Role::Held);
     }
 
     #[test]

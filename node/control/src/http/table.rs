@@ -336,9 +336,11 @@ fn former_port(id: ServiceId, task: &SlotTask, route: &HttpRoute, store: &Store)
             .any(|new| new.host == old.host && new.path == old.path)
     })?;
 
-    // If the update leaves the container as it is, the new port is meant for this task too.
+    // If the update leaves the container as it is and forces no new one, the new port is meant for this task too.
     let template = validate::read_template(store.template(id, task)?).ok()?;
-    if template.container_spec == spec.task_template.container_spec {
+    if template.container_spec == spec.task_template.container_spec
+        && template.force_update == spec.task_template.force_update
+    {
         return None;
     }
     Some(former.port)

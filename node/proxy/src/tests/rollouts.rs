@@ -130,3 +130,36 @@ async fn a_check_returns_the_status_of_a_route_that_is_not_served() {
     assert_eq!(soon(checked).await.unwrap(), Ok(500));
     assert!(fixture.proxy.check(route(&[])).await.is_err());
 }
+
+#[tokio::test]
+async fn a_check_follows_redirects_within_its_route() {
+    for (header, requests, want) in [
+        ("location: /shop/login?next=1", 2, 500),
+        ("location: http://a.test/shop/login?next=1", 2, 500),
+        ("location: /shop/", 8, 508),
+        ("location: /shop/\nset-cookie: a=b", 1, 302),
+        ("location: /other", 1, 302),
+        ("location: https://sso.test/shop/", 1, 302),
+    ] {
+        let mut fixture = Fixture::new(route(&[]));
+        let shop = Route {
+            path: "/shop".into(),
+            strip_prefix: true,
+            ..route(&[1])
+        };
+        let proxy = fixture.proxy.clone();
+        let checked = tokio::spawn(async move { proxy.check(shop).await });
+
+        for _ in 0..requests {
+            let (_, head, mut backend) = fixture.backend().await;
+            if head.starts_with("GET /login?next=1 ") {
+                backend.send(&status(500)).await;
+            } else {
+                backend
+                    .send(&format!("HTTP/1.1 302 X\n{header}\ncontent-length: 0\n\n"))
+                    .await;
+            }
+        }
+        assert_eq!(soon(checked).await.unwrap(), Ok(want), "{header}");
+    }
+}

@@ -146,7 +146,7 @@ impl Reconciler<'_, '_> {
 
     /// Ends the new task at `position` if it has failed its guarded update. Returns whether it has.
     pub(super) fn reject_candidate(&mut self, slot: &mut Slot, position: usize) -> bool {
-        let Some(cause) = self.candidate_failure(&slot.tasks[position]) else {
+        let Some(cause) = self.candidate_failure(slot, position) else {
             return false;
         };
 
@@ -158,9 +158,20 @@ impl Reconciler<'_, '_> {
         true
     }
 
-    fn candidate_failure(&mut self, task: &SlotTask) -> Option<String> {
-        let (guard, _) = self.guarded_update()?;
-        if !self.desired.is_updated(task) || self.is_abandoned(task) {
+    fn candidate_failure(&mut self, slot: &Slot, position: usize) -> Option<String> {
+        let (guard, state) = self.guarded_update()?;
+        let task = &slot.tasks[position];
+        if !self.desired.is_updated(task) {
+            return None;
+        }
+
+        let has_passed = self.observations.passed.contains_key(&task.id);
+        if state == UpdateState::Updating && !has_passed && self.has_lost_last_server(slot) {
+            return Some(
+                "it was not ready when the node of the old version failed; deploy again".to_owned(),
+            );
+        }
+        if self.is_abandoned(task) {
             return None;
         }
         if let Some(Verdict::Failed(cause)) = self.verdict(task) {
@@ -178,6 +189,20 @@ impl Reconciler<'_, '_> {
                 "not ready after {seconds} s: {cause} (the label {START_TIMEOUT} allows more time)"
             )
         })
+    }
+
+    /// Returns whether the old task of a slot was the only one that served, and its node is lost. The old version is known
+    /// to work, so it is the surest way to serve again.
+    fn has_lost_last_server(&self, slot: &Slot) -> bool {
+        let is_lost = slot
+            .current()
+            .any(|task| !self.desired.is_updated(task) && self.is_abandoned(task));
+        is_lost
+            && !self
+                .slots
+                .values()
+                .flat_map(Slot::current)
+                .any(|task| self.serves(task))
     }
 
     /// Returns since when a task is expected to listen, and what it does instead. A task with a health check is left to

@@ -239,3 +239,26 @@ fn a_task_that_writes_to_data_is_not_stopped_for_a_slow_start() {
     assert_eq!(world.images(), ["b"]);
     assert_eq!(world.update_state(), Some(UpdateState::Completed));
 }
+
+#[test]
+fn the_old_version_starts_again_if_its_only_task_is_lost_before_the_canary_has_passed() {
+    for (replicas, verdict, is_rolled_back) in [
+        (1, Verdict::Waiting("no response".into()), true),
+        (1, Verdict::Passed, false),
+        (3, Verdict::Waiting("no response".into()), false),
+    ] {
+        let mut world = with_canary(replicas);
+        world.judge(&verdict);
+        let old_node = world.current()[1].1.node.unwrap();
+        world.set_failed(old_node.0, true);
+        world.settle();
+
+        if is_rolled_back {
+            world.restore(&guarded(1, "a", ""));
+            assert_eq!(world.images(), ["a"]);
+            assert_ne!(world.nodes_used(), [old_node.0]);
+        } else {
+            assert_eq!(world.update_state(), Some(UpdateState::Updating));
+        }
+    }
+}

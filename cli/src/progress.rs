@@ -29,6 +29,9 @@ pub(crate) use watchdog::{Observations, Watchdog};
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Upper bound on the services that are asked for at the same time. A daemon serves a limited number of requests.
 const REQUESTS_MAX: usize = 16;
+/// Time for which the daemon may be unreachable during a wait, as when it restarts.
+const OUTAGE_MAX: Duration = Duration::from_secs(20);
+const OUTAGE_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Default time for which all tasks have to run before the service counts as converged.
 const MONITOR_DEFAULT: Duration = Duration::from_secs(5);
 
@@ -178,6 +181,26 @@ pub(crate) async fn read(
     ))
 }
 
+/// Reads a service as [`read`] does. The update continues while the daemon restarts, so that does not end the wait.
+async fn read_through_restart(
+    client: &Client,
+    changed: &Changed,
+) -> Result<(Service, Vec<Task>), CliError> {
+    let started = Instant::now();
+    loop {
+        let result = read(client, changed).await;
+        let is_outage = match &result {
+            Ok(_) => false,
+            Err(CliError::Daemon { status, .. }) => *status == 503,
+            Err(_) => true,
+        };
+        if !is_outage || started.elapsed() >= OUTAGE_MAX {
+            return result;
+        }
+        tokio::time::sleep(OUTAGE_RETRY_DELAY).await;
+    }
+}
+
 /// Polls a service until it has converged.
 async fn converge(
     client: &Client,
@@ -190,7 +213,7 @@ async fn converge(
     let mut observations = Observations::default();
     loop {
         let permit = permits.acquire().await;
-        let (service, tasks) = read(client, changed).await?;
+        let (service, tasks) = read_through_restart(client, changed).await?;
         drop(permit);
         observations.has_own_limit =
             service.spec.labels.contains_key(START_TIMEOUT) && is_updating(&service);

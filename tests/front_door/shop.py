@@ -5,7 +5,7 @@ import socket
 import threading
 import time
 
-from flask import Flask, Response
+from flask import Flask, Response, abort, redirect
 
 VERSION = os.environ["VERSION"]
 FAULT = os.environ["FAULT"]
@@ -25,13 +25,17 @@ if FAULT == "crash":
 def query() -> None:
     if FAULT == "500" or (FAULT == "late-500" and time.monotonic() > STARTED + 10):
         raise KeyError("price")
+    if FAULT == "404":
+        abort(404)
     if FAULT == "hang":
         threading.Event().wait()
     socket.create_connection(("db", 80), timeout=2).close()
 
 
 @app.get("/")
-def page() -> str:
+def page() -> str | Response:
+    if FAULT == "broken-login":
+        return redirect(f"/broken-in-{VERSION}")
     query()
     return (
         f'<link rel="stylesheet" href="/app-{VERSION}.css"><script src="/app-{VERSION}.js"></script>'

@@ -1,5 +1,6 @@
 //! The last lines of a deployment: the URL of each route, and whether its application responds.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
@@ -14,34 +15,89 @@ use crate::table::printable;
 
 /// Time for which an application that was just deployed is asked again, as it may listen before it can respond.
 const WARM_UP: Duration = Duration::from_secs(15);
+/// The same if its route fails the deployment otherwise, and it may still be starting.
+const SLOW_START: Duration = Duration::from_secs(90);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Upper bound on the routes that are checked at once.
 const CHECKS_MAX: usize = 8;
 
-/// Prints the routes of these services to stderr. `has_changed` is false if the deployment changed no service.
-pub(crate) async fn show(
+/// The routes of a deployment's services.
+#[derive(Default)]
+pub(crate) struct Routes {
+    all: Vec<RouteStatus>,
+    /// The results of the first routes; `None` if a route has no task to ask, or the daemon cannot ask it.
+    results: Vec<Option<CheckResult>>,
+}
+
+/// Returns the names of those routes of these services that respond well now.
+pub(crate) async fn responding(
     client: &Client,
     specs: impl Iterator<Item = &ServiceSpec>,
-    has_changed: bool,
-) {
-    let routes = ls::of_services(client, specs).await;
-    if !is_for_people() {
-        eprint!("{}", ls::summary(&routes));
-    }
-    ls::warn(&routes);
+) -> BTreeSet<String> {
+    let routes = Routes::check(client, specs, false, &BTreeSet::new()).await;
+    let good = routes
+        .checked()
+        .filter(|(_, result)| result.is_some_and(|it| failure(it).is_none()));
+    good.map(|(route, _)| route.name()).collect()
+}
 
-    let deadline = Instant::now() + if has_changed { WARM_UP } else { Duration::ZERO };
-    let mut checks = stream::iter(routes.iter().take(SUMMARY_MAX))
-        .map(async |route| (route, check(client, route, deadline).await))
-        .buffered(CHECKS_MAX);
-    while let Some((route, result)) = checks.next().await {
-        eprintln!("{}", printable(&describe(route, result.as_ref())));
+impl Routes {
+    /// Requests the root of each route. After a change, an application gets time to warm up, and more if its route was
+    /// among the `responding` ones.
+    pub(crate) async fn check(
+        client: &Client,
+        specs: impl Iterator<Item = &ServiceSpec>,
+        has_changed: bool,
+        responding: &BTreeSet<String>,
+    ) -> Self {
+        let all = ls::of_services(client, specs).await;
+        let started = Instant::now();
+        let results = stream::iter(all.iter().take(SUMMARY_MAX))
+            .map(async |route| {
+                let mut result = request(client, route).await?;
+                let has_responded = responding.contains(&route.name());
+                while has_changed && started.elapsed() < retry_period(&result, has_responded) {
+                    sleep(RETRY_DELAY).await;
+                    result = request(client, route).await?;
+                }
+                Some(result)
+            })
+            .buffered(CHECKS_MAX)
+            .collect()
+            .await;
+        Self { all, results }
+    }
+
+    fn checked(&self) -> impl Iterator<Item = (&RouteStatus, Option<&CheckResult>)> {
+        self.all.iter().zip(self.results.iter().map(Option::as_ref))
+    }
+
+    /// Returns true if one of the routes that were `responding` fails.
+    pub(crate) fn has_regressed(&self, responding: &BTreeSet<String>) -> bool {
+        self.checked().any(|(route, result)| {
+            result.and_then(failure).is_some() && responding.contains(&route.name())
+        })
+    }
+
+    /// Prints the routes to stderr; if it `is_quiet`, only those whose application fails.
+    pub(crate) fn print(&self, is_quiet: bool) {
+        if !is_quiet {
+            if !is_for_people() {
+                eprint!("{}", ls::summary(&self.all));
+            }
+            ls::warn(&self.all);
+        }
+
+        for (route, result) in self.checked() {
+            if !is_quiet || result.and_then(failure).is_some() {
+                eprintln!("{}", printable(&describe(route, result)));
+            }
+        }
     }
 }
 
-/// Returns `None` if the route has no task to ask, or the daemon cannot ask it.
-async fn check(client: &Client, route: &RouteStatus, deadline: Instant) -> Option<CheckResult> {
+async fn request(client: &Client, route: &RouteStatus) -> Option<CheckResult> {
     if route.backends == 0 {
         return None;
     }
@@ -50,12 +106,15 @@ async fn check(client: &Client, route: &RouteStatus, deadline: Instant) -> Optio
         host: route.host.clone(),
         path: route.path.clone(),
     };
-    loop {
-        let result: CheckResult = client.post("/shoal/routes/check", &request).await.ok()?;
-        if failure(&result).is_none() || Instant::now() >= deadline {
-            return Some(result);
-        }
-        sleep(RETRY_DELAY).await;
+    client.post("/shoal/routes/check", &request).await.ok()
+}
+
+/// Returns for how long a route with this result is asked again.
+fn retry_period(result: &CheckResult, has_responded: bool) -> Duration {
+    match result.status {
+        Some(..500) => Duration::ZERO,
+        Some(502..=504) | None if has_responded => SLOW_START,
+        Some(_) | None => WARM_UP,
     }
 }
 

@@ -21,7 +21,7 @@ use super::plan::{
 use super::{failure, history, migrate_data, rm, rollback_record, wait};
 use crate::client::{Client, escape};
 use crate::commands::cluster::node_loss;
-use crate::commands::route;
+use crate::commands::route::{self, deployed::Routes};
 use crate::commands::service::warn;
 use crate::commands::volume::{self, estimate_pause};
 use crate::error::CliError;
@@ -113,17 +113,42 @@ impl Executor<'_> {
         images.send(self.client).await?;
         self.lock.confirm().await?;
 
+        let responding = self.responding_routes().await;
         let entry = history::begin(self.client, self.plan, self.cluster).await;
-        let result = self.make_changes().await;
+        let result = self.make_changes(&responding).await;
+        let outcome = *result.as_ref().unwrap_or(&Outcome::Failed);
         if let Some(entry) = entry {
-            entry
-                .finish(self.client, *result.as_ref().unwrap_or(&Outcome::Failed))
-                .await;
+            entry.finish(self.client, outcome).await;
+        }
+
+        if outcome == Outcome::Unhealthy {
+            self.warn_of_unpruned();
+            self.offer_rollback(self.plan.services.len(), &[]);
+            let cause = "the site responded before this deployment, and fails now";
+            return Err(CliError::Failed(cause.to_owned()));
         }
         result.map(drop)
     }
 
-    async fn make_changes(&self) -> Result<Outcome, CliError> {
+    fn specs(&self) -> impl Iterator<Item = &ServiceSpec> {
+        self.plan.services.iter().map(|step| &step.spec)
+    }
+
+    /// Returns the routes that have to respond afterwards, as they do now. If only guarded services change, the cluster
+    /// compares the versions itself, so a route that fails afterwards has another cause.
+    async fn responding_routes(&self) -> BTreeSet<String> {
+        let mut changed = self
+            .plan
+            .services
+            .iter()
+            .filter(|step| step.action != Action::Keep);
+        if self.args.detach || changed.all(|step| step.spec.is_guarded()) {
+            return BTreeSet::new();
+        }
+        route::deployed::responding(self.client, self.specs()).await
+    }
+
+    async fn make_changes(&self, responding: &BTreeSet<String>) -> Result<Outcome, CliError> {
         if let RecordChange::Replace(record) = &self.plan.record {
             if let Some(record) = record {
                 self.create_file(Kind::Config, record).await?;
@@ -142,6 +167,7 @@ impl Executor<'_> {
             writes,
         );
         let services = self.write_services(&ids, &watchdog).await?;
+        let mut routes = Routes::default();
         if !self.args.detach {
             let outcome =
                 progress::wait_for_stack(self.client, &services, &watchdog, self.args.quiet).await;
@@ -156,6 +182,7 @@ impl Executor<'_> {
                     "Operation continuing in background.\nUse `shoal stack ps {stack}` to check progress."
                 );
                 warn(&self.plan.describe_interruption(self.plan.services.len()));
+                self.lock.set_farewell(Vec::new());
                 return Ok(Outcome::Detached);
             }
             for service in &services {
@@ -165,6 +192,12 @@ impl Executor<'_> {
                 let is_of_stack =
                     |name: &str| self.plan.services.iter().any(|step| step.spec.name == name);
                 node_loss::mention(self.client, is_of_stack).await?;
+            }
+
+            routes = Routes::check(self.client, self.specs(), writes > 0, responding).await;
+            if routes.has_regressed(responding) {
+                routes.print(self.args.quiet);
+                return Ok(Outcome::Unhealthy);
             }
         }
         self.lock.confirm().await?;
@@ -178,10 +211,7 @@ impl Executor<'_> {
             ));
         }
 
-        if !self.args.detach && !self.args.quiet {
-            let specs = self.plan.services.iter().map(|step| &step.spec);
-            route::deployed::show(self.client, specs, writes > 0).await;
-        }
+        routes.print(self.args.quiet);
         Ok(if self.args.detach {
             Outcome::Detached
         } else {
@@ -567,13 +597,13 @@ impl Executor<'_> {
 
     /// Prints what helps with services that failed after `done` steps, and returns the error with their reasons.
     async fn report(&self, failures: &[(&Changed, String)], done: usize) -> CliError {
-        let mut remaining = self.plan.written(done);
+        let mut rolled_back = Vec::new();
         let mut reasons = Vec::new();
         for (service, reason) in failures {
             let explanation = failure::explain(self.client, service, self.cluster).await;
             warn(&explanation.lines);
             if explanation.is_rolled_back {
-                remaining.retain(|name| *name != service.name);
+                rolled_back.push(&*service.name);
             }
 
             let plain = is_for_people()
@@ -581,14 +611,27 @@ impl Executor<'_> {
             reasons.push(plain.flatten().unwrap_or_else(|| reason.clone()));
         }
 
+        // A migration may have broken the previous version too.
+        let routes = Routes::check(self.client, self.specs(), false, &BTreeSet::new()).await;
+        routes.print(true);
+
         self.warn_of_unpruned();
-        if matches!(self.plan.record, RecordChange::Replace(Some(_))) && !remaining.is_empty() {
+        self.offer_rollback(done, &rolled_back);
+        CliError::Failed(reasons.join("\n"))
+    }
+
+    /// Names the command that undoes the first `done` steps, unless it would find nothing to undo.
+    fn offer_rollback(&self, done: usize, rolled_back: &[&str]) {
+        let has_changes = self.plan.services[..done].iter().any(|step| {
+            let runs_once = step.is_one_shot && step.action != Action::Create;
+            step.action != Action::Keep && !runs_once && !rolled_back.contains(&&*step.spec.name)
+        });
+        if has_changes && matches!(self.plan.record, RecordChange::Replace(Some(_))) {
+            let stack = &self.plan.stack;
             warn(&[format!(
-                "To undo this deployment, run: shoal stack rollback {}",
-                self.plan.stack
+                "To undo this deployment, run: shoal stack rollback {stack}"
             )]);
         }
-        CliError::Failed(reasons.join("\n"))
     }
 
     fn warn_of_unpruned(&self) {

@@ -80,8 +80,17 @@ pub(super) async fn explain(client: &Client, changed: &Changed, before: &Cluster
         .filter(|task| (TaskState::Starting..=TaskState::Failed).contains(&task.status.state));
     let started = started
         .filter(|task| !earlier.contains(&task.id) || current.iter().any(|own| own.id == task.id));
+    let message = service
+        .update_status
+        .as_ref()
+        .map_or("", |update| &update.message);
+    let blamed = match UpdateMessage::parse(message) {
+        Some(UpdateMessage::Failed { task, .. }) => Some(task),
+        Some(UpdateMessage::InProgress { .. }) | None => None,
+    };
     let culprit = started.max_by_key(|task| {
         (
+            Some(&*task.id) == blamed && !earlier.contains(&task.id),
             task.status.state == TaskState::Failed,
             task.status.state != TaskState::Running,
             &task.created_at,

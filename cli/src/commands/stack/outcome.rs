@@ -16,6 +16,8 @@ pub(super) enum Outcome {
     /// Its client has made all changes, and did not wait for the cluster, which has not finished.
     Detached,
     Failed,
+    /// Its services run, but a route that responded before it does not.
+    Unhealthy,
     /// It still runs, or its client ended before it had made all changes.
     Unfinished,
 }
@@ -26,12 +28,18 @@ impl Outcome {
             Self::Succeeded => "succeeded",
             Self::Detached => "detached",
             Self::Failed => "failed",
+            Self::Unhealthy => "unhealthy",
             Self::Unfinished => "unfinished",
         }
     }
 
     pub(super) fn from_name(name: &str) -> Self {
-        let known = [Self::Succeeded, Self::Detached, Self::Failed];
+        let known = [
+            Self::Succeeded,
+            Self::Detached,
+            Self::Failed,
+            Self::Unhealthy,
+        ];
         known
             .into_iter()
             .find(|it| it.name() == name)
@@ -85,7 +93,7 @@ pub(super) fn expected(plan: &Plan, cluster: &Cluster) -> Vec<Expected> {
 
 /// Returns the result of a deployment whose client has `reported` this one.
 pub(super) fn settle(reported: Outcome, expected: &[Expected], cluster: &Cluster) -> Outcome {
-    if reported == Outcome::Succeeded || expected.is_empty() {
+    if matches!(reported, Outcome::Succeeded | Outcome::Unhealthy) || expected.is_empty() {
         return reported;
     }
 

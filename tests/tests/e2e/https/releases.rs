@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::thread;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use shoal_tests::browser::Browser;
@@ -47,7 +47,7 @@ impl<'a> Project<'a> {
         web["entrypoint"] = format!("{PYTHON} {server}").into();
         web["volumes"]
             .as_array_mut()
-            .unwrap()
+            .context("no volumes")?
             .push("./shop.py:/app/shop.py:ro".into());
         web["deploy"] = json!({"replicas": replicas, "labels": {"shoal.http.8000": HOST, "shoal.http.8000.tls": "off"}});
         let file = json!({"services": {"db": {"image": IMAGE}, "web": web}});
@@ -134,7 +134,7 @@ impl<'a> Project<'a> {
                 scope.spawn(move || visit(visitors));
                 thread::sleep(Duration::from_millis(100));
             }
-            client.join().unwrap()
+            client.join().expect("the client does not panic")
         })?;
         Ok((output, failed.into_inner(), visitors))
     }
@@ -153,6 +153,8 @@ fn bad_versions_are_rolled_back(replicas: usize) -> Result<()> {
             ("crash", "non-zero exit (1)"),
             ("500", "gets status 500"),
             ("late-500", "status 500"),
+            ("broken-login", "gets status 500"),
+            ("404", "gets status 404"),
             ("hang", "did not answer in time"),
         ] {
             project.edit(2, fault)?;
@@ -256,7 +258,7 @@ fn a_browser_misses_no_asset_during_an_update() -> Result<()> {
                 ensure!(assets == json!(["7", true]), "a page has {assets}");
                 pages[usize::from(browser.text()? == "version 2")] += 1;
             }
-            client.join().unwrap()
+            client.join().expect("the client does not panic")
         })?;
 
         println!("pages of the old and the new version: {pages:?}");
@@ -292,6 +294,71 @@ fn a_site_that_answers_500_is_not_ready_and_shows_as_a_problem() -> Result<()> {
         let fixed = project.deploy(2, "")?;
         ensure!(fixed.stderr.ends_with("is ready\n"), "{fixed:?}");
         site.wait_status("")
+    })
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_mistyped_port_is_rolled_back_and_an_unguarded_outage_fails_the_deployment() -> Result<()> {
+    on_three_nodes(|lab| {
+        let mut project = Project::new(lab, 1)?;
+        project.deploy(1, "")?.success()?;
+
+        let good = project.file.clone();
+        project.file = serde_json::from_str(&good.to_string().replace("http.8000", "http.8080"))?;
+        project.edit(1, "")?;
+        let (output, failed, _) = project.visited(DEPLOY, "/")?;
+        ensure!(
+            output.stderr.contains("the label says 8080") && output.code == 1,
+            "{output:?}"
+        );
+        ensure!(failed == 0, "{failed} requests failed");
+
+        project.file = good;
+        project.file["services"]["web"]["deploy"]["labels"]["shoal.update"] = "swarm".into();
+        project.edit(2, "500")?;
+        let output = project.shoal(&format!("{DEPLOY} --quiet"))?;
+        ensure!(
+            output.stderr.contains("status 500") && output.code == 1,
+            "{output:?}"
+        );
+        ensure!(project.shoal("stack history")?.stdout.contains("unhealthy"));
+
+        project.shoal("stack rollback")?.success()?;
+        project.expect_version(1)
+    })
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_old_version_returns_if_its_node_dies_during_a_hanging_release() -> Result<()> {
+    on_three_nodes(|lab| {
+        let mut project = Project::new(lab, 1)?;
+        project.file["services"]["db"]["deploy"] = json!({"mode": "global"});
+        let placement = json!({"constraints": ["node.hostname != n1"]});
+        project.file["services"]["web"]["deploy"]["placement"] = placement;
+        project.deploy(1, "")?.success()?;
+        let node = project
+            .shoal("service ps --format {{.Node}} web")?
+            .success()?;
+
+        project.edit(2, "hang")?;
+        project.shoal(&format!("{DEPLOY} --detach"))?.success()?;
+        wait_until("the new task hangs", WAIT, || {
+            Ok(project
+                .shoal("service inspect web")?
+                .stdout
+                .contains("no response"))
+        })?;
+        lab.node(node.trim()[1..].parse()?).crash()?;
+
+        // The start timeout is longer than this wait.
+        let site = Site {
+            lab,
+            name: "shop",
+            node: 1,
+        };
+        site.expect_soon("-m 2", &format!("http://{HOST}/"), "version 1")
     })
 }
 

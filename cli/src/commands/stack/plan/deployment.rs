@@ -105,6 +105,7 @@ pub(crate) fn plan(
         }
         if let Some(running) = running {
             plan_rerun(&mut step, running, cluster);
+            guard::try_new_ports(&mut step, running, cluster);
         }
         plan.services.push(step);
     }

@@ -2,14 +2,19 @@
 //!
 //! A service with data does not get them by default: its new version may be converting those data when it is stopped.
 
+use std::collections::BTreeSet;
+
 use shoal_compose::StackService;
 use shoal_protocol::Level;
+use shoal_protocol::docker_api::Service;
 use shoal_protocol::http::labels;
 use shoal_protocol::spec::guard::{GUARDED, IMPLIED_ORDER, SWARM, UPDATE};
 use shoal_protocol::spec::{FailureAction, ServiceSpec, UpdateConfig, UpdateOrder};
 
+use super::diff::Change;
 use super::{Action, Plan, ServiceStep};
 use crate::commands::stack::cluster::Cluster;
+use crate::commands::stack::outcome;
 
 /// Sets the label and the defaults of a service that has the spec `running` now. Returns true if it keeps Swarm's
 /// settings only because it was deployed with them, and its user has not been told.
@@ -37,8 +42,11 @@ pub(super) fn apply(
         }
 
         let inherited = match running {
-            Some(running) => running.labels.get(UPDATE).map(String::as_str),
-            None => Some(GUARDED),
+            Some(running) if running.labels.contains_key(UPDATE) => {
+                Some(running.labels[UPDATE].as_str())
+            }
+            Some(running) if running.data_mounts().next().is_none() => None,
+            Some(_) | None => Some(GUARDED),
         };
         let Some(value) = inherited else { return true };
         service
@@ -72,6 +80,28 @@ fn fill_defaults(service: &mut StackService) {
     if !service.explicit.rollback_order {
         spec.rollback_config.get_or_insert(one_at_a_time).order = update.order;
     }
+}
+
+/// Replaces the tasks of a guarded service whose routes get other ports. Otherwise a mistyped port would apply at once.
+pub(super) fn try_new_ports(step: &mut ServiceStep, running: &Service, cluster: &Cluster) {
+    let has_new_ports = !routed_ports(&step.spec).is_subset(&routed_ports(&running.spec));
+    let has_same_tasks = step
+        .spec
+        .as_shown()
+        .has_same_tasks(&running.spec.as_shown());
+    let is_guarded = step.spec.is_guarded() && running.spec.is_guarded();
+    if is_guarded && has_new_ports && has_same_tasks && outcome::is_steady(running, cluster) {
+        step.spec.task_template.force_update =
+            running.spec.task_template.force_update.wrapping_add(1);
+        step.changes.push(Change::Other(
+            "its tasks are replaced, to try the new port".to_owned(),
+        ));
+    }
+}
+
+fn routed_ports(spec: &ServiceSpec) -> BTreeSet<u16> {
+    let routes = labels::parse(&spec.labels).unwrap_or_default();
+    routes.iter().map(|route| route.port).collect()
 }
 
 /// Tells of guarded updates with a service's next change, and labels it so that this happens once.
@@ -183,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_site_that_gets_data_loses_the_default() {
+    fn a_site_lacks_the_default_only_while_it_has_data() {
         let mut fixture = Fixture::upgraded();
         fixture.deploy(&site("a", "", ""));
         let lines = fixture.deploy(&site("a", "", "volumes: ['./data:/data'],"));
@@ -193,5 +223,8 @@ mod tests {
             "{lines:?}"
         );
         assert_eq!(settings(&fixture), "- stop-first pause stop-first");
+
+        fixture.deploy(&site("a", "", ""));
+        assert!(settings(&fixture).starts_with("guarded"));
     }
 }

@@ -166,7 +166,11 @@ impl Executor<'_> {
             Some(self.args.timeout).filter(|timeout| !timeout.is_zero()),
             writes,
         );
-        let services = self.write_services(&ids, &watchdog).await?;
+        let written = self.write_services(&ids, &watchdog).await?;
+        let (steady, services): (Vec<Changed>, Vec<Changed>) = written
+            .into_iter()
+            .partition(|service| self.is_steady(&service.name));
+
         let mut routes = Routes::default();
         if !self.args.detach {
             let outcome =
@@ -185,7 +189,7 @@ impl Executor<'_> {
                 self.lock.set_farewell(Vec::new());
                 return Ok(Outcome::Detached);
             }
-            for service in &services {
+            for service in services.iter().chain(&steady) {
                 self.confirm_version(service).await?;
             }
             if !self.args.quiet {
@@ -354,17 +358,17 @@ impl Executor<'_> {
 
         let steps = self.plan.services.iter();
         Ok(steps
-            .filter(|step| self.is_awaited(step))
+            .filter(|step| !step.is_one_shot)
             .filter_map(|step| written.remove(&*step.spec.name))
             .collect())
     }
 
-    /// Returns false for a migration, which was waited for already, and for an unchanged service that runs well.
-    fn is_awaited(&self, step: &ServiceStep) -> bool {
-        let running = self.cluster.services.get(&step.spec.name);
-        let is_steady = step.action == Action::Keep
-            && running.is_some_and(|service| outcome::is_steady(service, self.cluster));
-        !step.is_one_shot && !is_steady
+    /// Returns true for an unchanged service that runs well, and so need not be waited for.
+    fn is_steady(&self, name: &str) -> bool {
+        let mut steps = self.plan.services.iter();
+        let running = self.cluster.services.get(name);
+        steps.any(|step| step.spec.name == name && step.action == Action::Keep)
+            && running.is_some_and(|service| outcome::is_steady(service, self.cluster))
     }
 
     /// Stops and removes the services whose ports or data a step takes over, and copies its data.

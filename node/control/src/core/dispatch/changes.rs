@@ -20,7 +20,6 @@ impl Control {
             if let Key::Cluster
             | Key::LEVEL
             | Key::Node(_)
-            | Key::NodeStatus(_)
             | Key::Object(..)
             | Key::Other { tag: TLS_TAG, .. } = *key
             {
@@ -124,6 +123,7 @@ impl Control {
             }
             Key::NodeStatus(node) => {
                 self.planner.mark_all();
+                self.traffic.mark_verdicts();
                 self.topology.mark_links();
                 if node != self.me {
                     self.leadership.mark_candidates();

@@ -62,9 +62,15 @@ impl Traffic {
         self.is_overlay_stale = true;
     }
 
-    /// Notes that certificates, the cluster's settings, or the labels or verdicts of nodes have changed.
+    /// Notes that certificates, the cluster's settings or the labels of nodes have changed.
     pub(crate) fn mark_http_stale(&mut self) {
         self.is_http_stale = true;
+    }
+
+    /// Notes that the verdicts of a node may have changed. They only matter while a routed service is updated.
+    pub(crate) fn mark_verdicts(&mut self) {
+        let mut routes = self.http.iter().flat_map(|table| &table.routes);
+        self.is_http_stale |= routes.any(|(_, upstream)| !upstream.rollouts.is_empty());
     }
 
     /// Returns whether a table may be out of date.

@@ -160,14 +160,14 @@ pub(crate) async fn show(
         )));
     }
 
-    // Reading goes on while a prefix is looked up, as that request may wait for its turn behind those for logs.
+    // Reading continues while a prefix is looked up, as that request may wait for its turn behind those for logs.
     let (sender, receiver) = mpsc::channel(QUEUED_LINES_MAX);
     let reading = async { Ok(read_all(client, sources, args, sender).await) };
     let (outcome, ()) = tokio::try_join!(reading, print_lines(client, args, receiver))?;
     outcome
 }
 
-/// Reads all sources to their end. If one of several fails, that is reported at once and the others go on.
+/// Reads all sources to their end. If one of several fails, that is reported at once and the others continue.
 async fn read_all(
     client: &Client,
     sources: &[Source],

@@ -25,6 +25,8 @@ use self::circuit_breaker::CircuitBreaker;
 use self::client::{Pool, Response};
 pub(crate) use self::download::{Download, DownloadState};
 pub use self::mirror::{Mirror, MirrorError, RegistrySettings};
+pub use self::resolve::Resolved;
+use self::resolve::ResolvedCache;
 use self::retry::{DOCUMENT, LAYER, Retries, RetryPolicy};
 use crate::manifest;
 pub(crate) use crate::manifest::Document;
@@ -38,6 +40,7 @@ mod download;
 mod login;
 mod mirror;
 mod request;
+mod resolve;
 mod retry;
 mod tags;
 mod upload;
@@ -86,19 +89,11 @@ pub struct Registries {
     certificates: PathBuf,
     proxies: Proxies,
     breaker: CircuitBreaker,
+    resolved: ResolvedCache,
     /// Retry policy for manifests, configurations and tokens.
     document: RetryPolicy,
     /// Retry policy for layers.
     layer: RetryPolicy,
-}
-
-/// The manifest or index behind a reference.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Resolved {
-    /// Its digest, size and media type.
-    pub descriptor: Descriptor,
-    /// Platforms for which there are images.
-    pub platforms: Vec<PlatformName>,
 }
 
 impl Registries {
@@ -111,6 +106,7 @@ impl Registries {
             certificates,
             proxies: Proxies::from_environment(),
             breaker,
+            resolved: ResolvedCache::default(),
             document: DOCUMENT,
             layer: LAYER,
         }
@@ -134,6 +130,7 @@ impl Registries {
             .filter(|_| reference.registry() == HUB);
         let open = |mirror: &Mirror| Repository {
             endpoint: mirror.endpoint(&self.settings.insecure),
+            path_prefix: mirror.path.clone(),
             ..self.open(&mirror.host, reference.repository(), None)
         };
         mirrors.map(open).collect()
@@ -146,6 +143,7 @@ impl Registries {
             registry: registry.to_owned(),
             name,
             endpoint: Endpoint::for_registry(host, &self.settings.insecure),
+            path_prefix: String::new(),
             auth: auth
                 .filter(|auth| !auth.is_empty() && auth.is_for(registry))
                 .cloned(),
@@ -154,27 +152,6 @@ impl Registries {
             tls_configs: OnceCell::new(),
             pool: Pool::default(),
         }
-    }
-
-    /// Finds the manifest or index behind a reference, and the platforms for which there are images.
-    pub async fn resolve(
-        &self,
-        image: &str,
-        auth: Option<&RegistryAuth>,
-    ) -> Result<Resolved, RegistryError> {
-        let reference =
-            Reference::parse(image).ok_or_else(|| RegistryError::Name(image.to_owned()))?;
-        for mut mirror in self.mirrors(&reference) {
-            match mirror.resolve(reference.version()).await {
-                Ok(resolved) => return Ok(resolved),
-                Err(error) => {
-                    tracing::info!(%image, %error, "failed to resolve an image at a mirror; trying the next source")
-                }
-            }
-        }
-        self.repository(&reference, auth)
-            .resolve(reference.version())
-            .await
     }
 }
 
@@ -186,6 +163,8 @@ pub(crate) struct Repository<'a> {
     /// Empty for the registry as a whole.
     name: String,
     endpoint: Endpoint,
+    /// The path of a mirror's URL, which comes before `/v2`.
+    path_prefix: String,
     auth: Option<RegistryAuth>,
     /// The header that answers the registry's last challenge.
     authorization: Option<HeaderValue>,
@@ -202,38 +181,6 @@ impl<'a> Repository<'a> {
         &self.registry
     }
 
-    async fn resolve(&mut self, version: &str) -> Result<Resolved, RegistryError> {
-        let resolve = async {
-            let (descriptor, document, _) = self.manifest(version).await?;
-            let platforms = match document {
-                Document::Index(index) => index
-                    .manifests
-                    .into_iter()
-                    .filter_map(|entry| entry.platform)
-                    .collect(),
-                Document::Manifest(manifest) => {
-                    let config = self.document(&manifest.config).await?;
-                    serde_json::from_slice::<PlatformName>(&config)
-                        .ok()
-                        .into_iter()
-                        .collect()
-                }
-            };
-            let known =
-                |platform: &PlatformName| platform.os != "unknown" && !platform.os.is_empty();
-            Ok(Resolved {
-                descriptor,
-                platforms: Vec::into_iter(platforms).filter(known).collect(),
-            })
-        };
-        let resolved = tokio::time::timeout(RESOLVE_TIMEOUT, resolve).await;
-        resolved.unwrap_or_else(|_| {
-            let registry = self.registry.clone();
-            let source = io::ErrorKind::TimedOut.into();
-            Err(RegistryError::Unreachable { registry, source })
-        })
-    }
-
     /// Fetches the manifest or index that a tag or digest names. Also returns its bytes.
     pub async fn manifest(
         &mut self,
@@ -248,11 +195,15 @@ impl<'a> Repository<'a> {
         }
     }
 
+    fn manifest_path(&self, version: &str) -> String {
+        format!("{}/v2/{}/manifests/{version}", self.path_prefix, self.name)
+    }
+
     async fn request_manifest(
         &mut self,
         version: &str,
     ) -> Result<(Descriptor, Document, Bytes), RegistryError> {
-        let path = format!("/v2/{}/manifests/{version}", self.name);
+        let path = self.manifest_path(version);
         let response = self
             .fetch(&path, manifest::ACCEPT_HEADER, 0, self.registries.document)
             .await?;
@@ -314,7 +265,7 @@ impl<'a> Repository<'a> {
         from: u64,
         policy: RetryPolicy,
     ) -> Result<Response, RegistryError> {
-        let path = format!("/v2/{}/blobs/{digest}", self.name);
+        let path = format!("{}/v2/{}/blobs/{digest}", self.path_prefix, self.name);
         self.fetch(&path, "*/*", from, policy).await
     }
 }

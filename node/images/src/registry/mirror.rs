@@ -14,10 +14,12 @@ pub struct RegistrySettings {
     pub mirrors: Vec<Mirror>,
 }
 
-/// A registry that has the images of Docker Hub, written `https://HOST[:PORT]` or `http://HOST[:PORT]`.
+/// A registry that has the images of Docker Hub, written `https://HOST[:PORT][/PATH]` or with `http://`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mirror {
     pub(super) host: String,
+    /// Empty, or with a leading and without a trailing slash.
+    pub(super) path: String,
     is_plain: bool,
 }
 
@@ -33,7 +35,9 @@ impl Mirror {
 
 /// A text is not the URL of a mirror.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("expected https://HOST[:PORT] or http://HOST[:PORT], without a user or a path")]
+#[error(
+    "expected https://HOST[:PORT][/PATH] or http://HOST[:PORT][/PATH], without a user or a query"
+)]
 pub struct MirrorError;
 
 impl FromStr for Mirror {
@@ -41,19 +45,22 @@ impl FromStr for Mirror {
 
     fn from_str(text: &str) -> Result<Self, MirrorError> {
         let uri: Uri = text.parse().map_err(|_| MirrorError)?;
-        let has_path = uri.path_and_query().is_some_and(|path| path != "/");
-        let host = uri
-            .authority()
-            .map(|authority| authority.as_str().to_ascii_lowercase());
-        match (uri.scheme_str(), host) {
-            (Some(scheme @ ("http" | "https")), Some(host)) if !has_path && !host.contains('@') => {
-                Ok(Self {
-                    host,
-                    is_plain: scheme == "http",
-                })
-            }
-            _ => Err(MirrorError),
+        let (Some(scheme @ ("http" | "https")), Some(authority), None) =
+            (uri.scheme_str(), uri.authority(), uri.query())
+        else {
+            return Err(MirrorError);
+        };
+        if authority.as_str().contains('@') {
+            return Err(MirrorError);
         }
+
+        // As with containerd, the URL may include the `/v2` with which the API's paths begin.
+        let path = uri.path().trim_end_matches('/');
+        Ok(Self {
+            host: authority.as_str().to_ascii_lowercase(),
+            path: path.strip_suffix("/v2").unwrap_or(path).to_owned(),
+            is_plain: scheme == "http",
+        })
     }
 }
 
@@ -62,29 +69,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mirror_is_a_url_without_a_path() {
-        let read = |text: &str| {
-            text.parse::<Mirror>()
-                .map(|mirror| (mirror.host.clone(), mirror.endpoint(&[]).is_insecure))
-                .ok()
-        };
-        assert_eq!(
-            read("https://Mirror.example/"),
-            Some(("mirror.example".to_owned(), false))
-        );
-        assert_eq!(
-            read("http://10.0.0.1:5000"),
-            Some(("10.0.0.1:5000".to_owned(), true))
-        );
+    fn a_mirror_is_a_url_without_a_user_or_a_query() {
+        for (text, host, path, is_insecure) in [
+            ("https://Mirror.example/", "mirror.example", "", false),
+            ("http://10.0.0.1:5000", "10.0.0.1:5000", "", true),
+            ("https://a/api/Hub/", "a", "/api/Hub", false),
+            ("https://a/hub/v2", "a", "/hub", false),
+        ] {
+            let mirror: Mirror = text.parse().unwrap();
+            assert_eq!((&*mirror.host, &*mirror.path), (host, path));
+            assert_eq!(mirror.endpoint(&[]).is_insecure, is_insecure);
+        }
         for text in [
             "mirror.example",
             "ftp://a",
-            "https://a/v2",
             "https://a?x",
             "https://me@a",
             "",
         ] {
-            assert_eq!(read(text), None, "{text}");
+            assert_eq!(text.parse::<Mirror>(), Err(MirrorError), "{text}");
         }
     }
 }

@@ -47,6 +47,65 @@ async fn a_reference_is_resolved() {
 }
 
 #[tokio::test]
+async fn a_manifest_is_fetched_again_only_after_its_tag_has_moved() {
+    let index = |architecture: &str| {
+        let entry = format!(
+            r#"{{"digest":"{}","size":1,"platform":{{"os":"linux","architecture":"{architecture}"}}}}"#,
+            digest(b"")
+        );
+        format!(r#"{{"schemaVersion":2,"manifests":[{entry}]}}"#).into_bytes()
+    };
+    let reply = |architecture| {
+        let body = index(architecture);
+        let header = format!("docker-content-digest: {}\r\n", digest(&body));
+        Reply::Plain(200, header, body)
+    };
+    let denied = Reply::Plain(403, String::new(), Vec::new());
+    let replies = vec![
+        reply("amd64"),
+        reply("amd64"),
+        reply("arm64"),
+        reply("arm64"),
+        denied,
+    ];
+    let fake = FakeRegistry::start([(MANIFEST_PATH, Reply::Sequence(replies))]).await;
+    let registries = fast_retries();
+
+    for want in ["amd64", "amd64", "arm64"] {
+        let resolved = registries.resolve(&fake.image(), None).await.unwrap();
+        assert_eq!(resolved.descriptor.digest, digest(&index(want)));
+        assert_eq!(resolved.platforms[0].architecture, want);
+    }
+    let refused = registries.resolve(&fake.image(), None).await;
+    assert!(matches!(refused, Err(RegistryError::Denied(_))));
+
+    let requests = fake.requests.lock();
+    let methods = Vec::from_iter(requests.iter().filter_map(|it| it.split(' ').next()));
+    assert_eq!(methods, ["GET", "HEAD", "HEAD", "GET", "HEAD", "GET"]);
+}
+
+#[tokio::test]
+async fn the_path_of_a_mirror_comes_before_the_api() {
+    let manifest = manifest(CONFIG, CONFIG.len());
+    let config = format!("/hub{}", config_path());
+    let fake = FakeRegistry::start([
+        ("/hub/v2/a/b/manifests/1", ok(&manifest)),
+        (&*config, ok(CONFIG)),
+    ])
+    .await;
+    let registries = Registries::new(RegistrySettings {
+        mirrors: vec![format!("http://{}/hub/", fake.host).parse().unwrap()],
+        ..RegistrySettings::default()
+    });
+
+    let mut mirrors = registries.mirrors(&Reference::parse("a/b:1").unwrap());
+    let (_, Document::Manifest(found), _) = mirrors[0].manifest("1").await.unwrap() else {
+        panic!("it is no manifest");
+    };
+    assert_eq!(mirrors[0].document(&found.config).await.unwrap(), CONFIG);
+}
+
+#[tokio::test]
 async fn malformed_answers_of_a_registry_are_refused() {
     let good = manifest(CONFIG, CONFIG.len());
     let large = manifest(CONFIG, DOCUMENT_BYTES_MAX as usize + 1);

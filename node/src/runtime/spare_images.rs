@@ -6,23 +6,45 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use shoal_control::backoff;
-use shoal_control::images::spares::Keepers;
+use shoal_control::images::spares::{Keepers, Spare};
+use shoal_protocol::TaskId;
 use shoal_protocol::spec::ContainerSpec;
 use tokio::time::Instant;
 
 use super::command::LoopHandle;
+use crate::agent::AgentHandle;
 
 /// Interval at which the node looks for new images to keep.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// Time after which it checks that it still has an image, and the longest backoff after a failed pull.
+/// Time after which it checks that it still has an image.
 const RECHECK_AFTER: Duration = Duration::from_secs(5 * 60);
 
+/// The longest backoff after a failed pull. Each attempt may count towards a registry's limit on pulls.
+const BACKOFF_MAX: Duration = Duration::from_secs(4 * 3600);
+
 /// The last attempt to get an image.
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy)]
 struct Attempt {
-    next: Instant,
+    at: Instant,
+    /// The task whose registry credentials were used.
+    task: TaskId,
+    /// Number of failures since the last success.
     failures: u32,
+}
+
+impl Attempt {
+    /// Returns true if the next attempt is due. Another task may have other credentials, so it waits less.
+    fn is_due(&self, task: TaskId, now: Instant) -> bool {
+        let delay = match self.failures {
+            0 => RECHECK_AFTER,
+            failures if task == self.task => {
+                backoff::exponential(INTERVAL, BACKOFF_MAX, failures - 1)
+            }
+            failures => backoff::exponential(INTERVAL, RECHECK_AFTER, failures - 1),
+        };
+        self.at + delay <= now
+    }
 }
 
 /// The spare images whose last pull has failed, with the reason.
@@ -51,44 +73,45 @@ pub(super) fn spawn(event_loop: LoopHandle, errors: PullErrors) {
                 continue;
             };
 
-            let before = std::mem::take(&mut attempts);
-            for spare in spares {
-                let key = names(&spare.container);
-                let mut attempt =
-                    attempts
-                        .get(&key)
-                        .or(before.get(&key))
-                        .copied()
-                        .unwrap_or(Attempt {
-                            next: Instant::now(),
-                            failures: 0,
-                        });
-                if attempt.next <= Instant::now() {
-                    let (delay, failures) = match agent.keep_image(&spare).await {
-                        Ok(()) => (RECHECK_AFTER, 0),
-                        Err(error) => {
-                            tracing::info!(image = spare.container.image, %error, "failed to pull a spare image; retrying");
-                            errors.0.lock().insert(key.clone(), error.to_string());
-                            (
-                                backoff::exponential(INTERVAL, RECHECK_AFTER, attempt.failures),
-                                attempt.failures + 1,
-                            )
-                        }
-                    };
-                    attempt = Attempt {
-                        next: Instant::now() + delay,
-                        failures,
-                    };
+            // Services that share an image share its attempts, with the credentials of the first.
+            let spares: BTreeMap<Vec<String>, Spare> = spares
+                .into_iter()
+                .rev()
+                .map(|spare| (names(&spare.container), spare))
+                .collect();
+            attempts.retain(|key, _| spares.contains_key(key));
+            errors.0.lock().retain(|key, _| spares.contains_key(key));
+
+            for (key, spare) in spares {
+                let last = attempts.get(&key);
+                if last.is_none_or(|last| last.is_due(spare.task, Instant::now())) {
+                    let failures = last.map_or(0, |last| last.failures);
+                    attempts.insert(key, pull(&agent, &spare, failures, &errors).await);
                 }
-                attempts.insert(key, attempt);
             }
-            errors.0.lock().retain(|key, _| {
-                attempts
-                    .get(key)
-                    .is_some_and(|attempt| attempt.failures > 0)
-            });
         }
     });
+}
+
+async fn pull(agent: &AgentHandle, spare: &Spare, failures: u32, errors: &PullErrors) -> Attempt {
+    let key = names(&spare.container);
+    let failures = match agent.keep_image(spare).await {
+        Ok(()) => {
+            errors.0.lock().remove(&key);
+            0
+        }
+        Err(error) => {
+            tracing::info!(image = spare.container.image, %error, "failed to pull a spare image; retrying");
+            errors.0.lock().insert(key, error.to_string());
+            failures + 1
+        }
+    };
+
+    Attempt {
+        at: Instant::now(),
+        task: spare.task,
+        failures,
+    }
 }
 
 fn names(container: &ContainerSpec) -> Vec<String> {
@@ -98,4 +121,30 @@ fn names(container: &ContainerSpec) -> Vec<String> {
         .chain([&container.image])
         .cloned()
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failing_pull_backs_off_to_hours_unless_the_credentials_may_have_changed() {
+        let start = Instant::now();
+        let task = TaskId(1);
+        let mut last = Attempt {
+            at: start,
+            task,
+            failures: 1,
+        };
+        for tick in 0..6 * 3600 / 5 {
+            let now = start + INTERVAL * tick;
+            if last.is_due(task, now) {
+                (last.at, last.failures) = (now, last.failures + 1);
+            }
+        }
+
+        assert_eq!(last.failures, 13);
+        assert!(!last.is_due(task, last.at + RECHECK_AFTER));
+        assert!(last.is_due(TaskId(2), last.at + RECHECK_AFTER));
+    }
 }

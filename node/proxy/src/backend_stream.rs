@@ -1,30 +1,24 @@
-//! The stream to a backend. It reads at the [pace](crate::pacing) of the response, and still reads after a failed write:
-//! a backend may refuse an upload and close without reading it (RFC 9112, 9.5).
+//! The stream to a backend. It still reads after a failed write: a backend may refuse an upload and close without
+//! reading it (RFC 9112, 9.5).
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::pacing::CHUNK_BYTES;
 use crate::stream::Stream;
 
 pub(crate) struct BackendStream {
     stream: Box<dyn Stream>,
-    is_bulk: Arc<AtomicBool>,
     /// The error of a write. All further output is discarded.
     write_error: Option<ErrorKind>,
 }
 
 impl BackendStream {
-    pub(crate) fn new(stream: Box<dyn Stream>, is_bulk: Arc<AtomicBool>) -> Self {
+    pub(crate) fn new(stream: Box<dyn Stream>) -> Self {
         Self {
             stream,
-            is_bulk,
             write_error: None,
         }
     }
@@ -52,14 +46,7 @@ impl AsyncRead for BackendStream {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let room = buffer.remaining();
-        if room <= CHUNK_BYTES || self.is_bulk.load(Relaxed) {
-            ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
-        } else {
-            let mut chunk = ReadBuf::new(buffer.initialize_unfilled_to(CHUNK_BYTES));
-            ready!(Pin::new(&mut self.stream).poll_read(cx, &mut chunk))?;
-            let length = chunk.filled().len();
-            buffer.advance(length);
-        }
+        ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
 
         // The kernel reports a reset only once. If a write got it, a response that was cut short would look complete.
         if buffer.remaining() == room && self.write_error == Some(ErrorKind::ConnectionReset) {

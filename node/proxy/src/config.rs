@@ -18,11 +18,18 @@ pub(crate) const HEAD_BYTES_MAX: u32 = 64 << 10;
 /// Bytes that are buffered for one direction of a request before its sender has to wait.
 pub(crate) const BUFFER_BYTES_MAX: usize = 128 << 10;
 
-/// The flow-control window of an HTTP/2 stream. A connection has twice as much, so one stalled stream blocks no other.
+/// The flow-control window of an HTTP/2 stream.
 pub(crate) const WINDOW_BYTES: u32 = 512 << 10;
+
+/// The window of an HTTP/2 connection. It is larger, so that one stalled stream blocks no other.
+pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 2 * WINDOW_BYTES;
 
 /// The memory that is allowed for a request which has nothing from the budget of buffers.
 const REQUEST_BYTES: u64 = 192 << 10;
+
+/// The number of requests that are allowed as much memory as the window of an HTTP/2 connection.
+pub(crate) const REQUESTS_PER_WINDOW: usize =
+    (CONNECTION_WINDOW_BYTES as u64).div_ceil(REQUEST_BYTES) as usize;
 
 /// What a proxy needs from its owner.
 pub struct Config {

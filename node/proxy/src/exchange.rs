@@ -3,7 +3,8 @@
 use std::io;
 use std::net::IpAddr;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -12,11 +13,13 @@ use futures::future::BoxFuture;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::http::request::Parts;
 use hyper::{Method, Uri, Version};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 
 use crate::budget::Grant;
+use crate::config::REQUESTS_PER_WINDOW;
 use crate::connect::Checkout;
 use crate::connections::Activity;
 use crate::error::Error;
@@ -41,6 +44,29 @@ pub(crate) struct Session {
     pub(crate) server_name: Option<String>,
     /// Cancelled when the listener is closed.
     pub(crate) closing: CancellationToken,
+    /// True while an HTTP/1 upload may be read in large chunks.
+    pub(crate) is_bulk_upload: Arc<AtomicBool>,
+    /// What pays for the window of an HTTP/2 connection. Its uploads hold it together.
+    pub(crate) window: Mutex<Weak<Grant>>,
+}
+
+impl Session {
+    /// Counts the window of an HTTP/2 connection towards a service's requests, once for all uploads in flight. It cannot
+    /// be [paced](crate::pacing), because a client may fill it before anything is read.
+    pub(crate) fn reserve_window(&self, route: &ActiveRoute) -> Result<Arc<Grant>, Error> {
+        let mut window = self.window.lock();
+        if let Some(grant) = window.upgrade() {
+            return Ok(grant);
+        }
+
+        let Some(grant) = route.requests.take(REQUESTS_PER_WINDOW) else {
+            debug!(service = %route.config.service, "refusing an upload beyond its service's share");
+            return Err(Error::SiteBusy);
+        };
+        let grant = Arc::new(grant);
+        *window = Arc::downgrade(&grant);
+        Ok(grant)
+    }
 }
 
 /// A request in flight. It ends when this is dropped.

@@ -13,14 +13,16 @@ use hyper::header::{
 use hyper::http::request::Parts;
 use hyper::service::Service;
 use hyper::upgrade::OnUpgrade;
-use hyper::{Method, Request, Response, StatusCode, Uri};
+use hyper::{Method, Request, Response, StatusCode, Uri, Version};
 use parking_lot::Mutex;
 
 use crate::balancer::Upstream;
+use crate::config::BUFFER_BYTES_MAX;
 use crate::error::Error;
 use crate::exchange::{Content, Exchange, ResponseBody, Session};
 use crate::forward::forward;
-use crate::request_body::{self, RequestBody};
+use crate::pacing::Pacer;
+use crate::request_body::{self, RequestBody, UploadMemory};
 use crate::responses::Visit;
 use crate::router::ActiveRoute;
 use crate::table::{Endpoint, Protocol, Scheme};
@@ -168,7 +170,18 @@ fn decide(
 
     let expects_continue =
         headers::expects_continue(&head) && route.config.protocol != Protocol::H2c;
-    let body = RequestBody::new(body, head.version, &session.activity, exchange.started);
+    let body = if body.is_end_stream() {
+        RequestBody::default()
+    } else {
+        let memory = reserve_upload(session, route, &body, head.version)?;
+        RequestBody::new(
+            body,
+            head.version,
+            memory,
+            &session.activity,
+            exchange.started,
+        )
+    };
     let is_upgrade = headers::prepare_request(&mut head, body.size_hint().exact())?;
     let upgrade = head.extensions.remove::<OnUpgrade>();
     let forwarding = Forwarding {
@@ -193,6 +206,28 @@ fn decide(
         request_body::expect_continue(&mut request);
     }
     Ok(Decision::Forward(request, forwarding))
+}
+
+/// Counts an upload towards its service's share of memory.
+fn reserve_upload(
+    session: &Session,
+    route: &ActiveRoute,
+    body: &Incoming,
+    version: Version,
+) -> Result<UploadMemory, Error> {
+    let length = body.size_hint().exact();
+    let is_small = length.is_some_and(|length| length <= BUFFER_BYTES_MAX as u64);
+    let window = if version == Version::HTTP_2 && !is_small {
+        Some(session.reserve_window(route)?)
+    } else {
+        None
+    };
+
+    Ok(UploadMemory {
+        pacer: Pacer::new(session.is_bulk_upload.clone()),
+        buffers: route.buffers.clone(),
+        _window: window,
+    })
 }
 
 /// Tells a balancer whether another front door would serve better. A site that is down everywhere does not count.

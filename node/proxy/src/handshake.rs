@@ -94,6 +94,8 @@ pub(crate) async fn handshake(
         is_trusted,
         server_name: negotiated.server_name,
         closing,
+        is_bulk_upload: Arc::default(),
+        window: Default::default(),
     };
     Ok(Established {
         stream: negotiated.stream,

@@ -1,8 +1,10 @@
-//! Bounds the memory of a response whose client reads slowly, or has paused.
+//! Bounds the memory of a body whose receiver reads slowly, or has paused: a download or an upload.
 //!
-//! hyper fills several large buffers before it waits for a client. Here a response moves one small chunk at a time,
-//! until it has proved long and its site's share of the budget has paid for those buffers.
+//! hyper fills several large buffers before it waits for a receiver. Here a body moves one small chunk at a time, until
+//! it has proved long and its site's share of the budget has paid for those buffers.
 
+use std::io::{self, IoSlice};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -10,22 +12,23 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use futures::FutureExt;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::oneshot;
 
 use crate::budget::{Grant, Share};
 use crate::config::BUFFER_BYTES_MAX;
+use crate::stream::Stream;
 
 /// The size of a small chunk. One byte more would fill hyper's buffer, which then doubles.
-pub(crate) const CHUNK_BYTES: usize = (16 << 10) - 1;
+const CHUNK_BYTES: usize = (16 << 10) - 1;
 
-/// What the large buffers of one response can hold, and the length from which it asks for them.
+/// What the large buffers of one body can hold, and the length from which it asks for them.
 const BULK_BYTES: usize = 4 * BUFFER_BYTES_MAX;
 
-/// The pace of the response on one connection to a backend.
-#[derive(Default)]
+/// The pace of the body that is read from one connection.
 pub(crate) struct Pacer {
-    /// Tells the connection's stream that it may read large chunks.
-    pub(crate) is_bulk: Arc<AtomicBool>,
+    /// Tells the connection's [`PacedStream`] that it may read large chunks.
+    is_bulk: Arc<AtomicBool>,
     grant: Option<Grant>,
     /// Ends when the last chunk has been written.
     written: Option<oneshot::Receiver<()>>,
@@ -43,6 +46,14 @@ impl AsRef<[u8]> for Chunk {
 }
 
 impl Pacer {
+    pub(crate) fn new(is_bulk: Arc<AtomicBool>) -> Self {
+        Self {
+            is_bulk,
+            grant: None,
+            written: None,
+        }
+    }
+
     /// Waits until the next chunk may be read.
     pub(crate) fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if let Some(written) = &mut self.written {
@@ -53,7 +64,7 @@ impl Pacer {
         Poll::Ready(())
     }
 
-    /// Takes note of a chunk with which the response has `sent_bytes`.
+    /// Takes note of a chunk with which the body has `sent_bytes`.
     pub(crate) fn track(&mut self, data: &mut Bytes, sent_bytes: u64, buffers: &Arc<Share>) {
         if self.grant.is_some() || sent_bytes < CHUNK_BYTES as u64 || data.is_empty() {
             return;
@@ -71,10 +82,76 @@ impl Pacer {
         });
     }
 
-    /// Prepares for the next response.
+    /// Prepares for the next body.
     pub(crate) fn reset(&mut self) {
         self.is_bulk.store(false, Relaxed);
         self.grant = None;
         self.written = None;
+    }
+}
+
+impl Drop for Pacer {
+    fn drop(&mut self) {
+        self.reset();
+    }
+}
+
+/// A stream that reads small chunks, unless its [`Pacer`] allows large ones.
+pub(crate) struct PacedStream<S> {
+    stream: S,
+    is_bulk: Arc<AtomicBool>,
+}
+
+impl<S> PacedStream<S> {
+    pub(crate) fn new(stream: S, is_bulk: Arc<AtomicBool>) -> Self {
+        Self { stream, is_bulk }
+    }
+}
+
+impl<S: Stream> AsyncRead for PacedStream<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if buffer.remaining() <= CHUNK_BYTES || self.is_bulk.load(Relaxed) {
+            return Pin::new(&mut self.stream).poll_read(cx, buffer);
+        }
+
+        let mut chunk = ReadBuf::new(buffer.initialize_unfilled_to(CHUNK_BYTES));
+        ready!(Pin::new(&mut self.stream).poll_read(cx, &mut chunk))?;
+        let length = chunk.filled().len();
+        buffer.advance(length);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: Stream> AsyncWrite for PacedStream<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(cx, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }

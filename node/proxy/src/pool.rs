@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -20,8 +21,8 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::backend_stream::BackendStream;
 use crate::budget::{Grant, Share};
-use crate::config::{BUFFER_BYTES_MAX, HEAD_BYTES_MAX, WINDOW_BYTES};
-use crate::pacing::Pacer;
+use crate::config::{BUFFER_BYTES_MAX, CONNECTION_WINDOW_BYTES, HEAD_BYTES_MAX, WINDOW_BYTES};
+use crate::pacing::{PacedStream, Pacer};
 use crate::request_body::RequestBody;
 use crate::stream::Stream;
 use crate::table::Protocol;
@@ -68,8 +69,9 @@ impl Connection {
         protocol: Protocol,
         buffers: &Arc<Share>,
     ) -> io::Result<Self> {
-        let pacer = Pacer::default();
-        let io = TokioIo::new(BackendStream::new(stream, pacer.is_bulk.clone()));
+        let is_bulk = Arc::<AtomicBool>::default();
+        let pacer = Pacer::new(is_bulk.clone());
+        let io = TokioIo::new(PacedStream::new(BackendStream::new(stream), is_bulk));
         let mut window = None;
 
         let (sender, driver) = match protocol {
@@ -98,7 +100,7 @@ impl Connection {
                 };
                 builder
                     .initial_stream_window_size(window_bytes)
-                    .initial_connection_window_size(2 * WINDOW_BYTES);
+                    .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
                 let (sender, driver) = builder.handshake(io).await.map_err(io::Error::other)?;
                 (Sender::Http2(sender), tokio::spawn(driver.map(drop)))
             }

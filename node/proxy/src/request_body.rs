@@ -16,9 +16,11 @@ use hyper::{Request, StatusCode, Version};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
+use crate::budget::{Grant, Share};
 use crate::clock::AtomicInstant;
 use crate::connections::Activity;
 use crate::forwarded;
+use crate::pacing::Pacer;
 
 /// Time after which a body is sent although the backend has not asked for it, as by curl and Go.
 const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -34,6 +36,16 @@ struct Upload {
     activity: Arc<Activity>,
     /// Holds the body back until the backend asks for it.
     invitation: Option<BoxFuture<'static, ()>>,
+    memory: UploadMemory,
+    read_bytes: u64,
+}
+
+/// What bounds the memory of an upload.
+pub(crate) struct UploadMemory {
+    pub(crate) pacer: Pacer,
+    pub(crate) buffers: Arc<Share>,
+    /// Pays for the window of an HTTP/2 connection.
+    pub(crate) _window: Option<Arc<Grant>>,
 }
 
 /// The progress of an upload.
@@ -44,16 +56,14 @@ pub(crate) struct Progress {
 }
 
 impl RequestBody {
+    /// Wraps a body that has not ended.
     pub(crate) fn new(
         body: Incoming,
         version: Version,
+        memory: UploadMemory,
         activity: &Arc<Activity>,
         now: Instant,
     ) -> Self {
-        if body.is_end_stream() {
-            return Self(None);
-        }
-
         let progress = Progress {
             last_frame: AtomicInstant::new(now),
             awaits_client: AtomicBool::new(false),
@@ -64,6 +74,8 @@ impl RequestBody {
             progress: Arc::new(progress),
             activity: activity.clone(),
             invitation: None,
+            memory,
+            read_bytes: 0,
         })))
     }
 
@@ -111,15 +123,23 @@ impl Body for RequestBody {
             upload.invitation = None;
         }
 
+        ready!(upload.memory.pacer.poll_ready(cx));
         let polled = poll_complete(&mut upload.body, upload.version, cx);
         upload
             .progress
             .awaits_client
             .store(polled.is_pending(), Relaxed);
         let mut frame = ready!(polled?);
+
+        if let Some(data) = frame.as_mut().and_then(Frame::data_mut) {
+            upload.read_bytes += data.len() as u64;
+            let UploadMemory { pacer, buffers, .. } = &mut upload.memory;
+            pacer.track(data, upload.read_bytes, buffers);
+        }
         if let Some(trailers) = frame.as_mut().and_then(Frame::trailers_mut) {
             forwarded::remove_forged(trailers, false);
         }
+
         let now = Instant::now();
         upload.progress.last_frame.set(now);
         upload.activity.touch(now);

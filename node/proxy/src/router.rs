@@ -65,6 +65,8 @@ pub(crate) struct ActiveRoute {
     pub(crate) metrics: Arc<RouteMetrics>,
     /// Its service's share of the requests in flight.
     pub(crate) requests: Arc<Share>,
+    /// Its service's share of the budget of buffers.
+    pub(crate) buffers: Arc<Share>,
 }
 
 impl Router {
@@ -114,6 +116,7 @@ impl Router {
 
             let route = ActiveRoute {
                 requests: shares.requests,
+                buffers: shares.buffers,
                 upstreams,
                 is_updating,
                 hsts: config

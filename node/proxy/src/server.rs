@@ -12,11 +12,12 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::trace;
 
-use crate::config::{BUFFER_BYTES_MAX, HEAD_BYTES_MAX, WINDOW_BYTES};
+use crate::config::{BUFFER_BYTES_MAX, CONNECTION_WINDOW_BYTES, HEAD_BYTES_MAX, WINDOW_BYTES};
 use crate::connections::Registration;
 use crate::exchange::Session;
 use crate::handler::Handler;
 use crate::handshake::{Accepted, Established, handshake};
+use crate::pacing::PacedStream;
 use crate::stream::Stream;
 use crate::worker::Worker;
 
@@ -71,6 +72,7 @@ pub(crate) async fn serve(
 }
 
 async fn serve_http1(stream: Box<dyn Stream>, handler: Handler) -> io::Result<()> {
+    let stream = PacedStream::new(stream, handler.session.is_bulk_upload.clone());
     let mut connection = http1::Builder::new()
         .header_read_timeout(None)
         .max_header_size(HEAD_BYTES_MAX as usize)
@@ -108,7 +110,7 @@ async fn serve_http2(stream: Box<dyn Stream>, handler: Handler) -> io::Result<()
         .max_header_list_size(HEAD_BYTES_MAX)
         .max_send_buf_size(BUFFER_BYTES_MAX)
         .initial_stream_window_size(WINDOW_BYTES)
-        .initial_connection_window_size(2 * WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .serve_connection(TokioIo::new(stream), handler.clone());
     let result = drive(
         &mut connection,

@@ -169,3 +169,45 @@ async fn a_service_with_its_share_of_requests_leaves_room_for_another() {
         assert_eq!(held.len(), want);
     }
 }
+
+#[tokio::test]
+async fn an_upload_without_budget_moves_in_small_chunks() {
+    let mut fixture = Fixture::new(route(&[1]));
+    let mut client = fixture
+        .client("POST / HTTP/1.1\nhost: a.test\ntransfer-encoding: chunked\n\n")
+        .await;
+    let length = 256 << 10;
+    let body = format!("{length:x}\n{}\n0\n\n", "x".repeat(length));
+    let (_, _, mut backend) = fixture.backend().await;
+
+    // Each chunk that the proxy has read arrives as one chunk of the encoding.
+    let ((), received) = tokio::join!(client.send(&body), backend.until("\n0\n\n"));
+    let chunks = Vec::from_iter(received.lines().filter(|line| line.starts_with('x')));
+    assert_eq!(chunks.concat().len(), length);
+    assert!(chunks.iter().all(|chunk| chunk.len() < 16 << 10));
+}
+
+#[tokio::test]
+async fn the_uploads_of_an_http2_connection_pay_for_its_window_together() {
+    let mut fixture = limited(Limits {
+        requests: 128,
+        ..Limits::default()
+    });
+    let (mut clients, mut backends) = (Vec::new(), Vec::new());
+
+    // Each connection counts as eight requests, two streams and six for the window, of the 112 that a service may have.
+    for visitor in 1..=14 {
+        let mut client = fixture.client_from(visitor, "").await;
+        client.send_preface().await;
+        for stream in [1, 3] {
+            client.open_stream(stream).await;
+            backends.push(fixture.backend().await);
+        }
+        clients.push(client);
+    }
+
+    let mut client = fixture.client_from(15, "").await;
+    client.send_preface().await;
+    client.open_stream(1).await;
+    client.until("this site has too many requests").await;
+}

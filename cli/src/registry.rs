@@ -10,13 +10,15 @@ use serde::Deserialize;
 use serde_json::Value;
 use shoal_protocol::image::{HUB, Reference};
 use shoal_protocol::registry_auth::{RegistryAuth, host_of};
-use shoal_protocol::spec::{Platform, TaskTemplate};
 
 use crate::client::Client;
 use crate::error::CliError;
 
 mod credential_helper;
 pub(crate) mod credential_store;
+mod resolver;
+
+pub(crate) use resolver::{Resolver, Unpinned};
 
 /// The name of Docker Hub in Docker's configuration files.
 const HUB_KEY: &str = "https://index.docker.io/v1/";
@@ -50,91 +52,6 @@ impl RegistryArgs {
     }
 }
 
-/// A registry's data about an image. Source: Docker Engine API v1.50, `DistributionInspect`.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-struct Distribution {
-    descriptor: Descriptor,
-    platforms: Vec<Platform>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Descriptor {
-    digest: String,
-}
-
-/// The daemon's data about an image on its own node.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-struct StoredImage {
-    repo_digests: Vec<String>,
-}
-
-/// An image whose digest could not be resolved. It prints as the warning of Docker's client, with the cause.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "image {image} could not be accessed on a registry to record\nits digest. Each node will access {image} \
-     independently,\npossibly leading to different nodes running different\nversions of the image.\nThe cause: {cause}\n"
-)]
-pub(crate) struct Unpinned {
-    image: String,
-    pub(crate) cause: String,
-    /// True if the registry wants a login, or another one.
-    pub(crate) is_denied: bool,
-}
-
-/// Adds the tag `latest` to a spec's image if it has none, and pins it by digest and platforms unless flags disable
-/// that. Returns the reason if the image could not be pinned.
-pub(crate) async fn pin(
-    client: &Client,
-    template: &mut TaskTemplate,
-    args: RegistryArgs,
-    auth: Option<&str>,
-) -> Result<Option<Unpinned>, CliError> {
-    let image = &mut template.container_spec.image;
-    // The daemon refuses an invalid reference.
-    let Some(reference) = Reference::parse(image) else {
-        return Ok(None);
-    };
-    let reference = reference.with_default_tag();
-    *image = reference.to_string();
-    if args.no_resolve_image || (auth.is_none() && is_loaded(client, &reference).await) {
-        return Ok(None);
-    }
-    match client.distribution(&reference.to_string(), auth).await {
-        Ok(answer) => {
-            write(template, reference, answer);
-            Ok(None)
-        }
-        // If the daemon cannot be reached, the next request would fail as well.
-        Err(error @ CliError::Unreachable { .. }) => Err(error),
-        Err(error) => Ok(Some(Unpinned {
-            image: reference.to_string(),
-            cause: error.to_string(),
-            is_denied: matches!(
-                error,
-                CliError::Daemon {
-                    status: 401 | 403,
-                    ..
-                }
-            ),
-        })),
-    }
-}
-
-/// Returns true if the image was loaded from a file on the daemon's node. No registry knows its digest then, and a
-/// query could take as long as the timeout of an unreachable name server.
-async fn is_loaded(client: &Client, reference: &Reference) -> bool {
-    if reference.digest.is_some() {
-        return false;
-    }
-    // The daemon expects slashes and colons unescaped in this path.
-    let image: Result<StoredImage, CliError> =
-        client.get(&format!("/images/{reference}/json")).await;
-    image.is_ok_and(|image| image.repo_digests.is_empty())
-}
-
 /// Returns true if the tag of a service's image leads to another image than its tasks run.
 pub(crate) async fn has_new_image(client: &Client, service: &str) -> Result<bool, CliError> {
     match client
@@ -150,23 +67,6 @@ pub(crate) async fn has_new_image(client: &Client, service: &str) -> Result<bool
             status: 404 | 501, ..
         }) => Ok(false),
         Err(error) => Err(error),
-    }
-}
-
-fn write(template: &mut TaskTemplate, mut reference: Reference, answer: Distribution) {
-    let digest = answer.descriptor.digest;
-    if reference.digest.is_none() && shoal_protocol::image::is_digest(&digest) {
-        reference.digest = Some(digest);
-        template.container_spec.image = reference.to_string();
-    }
-    if !answer.platforms.is_empty() {
-        template.placement.platforms = answer.platforms;
-        for platform in &mut template.placement.platforms {
-            // Docker's client clears the architecture as well, because ARM machines report more specific names.
-            if platform.architecture.eq_ignore_ascii_case("arm") {
-                platform.architecture.clear();
-            }
-        }
     }
 }
 
@@ -407,7 +307,6 @@ async fn query_helper(helper: &str, key: &str) -> Result<RegistryAuth, CliError>
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use shoal_protocol::json::read_value;
 
     use super::*;
 
@@ -487,43 +386,5 @@ mod tests {
             let error = credentials(&kept, registry).await.unwrap_err().to_string();
             assert!(error.starts_with(want), "{error}");
         }
-    }
-
-    #[test]
-    fn a_spec_is_pinned_as_docker_pins_it() {
-        let digest = format!("sha256:{}", "ab".repeat(32));
-        let other = format!("sha256:{}", "cd".repeat(32));
-        let answer = json!({"Descriptor": {"digest": digest},
-            "Platforms": [{"architecture": "amd64", "os": "linux"}, {"architecture": "arm", "os": "linux", "variant": "v7"}]});
-        let platforms = [("amd64", "linux"), ("", "linux")].map(|(architecture, os)| Platform {
-            architecture: architecture.to_owned(),
-            os: os.to_owned(),
-        });
-        for (image, want) in [
-            ("nginx".to_owned(), format!("nginx:latest@{digest}")),
-            (
-                "docker.io/library/nginx:1".to_owned(),
-                format!("nginx:1@{digest}"),
-            ),
-            (format!("reg:5000/a@{other}"), String::new()),
-        ] {
-            let mut template = TaskTemplate::default();
-            let reference = Reference::parse(&image).unwrap().with_default_tag();
-            write(
-                &mut template,
-                reference,
-                read_value(answer.clone()).unwrap(),
-            );
-            assert_eq!(template.container_spec.image, want, "{image}");
-            assert_eq!(template.placement.platforms, platforms);
-        }
-        let mut template = TaskTemplate::default();
-        let nonsense = read_value(json!({"Descriptor": {"digest": "sha256:1"}})).unwrap();
-        write(&mut template, Reference::parse("a").unwrap(), nonsense);
-        assert_eq!(
-            template,
-            TaskTemplate::default(),
-            "nonsense changes nothing"
-        );
     }
 }

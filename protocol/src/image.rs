@@ -11,6 +11,16 @@ const TAG_CHARS_MAX: usize = 128;
 /// Name of Docker Hub in references.
 pub const HUB: &str = "docker.io";
 
+/// The start of the line with which Docker Engine reports, as ordinary output, that a loaded image cannot be unpacked.
+/// Source: moby, `daemon/containerd/image_exporter.go`.
+pub const UNPACK_ERROR: &str = "Error unpacking image";
+
+/// Returns true if an image's digests do not tell whether it came from a registry. With containerd's image store, Docker
+/// Engine gives every image its own ID as a digest. Other stores give digests only to pulled and pushed images.
+pub fn is_origin_unknown(id: &str, digests: &[String]) -> bool {
+    !digests.is_empty() && digests.iter().all(|digest| digest.ends_with(id))
+}
+
 /// The tag of an image that `shoal stack deploy` has built is this prefix and the first digits of the image's ID.
 const BUILT_TAG_PREFIX: &str = "shoal-";
 const BUILT_TAG_DIGITS: usize = 12;

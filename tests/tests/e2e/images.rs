@@ -2,6 +2,7 @@
 
 mod build;
 mod built_code;
+mod engine;
 mod load;
 mod pruning;
 pub(crate) mod registry;

@@ -151,7 +151,11 @@ async fn create(client: &Client, args: &RunArgs) -> Result<String, CliError> {
     let auth = registry::header(&template.container_spec.image, args.registry).await?;
     let unpinned = match args.service {
         true => None,
-        false => registry::pin(client, template, args.registry, auth.as_deref()).await?,
+        false => {
+            registry::Resolver::default()
+                .pin(client, template, args.registry, auth.as_deref())
+                .await?
+        }
     };
     let created: Created = client
         .post_as(auth.as_deref(), args.registry.create_path(), &spec)
@@ -159,7 +163,7 @@ async fn create(client: &Client, args: &RunArgs) -> Result<String, CliError> {
     warn(
         &unpinned
             .iter()
-            .map(ToString::to_string)
+            .filter_map(registry::Unpinned::warning)
             .chain(created.warnings)
             .collect::<Vec<_>>(),
     );

@@ -5,6 +5,7 @@ use std::os::fd::AsFd;
 use std::path::PathBuf;
 
 use serde_json::Value;
+use shoal_protocol::image::UNPACK_ERROR;
 
 use crate::client::Client;
 use crate::error::CliError;
@@ -66,8 +67,12 @@ fn report(answer: &[u8], quiet: bool) -> Result<(), CliError> {
         })?;
         if let Some(error) = message["error"].as_str() {
             errors.push(error.to_owned());
-        } else if let Some(text) = message["stream"].as_str().filter(|_| !quiet) {
-            print(text)?;
+        } else if let Some(text) = message["stream"].as_str() {
+            if text.starts_with(UNPACK_ERROR) {
+                errors.push(text.trim().to_owned());
+            } else if !quiet {
+                print(text)?;
+            }
         }
     }
     if errors.is_empty() {

@@ -108,12 +108,17 @@ pub(crate) async fn run(client: &Client, args: CreateArgs) -> Result<(), CliErro
     secrets::change_configs(&mut template.container_spec, &[], configs);
 
     let auth = registry::header(&template.container_spec.image, registry).await?;
-    let unpinned = registry::pin(client, template, registry, auth.as_deref()).await?;
+    let unpinned = registry::Resolver::default()
+        .pin(client, template, registry, auth.as_deref())
+        .await?;
     let created: Created = client
         .post_as(auth.as_deref(), registry.create_path(), &spec)
         .await?;
 
-    let mut warnings: Vec<String> = unpinned.iter().map(ToString::to_string).collect();
+    let mut warnings: Vec<String> = unpinned
+        .iter()
+        .filter_map(registry::Unpinned::warning)
+        .collect();
     warnings.extend(created.warnings);
     warn(&warnings);
     warn_of_split_volumes(&spec, None);

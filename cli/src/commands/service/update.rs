@@ -158,7 +158,11 @@ pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliErro
     let template = &mut spec.task_template;
     let auth = registry::header(&template.container_spec.image, args.registry).await?;
     let unpinned = match args.image {
-        Some(_) => registry::pin(client, template, args.registry, auth.as_deref()).await?,
+        Some(_) => {
+            registry::Resolver::default()
+                .pin(client, template, args.registry, auth.as_deref())
+                .await?
+        }
         None => None,
     };
     warn_of_split_volumes(&spec, Some(&service.spec));
@@ -257,7 +261,7 @@ pub(super) async fn send(
     warn(
         &unpinned
             .iter()
-            .map(ToString::to_string)
+            .filter_map(registry::Unpinned::warning)
             .chain(updated.warnings.into_iter().flatten())
             .collect::<Vec<_>>(),
     );

@@ -19,7 +19,7 @@ use super::{
 use crate::client::Client;
 use crate::error::CliError;
 use crate::filter::query;
-use crate::registry::RegistryArgs;
+use crate::registry::{RegistryArgs, Resolver};
 
 /// Flags of `stack deploy`.
 #[derive(Debug, clap::Args)]
@@ -114,6 +114,7 @@ async fn deploy(
         migrations::wait(client, &under_way, &cluster, args.apply.wait_limit()).await?;
         cluster = Cluster::read(client, &stack.name).await?;
     }
+    let mut resolver = Resolver::default();
     for spec in stack.services.iter_mut().map(|service| &mut service.spec) {
         if !selection.contains(&spec.name) {
             continue;
@@ -121,6 +122,7 @@ async fn deploy(
         let running = cluster.services.get(&spec.name);
         if images::pin(
             client,
+            &mut resolver,
             spec,
             running,
             args.resolve_image,

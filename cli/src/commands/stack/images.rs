@@ -9,7 +9,7 @@ use super::build::{is_built, is_on_a_node};
 use crate::client::Client;
 use crate::commands::service::warn;
 use crate::error::CliError;
-use crate::registry::{self, RegistryArgs};
+use crate::registry::{self, RegistryArgs, Resolver};
 
 /// When an image's digest is looked up in its registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -23,6 +23,7 @@ pub(super) enum ResolveImage {
 /// reference stays the same, but the nodes have a new image under it.
 pub(super) async fn pin(
     client: &Client,
+    resolver: &mut Resolver,
     spec: &mut ServiceSpec,
     running: Option<&Service>,
     when: ResolveImage,
@@ -42,8 +43,9 @@ pub(super) async fn pin(
         .map(|running| &running.spec.task_template)
         .filter(|old| !is_built(&old.container_spec.image));
     if kept.is_none() || when == ResolveImage::Always {
-        let unpinned =
-            registry::pin(client, &mut spec.task_template, flags, auth.as_deref()).await?;
+        let unpinned = resolver
+            .pin(client, &mut spec.task_template, flags, auth.as_deref())
+            .await?;
         let is_denied = unpinned.as_ref().is_some_and(|unpinned| unpinned.is_denied);
         if is_denied && !with_registry_auth && registry::has_login(&named).await {
             ask_for_login(client, spec, running).await?;
@@ -53,14 +55,12 @@ pub(super) async fn pin(
         let pinned = format!("{}@", spec.task_template.container_spec.image);
         kept =
             kept.filter(|old| unpinned.is_some() && old.container_spec.image.starts_with(&pinned));
-        let warning = unpinned.map(|unpinned| match kept {
-            Some(_) => {
-                format!(
-                    "{} keeps its digest, as image {named} could not be accessed: {}",
-                    spec.name, unpinned.cause
-                )
-            }
-            None => unpinned.to_string(),
+        let warning = unpinned.and_then(|unpinned| match kept {
+            Some(_) => Some(format!(
+                "{} keeps its digest, as image {named} could not be accessed: {}",
+                spec.name, unpinned.cause
+            )),
+            None => unpinned.warning(),
         });
         warn(warning.as_slice());
     }

@@ -1,6 +1,6 @@
 //! Pulls, loads, lists and removes images of the engine.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io;
 
 use bollard::Docker;
@@ -8,13 +8,13 @@ use bollard::auth::DockerCredentials;
 use bollard::errors::Error;
 use bollard::query_parameters::{
     CreateImageOptionsBuilder, ImportImageOptionsBuilder, ListImagesOptions,
-    RemoveImageOptionsBuilder,
+    ListImagesOptionsBuilder, RemoveImageOptions, RemoveImageOptionsBuilder,
 };
 use bytes::{Bytes, BytesMut};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use shoal_images::sum_progress;
 use shoal_protocol::WallTime;
-use shoal_protocol::image::Reference;
+use shoal_protocol::image::{Reference, UNPACK_ERROR};
 use shoal_protocol::registry_auth::RegistryAuth;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::mpsc;
@@ -103,8 +103,77 @@ pub(super) async fn load(
     archive: &mut (dyn AsyncRead + Send + Unpin),
 ) -> Result<Vec<String>, DriverError> {
     let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
-    let ((), loaded) = tokio::join!(pump(archive, sender), send(docker, receiver));
-    loaded
+    let ((), output) = tokio::join!(pump(archive, sender), send(docker, receiver));
+
+    let output = output?;
+    let references: Vec<String> = output
+        .iter()
+        .filter_map(|line| loaded_reference(line).map(str::to_owned))
+        .collect();
+    if references.is_empty() {
+        return Err(DriverError::Invalid(
+            "the archive holds no image".to_owned(),
+        ));
+    }
+
+    // With containerd's image store, the engine keeps and tags an image that it cannot unpack, or that lacks layers.
+    let mut errors = Vec::new();
+    for reference in &references {
+        if let Some(error) = find_defect(docker, reference, &output).await? {
+            tracing::warn!(
+                image = reference,
+                error,
+                "removing an image that was not loaded completely"
+            );
+            if let Err(error) = docker
+                .remove_image(reference, None::<RemoveImageOptions>, None)
+                .await
+            {
+                tracing::warn!(image = reference, %error, "failed to remove the image");
+            }
+            errors.push(error);
+        }
+    }
+
+    if errors.is_empty() {
+        Ok(references)
+    } else {
+        Err(DriverError::Invalid(errors.join("; ")))
+    }
+}
+
+/// Returns why an image that the engine reports as loaded is unusable, or could not be copied to other nodes.
+async fn find_defect(
+    docker: &Docker,
+    reference: &str,
+    output: &[String],
+) -> Result<Option<String>, DriverError> {
+    let prefix = format!("{UNPACK_ERROR} {reference}: ");
+    if let Some(line) = output.iter().find(|line| line.starts_with(&prefix)) {
+        return Ok(Some(line.trim().to_owned()));
+    }
+
+    // The classic store lists no manifests.
+    let options = ListImagesOptionsBuilder::new()
+        .filters(&HashMap::from([("reference", vec![reference])]))
+        .manifests(true)
+        .build();
+    let images = docker
+        .list_images(Some(options))
+        .await
+        .map_err(|error| failed("failed to list images", error))?;
+    let manifests = Vec::from_iter(
+        images
+            .iter()
+            .flat_map(|image| image.manifests.iter().flatten()),
+    );
+
+    if !manifests.is_empty() && !manifests.iter().any(|manifest| manifest.available) {
+        return Ok(Some(format!(
+            "the archive lacks layers of {reference} that this node does not have"
+        )));
+    }
+    Ok(None)
 }
 
 /// Reads the archive to its end, or until the receiver is gone.
@@ -126,6 +195,7 @@ async fn pump(
     }
 }
 
+/// Returns the lines that the engine prints.
 async fn send(
     docker: &Docker,
     chunks: mpsc::Receiver<io::Result<Bytes>>,
@@ -135,15 +205,10 @@ async fn send(
     });
     let options = ImportImageOptionsBuilder::new().quiet(true).build();
     let mut responses = Box::pin(docker.import_image_stream(options, body, None));
-    let mut references = Vec::new();
+    let mut output = Vec::new();
     while let Some(response) = responses.next().await {
         match response {
-            Ok(info) => references.extend(
-                info.stream
-                    .as_deref()
-                    .and_then(loaded_reference)
-                    .map(str::to_owned),
-            ),
+            Ok(info) => output.extend(info.stream),
             Err(Error::DockerStreamError { error }) => return Err(DriverError::Invalid(error)),
             Err(error) => match status(&error) {
                 Some(_) => return Err(DriverError::Invalid(message(error))),
@@ -151,12 +216,7 @@ async fn send(
             },
         }
     }
-    if references.is_empty() {
-        return Err(DriverError::Invalid(
-            "the archive holds no image".to_owned(),
-        ));
-    }
-    Ok(references)
+    Ok(output)
 }
 
 /// Returns the reference in `Loaded image: REF`, or the identifier in `Loaded image ID: sha256:…` for an image without

@@ -26,7 +26,7 @@ fn built_images_reach_all_nodes_and_later_ones() -> Result<()> {
     check(&cluster, ship(&cluster))
 }
 
-fn ship(lab: &Lab) -> Result<()> {
+pub(super) fn ship(lab: &Lab) -> Result<()> {
     let shoal = lab.node(1).shoal();
     lab.node(1).start()?;
     lab.node(1).wait_answers(START_WAIT)?;
@@ -124,15 +124,4 @@ fn deploy(lab: &Lab, app: &Path, flags: &[&str]) -> Result<Output> {
         .env("SHOAL_BUILDER", "buildah")
         .env("CONTAINERS_STORAGE_CONF", settings);
     run(command, PACKAGES_WAIT)
-}
-
-mod twin {
-    use super::*;
-
-    #[test]
-    #[ignore = "needs root, buildah and Docker Engine"]
-    fn built_images_reach_all_nodes_and_later_ones_on_the_docker_driver() -> Result<()> {
-        let cluster = cluster(3, Driver::Docker, |config| config.managers = Some(1))?;
-        check(&cluster, ship(&cluster))
-    }
 }

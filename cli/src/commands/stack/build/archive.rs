@@ -1,7 +1,8 @@
 //! Reads the archive that a builder has saved, and repacks it without the layers that a node has.
 //!
-//! A node opens a layer of an archive only if it lacks that layer, and so does Docker Engine with its classic store.
-//! Source: moby, `tarexport.Load`.
+//! The result is in both formats that `docker save` writes. A node reads `manifest.json` and opens only the layers that
+//! it lacks, and so does Docker Engine with its classic store. With containerd's store, the engine accepts missing layers
+//! only in an OCI layout. Sources: moby, `tarexport.Load`; containerd, `archive.ImportIndex`; OCI image specification 1.1.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -11,10 +12,14 @@ use std::path::{Component, Path, PathBuf};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use sha2::{Digest, Sha256};
+use shoal_protocol::image::Reference;
 
 /// Upper bound on a manifest or a configuration in bytes, as in the daemon.
 const DOCUMENT_BYTES_MAX: u64 = 4 << 20;
+
+const MEDIA_TYPE_PREFIX: &str = "application/vnd.oci.image.";
 
 /// One image in the format of `docker save`.
 #[derive(Debug)]
@@ -26,7 +31,25 @@ pub(super) struct SavedImage {
     pub(super) diff_ids: Vec<String>,
     file: File,
     config: Vec<u8>,
-    layers: Vec<Extent>,
+    layers: Vec<Layer>,
+}
+
+#[derive(Debug)]
+struct Layer {
+    extent: Extent,
+    /// Describes the layer as it is in the archive, compressed or not.
+    descriptor: Descriptor,
+}
+
+/// The reference to a blob in an OCI layout.
+#[derive(Debug, Clone, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Descriptor {
+    media_type: String,
+    digest: String,
+    size: u64,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    annotations: BTreeMap<&'static str, String>,
 }
 
 /// The position of a member's content in an archive.
@@ -82,7 +105,8 @@ impl SavedImage {
         let layers = manifest
             .layers
             .iter()
-            .map(|name| find(name))
+            .zip(&rootfs.diff_ids)
+            .map(|(name, diff_id)| Layer::new(&file, find(name)?, name, diff_id))
             .collect::<io::Result<_>>()?;
         Ok(Self {
             id: hex::encode(Sha256::digest(&config)),
@@ -96,28 +120,101 @@ impl SavedImage {
 
     /// Returns a compressed archive of the image under `names`, without the content of its lowest `skipped` layers.
     pub(super) fn repack(&self, names: &BTreeSet<String>, skipped: usize) -> io::Result<File> {
-        let manifest = Manifest {
-            config: format!("{}.json", self.id),
+        let config = Descriptor::of("config.v1+json", &self.config);
+        let layers = Vec::from_iter(self.layers.iter().map(|layer| &layer.descriptor));
+        let docker_manifest = serde_json::to_vec(&[Manifest {
+            config: config.path(),
             repo_tags: names.clone(),
-            layers: (0..self.layers.len())
-                .map(|index| format!("{index}.tar"))
-                .collect(),
-        };
+            layers: layers.iter().map(|layer| layer.path()).collect(),
+        }])?;
+
+        let oci_manifest = serde_json::to_vec(&json!({
+            "schemaVersion": 2,
+            "mediaType": format!("{MEDIA_TYPE_PREFIX}manifest.v1+json"),
+            "config": config,
+            "layers": layers,
+        }))?;
+        let manifest = Descriptor::of("manifest.v1+json", &oci_manifest);
+        let named = Vec::from_iter(names.iter().map(|name| manifest.named(name)));
+        let index = serde_json::to_vec(&json!({"schemaVersion": 2, "manifests": named}))?;
+
         let mut archive =
             tar::Builder::new(GzEncoder::new(tempfile::tempfile()?, Compression::fast()));
-        let json = serde_json::to_vec(&[&manifest])?;
-        archive.append_data(&mut header(json.len() as u64), "manifest.json", &*json)?;
-        archive.append_data(
-            &mut header(self.config.len() as u64),
-            &manifest.config,
-            &*self.config,
-        )?;
-        for (name, layer) in manifest.layers.iter().zip(&self.layers).skip(skipped) {
-            archive.append_data(&mut header(layer.bytes), name, layer.open(&self.file)?)?;
+        let documents: [(&str, &[u8]); 5] = [
+            ("manifest.json", &docker_manifest),
+            ("oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#),
+            ("index.json", &index),
+            (&manifest.path(), &oci_manifest),
+            (&config.path(), &self.config),
+        ];
+        for (path, bytes) in documents {
+            archive.append_data(&mut header(bytes.len() as u64), path, bytes)?;
         }
+
+        let mut written = BTreeSet::new();
+        for Layer { extent, descriptor } in self.layers.iter().skip(skipped) {
+            if written.insert(&descriptor.digest) {
+                let content = extent.open(&self.file)?;
+                archive.append_data(&mut header(extent.bytes), descriptor.path(), content)?;
+            }
+        }
+
         let mut file = archive.into_inner()?.finish()?;
         file.rewind()?;
         Ok(file)
+    }
+}
+
+impl Layer {
+    fn new(file: &File, extent: Extent, name: &str, diff_id: &str) -> io::Result<Self> {
+        let mut magic = Vec::new();
+        extent.open(file)?.take(4).read_to_end(&mut magic)?;
+        let compression = match magic[..] {
+            [0x1f, 0x8b, ..] => "+gzip",
+            [0x28, 0xb5, 0x2f, 0xfd] => "+zstd",
+            _ => "",
+        };
+
+        // Builders save compressed layers only in an OCI layout.
+        let digest = match name.strip_prefix("blobs/sha256/") {
+            Some(hex) => format!("sha256:{hex}"),
+            None => diff_id.to_owned(),
+        };
+
+        let descriptor = Descriptor {
+            media_type: format!("{MEDIA_TYPE_PREFIX}layer.v1.tar{compression}"),
+            digest,
+            size: extent.bytes,
+            annotations: BTreeMap::new(),
+        };
+        Ok(Self { extent, descriptor })
+    }
+}
+
+impl Descriptor {
+    fn of(kind: &str, bytes: &[u8]) -> Self {
+        Self {
+            media_type: format!("{MEDIA_TYPE_PREFIX}{kind}"),
+            digest: format!("sha256:{}", hex::encode(Sha256::digest(bytes))),
+            size: bytes.len() as u64,
+            annotations: BTreeMap::new(),
+        }
+    }
+
+    /// Returns this descriptor with the name of an image, which containerd expects with its registry.
+    fn named(&self, name: &str) -> Self {
+        let name = match Reference::parse(name) {
+            Some(it) => format!("{}/{}:{}", it.registry(), it.repository(), it.version()),
+            None => name.to_owned(),
+        };
+        Self {
+            annotations: [("io.containerd.image.name", name)].into(),
+            ..self.clone()
+        }
+    }
+
+    fn path(&self) -> String {
+        format!("blobs/{}", self.digest.replace(':', "/"))
     }
 }
 
@@ -207,12 +304,12 @@ mod tests {
             .unwrap()
             .map(|entry| io::read_to_string(entry.unwrap()).unwrap())
             .collect();
-        assert!(
-            texts[0].ends_with(r#""RepoTags":["app:1"],"Layers":["0.tar","1.tar","2.tar"]}]"#),
-            "{}",
-            texts[0]
-        );
-        assert_eq!(texts[1..], [config, "B", "A"]);
+        let layers = r#""RepoTags":["app:1"],"Layers":["blobs/a","blobs/b","blobs/a"]}]"#;
+        assert!(texts[0].ends_with(layers), "{}", texts[0]);
+        let name = r#"{"io.containerd.image.name":"docker.io/library/app:1"}"#;
+        assert!(texts[2].contains(name), "{}", texts[2]);
+        assert_eq!(texts[3].matches("layer.v1.tar").count(), 3);
+        assert_eq!(texts[4..], [config, "B", "A"]);
         assert_eq!(image.architecture, "arm64");
     }
 }

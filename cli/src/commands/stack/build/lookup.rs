@@ -26,7 +26,10 @@ pub(super) async fn why_missing(
     };
     let auth = registry::header(&tag, flags).await?;
     let mut template = spec.task_template.clone();
-    let Some(unpinned) = registry::pin(client, &mut template, flags, auth.as_deref()).await? else {
+    let Some(unpinned) = registry::Resolver::default()
+        .pin(client, &mut template, flags, auth.as_deref())
+        .await?
+    else {
         return Ok(None);
     };
     Ok((!is_on_a_node(client, &tag).await?).then_some(unpinned.cause))

@@ -99,7 +99,7 @@ impl Images {
     pub(crate) async fn send(self, client: &Client) -> Result<(), CliError> {
         for mut upload in self.uploads {
             let mut refusal = upload.send(client).await?;
-            // The lower layers were pruned meanwhile, or the engine's store needs all of them in the archive.
+            // The lower layers were pruned meanwhile, or the engine's store has them with another compression.
             if refusal.is_some() && upload.skipped > 0 {
                 upload.skipped = 0;
                 refusal = upload.send(client).await?;

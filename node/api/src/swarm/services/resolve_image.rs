@@ -3,21 +3,25 @@
 //!
 //! Docker's client does this by default for registry images. Images from `docker load` are known only to the nodes.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use axum::Json;
 use axum::extract::{Path, Query, State};
+use axum::http::StatusCode;
 use futures::future::join_all;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
 use shoal_containers::driver::inventory::ContainerState;
 use shoal_control::task::plan::LABEL_SERVICE;
+use shoal_protocol::image::{is_built, is_origin_unknown};
 use shoal_protocol::registry_auth::RegistryAuth;
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::{Level, ServiceId};
 use tokio::time::timeout;
 
-use self::decision::{NodeImage, Step, TaggedImage};
+use self::decision::{InRegistry, Lookup, NodeImage, Step, TaggedImage};
 use crate::local::registry::distribution_request;
 use crate::server::fan_out::{CONCURRENT_NODES_MAX, query_node, target_nodes};
 use crate::snapshot::{NodeState, NodeView, SnapshotQuery};
@@ -84,7 +88,11 @@ impl Api {
         else {
             return Ok(None);
         };
-        let resolution = match lookup.on_node_images(&self.node_images(&lookup.tag, id).await?) {
+
+        let mut nodes = self.node_images(&lookup.tag, id).await?;
+        self.determine_origins(&lookup, &mut nodes, auth).await;
+
+        let resolution = match lookup.on_node_images(&nodes) {
             Step::Done(resolution) => resolution,
             Step::QueryRegistry => {
                 lookup.on_registry_digest(self.query_registry(&lookup.tag, auth).await)
@@ -92,6 +100,47 @@ impl Api {
         };
         spec.task_template.container_spec.resolved_images = resolution.images;
         Ok(resolution.warning)
+    }
+
+    /// Asks the registry about the images whose nodes cannot tell whether they were loaded or pulled.
+    async fn determine_origins(
+        &self,
+        lookup: &Lookup,
+        nodes: &mut [NodeImage],
+        auth: Option<&RegistryAuth>,
+    ) {
+        let ids: BTreeSet<String> = nodes
+            .iter()
+            .filter(|node| node.tagged.is_origin_unknown)
+            .map(|node| node.tagged.id.clone())
+            .collect();
+        let responses = join_all(
+            ids.iter()
+                .map(|id| self.is_in_registry(&lookup.tag, id, auth)),
+        )
+        .await;
+
+        for (id, in_registry) in ids.iter().zip(responses) {
+            let is_loaded = lookup.is_loaded(in_registry);
+            tracing::debug!(
+                tag = lookup.tag,
+                id,
+                ?in_registry,
+                is_loaded,
+                "determined the origin of an image"
+            );
+            for node in nodes.iter_mut().filter(|node| node.tagged.id == *id) {
+                node.tagged.is_loaded = is_loaded;
+            }
+        }
+    }
+
+    async fn is_in_registry(&self, tag: &str, id: &str, auth: Option<&RegistryAuth>) -> InRegistry {
+        match self.query_registry(&format!("{tag}@{id}"), auth).await {
+            Ok(_) => InRegistry::Yes,
+            Err(error) if error.status == StatusCode::NOT_FOUND => InRegistry::No,
+            Err(_) => InRegistry::Unknown,
+        }
     }
 
     /// Queries the ready nodes for their image under a tag. This node comes first.
@@ -152,11 +201,24 @@ impl Api {
             .iter()
             .all(|id| *id == image.id);
         Ok(TaggedImage {
-            is_loaded: image.digests.is_empty(),
+            is_loaded: image.digests.is_empty() || is_built(tag),
+            is_origin_unknown: is_origin_unknown(&image.id, &image.digests) && !is_built(tag),
+            content: self.content_digest(&image.id).await?,
             created: image.created.0,
             id: image.id,
             is_running,
         })
+    }
+
+    /// Returns a digest that is the same for an image in both stores of Docker Engine; empty without an engine.
+    async fn content_digest(&self, id: &str) -> Result<String, ApiError> {
+        let Some(engine) = self.backend.engine() else {
+            return Ok(String::new());
+        };
+
+        let image = engine.get_json(&format!("/images/{id}/json")).await?;
+        let content = json!([image["Created"], image["Config"], image["RootFS"]]);
+        Ok(hex::encode(Sha256::digest(content.to_string())))
     }
 
     /// Returns the IDs of the images that the running containers of a service have on this node.

@@ -1,7 +1,7 @@
 //! Decides whether the tag of a service is resolved, and to which images. Pure.
 //!
 //! The caller runs [`prepare`], queries the nodes for [`Lookup::on_node_images`] and, if that asks for it, the registry
-//! for [`Lookup::on_registry_digest`].
+//! for [`Lookup::on_registry_digest`]. Before that, [`Lookup::is_loaded`] decides on an image of unknown origin.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -18,10 +18,30 @@ pub(crate) struct TaggedImage {
     pub(super) id: String,
     /// True if the image has no registry digest, as after `docker load`.
     pub(super) is_loaded: bool,
+    /// True if the node cannot tell whether the image came from a registry.
+    pub(super) is_origin_unknown: bool,
+    /// A digest of the configuration and the layers; empty if the ID is one. With containerd's image store, the ID also
+    /// depends on how the layers are compressed.
+    pub(super) content: String,
     /// The creation time, in nanoseconds since 1970.
     pub(super) created: u64,
     /// True if all running containers of the service on the node use this image.
     pub(super) is_running: bool,
+}
+
+impl TaggedImage {
+    fn is_same_image(&self, other: &Self) -> bool {
+        self.id == other.id || (!self.content.is_empty() && self.content == other.content)
+    }
+}
+
+/// Whether a registry has an image that a node has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum InRegistry {
+    Yes,
+    No,
+    /// The registry is unreachable, or denies access.
+    Unknown,
 }
 
 /// A [`TaggedImage`] and the node that reported it.
@@ -118,6 +138,16 @@ pub(super) fn prepare(
 }
 
 impl Lookup {
+    /// Decides whether an image of unknown origin counts as loaded, so that it is preferred to the registry's.
+    pub(super) fn is_loaded(&self, in_registry: InRegistry) -> bool {
+        match in_registry {
+            InRegistry::Yes => false,
+            InRegistry::No => true,
+            // During a registry's outage, an image that was pulled long ago must not replace a newer one from there.
+            InRegistry::Unknown => self.pinned.iter().all(|image| is_digest(image)),
+        }
+    }
+
     /// Decides from the images that the nodes have under the tag.
     pub(super) fn on_node_images(&self, nodes: &[NodeImage]) -> Step {
         // Pinning a service for the first time replaces its tasks, so a redeploy does that only for a different image.
@@ -176,7 +206,7 @@ impl Lookup {
     }
 }
 
-/// Returns the ID of the newest image for each platform, and the host names of the nodes that have a different image.
+/// Returns the IDs of the newest image for each platform, and the host names of the nodes that have a different image.
 /// Ties go to the first node. Returns `None` if no node has the tag, or if all newest images came from a registry.
 fn newest_loaded(nodes: &[NodeImage]) -> Option<(Vec<String>, Vec<&str>)> {
     let with_image = || nodes.iter().filter(|node| !node.tagged.id.is_empty());
@@ -187,7 +217,11 @@ fn newest_loaded(nodes: &[NodeImage]) -> Option<(Vec<String>, Vec<&str>)> {
             *best = &node.tagged;
         }
     }
-    let ids: BTreeSet<String> = newest.values().map(|tagged| tagged.id.clone()).collect();
+
+    let ids: BTreeSet<String> = with_image()
+        .filter(|node| node.tagged.is_same_image(newest[&node.platform]))
+        .map(|node| node.tagged.id.clone())
+        .collect();
     let outdated = with_image()
         .filter(|node| !ids.contains(&node.tagged.id))
         .map(|node| &*node.hostname)
@@ -350,6 +384,7 @@ mod tests {
                     is_loaded: *id != "pulled",
                     created: 0,
                     is_running,
+                    ..TaggedImage::default()
                 },
             };
             let got = match lookup(trigger, pinned)
@@ -433,6 +468,15 @@ mod tests {
                 &[("a", 1, "amd64"), ("pulled", 2, "amd64")],
                 None,
             ),
+            (
+                "the same content in two kinds of image store",
+                &[
+                    ("a-1", 1, "amd64"),
+                    ("a-2", 1, "amd64"),
+                    ("b-1", 0, "amd64"),
+                ],
+                Some("a-1 a-2 | n3"),
+            ),
             ("nowhere", &[("", 0, "amd64")], None),
         ] {
             let image =
@@ -444,12 +488,29 @@ mod tests {
                         is_loaded: *id != "pulled",
                         created: *created,
                         is_running: true,
+                        content: id.split_once('-').unwrap_or_default().0.to_owned(),
+                        is_origin_unknown: false,
                     },
                 };
             let images: Vec<NodeImage> = (1..).zip(nodes).map(image).collect();
             let got = newest_loaded(&images)
                 .map(|(ids, outdated)| format!("{} | {}", ids.join(" "), outdated.join(" ")));
             assert_eq!(got.as_deref().map(str::trim), want, "{name}");
+        }
+    }
+
+    #[test]
+    fn an_image_of_unknown_origin_is_loaded_unless_it_may_be_an_old_one_of_the_registry() {
+        let (id, from_registry) = (digest(), format!("web:1@{}", digest()));
+        for (pinned, in_registry, want) in [
+            (None, InRegistry::Yes, false),
+            (None, InRegistry::Unknown, true),
+            (Some(&*id), InRegistry::Unknown, true),
+            (Some(&*from_registry), InRegistry::No, true),
+            (Some(&*from_registry), InRegistry::Unknown, false),
+        ] {
+            let got = lookup(Redeploy, pinned).is_loaded(in_registry);
+            assert_eq!(got, want, "{pinned:?} {in_registry:?}");
         }
     }
 

@@ -41,6 +41,7 @@ const TLSKEY_DEFAULT: &str = "/etc/shoal/key.pem";
 
 /// End of the help text: uses of the program that clap does not list.
 const AFTER_HELP: &str = "'shoald config' prints the effective configuration.\n\
+                          'shoald check-host' checks that this machine can run tasks.\n\
                           'shoald end-containers' ends the containers of this node, after the daemon has ended.\n\
                           'shoald --version --verbose' lists the components with their versions and licences.";
 

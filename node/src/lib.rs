@@ -10,6 +10,7 @@ pub mod dedicated_runtime;
 pub mod discovery;
 pub mod disk;
 pub mod gossip;
+pub mod host_check;
 pub mod ingress;
 pub mod log_targets;
 pub mod main_thread;

@@ -9,7 +9,7 @@ use shoal_api::server::listen::Tls;
 use shoal_containers::embedded::shutdown::stop_all;
 use shoal_node::config::file::{LoadError, Loaded, load};
 use shoal_node::config::{Config, LogFormat, ShowConfig, preflight};
-use shoal_node::{log_targets, main_thread};
+use shoal_node::{host_check, log_targets, main_thread};
 use shoal_volumes::standby::{freezer, watchdog};
 use tracing_subscriber::EnvFilter;
 
@@ -41,31 +41,29 @@ fn main() -> ExitCode {
         print(verbose_version());
         return ExitCode::SUCCESS;
     }
-    let is_first = |name: &str| {
-        std::env::args_os()
-            .nth(1)
-            .is_some_and(|first| first == name)
-    };
-    let is_show_config = is_first(ShowConfig::SUBCOMMAND);
-    let is_end_containers = is_first(END_CONTAINERS);
-    let loaded = if is_show_config || is_end_containers {
+
+    let first = std::env::args_os().nth(1).unwrap_or_default();
+    let subcommand = [
+        ShowConfig::SUBCOMMAND,
+        END_CONTAINERS,
+        host_check::SUBCOMMAND,
+    ]
+    .into_iter()
+    .find(|name| first == *name);
+    let is_show_config = subcommand == Some(ShowConfig::SUBCOMMAND);
+    let loaded = match subcommand {
         // The remaining arguments are the daemon's flags.
-        let (name, command) = if is_show_config {
-            ("shoald config", ShowConfig::command())
-        } else {
-            (
-                "shoald end-containers",
-                Config::command().name("shoald end-containers"),
-            )
-        };
-        load(
-            command,
-            std::iter::once(name.into())
-                .chain(std::env::args_os().skip(2))
-                .collect(),
-        )
-    } else {
-        load(Config::command(), std::env::args_os().collect())
+        Some(name) => {
+            let command = if is_show_config {
+                ShowConfig::command()
+            } else {
+                Config::command()
+            };
+            let program = OsString::from(format!("shoald {name}"));
+            let arguments = std::iter::once(program).chain(std::env::args_os().skip(2));
+            load(command, arguments.collect())
+        }
+        None => load(Config::command(), std::env::args_os().collect()),
     };
     let loaded = match loaded {
         Ok(loaded) => loaded,
@@ -82,10 +80,12 @@ fn main() -> ExitCode {
         }
         return show(&loaded, is_show_config);
     }
-    if is_end_containers {
-        return end_containers(&loaded.config);
+
+    match subcommand {
+        Some(END_CONTAINERS) => end_containers(&loaded.config),
+        Some(host_check::SUBCOMMAND) => check_host(&loaded.config),
+        Some(_) | None => run(loaded),
     }
-    run(loaded)
 }
 
 /// The subcommand that ends the containers of a node, for the unit `shoal-containers`.
@@ -158,6 +158,30 @@ fn show(loaded: &Loaded, wants_text: bool) -> ExitCode {
     }
     eprintln!("configuration OK");
     ExitCode::SUCCESS
+}
+
+/// Prints what this machine lacks, in the lines that `shoal machine` reads. Fails if tasks could not run.
+fn check_host(config: &Config) -> ExitCode {
+    let report = match host_check::run(config) {
+        Ok(report) => report,
+        Err(error) => {
+            eprintln!("shoald: failed to check this machine: {error}");
+            return ExitCode::FAILURE;
+        }
+    };
+
+    for error in &report.errors {
+        print(format!("error: {error}\n"));
+    }
+    for warning in &report.warnings {
+        print(format!("warning: {warning}\n"));
+    }
+
+    if report.errors.is_empty() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
 }
 
 /// Ends the containers that outlive the daemon.

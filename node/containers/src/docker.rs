@@ -333,10 +333,9 @@ impl Driver for DockerDriver {
         self.node_bridge.get()?.network.setup_failure()
     }
 
-    fn limitation(&self) -> Option<String> {
-        self.node_bridge
-            .get()
-            .and_then(|node_bridge| node_bridge.network.egress_problem())
+    fn limitations(&self) -> Vec<String> {
+        let node_bridge = self.node_bridge.get();
+        Vec::from_iter(node_bridge.and_then(|it| it.network.egress_problem()))
     }
 
     async fn close(&self) -> Result<(), DriverError> {

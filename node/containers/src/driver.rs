@@ -335,9 +335,9 @@ pub trait Driver: Send + Sync + 'static {
         None
     }
 
-    /// Returns a warning for the operator if this node's setup keeps containers from doing something.
-    fn limitation(&self) -> Option<String> {
-        None
+    /// Returns a warning for each thing that containers cannot do because of this node's setup.
+    fn limitations(&self) -> Vec<String> {
+        Vec::new()
     }
 
     /// Checks that the container runtime works, and returns the directory in which it keeps volumes. It is called every

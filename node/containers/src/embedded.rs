@@ -131,12 +131,16 @@ impl EmbeddedDriver {
         let addresses = bundles.iter().map(|(_, bundle)| bundle.address).collect();
         let addresses = Mutex::new(AddressPool::new(network.subnet(), addresses));
         let data_dir = config.data_dir.clone();
-        let host_problem = tokio::task::spawn_blocking(move || host_check::find_problem(&data_dir));
+        let host_problem =
+            tokio::task::spawn_blocking(move || host_check::find_problem(&data_dir, "trial"));
         let host_problem = host_problem.await.map_err(failed(
             "failed to check whether this host can run containers",
         ))?;
         if let Some(host_problem) = &host_problem {
             tracing::error!("no container can start on this node: {host_problem}");
+        }
+        for warning in cgroup::missing_controller_warnings() {
+            tracing::warn!("{warning}");
         }
         let confinement = Confinement::load(&config.data_dir, config.processes).await;
         Ok(Self {
@@ -245,10 +249,11 @@ impl Driver for EmbeddedDriver {
         self.network.setup_failure()
     }
 
-    fn limitation(&self) -> Option<String> {
-        self.network
-            .egress_problem()
-            .or_else(|| self.config.overlay.collision())
+    fn limitations(&self) -> Vec<String> {
+        let mut warnings = cgroup::missing_controller_warnings();
+        warnings.extend(self.network.egress_problem());
+        warnings.extend(self.config.overlay.collision());
+        warnings
     }
 
     async fn close(&self) -> Result<(), DriverError> {
@@ -265,7 +270,7 @@ impl Driver for EmbeddedDriver {
             .close()
             .await
             .map_err(failed("failed to remove the cluster's networks"));
-        let groups = cgroup::remove_empty_parents(&cgroup::node_group(self.config.node));
+        let groups = cgroup::remove_node_groups(self.config.node);
         removed
             .and(network)
             .and(closed)

@@ -17,6 +17,7 @@ mod error;
 mod image_archive;
 mod info;
 mod manifest;
+pub mod overlayfs;
 mod pull;
 mod push;
 pub mod registry;

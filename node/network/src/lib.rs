@@ -2,6 +2,7 @@
 //! semaphore, which the daemon's servers use to limit each client.
 
 pub mod fair_semaphore;
+pub mod host_check;
 pub mod interfaces;
 pub mod kernel;
 pub mod netlink_monitor;

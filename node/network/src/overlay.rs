@@ -34,7 +34,7 @@ mod plan_merge;
 mod reachability;
 pub mod router;
 mod router_thread;
-mod tun;
+pub(crate) mod tun;
 mod tunnel;
 
 pub use self::egress::Egress;

@@ -71,7 +71,7 @@ fn every_command_line_of_the_manual_is_accepted() {
             .collect();
         let parsed = match words.get(1).map(String::as_str) {
             Some(ShowConfig::SUBCOMMAND) => ShowConfig::command().try_get_matches_from(&words[1..]),
-            Some("watchdog" | "end-containers") => continue, // they take no flags of their own
+            Some("watchdog" | "end-containers" | "check-host") => continue, // they take no flags of their own
             Some(_) | None => Config::command().try_get_matches_from(&words),
         };
         if let Err(error) = parsed {

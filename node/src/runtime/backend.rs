@@ -300,7 +300,7 @@ impl SnapshotBackend for NodeBackend {
         shells_say.local("driver", obstacle);
         shells_say.local("setup", shells.driver.setup_failure());
         shells_say.local("containers", shells.driver.damage_warnings());
-        shells_say.notes.extend(shells.driver.limitation());
+        shells_say.notes.extend(shells.driver.limitations());
         if self.own.may_found {
             let caller = shells.transport.foreign_caller();
             shells_say.local("second-cluster", caller.map(second_cluster_warning));

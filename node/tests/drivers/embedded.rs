@@ -199,7 +199,7 @@ impl Drop for Node {
                 entry.file_name().to_string_lossy()
             ));
         }
-        let _ = cgroup::remove_empty_parents(&format!("shoal/{}", self.identity.id));
+        let _ = cgroup::remove_node_groups(self.identity.id);
     }
 }
 

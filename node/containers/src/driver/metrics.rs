@@ -238,8 +238,8 @@ impl Driver for InstrumentedDriver {
         self.driver.setup_failure()
     }
 
-    fn limitation(&self) -> Option<String> {
-        self.driver.limitation()
+    fn limitations(&self) -> Vec<String> {
+        self.driver.limitations()
     }
 
     async fn check(&self) -> Result<PathBuf, DriverError> {

@@ -9,26 +9,26 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use rustix::fs::Access;
 use rustix::process::{Pid, Signal, kill_process};
-use shoal_protocol::NodeId;
 
 pub(super) mod counters;
 pub(super) mod device_filter;
 mod freezer;
 mod limits;
+mod placement;
 mod reserve;
 
 pub use freezer::{find_by_name, freeze, freeze_until, is_frozen, thaw};
-pub use limits::{CPU_PERIOD_MICROS, CgroupLimits};
+pub use limits::{CPU_PERIOD_MICROS, CgroupLimits, missing_controller_warnings};
+pub use placement::{join_supervisors, node_group, node_groups, remove_node_groups};
 pub use reserve::reserve_memory;
+
+/// The mount point of the unified hierarchy, or the directory with those of version 1.
+const ROOT: &str = "/sys/fs/cgroup";
 
 /// Timeout for the kernel to empty a group whose processes were killed.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Returns the path of the cgroup that contains those of a node's containers.
-pub fn node_group(node: NodeId) -> String {
-    format!("shoal/{node}")
-}
 
 /// Returns the mount points of all hierarchies. Source: proc_pid_mountinfo(5).
 fn hierarchies() -> io::Result<Vec<PathBuf>> {
@@ -48,7 +48,23 @@ fn hierarchies() -> io::Result<Vec<PathBuf>> {
 
 /// Returns true if the unified hierarchy (cgroup v2) is the only one.
 pub fn is_unified() -> bool {
-    Path::new("/sys/fs/cgroup/cgroup.controllers").exists()
+    Path::new(ROOT).join("cgroup.controllers").exists()
+}
+
+/// Returns true if this process may create groups.
+pub fn is_writable() -> bool {
+    let roots = hierarchies().unwrap_or_default();
+    roots
+        .iter()
+        .any(|root| rustix::fs::access(root, Access::WRITE_OK).is_ok())
+}
+
+/// Returns true if a controller, such as `memory`, is available.
+fn has_controller(name: &str) -> bool {
+    match fs::read_to_string(Path::new(ROOT).join("cgroup.controllers")) {
+        Ok(names) => names.split_whitespace().any(|other| other == name),
+        Err(_) => Path::new(ROOT).join(name).join("cgroup.procs").exists(),
+    }
 }
 
 /// Returns true if the kernel limits swap. In version 2 the root of the hierarchy has no file for this, so the groups
@@ -147,7 +163,7 @@ impl TemporaryMembership {
         let mut membership = Self(Vec::new());
         if is_unified() {
             // libcontainer fails if another container creates one of them at the same moment.
-            Path::new("/sys/fs/cgroup")
+            Path::new(ROOT)
                 .join(group)
                 .parent()
                 .map_or(Ok(()), fs::create_dir_all)?;
@@ -265,21 +281,6 @@ fn children(group: &Path) -> impl Iterator<Item = PathBuf> {
     entries
         .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))
         .map(|entry| entry.path())
-}
-
-/// Removes the parents of a node's groups if they are empty. Those that other nodes of this machine use stay.
-pub fn remove_empty_parents(node_group: &str) -> io::Result<()> {
-    for root in hierarchies()? {
-        let mut path = root.join(node_group);
-        while path != root && fs::remove_dir(&path).is_ok() {
-            path.pop();
-        }
-        // A node that never ran a container has no group of its own, but the parent of all nodes' groups may be left.
-        if let Some(first) = Path::new(node_group).iter().next() {
-            let _ = fs::remove_dir(root.join(first));
-        }
-    }
-    Ok(())
 }
 
 fn kill_all(path: &Path) -> io::Result<()> {

@@ -11,7 +11,7 @@ use shoal_fs::is_corrupt;
 use shoal_protocol::TaskId;
 
 use super::bundle::BundleDir;
-use super::cgroup::{self, node_group};
+use super::cgroup;
 use super::config::EmbeddedConfig;
 use super::container::lifecycle::{PendingDeletes, remove_container};
 use super::error::failed;
@@ -94,9 +94,13 @@ async fn kill_without_bundle(
 ) -> Result<(), DriverError> {
     let what = "failed to kill a container with an unreadable bundle";
     network.disconnect(task).await.map_err(failed(what))?;
-    let group = format!("{}/{task}", node_group(config.node));
+
+    let parents = cgroup::node_groups(config.node);
     let removed = tokio::task::spawn_blocking(move || {
-        cgroup::kill(&group).and_then(|()| cgroup::remove(&group))
+        parents.iter().try_for_each(|parent| {
+            let group = format!("{parent}/{task}");
+            cgroup::kill(&group).and_then(|()| cgroup::remove(&group))
+        })
     });
     removed.await.map_err(failed(what))?.map_err(failed(what))
 }

@@ -209,15 +209,22 @@ impl StandaloneStore {
             {
                 lifecycle::stop(&bundle, &state).await?;
             }
+            // The place of cgroups may have changed since the container last ran.
+            let group = format!("{}/{task}", node_group(config.node));
+            let has_moved = bundle.cgroup != group && !matches!(read()?, RunState::Running(_));
             let container = Container::new(directory.clone(), bundle, &read()?);
             let adopt = |bundle: &mut Bundle, record: &mut StandaloneRecord| {
                 bundle.cluster = config.cluster;
                 bundle.plan.node = config.node;
-                bundle.cgroup = format!("{}/{task}", node_group(config.node));
                 endpoints::retain(bundle, record, |_, endpoint| endpoint.is_local);
             };
             if is_foreign {
                 container.update_bundle(adopt).await?;
+            }
+            if has_moved {
+                container
+                    .update_bundle(|bundle, _| bundle.cgroup = group)
+                    .await?;
             }
             containers.insert(task, container);
         }

@@ -112,6 +112,8 @@ fn supervise(directory: &BundleDir) -> Result<(), SuperviseError> {
     let bundle = directory
         .bundle()
         .map_err(|error| SuperviseError::io("failed to read the container's bundle", error))?;
+    cgroup::join_supervisors(&bundle.cgroup)
+        .map_err(|error| SuperviseError::io("failed to join the supervisors' cgroup", error))?;
     let mut termination = Termination::new(&bundle)
         .map_err(|error| SuperviseError::io("failed to install the handler for SIGTERM", error))?;
     let started = start(directory, &bundle);

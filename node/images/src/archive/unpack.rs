@@ -25,6 +25,7 @@ use super::pack::{LISTING, PATCH, xattr_names};
 use super::reader::{Entry, ForwardSeek, read_entries};
 use super::tar_split::Recorder;
 use crate::error::ImageError;
+use crate::overlayfs;
 
 mod file;
 mod header;
@@ -94,7 +95,9 @@ impl ArchiveKind {
             attribute,
             b"security.capability" | b"system.posix_acl_access" | b"system.posix_acl_default"
         );
-        self == Self::Volume || is_harmless || attribute.starts_with(b"user.")
+        let is_plain =
+            attribute.starts_with(b"user.") && !attribute.starts_with(overlayfs::USER_PREFIX);
+        self == Self::Volume || is_harmless || is_plain
     }
 }
 

@@ -34,7 +34,7 @@ struct IfReq {
 
 /// Opens the interface in this thread's network namespace. It is created if it does not exist, and stays after the
 /// daemon ends.
-pub(super) fn open() -> io::Result<OwnedFd> {
+pub(crate) fn open() -> io::Result<OwnedFd> {
     let mut options = File::options();
     let device = options
         .read(true)

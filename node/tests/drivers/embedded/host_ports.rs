@@ -215,7 +215,11 @@ fn rules_that_are_flushed_are_back_within_a_second() {
         let call = || socket_of(neighbour.pid(), || TcpStream::connect("192.168.1.1:8080"));
         let _connection = until("the port is open", call).await?;
         ensure!(listener.accept()?.1.ip().to_string() == "192.168.1.2");
-        ensure!(driver.limitation().is_none(), "{:?}", driver.limitation());
+        ensure!(
+            driver.limitations().is_empty(),
+            "{:?}",
+            driver.limitations()
+        );
         drop(ingress);
         node.close(driver).await
     });

@@ -277,7 +277,11 @@ fn without_nftables_only_the_host_reaches_containers() {
         tokio::time::timeout(Duration::from_secs(60), retried)
             .await
             .context("the setup is not retried")?;
-        ensure!(driver.limitation().is_none(), "{:?}", driver.limitation());
+        ensure!(
+            driver.limitations().is_empty(),
+            "{:?}",
+            driver.limitations()
+        );
         ensure!(
             container_reaches(&node, &driver, 3, &neighbour.address()).await?,
             "containers have a way out"

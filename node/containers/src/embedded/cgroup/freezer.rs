@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use super::{children, is_unified, write};
+use super::{ROOT, children, is_unified, write};
 
 /// Timeout for freezing all processes. One that waits for a disk may take long.
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -17,16 +17,11 @@ const SEARCH_DEPTH_MAX: usize = 8;
 /// Returns the freezer's control file, and the values that freeze and thaw the group.
 fn control_file(group: &str) -> (PathBuf, &'static str, &'static str) {
     if is_unified() {
-        (
-            Path::new("/sys/fs/cgroup")
-                .join(group)
-                .join("cgroup.freeze"),
-            "1",
-            "0",
-        )
+        (Path::new(ROOT).join(group).join("cgroup.freeze"), "1", "0")
     } else {
         (
-            Path::new("/sys/fs/cgroup/freezer")
+            Path::new(ROOT)
+                .join("freezer")
                 .join(group)
                 .join("freezer.state"),
             "FROZEN",

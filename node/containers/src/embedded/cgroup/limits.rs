@@ -6,10 +6,36 @@ use std::path::Path;
 
 use shoal_protocol::spec::Limits;
 
-use super::{is_unified, write};
+use super::{ROOT, has_controller, is_unified, write};
 
 /// The CFS period to which a CPU quota refers, in microseconds.
 pub const CPU_PERIOD_MICROS: u64 = 100_000;
+
+/// The controllers that enforce limits, each with what it limits and how to enable it.
+const CONTROLLERS: [(&str, &str, &str); 3] = [
+    (
+        "memory",
+        "memory",
+        "add 'cgroup_enable=memory' to the kernel's command line (/boot/firmware/cmdline.txt on a Raspberry Pi) and reboot",
+    ),
+    ("cpu", "CPU", "use a kernel with CONFIG_CFS_BANDWIDTH"),
+    ("pids", "process", "use a kernel with CONFIG_CGROUP_PIDS"),
+];
+
+/// Returns a warning for each kind of limit that this machine cannot enforce.
+pub fn missing_controller_warnings() -> Vec<String> {
+    let missing = CONTROLLERS
+        .iter()
+        .filter(|(name, ..)| !has_controller(name));
+    missing
+        .map(|(name, kind, remedy)| {
+            format!(
+                "this machine has no {name} cgroup controller, so containers run without {kind} limits; to enable it, \
+                 {remedy}"
+            )
+        })
+        .collect()
+}
 
 /// Limits in the kernel's units; `None` stands for no limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,13 +68,20 @@ impl CgroupLimits {
         }
     }
 
+    /// Discards the limits that this machine has no controller for, as Docker does.
+    pub fn enforceable(self) -> Self {
+        Self {
+            memory: self.memory.filter(|_| has_controller("memory")),
+            quota: self.quota.filter(|_| has_controller("cpu")),
+            processes: self.processes.filter(|_| has_controller("pids")),
+        }
+    }
+
     /// Changes the limits of a group from `before` to these. After an error, some of them may be applied.
     pub fn set(&self, before: &Self, group: &str) -> io::Result<()> {
-        for (controller, file, value) in self.writes_from(before, is_unified()) {
-            let path = Path::new("/sys/fs/cgroup")
-                .join(controller)
-                .join(group)
-                .join(file);
+        let (after, before) = (self.enforceable(), before.enforceable());
+        for (controller, file, value) in after.writes_from(&before, is_unified()) {
+            let path = Path::new(ROOT).join(controller).join(group).join(file);
             // The kernel may not limit swap.
             if path.exists() || !matches!(file, SWAP | MEMORY_AND_SWAP) {
                 write(&path, &value)

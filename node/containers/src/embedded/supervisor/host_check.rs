@@ -1,5 +1,5 @@
-//! Checks once that the host can run containers: overlayfs must work in the data directory, and the kernel must have
-//! the mount API of Linux 5.12.
+//! Checks that the host can run containers: overlayfs must work in the data directory, the kernel must have the mount
+//! API of Linux 5.12, and the daemon must be allowed to create namespaces and cgroups and to mount sysfs.
 //!
 //! The check mounts instead of comparing versions or file system types, because distributions backport system calls and
 //! file systems gain features.
@@ -8,58 +8,92 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
+use rustix::mount::{MountFlags, mount};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
-
 use shoal_fs::remove_tree;
+use shoal_images::overlayfs::is_in_user_namespace;
 
 use super::rootfs::{self, mounts};
+use crate::embedded::cgroup;
 
-/// Name of the scratch directory, below the data directory.
-const DIRECTORY: &str = "trial";
+/// The remedy for an operation that the machine's own container denies.
+const NESTING: &str = "if this machine is an LXC container, allow nesting ('pct set ID --features nesting=1' on a Proxmox \
+                       host) and restart it";
 
-/// Returns why no container can start on this machine, as a text for operators; `None` if they can.
-pub fn find_problem(data_dir: &Path) -> Option<String> {
-    let directory = data_dir.join(DIRECTORY);
+/// Returns why no container can start on this machine, as a text for operators; `None` if they can. `scratch` names a
+/// directory below the data directory, which is created and removed.
+pub fn find_problem(data_dir: &Path, scratch: &str) -> Option<String> {
+    let directory = data_dir.join(scratch);
     let path = directory.as_path();
+
     // The mounts are in a namespace of this thread's own, which ends with it.
-    let result = std::thread::scope(|scope| scope.spawn(|| mount_all(path)).join());
-    let problem = match result {
-        Ok(Ok(())) => None,
-        Ok(Err(Problem::Layer(error))) => Some(layer_message(data_dir, &error)),
-        Ok(Err(Problem::Mount(error))) if error.raw_os_error() == Some(libc::ENOSYS) => {
-            let release = rustix::system::uname()
-                .release()
-                .to_string_lossy()
-                .into_owned();
-            Some(format!(
-                "this machine runs Linux {release}: containers need Linux 5.12 or newer"
-            ))
-        }
-        Ok(Err(Problem::Mount(error))) => Some(format!(
-            "failed to mount a directory for a container: {error}"
-        )),
-        Err(_) => Some("failed to try a container's mounts: the thread panicked".to_owned()),
-    };
+    let result = std::thread::scope(|scope| scope.spawn(|| try_all(path)).join());
     if let Err(error) = remove_tree(path) {
         tracing::warn!(directory = %path.display(), %error, "failed to clean up after the host check");
     }
-    problem
+
+    match result {
+        Ok(Ok(())) => None,
+        Ok(Err(problem)) => Some(describe(&problem, data_dir)),
+        Err(_) => Some("failed to try a container's mounts: the thread panicked".to_owned()),
+    }
 }
 
 enum Problem {
     /// The writable layer of a container was refused.
     Layer(io::Error),
-    /// A mount with attributes was refused.
+    /// A namespace or another mount was refused.
     Mount(io::Error),
+    ReadOnlyCgroups,
 }
 
-fn mount_all(directory: &Path) -> Result<(), Problem> {
-    let none: [&Path; 0] = [];
-    // SAFETY: only mounts are separated; file descriptor tables stay shared.
-    unsafe { unshare_unsafe(UnshareFlags::NEWNS) }.map_err(|error| Problem::Mount(error.into()))?;
+fn try_all(directory: &Path) -> Result<(), Problem> {
+    let namespaces = UnshareFlags::NEWNS | UnshareFlags::NEWNET;
+    // SAFETY: only mounts and networks are separated; file descriptor tables stay shared.
+    unsafe { unshare_unsafe(namespaces) }.map_err(|error| Problem::Mount(error.into()))?;
     rootfs::detach_mounts().map_err(Problem::Mount)?;
+
+    let none: [&Path; 0] = [];
+    let root = directory.join("rootfs");
     rootfs::mount_layers(directory, &none, false).map_err(Problem::Layer)?;
-    mounts::try_clone(&directory.join("rootfs")).map_err(Problem::Mount)
+    mounts::try_clone(&root).map_err(Problem::Mount)?;
+
+    let flags = MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
+    mount("sysfs", &root, "sysfs", flags, None).map_err(|error| Problem::Mount(error.into()))?;
+
+    if !cgroup::is_writable() {
+        return Err(Problem::ReadOnlyCgroups);
+    }
+    Ok(())
+}
+
+fn describe(problem: &Problem, data_dir: &Path) -> String {
+    match problem {
+        Problem::Mount(error) if error.raw_os_error() == Some(libc::ENOSYS) => {
+            let uname = rustix::system::uname();
+            let release = uname.release().to_string_lossy();
+            format!("this machine runs Linux {release}: containers need Linux 5.12 or newer")
+        }
+        Problem::Layer(error) | Problem::Mount(error)
+            if error.kind() == io::ErrorKind::PermissionDenied =>
+        {
+            let place = if is_in_user_namespace() {
+                " in its user namespace"
+            } else {
+                ""
+            };
+            format!(
+                "the daemon is not allowed to mount a container's file systems{place} ({error}); {NESTING}"
+            )
+        }
+        Problem::Layer(error) => layer_message(data_dir, error),
+        Problem::Mount(error) => format!("failed to mount a directory for a container: {error}"),
+        Problem::ReadOnlyCgroups => {
+            format!(
+                "the daemon cannot create cgroups, because /sys/fs/cgroup is read-only or not mounted; {NESTING}"
+            )
+        }
+    }
 }
 
 fn layer_message(data_dir: &Path, error: &io::Error) -> String {

@@ -95,10 +95,11 @@ pub fn mount_layers(
     let work = open(&directory.join("work"))?;
     let lower_names: Vec<String> = lower.iter().map(name).collect();
     let options = format!(
-        "lowerdir={},upperdir={},workdir={}",
+        "lowerdir={},upperdir={},workdir={}{}",
         lower_names.join(":"),
         name(&upper),
-        name(&work)
+        name(&work),
+        shoal_images::overlayfs::mount_options()
     );
     let options = CString::new(options)?;
     // Programs in a chroot need their own `/dev/null`, so devices are allowed if the cgroup limits them. Otherwise only

@@ -401,7 +401,7 @@ fn rlimit(limit: &Ulimit) -> Result<PosixRlimit> {
 }
 
 fn resources(bundle: &Bundle, devices: &Devices) -> Result<LinuxResources> {
-    let limits = bundle.cgroup_limits();
+    let limits = bundle.cgroup_limits().enforceable();
     let default = LinuxDeviceCgroupBuilder::default()
         .allow(bundle.plan.spec.privileged)
         .access("rwm")

@@ -15,6 +15,7 @@ use super::header::{mode, mtime, number, times, xattrs};
 use super::{ArchiveKind, Unpacker};
 use crate::archive::reader::Entry;
 use crate::error::ImageError;
+use crate::overlayfs::is_in_user_namespace;
 
 impl Unpacker {
     pub(super) fn create_special<R: Read>(
@@ -50,7 +51,15 @@ impl Unpacker {
             }
         };
         self.remove_existing(parent, name).map_err(failed)?;
-        mknodat(parent, name, kind, Mode::empty(), device).map_err(failed)?;
+        match mknodat(parent, name, kind, Mode::empty(), device) {
+            // A user namespace cannot create devices. Containers get their own `/dev`, so Docker skips them too.
+            Err(Errno::PERM)
+                if self.archive_kind == ArchiveKind::Layer && is_in_user_namespace() =>
+            {
+                return Ok(());
+            }
+            created => created.map_err(failed)?,
+        }
         self.set_special_metadata(entry, parent, name, display_path)
     }
 

@@ -6,6 +6,7 @@ use rustix::fs::{FileType, Mode, XattrFlags, fsetxattr, makedev, mknodat, openat
 use rustix::io::Errno;
 
 use super::parents::DIRECTORY;
+use crate::overlayfs::opaque_attribute;
 
 pub(super) const PREFIX: &[u8] = b".wh.";
 const OPAQUE: &[u8] = b".wh..wh..opq";
@@ -46,10 +47,5 @@ pub(super) fn unpack(parent: &OwnedFd, name: &[u8]) -> rustix::io::Result<bool> 
 }
 
 fn set_opaque(directory: &OwnedFd) -> rustix::io::Result<()> {
-    fsetxattr(
-        directory,
-        "trusted.overlay.opaque",
-        b"y",
-        XattrFlags::empty(),
-    )
+    fsetxattr(directory, opaque_attribute(), b"y", XattrFlags::empty())
 }

@@ -23,6 +23,9 @@ jobs:
       - name: Install the packaging tools
         run: apt-get update && apt-get install --yes --no-install-recommends busybox-static debhelper rpm systemd
       - name: Build the packages
+        env:
+          # The clients of this release install it if no --package is given.
+          SHOAL_RELEASE_URL: ${{ github.server_url }}/${{ github.repository }}/releases/download/${{ github.ref_name }}
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           scripts/release --all "$GITHUB_REF_NAME"

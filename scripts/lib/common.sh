@@ -35,30 +35,43 @@ need_venv() {
   python3 -c 'import ensurepip' 2>/dev/null || install_package "Python with venv" python3-venv
 }
 
+# Unpacks packages of Debian's development release into the directory $1. It has a list of packages of its own, so nothing
+# of that release is installed.
+unpack_from_sid() {
+  local into=$PWD/$1 mirror apt package
+  loudly "downloading ${*:2} from Debian's development release into $1"
+  rm -rf "$into"
+  mkdir -p "$into"/apt/{lists,cache/archives}/partial
+
+  mirror=$(apt-cache policy | grep -oE 'https?://[^ ]+/debian ' | head -n 1) || true
+  echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] ${mirror:-https://deb.debian.org/debian} sid main" >"$into/apt/sources.list"
+  apt=(apt-get --quiet --quiet -o "Dir::Etc::SourceList=$into/apt/sources.list" -o Dir::Etc::SourceParts=-
+    -o "Dir::State::Lists=$into/apt/lists" -o "Dir::Cache=$into/apt/cache" -o APT::Sandbox::User=root)
+  (cd "$into/apt" && "${apt[@]}" update && "${apt[@]}" download "${@:2}") >&2
+
+  for package in "$into"/apt/*.deb; do
+    dpkg-deb --extract "$package" "$into"
+  done
+  rm -rf "$into/apt"
+}
+
 # Installs Docker's newest client and Compose into target/compat-client: conda-forge's with micromamba, else Debian's.
 need_newest_client() {
-  local client=target/compat-client mirror apt package
+  local client=target/compat-client
   if [ ! -x "$client/usr/bin/docker-compose" ] && command -v micromamba >/dev/null; then
-    printf '\n!!! installing the newest client of Docker from conda-forge into %s\n' "$client" >&2
+    loudly "installing the newest client of Docker from conda-forge into $client"
     rm -rf "$client"
     micromamba create --quiet --yes --prefix "$PWD/$client/usr" --channel conda-forge "${NEWEST_CLIENT[@]}" >&2
   fi
-  # The client of Debian's development release, in a list of packages of its own: nothing of that release is installed.
   if [ ! -x "$client/usr/bin/docker-compose" ]; then
-    printf '\n!!! downloading the newest client of Docker into %s\n' "$client" >&2
-    rm -rf "$client"
-    mkdir -p "$client"/apt/{lists,cache/archives}/partial
-    mirror=$(apt-cache policy | grep -oE 'https?://[^ ]+/debian ' | head -n 1) || true
-    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] ${mirror:-https://deb.debian.org/debian} sid main" >"$client/apt/sources.list"
-    apt=(apt-get --quiet --quiet -o "Dir::Etc::SourceList=$PWD/$client/apt/sources.list" -o Dir::Etc::SourceParts=-
-      -o "Dir::State::Lists=$PWD/$client/apt/lists" -o "Dir::Cache=$PWD/$client/apt/cache" -o APT::Sandbox::User=root)
-    (cd "$client/apt" && "${apt[@]}" update && "${apt[@]}" download docker-cli docker-compose) >&2
-    for package in "$client"/apt/*.deb; do
-      dpkg-deb --extract "$package" "$client"
-    done
+    unpack_from_sid "$client" docker-cli docker-compose
     ln -sf ../libexec/docker/cli-plugins/docker-compose "$client/usr/bin/docker-compose"
-    rm -rf "$client/apt"
   fi
+}
+
+# Installs Debian's newest Docker Engine into target/newest-engine. It runs with this machine's runc.
+need_newest_engine() {
+  [ -x target/newest-engine/usr/sbin/dockerd ] || unpack_from_sid target/newest-engine containerd docker-cli docker.io
 }
 
 # Makes the virtual environment $1 with the packages of the file $2. Further arguments are flags for pip.
@@ -102,7 +115,7 @@ workspace_version() {
 bin_dir() {
   local profile=${SHOAL_PROFILE:-dev}
   [ "$profile" != dev ] || profile=debug
-  (cd "$root" && realpath -m "${CARGO_TARGET_DIR:-target}/$profile")
+  (cd "$root" && mkdir -p "${CARGO_TARGET_DIR:-target}" && cd "${CARGO_TARGET_DIR:-target}" && echo "$(pwd -P)/$profile")
 }
 
 # Runs 'cargo build' with these flags, so that all scripts and the tests share what it has built.

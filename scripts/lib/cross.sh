@@ -8,6 +8,16 @@ need_target() {
   rustup target add "$1" >&2 || fail "install Rust's standard library for $1"
 }
 
+# Builds with Zig as the C compiler and linker. $1 is a target, which may end in a version of glibc, such as '.2.34'.
+# Further arguments are flags for Cargo.
+zigbuild() {
+  need_target "${1%%.*}"
+  need_python_packages target/tools/zig scripts/packaging/zig-requirements.txt
+  # Zig's linker opens all object files at once, and macOS allows 256 by default.
+  [ "$(ulimit -n)" = unlimited ] || [ "$(ulimit -n)" -ge 8192 ] || ulimit -S -n 8192 || true
+  PATH=$PWD/target/tools/zig/bin:$PATH cargo zigbuild --locked --profile "$SHOAL_PROFILE" --target "$@" >&2
+}
+
 # Prints the directory in which Cargo puts the programs for the target $1.
 cross_bin_dir() {
   local native

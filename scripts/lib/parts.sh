@@ -104,6 +104,8 @@ run_shard-2() {
   run_selected --profile shard-2
   # This central test asks the engine too, now that one runs.
   run_ignored -E 'test(::docker_parity::)'
+  scripts/engine down "$scratch/engine"
+  run_docker-newest
 }
 
 part shard-3 'emulated machines, and the proofs that checks of models can fail'
@@ -167,6 +169,15 @@ part upgrade 'upgrades from released versions, in clusters and in an emulated ma
   "$(e2e '^upgrade::|^machine::the_package_upgrades')"
 part docker 'the docker driver, and the embedded one beside Docker Engine' \
   '(binary(drivers) & test(/^(docker|odd_images|embedded::(names|firewalls))::/)) | test(::docker_parity::)'
+part docker-newest "the docker driver and redeployments on Debian's newest engine, with containerd's image store"
+run_docker-newest() {
+  need dockerd docker.io # the newest one needs its dependencies too
+  need_newest_engine
+  local -x PATH=$PWD/target/newest-engine/usr/sbin:$PWD/target/newest-engine/usr/bin:$PATH SHOAL_IMAGE_STORE=containerd
+  dockerd --version
+  run_selected -E "test(=docker::the_docker_driver_conforms) | ($(e2e ^images::engine::))"
+}
+
 part compat "Docker's clients get Swarm's answers, with the docker driver" "$(e2e '^compat::commands.*docker_driver')"
 part compat-embedded 'the same with the embedded driver' "$(e2e '^compat::(commands.*embedded|a_program_sees)')"
 part compat-names 'names lead where they lead in Swarm' "$(e2e ^compat::names)"
@@ -176,6 +187,7 @@ part stacks '50 stack files deploy as with Swarm' "$(e2e ^compat::stack_files)"
 part machine 'the life of the package on Debian 12, also under memory pressure' "$(e2e ^machine::.*debian_12)"
 part machine-trixie 'the life of the package on Debian 13' "$(e2e ^machine::.*debian_13)"
 part machine-kinds 'machines with firewalls, with Docker Engine, and with the other packages' "$(e2e ^machine::a_node_works)"
+part machine-archive "a checkout's archive with needrestart, and in an LXC container" "$(e2e ^machine::the_archive_)"
 part machine-wireguard "packet paths with the kernel's WireGuard" "$(e2e ^machine::.*wireguard)"
 part setup "'shoal machine' and contexts, in namespaces and on a machine with systemd" "$(e2e ^machine::setup)"
 

@@ -99,6 +99,9 @@ prepare_for() {
   if grep -qE '::drivers (docker|odd_images|embedded::(names|firewalls))::' "$1"; then
     start_engine
   fi
+  if grep -q '::e2e machine::the_archive_' "$1"; then
+    XDG_CACHE_HOME=$PWD/target/cache SHOAL_PROFILE=${package_profile:-dev} stage 'build the archive' scripts/archive
+  fi
   while read -r subject <&3; do
     if declare -F "prepare_$subject" >/dev/null; then
       "prepare_$subject"

@@ -40,6 +40,7 @@ fi
 %files
 %dir /etc/shoal
 %config(noreplace) /etc/shoal/shoald.toml
+%config(noreplace) /etc/needrestart/conf.d/shoal.conf
 /usr/bin/*
 /usr/lib/systemd/system/*
 /usr/share/bash-completion/completions/*

@@ -92,6 +92,25 @@ fn a_node_works_from_the_rpm_and_from_the_archive() -> Result<()> {
     )
 }
 
+/// Returns the archive that `scripts/archive` has built, in the cache that `scripts/test` has given it.
+fn archive() -> PathBuf {
+    let name = format!("shoal-{}-x86_64.tar.gz", env!("CARGO_PKG_VERSION"));
+    repository().join("target/cache/shoal").join(name)
+}
+
+#[test]
+#[ignore = "needs root and an emulator"]
+fn the_archive_of_a_checkout_outlives_apt_and_needrestart() -> Result<()> {
+    let flags = ["--with", "apt,needrestart,openssh-server"];
+    story("archive", &flags, &[archive()])
+}
+
+#[test]
+#[ignore = "needs root and an emulator"]
+fn the_archive_runs_tasks_in_an_unprivileged_lxc_container() -> Result<()> {
+    story("lxc", &["--with", "lxc,uidmap"], &[archive()])
+}
+
 #[test]
 #[ignore = "needs root and an emulator"]
 fn setup_installs_the_package_on_a_machine_with_systemd() -> Result<()> {

@@ -1,16 +1,17 @@
-//! Chooses what to install on a machine: one of the user's packages, one of a release, or the programs beside this one.
+//! Chooses what to install on a machine: one of the user's packages, one of a release, or a local build.
 
-use std::env::consts::{ARCH, OS};
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use flate2::Compression;
-use flate2::write::GzEncoder;
 use sha2::{Digest, Sha256};
 
+use self::defaults::{DefaultSource, Defaults};
 use super::facts::Facts;
 use super::release::{Listed, Release};
+
+mod defaults;
+mod programs;
 
 /// Upper bound on the size of a package, which is held in memory. A larger one is refused.
 const PACKAGE_BYTES_MAX: u64 = 1 << 30;
@@ -18,31 +19,12 @@ const PACKAGE_BYTES_MAX: u64 = 1 << 30;
 /// The names of each processor: that of `uname -m`, and Debian's.
 const ARCHITECTURES: [[&str; 2]; 2] = [["x86_64", "amd64"], ["aarch64", "arm64"]];
 
-/// What the archive of `scripts/package` needs besides the programs.
-const ARCHIVE_FILES: [(&str, &str); 4] = [
-    (
-        "install",
-        include_str!("../../../../scripts/packaging/archive/install"),
-    ),
-    (
-        "etc/shoal/shoald.toml",
-        include_str!("../../../../scripts/packaging/shoald.toml"),
-    ),
-    (
-        "usr/lib/systemd/system/shoald.service",
-        include_str!("../../../../scripts/packaging/shoald.service"),
-    ),
-    (
-        "usr/lib/systemd/system/shoal-containers.service",
-        include_str!("../../../../scripts/packaging/shoal-containers.service"),
-    ),
-];
-
 /// The flag that names packages.
 #[derive(Debug, clap::Args)]
 pub(super) struct PackageArgs {
     /// A .deb, .rpm or .tar.gz of shoal, or a directory or https:// URL with a release and its SHA256SUMS; if repeated,
-    /// each machine gets the first that fits it [default: this program and the shoald beside it]
+    /// each machine gets the first that fits it [default: the archive that scripts/archive has built, this program and
+    /// the shoald beside it, or this program's release]
     #[arg(long = "package", value_name = "FILE|DIR|URL", value_parser = Source::parse)]
     sources: Vec<Source>,
 }
@@ -55,10 +37,10 @@ enum Source {
 
 /// What a machine gets.
 #[derive(Debug)]
-enum Choice<'a> {
+enum Choice {
     Programs,
-    File(&'a PackageFile),
-    Released(&'a Release, Format, Listed),
+    File(PackageFile),
+    Released(Release, Format, Listed),
 }
 
 /// A package that is ready to be sent.
@@ -67,6 +49,8 @@ pub(super) struct Package {
     pub(super) bytes: Vec<u8>,
     /// SHA-256 of the bytes, in hexadecimal.
     pub(super) digest: String,
+    /// Where it is from, for messages.
+    pub(super) origin: String,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -90,56 +74,89 @@ impl PackageArgs {
 
     /// Reads the package that fits a machine.
     pub(super) async fn load(&self, facts: &Facts) -> Result<Package, String> {
-        let package = match self.choose(facts).await? {
+        let choice = if self.sources.is_empty() {
+            choose_default(&Defaults::find(&facts.architecture), facts).await?
+        } else {
+            choose(&self.sources, facts).await?
+        };
+
+        match choice {
             Choice::Programs => {
                 let bytes =
                     pack_programs().map_err(|error| format!("{error}; name a --package"))?;
-                Package::new(Format::Archive, bytes)
+                Ok(Package::new(
+                    Format::Archive,
+                    bytes,
+                    "the programs beside this client",
+                ))
             }
-            Choice::File(file) => Package::new(
-                file.format,
-                read(&file.path).map_err(|error| error.to_string())?,
-            ),
+            Choice::File(file) => {
+                let bytes = read(&file.path).map_err(|error| error.to_string())?;
+                Ok(Package::new(file.format, bytes, file.path.display()))
+            }
             Choice::Released(release, format, Listed { name, digest }) => {
-                let package = Package::new(format, release.read(&name, PACKAGE_BYTES_MAX).await?);
+                let bytes = release.read(&name, PACKAGE_BYTES_MAX).await?;
+                let package = Package::new(format, bytes, &name);
                 if package.digest != digest {
                     return Err(format!(
                         "{name} does not have the checksum that SHA256SUMS lists; get both again"
                     ));
                 }
-                package
+                Ok(package)
             }
-        };
-        Ok(package)
+        }
+    }
+}
+
+/// Returns the first package that fits a machine.
+async fn choose(sources: &[Source], facts: &Facts) -> Result<Choice, String> {
+    let mut reasons = Vec::new();
+    for source in sources {
+        match source {
+            Source::File(file) => match mismatch(file.format, file.architecture(), facts) {
+                Some(reason) => reasons.push(format!("{} {reason}", file.path.display())),
+                None => return Ok(Choice::File(file.clone())),
+            },
+            Source::Release(release) => match pick(release.list().await?, facts) {
+                Ok((format, listed)) => {
+                    return Ok(Choice::Released(release.clone(), format, listed));
+                }
+                Err(reason) => reasons.push(reason),
+            },
+        }
     }
 
-    /// Returns the first package that fits a machine.
-    async fn choose(&self, facts: &Facts) -> Result<Choice<'_>, String> {
-        let mut reasons = Vec::new();
-        if self.sources.is_empty() {
-            let platform = if OS == "linux" { ARCH } else { OS };
-            match mismatch(Format::Archive, Some(platform), facts) {
-                Some(reason) => reasons.push(format!("this program {reason}")),
-                None => return Ok(Choice::Programs),
-            }
-        }
+    Err(format!(
+        "{}; name a package that fits with --package",
+        reasons.join("; ")
+    ))
+}
 
-        for source in &self.sources {
-            match source {
-                Source::File(file) => match mismatch(file.format, file.architecture(), facts) {
-                    Some(reason) => reasons.push(format!("{} {reason}", file.path.display())),
-                    None => return Ok(Choice::File(file)),
-                },
-                Source::Release(release) => match pick(release.list().await?, facts) {
-                    Ok((format, listed)) => return Ok(Choice::Released(release, format, listed)),
-                    Err(reason) => reasons.push(reason),
-                },
-            }
-        }
-        Err(format!(
-            "{}; name a package that fits with --package",
-            reasons.join("; ")
-        ))
+/// Returns what a machine gets without `--package`, or how to build it.
+async fn choose_default(defaults: &Defaults, facts: &Facts) -> Result<Choice, String> {
+    let architecture = &facts.architecture;
+    let is_supported = ARCHITECTURES.iter().any(|names| names[0] == architecture);
+
+    match defaults.choose(facts.is_packaged) {
+        Some(DefaultSource::Programs) => Ok(Choice::Programs),
+        Some(DefaultSource::Archive(path)) => Ok(Choice::File(PackageFile {
+            path: path.to_owned(),
+            format: Format::Archive,
+        })),
+        Some(DefaultSource::Release(url)) => choose(&[Source::Release(Release::Url(url.to_owned()))], facts).await,
+        None if facts.is_packaged => Err(
+            "an archive cannot replace the .deb or .rpm that the machine has; build one with 'scripts/package --all', and \
+             name it with --package"
+                .to_owned(),
+        ),
+        None if is_supported => Err(format!(
+            "this client has no daemon to install; run 'scripts/archive {architecture}' in a checkout of shoal {}, or \
+             name a package with --package",
+            env!("CARGO_PKG_VERSION")
+        )),
+        None => Err(format!(
+            "shoal is built for x86_64 and aarch64, and the machine is {architecture}; name a package that fits with --package"
+        )),
     }
 }
 
@@ -193,8 +210,9 @@ impl Source {
 }
 
 impl Package {
-    fn new(format: Format, bytes: Vec<u8>) -> Self {
+    fn new(format: Format, bytes: Vec<u8>, origin: impl ToString) -> Self {
         Self {
+            origin: origin.to_string(),
             format,
             digest: hex::encode(Sha256::digest(&bytes)),
             bytes,
@@ -260,26 +278,9 @@ fn mismatch(format: Format, architecture: Option<&str>, facts: &Facts) -> Option
     (!fits).then(|| reason.to_owned())
 }
 
-/// Packs this program and the daemon beside it as a released archive has them. Equal programs give equal bytes.
 fn pack_programs() -> io::Result<Vec<u8>> {
     let client = std::env::current_exe()?;
-    let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::fast()));
-    let mut append = |name: &str, mode, bytes: &[u8]| {
-        let mut header = tar::Header::new_gnu();
-        header.set_mode(mode);
-        header.set_size(bytes.len() as u64);
-        archive.append_data(&mut header, Path::new("shoal").join(name), bytes)
-    };
-    append(
-        "usr/bin/shoald",
-        0o755,
-        &read(&client.with_file_name("shoald"))?,
-    )?;
-    append("usr/bin/shoal", 0o755, &read(&client)?)?;
-    for (name, text) in ARCHIVE_FILES {
-        append(name, 0o644, text.as_bytes())?;
-    }
-    archive.into_inner()?.finish()
+    programs::pack(&read(&client)?, &read(&client.with_file_name("shoald"))?)
 }
 
 fn read(path: &Path) -> io::Result<Vec<u8>> {
@@ -349,18 +350,9 @@ mod tests {
                 "packaged=yes",
                 Err("cannot replace the .deb or .rpm"),
             ),
-            (
-                "",
-                "architecture=m68k",
-                Err("and the machine is m68k; name a package"),
-            ),
         ] {
-            let sources = files
-                .split_whitespace()
-                .map(|file| Source::parse(file).unwrap())
-                .collect();
-            let args = PackageArgs { sources };
-            let chosen = args.choose(&Facts::parse(&facts.replace(' ', "\n"))).await;
+            let sources = Vec::from_iter(files.split(' ').map(|file| Source::parse(file).unwrap()));
+            let chosen = choose(&sources, &Facts::parse(&facts.replace(' ', "\n"))).await;
             match want {
                 Ok(path) => assert!(
                     matches!(chosen, Ok(Choice::File(file)) if file.path == Path::new(path)),
@@ -368,6 +360,21 @@ mod tests {
                 ),
                 Err(reason) => assert!(chosen.unwrap_err().contains(reason), "{facts}"),
             }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_client_without_a_package_says_how_to_build_one() {
+        for (facts, want) in [
+            ("architecture=aarch64", "run 'scripts/archive aarch64'"),
+            (
+                "architecture=x86_64\npackaged=yes",
+                "'scripts/package --all'",
+            ),
+            ("architecture=m68k", "the machine is m68k; name a package"),
+        ] {
+            let chosen = choose_default(&Defaults::default(), &Facts::parse(facts)).await;
+            assert!(chosen.unwrap_err().contains(want), "{facts}");
         }
     }
 }

@@ -31,20 +31,22 @@ mod failover;
 mod pool;
 mod remote;
 mod ssh;
+mod ssh_config;
 mod target;
 mod tls;
 
 use pool::{Connection, Pool};
-pub(crate) use remote::Remote;
-use ssh::Login;
+pub(crate) use remote::{RUN_FIRST_LINE, Remote};
+use ssh::Dialer;
+pub(crate) use ssh::{READY, Session, start_session};
 use target::TlsFiles;
 pub(crate) use target::{OVERRIDING_VARIABLES, Target, TargetArgs};
 
 /// Default socket of the daemon.
 pub(crate) const SOCKET_DEFAULT: &str = "/run/shoal/shoal.sock";
 
-/// Timeout for an sshd to answer.
-const SSH_CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for an sshd to answer, unless the user has configured one.
+pub(crate) const SSH_CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for connecting, including a TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for learning why a connection ended.
@@ -72,8 +74,8 @@ const REGISTRY_AUTH: HeaderName = HeaderName::from_static("x-registry-auth");
 #[derive(Debug)]
 pub(crate) struct Client {
     target: Target,
-    /// The login by ssh, which the first request opens.
-    login: OnceCell<Login>,
+    /// The way to the daemon by ssh, which the first request finds.
+    dialer: OnceCell<Dialer>,
     pool: Pool,
 }
 
@@ -95,7 +97,7 @@ impl Client {
     pub(crate) fn new(target: Target) -> Self {
         Self {
             target,
-            login: OnceCell::new(),
+            dialer: OnceCell::new(),
             pool: Pool::new(),
         }
     }
@@ -106,7 +108,7 @@ impl Client {
 
     /// Returns the machine to which a request has logged in by ssh.
     pub(crate) fn remote(&self) -> Option<&Remote> {
-        self.login.get().map(Login::remote)
+        self.dialer.get().map(Dialer::remote)
     }
 
     /// Sends a GET request and decodes the answer.
@@ -420,7 +422,7 @@ impl Client {
     /// Opens a connection to the daemon.
     pub(crate) async fn connect(&self) -> Result<Box<dyn Stream>, CliError> {
         // What ssh needs is boxed, so that the future of every request does not grow by it.
-        let login = match &self.target {
+        let dialer = match &self.target {
             Target::Unix(path) => return self.connect_unix(path).await,
             Target::Tcp(tcp, tls) => {
                 let connected =
@@ -430,15 +432,15 @@ impl Client {
                     .unwrap_or_else(|_| Err(self.unreachable(io::ErrorKind::TimedOut.into())));
             }
             Target::Ssh(remote) => {
-                let open = || Box::pin(Login::open(remote, SSH_CONNECT_TIMEOUT));
-                self.login.get_or_try_init(open).await?
+                let open = || Box::pin(Dialer::open(remote, SSH_CONNECT_TIMEOUT));
+                self.dialer.get_or_try_init(open).await?
             }
             Target::Context(name) => {
                 let open = || Box::pin(failover::connect(name));
-                self.login.get_or_try_init(open).await?
+                self.dialer.get_or_try_init(open).await?
             }
         };
-        Box::pin(login.connect()).await
+        Box::pin(dialer.connect()).await
     }
 
     async fn connect_unix(&self, socket: &Path) -> Result<Box<dyn Stream>, CliError> {
@@ -488,11 +490,11 @@ impl Client {
             Target::Tcp(_, None) if is_unread => {
                 Some("the answer is not HTTP; if the daemon uses TLS, add --tlsverify".to_owned())
             }
-            Target::Ssh(_) | Target::Context(_) => self.login.get().map(|login| {
+            Target::Ssh(_) | Target::Context(_) => self.dialer.get().map(|dialer| {
                 // The advice after the semicolon is for a user on that machine.
                 let cause = error.source().unwrap_or(error).to_string();
                 let cause = cause.split(';').next().unwrap_or_default();
-                format!("{cause}; {}", login.advice())
+                format!("{cause}; {}", dialer.advice())
             }),
             Target::Tcp(_, None) | Target::Unix(_) => None,
         };

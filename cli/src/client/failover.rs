@@ -9,19 +9,19 @@ use serde::de::DeserializeOwned;
 use shoal_protocol::docker_api::Info;
 use shoal_protocol::status::StatusReport;
 
-use super::{Client, Connection, Login, Remote, Target, collect, decode, empty};
+use super::{Client, Connection, Dialer, Remote, Target, collect, decode, empty};
 use crate::context::ContextStore;
 use crate::error::CliError;
 use crate::table::printable;
 
 /// Upper bound on the machines that are tried: as many as may vote.
 const ATTEMPTS_MAX: usize = 7;
-/// Timeout for a machine's sshd to answer, and then for its daemon.
+/// Timeout for a machine's sshd to answer, unless the user has configured one, and then for its daemon.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Connects to the first manager of a context that has a quorum, and remembers it for the next command. If none has,
 /// the first that answers will do, as it serves reads.
-pub(super) async fn connect(name: &str) -> Result<Login, CliError> {
+pub(super) async fn connect(name: &str) -> Result<Dialer, CliError> {
     let store = ContextStore::locate()?;
     let context = store.load(name)?;
     let mut chosen = None;
@@ -30,37 +30,37 @@ pub(super) async fn connect(name: &str) -> Result<Login, CliError> {
             break;
         }
         match attempt(&machine.host, &context.cluster).await {
-            Ok((login, status)) if status.quorum => {
-                chosen = Some((index, login));
+            Ok((dialer, status)) if status.quorum => {
+                chosen = Some((index, dialer));
                 break;
             }
-            Ok((login, _)) => chosen = chosen.or(Some((index, login))),
+            Ok((dialer, _)) => chosen = chosen.or(Some((index, dialer))),
             Err(error) => eprintln!("{}", printable(&error.to_string())),
         }
     }
-    let (index, login) = chosen.ok_or_else(|| {
+    let (index, dialer) = chosen.ok_or_else(|| {
         CliError::Failed(format!(
             "no manager of the context '{name}' answers; name a node with -H ssh://USER@HOST"
         ))
     })?;
     if index > 0 {
-        eprintln!("Using the manager {}.", login.remote().authority());
+        eprintln!("Using the manager {}.", dialer.remote().authority());
         let host = &context.machines[index].host;
         if let Err(error) = store.update(name, &context.cluster, |stored| stored.prefer(host)) {
             eprintln!("WARNING: {error}");
         }
     }
-    Ok(login)
+    Ok(dialer)
 }
 
-async fn attempt(host: &str, cluster: &str) -> Result<(Login, StatusReport), CliError> {
+async fn attempt(host: &str, cluster: &str) -> Result<(Dialer, StatusReport), CliError> {
     let remote: Remote = host
         .parse()
         .map_err(|why| CliError::Failed(format!("'{host}': {why}")))?;
-    let login = Login::open(&remote, ATTEMPT_TIMEOUT).await?;
-    let stream = login.connect().await?;
+    let dialer = Dialer::open(&remote, ATTEMPT_TIMEOUT).await?;
+    let stream = dialer.connect().await?;
     let client = Client {
-        login: login.into(),
+        dialer: dialer.into(),
         ..Client::new(Target::Ssh(remote))
     };
     let mut connection = client.handshake(stream).await?;
@@ -73,8 +73,8 @@ async fn attempt(host: &str, cluster: &str) -> Result<(Login, StatusReport), Cli
         )));
     }
     let status: StatusReport = get(&client, &mut connection, "/shoal/status").await?;
-    let login = client.login.into_inner().expect("it was set above");
-    Ok((login, status))
+    let dialer = client.dialer.into_inner().expect("it was set above");
+    Ok((dialer, status))
 }
 
 async fn get<T: DeserializeOwned>(

@@ -9,19 +9,18 @@ use percent_encoding::percent_decode_str;
 use tokio::process::Command;
 
 use super::SOCKET_DEFAULT;
+use super::ssh_config::SshConfig;
 
 /// The command that the login shell gets. csh and fish quote in other ways than `sh`, so all the rest is in its input.
-const RUN_FIRST_LINE: &str = r#"exec sh -c 'read -r line && eval "$line"'"#;
+pub(crate) const RUN_FIRST_LINE: &str = r#"exec sh -c 'read -r line && eval "$line"'"#;
 
-/// Turns off what the user has set up for terminals, as scp does, and notices a dead connection after 30 s.
-const OPTIONS: [&str; 7] = [
+/// Turns off what the user has set up for terminals, as scp does.
+const OPTIONS: [&str; 5] = [
     "-T",
     "-x",
     "-oClearAllForwardings=yes",
     "-oPermitLocalCommand=no",
     "-oRemoteCommand=none",
-    "-oServerAliveInterval=5",
-    "-oServerAliveCountMax=6",
 ];
 
 /// Timeout for `ssh` to print its configuration, for which it may ask DNS.
@@ -82,14 +81,12 @@ impl Remote {
         &self.socket
     }
 
-    /// Returns an `ssh` that runs the first line of its input with `sh` on the machine.
-    pub(crate) fn ssh(&self, connect_timeout: Duration, options: &[&str]) -> Command {
+    /// Returns an `ssh` to the machine, to which a command may be added.
+    pub(super) fn ssh(&self, options: &[&str]) -> Command {
         let mut ssh = Command::new("ssh");
         ssh.args(OPTIONS)
-            .arg(format!("-oConnectTimeout={}", connect_timeout.as_secs()))
             .args(options)
             .args(self.destination())
-            .arg(RUN_FIRST_LINE)
             .kill_on_drop(true);
         ssh
     }
@@ -101,16 +98,16 @@ impl Remote {
 
     /// Returns the name or address that `ssh` connects to, which differs from the host if that is an alias.
     pub(crate) async fn real_host(&self) -> Option<String> {
-        let output = self.ssh(CONFIG_TIMEOUT, &["-G"]).output();
-        let output = tokio::time::timeout(CONFIG_TIMEOUT, output)
-            .await
-            .ok()?
-            .ok()?;
-        let config = String::from_utf8_lossy(&output.stdout);
-        let host = config
-            .lines()
-            .find_map(|line| line.strip_prefix("hostname "))?;
-        Some(host.to_owned())
+        self.config().await.hostname
+    }
+
+    /// Returns the user's settings for the machine; the defaults if `ssh` does not tell them.
+    pub(super) async fn config(&self) -> SshConfig {
+        let output = self.ssh(&["-G"]).output();
+        match tokio::time::timeout(CONFIG_TIMEOUT, output).await {
+            Ok(Ok(output)) => SshConfig::parse(&String::from_utf8_lossy(&output.stdout)),
+            Ok(Err(_)) | Err(_) => SshConfig::default(),
+        }
     }
 
     /// The parts are separate, as `ssh` takes no IPv6 address in a URL.

@@ -1,76 +1,61 @@
 //! Reaches a daemon's socket on another machine through `ssh`, with the user's own keys and settings.
 //!
-//! A command logs in once. Each connection is a session of that login which runs `system dial-stdio`, as with Docker's
-//! client, so the server need not forward anything. Only to a machine without that command is the socket forwarded.
+//! Each connection is a session which runs `system dial-stdio`, as with Docker's client, so the server need not forward
+//! anything. Only to a machine without that command is the socket forwarded.
 
-use std::fs::Permissions;
 use std::io;
-use std::os::fd::OwnedFd;
-use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
-use std::pin::Pin;
-use std::process::Stdio;
-use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use tokio::io::{
-    AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, ReadBuf,
-};
+use tokio::io::AsyncReadExt;
 use tokio::net::UnixStream;
-use tokio::process::{Child, Command};
-use tokio::task::JoinSet;
-use tokio::time::timeout;
 
+use super::remote::RUN_FIRST_LINE;
 use super::{Remote, Stream};
 use crate::error::CliError;
 
-/// Timeout for logging in. The user may have to type a passphrase meanwhile.
-const LOGIN_TIMEOUT: Duration = Duration::from_secs(120);
-/// Upper bound on what the other machine's shell prints before it runs a command, and on the errors of a session.
-const TEXT_BYTES_MAX: u64 = 64 << 10;
-/// Upper bound on the temporary directory's path. That of a socket has 104 bytes on macOS, and `ssh` adds 17 to ours.
-const TMPDIR_BYTES_MAX: usize = 64;
+mod login;
+mod session;
 
-/// The word that ends what the login shell prints.
-const READY: &str = "shoal-is-connected";
+pub(crate) use login::start_session;
+use login::{SESSION_TIMEOUT, in_time};
+pub(crate) use session::{READY, Session};
+
+/// Timeout for a session to end after its last output. The command goes on without that.
+const END_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Some servers give a command a shorter `PATH` than a terminal.
 const SET_PATH: &str = "PATH=$PATH:/usr/local/bin";
 
-/// Ends the login and removes the directory `$1` once its input ends: when this program does, in whatever way.
-const CLEANUP_SCRIPT: &str =
-    r#"cat; cd "$1" && ssh -F /dev/null -S control -O exit host; rm -rf "$1""#;
+/// Prints nothing unless the user has joined the group `shoal` since the login: then `sg` if that program gives a
+/// session the group, or else `outdated`.
+const CHECK_GROUP: &str = r#"is_member() { id -nG "$@" | tr ' ' '\n' | grep -qx shoal; }; if is_member || ! is_member "$(id -un)"; then :; elif sg shoal -c true >&2; then echo sg; else echo outdated; fi"#;
 
-/// A login to a machine. It ends when this is dropped.
+/// Opens connections to the daemon of a machine.
 #[derive(Debug)]
-pub(super) struct Login {
+pub(super) struct Dialer {
     remote: Remote,
     connect_timeout: Duration,
-    /// Has the sockets, and is closed to other users.
-    directory: PathBuf,
-    /// The machine's program that has `system dial-stdio`; `None` if the socket is forwarded.
-    dialer: Option<&'static str>,
-    _cleanup: Child,
+    method: Method,
 }
 
-impl Login {
-    /// Logs in. `ssh` prints its own errors and questions.
+#[derive(Debug)]
+enum Method {
+    /// The input that makes a session run `system dial-stdio`.
+    Session(String),
+    /// The local end of the forwarded socket.
+    Forwarded(PathBuf),
+}
+
+impl Dialer {
+    /// Finds out how the machine's daemon is reached. Logs in unless the command has done so.
     pub(super) async fn open(remote: &Remote, connect_timeout: Duration) -> Result<Self, CliError> {
-        let open = async {
-            let (directory, cleanup) = private_directory()?;
-            let mut login = Self {
-                remote: remote.clone(),
-                connect_timeout,
-                directory,
-                dialer: None,
-                _cleanup: cleanup,
-            };
-            login.dialer = login.find_dialer().await?;
-            if login.dialer.is_none() {
-                login.forward_socket().await?;
-            }
-            Ok(login)
-        };
-        in_time(remote, open).await
+        let method = find_method(remote, connect_timeout).await;
+        Ok(Self {
+            remote: remote.clone(),
+            connect_timeout,
+            method: method.map_err(|error| connect_error(remote, &error))?,
+        })
     }
 
     pub(super) fn remote(&self) -> &Remote {
@@ -79,9 +64,9 @@ impl Login {
 
     /// Returns what the user should look at if a connection ends without an answer.
     pub(super) fn advice(&self) -> &'static str {
-        match self.dialer {
-            Some(_) => "does the daemon run there, and may this user open its socket?",
-            None => {
+        match self.method {
+            Method::Session(_) => "does the daemon run there, and may this user open its socket?",
+            Method::Forwarded(_) => {
                 "does the daemon run there, and may this user open its socket? The machine has no shoal 0.3 or newer in \
                  its PATH, so its sshd_config must also have AllowTcpForwarding and AllowStreamLocalForwarding on"
             }
@@ -90,241 +75,127 @@ impl Login {
 
     /// Opens a connection to the daemon.
     pub(super) async fn connect(&self) -> Result<Box<dyn Stream>, CliError> {
-        let Some(dialer) = self.dialer else {
-            let forwarded = UnixStream::connect(self.directory.join("socket"));
-            return Ok(Box::new(in_time(&self.remote, forwarded).await?));
-        };
-
-        // Ctrl-C must not reach the session, as a command may have requests to send after it. Beyond the server's
-        // MaxSessions, and after a lost login, `ssh` logs in again, and cannot ask anything from outside the foreground.
-        let mut ssh = self.ssh(&["-oBatchMode=yes"]);
-        ssh.process_group(0).stderr(Stdio::piped());
-        let line = format!(
-            "{SET_PATH}; echo {READY}; exec {}",
-            self.dial_command(dialer)
-        );
-        let (session, _) = in_time(&self.remote, Session::start(ssh, &line)).await?;
-        Ok(Box::new(session))
+        let stream = self.open_stream().await;
+        stream.map_err(|error| connect_error(&self.remote, &error))
     }
 
-    /// Runs the first session, whose login stays for the others. `shoal import` reads from machines with Docker alone.
-    async fn find_dialer(&self) -> io::Result<Option<&'static str>> {
-        let line = format!(
-            "{SET_PATH}; found=$(exec </dev/null 2>/dev/null; \
-             if shoal system dial-stdio --help >&2; then echo shoal; elif timeout 10 {} >&2; then echo docker; fi); \
-             echo {READY} $found",
-            self.dial_command("docker")
-        );
-        let (_, found) = Session::start(self.ssh(&[]), &line)
-            .await
-            .map_err(|error| {
-                io::Error::other(format!(
-                    "{error}; try '{}' alone",
-                    self.remote.login_command()
-                ))
-            })?;
-        Ok(["shoal", "docker"].into_iter().find(|name| *name == found))
-    }
-
-    async fn forward_socket(&self) -> io::Result<()> {
-        let status = Command::new("ssh")
-            .args([
-                "-F",
-                "/dev/null",
-                "-S",
-                &self.control_path(),
-                "-O",
-                "forward",
-                "-L",
-            ])
-            .arg(format!(
-                "{}/socket:{}",
-                self.directory.display(),
-                self.remote.socket()
-            ))
-            .arg("host")
-            .stdin(Stdio::null())
-            .kill_on_drop(true)
-            .status()
-            .await?;
-        if status.success() {
-            Ok(())
-        } else {
-            Err(io::Error::other("ssh does not forward the socket"))
-        }
-    }
-
-    /// A login of the user's is not shared, as it may be older than the user's membership in the socket's group.
-    fn ssh(&self, options: &[&str]) -> Command {
-        let path = self.control_path();
-        let shared = ["-oControlMaster=auto", "-oControlPersist=2h", "-S", &path];
-        self.remote
-            .ssh(self.connect_timeout, &[&shared, options].concat())
-    }
-
-    fn control_path(&self) -> String {
-        format!("{}/control", self.directory.display()).replace('%', "%%")
-    }
-
-    fn dial_command(&self, program: &str) -> String {
-        let socket = self.remote.socket().replace('\'', r"'\''");
-        format!("{program} -H 'unix://{socket}' system dial-stdio")
-    }
-}
-
-/// Creates the directory of a login, and the process that cleans up after it.
-fn private_directory() -> io::Result<(PathBuf, Child)> {
-    let mut parent = std::env::temp_dir();
-    if parent.as_os_str().len() > TMPDIR_BYTES_MAX {
-        parent = PathBuf::from("/tmp");
-    }
-    let directory = tempfile::Builder::new()
-        .prefix("shoal-")
-        .permissions(Permissions::from_mode(0o700))
-        .tempdir_in(parent)?;
-
-    let cleanup = Command::new("sh")
-        .args(["-c", CLEANUP_SCRIPT, "sh"])
-        .arg(directory.path())
-        .process_group(0)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .spawn()?;
-    Ok((directory.keep(), cleanup))
-}
-
-async fn in_time<T>(
-    remote: &Remote,
-    step: impl Future<Output = io::Result<T>>,
-) -> Result<T, CliError> {
-    let cause = match timeout(LOGIN_TIMEOUT, step).await {
-        Ok(Ok(value)) => return Ok(value),
-        Ok(Err(error)) => error.to_string(),
-        Err(_) => format!("no login within {} s", LOGIN_TIMEOUT.as_secs()),
-    };
-    Err(CliError::Failed(format!(
-        "failed to connect to {remote}: {cause}"
-    )))
-}
-
-/// The input and output of a command on the machine. If that or `ssh` fails, the output ends with an error.
-struct Session {
-    stream: BufReader<UnixStream>,
-    /// Waits for `ssh`, which ends when this is dropped.
-    exit: JoinSet<io::Result<()>>,
-}
-
-impl Session {
-    /// Runs a line that prints [`READY`], and returns what follows that word in its line.
-    async fn start(mut ssh: Command, line: &str) -> io::Result<(Self, String)> {
-        // Unlike a pipe, a socket passes on that it was shut down.
-        let (mut ours, theirs) = UnixStream::pair()?;
-        ours.write_all(format!("{line}\n").as_bytes()).await?;
-        let theirs = theirs.into_std()?;
-        theirs.set_nonblocking(false)?;
-        let theirs = OwnedFd::from(theirs);
-        let child = ssh.stdin(theirs.try_clone()?).stdout(theirs).spawn();
-        let child =
-            child.map_err(|error| io::Error::other(format!("failed to run ssh: {error}")))?;
-        drop(ssh); // it holds the other end open
-
-        let mut session = Self {
-            stream: BufReader::new(ours),
-            exit: JoinSet::new(),
-        };
-        session.exit.spawn(wait(child));
-        let mut greeting = (&mut session.stream).take(TEXT_BYTES_MAX).split(b'\n');
-        while let Ok(Some(line)) = greeting.next_segment().await {
-            if let Some((_, rest)) = String::from_utf8_lossy(&line).split_once(READY) {
-                return Ok((session, rest.trim().to_owned()));
+    async fn open_stream(&self) -> io::Result<Box<dyn Stream>> {
+        match &self.method {
+            Method::Session(input) => {
+                let (session, _) = start_session(&self.remote, self.connect_timeout, input).await?;
+                Ok(Box::new(session))
             }
+            Method::Forwarded(socket) => Ok(Box::new(
+                in_time(SESSION_TIMEOUT, UnixStream::connect(socket)).await?,
+            )),
         }
-
-        let _ = session.read(&mut [0]).await?;
-        Err(io::Error::other("the login does not run commands"))
     }
 }
 
-/// Waits for the end of `ssh`. If it has failed, its last words are the error.
-async fn wait(mut ssh: Child) -> io::Result<()> {
-    let mut said = Vec::new();
-    if let Some(errors) = ssh.stderr.take() {
-        errors.take(TEXT_BYTES_MAX).read_to_end(&mut said).await?;
+async fn find_method(remote: &Remote, connect_timeout: Duration) -> io::Result<Method> {
+    let mut found = examine(remote, connect_timeout).await?;
+    if found.needs_new_login() {
+        login::retire(remote).await;
+        found = examine(remote, connect_timeout).await?;
     }
-    if ssh.wait().await?.success() {
-        return Ok(());
+
+    let Some(program) = found.program else {
+        return login::forward_socket(remote).await.map(Method::Forwarded);
+    };
+    let dial = dial_command(remote, program);
+    let line = format!("{SET_PATH}; echo {READY}; exec {dial}");
+    if found.group == Group::BySg {
+        let shell = quote(RUN_FIRST_LINE);
+        return Ok(Method::Session(format!("exec sg shoal -c {shell}\n{line}")));
     }
-    let said = String::from_utf8_lossy(&said);
-    Err(io::Error::other(
-        said.trim().lines().last().unwrap_or("ssh has ended"),
-    ))
+    Ok(Method::Session(line))
 }
 
-impl AsyncRead for Session {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let room = buffer.remaining();
-        let result = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
-        let has_ended = room > 0 && buffer.remaining() == room;
-        if has_ended && let Some(exit) = ready!(self.exit.poll_join_next(context)) {
-            return Poll::Ready(exit?);
+/// Looks for a program with `system dial-stdio`. `shoal import` reads from machines with Docker alone.
+async fn examine(remote: &Remote, connect_timeout: Duration) -> io::Result<Findings> {
+    let line = format!(
+        "{SET_PATH}; found=$(exec </dev/null 2>/dev/null; {CHECK_GROUP}; \
+         if shoal system dial-stdio --help >&2; then echo shoal; elif timeout 10 {} >&2; then echo docker; fi); \
+         echo {READY} $found",
+        dial_command(remote, "docker")
+    );
+    let started = start_session(remote, connect_timeout, &line).await;
+    let (mut session, found) = started.map_err(|error| {
+        io::Error::other(format!("{error}; try '{}' alone", remote.login_command()))
+    })?;
+
+    // Until it has ended, the session counts towards the server's MaxSessions.
+    let _ = tokio::time::timeout(END_TIMEOUT, session.read_u8()).await;
+    Ok(Findings::parse(&found))
+}
+
+/// What [`examine`] has found.
+#[derive(Debug)]
+struct Findings {
+    program: Option<&'static str>,
+    group: Group,
+}
+
+/// How a session gets the group `shoal`. A login keeps the groups that the user had when it began.
+#[derive(Debug, PartialEq, Eq)]
+enum Group {
+    /// The login has it, or the user is no member.
+    Current,
+    BySg,
+    ByNewLogin,
+}
+
+impl Findings {
+    fn parse(text: &str) -> Self {
+        let words: Vec<&str> = text.split(' ').collect();
+        let group = match words.first() {
+            Some(&"sg") => Group::BySg,
+            Some(&"outdated") => Group::ByNewLogin,
+            _ => Group::Current,
+        };
+        let program = ["shoal", "docker"]
+            .into_iter()
+            .find(|name| words.contains(name));
+        Self { program, group }
+    }
+
+    fn needs_new_login(&self) -> bool {
+        match self.group {
+            Group::Current => false,
+            // sshd opens a forwarded socket itself, with the groups of the login.
+            Group::BySg => self.program.is_none(),
+            Group::ByNewLogin => true,
         }
-        Poll::Ready(result)
     }
 }
 
-impl AsyncWrite for Session {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
-    }
+fn dial_command(remote: &Remote, program: &str) -> String {
+    let host = quote(&format!("unix://{}", remote.socket()));
+    format!("{program} -H {host} system dial-stdio")
+}
 
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
-    }
+fn quote(word: &str) -> String {
+    format!("'{}'", word.replace('\'', r"'\''"))
+}
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
-    }
+fn connect_error(remote: &Remote, cause: &io::Error) -> CliError {
+    CliError::Failed(format!("failed to connect to {remote}: {cause}"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    async fn start(line: &str) -> io::Result<(Session, String)> {
-        let mut sh = Command::new("sh");
-        sh.args(["-c", r#"read -r line && eval "$line""#])
-            .stderr(Stdio::piped());
-        Session::start(sh, line).await
-    }
-
-    #[tokio::test]
-    async fn a_session_skips_the_greeting_and_passes_on_the_end_of_its_input() {
-        let line = format!("echo Welcome; printf to; echo {READY} shoal; tr a b");
-        let (mut session, found) = start(&line).await.unwrap();
-        session.write_all(b"aaa").await.unwrap();
-        session.shutdown().await.unwrap();
-        let mut output = String::new();
-        session.read_to_string(&mut output).await.unwrap();
-        assert_eq!((&*found, &*output), ("shoal", "bbb"));
-    }
-
-    #[tokio::test]
-    async fn a_failure_is_no_clean_end() {
-        let error = start("exit 255").await.err().unwrap();
-        assert_eq!(error.to_string(), "ssh has ended");
-
-        let (mut session, _) = start(&format!("echo {READY}; echo denied >&2; exit 1"))
-            .await
-            .unwrap();
-        assert_eq!(session.read_u8().await.unwrap_err().to_string(), "denied");
+    #[test]
+    fn a_new_member_of_the_group_logs_in_again_only_if_sg_cannot_help() {
+        for (found, want) in [
+            ("shoal", false),
+            ("", false),
+            ("sg shoal", false),
+            ("sg", true),
+            ("outdated shoal", true),
+        ] {
+            assert_eq!(Findings::parse(found).needs_new_login(), want, "{found}");
+        }
     }
 }

@@ -23,7 +23,7 @@ const WEB_PORTS: [u16; 2] = [80, 443];
 pub(super) struct Host {
     pub(super) shell: Shell,
     pub(super) facts: Facts,
-    /// A client of the machine's daemon. It logs in at its first request, when the user is in the socket's group.
+    /// A client of the machine's daemon. Its first request must wait until the user is in the socket's group.
     pub(super) daemon: Client,
     socket: String,
 }
@@ -133,7 +133,7 @@ impl Host {
     pub(super) async fn start(&mut self) -> Result<(), CliError> {
         let output = self.shell.request("start shoald", "start").await?;
         output.lines().for_each(|line| self.shell.report(line));
-        // Logs in here, so that a failed login is not repeated by polling.
+        // Connects here, so that a failure is not repeated by polling.
         self.daemon.get_text("/_ping").await.map(drop)
     }
 

@@ -1,18 +1,15 @@
 //! A shell on a machine that runs `remote.sh` and answers its requests.
-//!
-//! All steps share one login, so a passphrase is not asked for each, and a firewall's limit on logins is not reached.
 
 use std::fmt::Display;
 use std::io::{self, IsTerminal};
-use std::process::Stdio;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader};
-use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+use tokio::process::Command;
 use tokio::time::timeout;
 
-use crate::client::Remote;
+use crate::client::{READY, RUN_FIRST_LINE, Remote, SSH_CONNECT_TIMEOUT, Session, start_session};
 use crate::error::CliError;
 use crate::prompt::read_hidden;
 use crate::table::printable;
@@ -22,64 +19,47 @@ const SCRIPT: &str = include_str!("remote.sh");
 const STATUS_PREFIX: &str = "shoal-status ";
 /// Upper bound on an answer. A longer one counts as a broken connection.
 const ANSWER_BYTES_MAX: u64 = 1 << 20;
-/// Timeout for one step, such as an upload or an installation. `ssh` notices a dead connection after 30 s.
+/// Timeout for one step, such as an upload or an installation. `ssh` notices a dead connection sooner.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30 * 60);
-/// Timeout for the machine's sshd to answer.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A running `remote.sh`. It ends when this is dropped.
 pub(super) struct Shell {
     /// The machine, as messages call it.
     pub(super) name: String,
-    input: ChildStdin,
-    output: BufReader<ChildStdout>,
-    _process: Child,
+    session: BufReader<Session>,
 }
 
 impl Shell {
-    /// Logs in to a machine; `None` is this one. `ssh` prints its own questions and errors.
+    /// Starts the script on a machine; `None` is this one. `ssh` prints its own questions and errors.
     pub(super) async fn open(remote: Option<&Remote>) -> Result<Self, CliError> {
         let name = remote.map_or_else(|| "localhost".to_owned(), Remote::authority);
         // The script arrives in the input, of which `dd` reads no byte too many.
         let load = format!(
-            r#"set -- "$(dd bs=1 count={} 2>/dev/null)"; eval "$1""#,
+            r#"echo {READY}; set -- "$(dd bs=1 count={} 2>/dev/null)"; eval "$1""#,
             SCRIPT.len()
         );
-        let (program, mut command, first_input) = match remote {
-            Some(remote) => (
-                "ssh",
-                remote.ssh(CONNECT_TIMEOUT, &[]),
-                format!("{load}\n{SCRIPT}"),
-            ),
+        let started = match remote {
+            Some(remote) => start_session(remote, SSH_CONNECT_TIMEOUT, &load).await,
             None => {
                 let mut sh = Command::new("sh");
-                sh.args(["-c", &load]);
-                ("sh", sh, SCRIPT.to_owned())
+                sh.args(["-c", RUN_FIRST_LINE]);
+                Session::start(sh, &load).await
             }
         };
-
-        let process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
-        let mut process = process.map_err(|error| {
+        let (session, _) = started.map_err(|error| {
             CliError::Failed(format!(
-                "failed to run {program}: {error}; is it installed?"
+                "{name}: failed to log in ({error}); check the address, the user and your key (ssh-add, or \
+                 IdentityFile in ~/.ssh/config) until '{}' gives you a shell",
+                remote.map_or_else(|| "sh".to_owned(), Remote::login_command)
             ))
         })?;
-        let input = process.stdin.take().expect("it is a pipe");
-        let output = BufReader::new(process.stdout.take().expect("it is a pipe"));
+
         let mut shell = Self {
             name,
-            input,
-            output,
-            _process: process,
+            session: BufReader::new(session),
         };
-        match shell.exchange("log in", first_input.as_bytes()).await {
-            Ok(_) => Ok(shell),
-            Err(_) => Err(shell.error(format!(
-                "failed to log in; check the address, the user and your key (ssh-add, or IdentityFile in \
-                 ~/.ssh/config) until '{}' gives you a shell",
- remote.map_or_else(|| program.to_owned(), Remote::login_command)
-            ))),
-        }
+        shell.exchange("log in", SCRIPT.as_bytes()).await?;
+        Ok(shell)
     }
 
     /// Gets the rights of root, by sudo if necessary.
@@ -131,8 +111,8 @@ impl Shell {
         mut input: impl AsyncRead + Unpin,
     ) -> Result<String, CliError> {
         let exchange = async {
-            tokio::io::copy(&mut input, &mut self.input).await?;
-            read_answer(&mut self.output).await
+            tokio::io::copy(&mut input, &mut self.session).await?;
+            read_answer(&mut self.session).await
         };
         let cause = match timeout(STEP_TIMEOUT, exchange).await {
             Ok(Ok(Ok(output))) => return Ok(output),

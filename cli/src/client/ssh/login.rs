@@ -1,0 +1,206 @@
+//! The logins of this process. Everything that runs on another machine is a session that [`start_session`] has started.
+//!
+//! A command logs in to a machine once, since each login may ask for a password or a touch, and firewalls limit their
+//! rate. It logs in again only if the server takes no more sessions (`MaxSessions`), or the login is lost or retired.
+
+use std::fs::Permissions;
+use std::io;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use tokio::process::{Child, Command};
+use tokio::sync::Mutex;
+
+use super::session::{Session, wait};
+use crate::client::remote::{RUN_FIRST_LINE, Remote};
+
+/// Timeout for logging in, beyond the user's `ConnectTimeout`. The user may have to type a passphrase meanwhile.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout for a step within a login.
+pub(super) const SESSION_TIMEOUT: Duration = Duration::from_secs(120);
+/// Upper bound on the temporary directory's path. That of a socket has 104 bytes on macOS, and `ssh` adds 17 to ours.
+const TMPDIR_BYTES_MAX: usize = 64;
+
+/// Ends the login and removes the directory `$1` once its input ends: when this program does, in whatever way.
+const CLEANUP_SCRIPT: &str =
+    r#"cat; cd "$1" && ssh -F /dev/null -S control -O exit host; rm -rf "$1""#;
+
+/// The lock is held during a login, so that sessions which wait for one share it.
+static LOGINS: Mutex<Vec<Login>> = Mutex::const_new(Vec::new());
+
+/// Runs a line on a machine, as [`Session::start`] does. `connect_timeout` applies unless the user has configured one.
+pub(crate) async fn start_session(
+    remote: &Remote,
+    connect_timeout: Duration,
+    line: &str,
+) -> io::Result<(Session, String)> {
+    let mut tried = Vec::new();
+    let mut logins = loop {
+        let logins = LOGINS.lock().await;
+        let untried = logins
+            .iter()
+            .rfind(|login| login.serves(remote) && !tried.contains(&login.directory));
+        let Some(directory) = untried.map(|login| login.directory.clone()) else {
+            break logins;
+        };
+        drop(logins);
+
+        match start_in(&directory, remote, line).await {
+            Err(error) if error.kind() != io::ErrorKind::TimedOut => tried.push(directory),
+            result => return result,
+        }
+    };
+
+    // A login may be lost while the command has the terminal, or retries in a loop.
+    let is_quiet = logins
+        .iter()
+        .any(|login| login.machine == remote.authority() && login.is_lost());
+    let login = Login::open(remote, connect_timeout, is_quiet).await?;
+    let started = start_in(&login.directory, remote, line).await?;
+    logins.retain(|other| other.machine != login.machine || !other.is_lost());
+    logins.push(login);
+    Ok(started)
+}
+
+/// Makes the next session on a machine log in again. Running sessions go on.
+pub(super) async fn retire(remote: &Remote) {
+    for login in LOGINS.lock().await.iter_mut() {
+        if login.serves(remote) {
+            login.is_retired = true;
+        }
+    }
+}
+
+/// Forwards a new local socket to that of `remote`, through the login that a session has opened. Returns its path.
+pub(super) async fn forward_socket(remote: &Remote) -> io::Result<PathBuf> {
+    let mut logins = LOGINS.lock().await;
+    let login = logins.iter_mut().rfind(|login| login.serves(remote));
+    let login = login.ok_or_else(|| io::Error::other("ssh has ended"))?;
+    login.forwarded_sockets += 1;
+    let socket = login
+        .directory
+        .join(format!("socket{}", login.forwarded_sockets));
+
+    let mut ssh = Command::new("ssh");
+    ssh.args(["-F", "/dev/null", "-S", &control_path(&login.directory)])
+        .args(["-O", "forward", "-L"])
+        .arg(format!("{}:{}", socket.display(), remote.socket()))
+        .arg("host")
+        .stdin(Stdio::null())
+        .kill_on_drop(true);
+    if in_time(SESSION_TIMEOUT, ssh.status()).await?.success() {
+        Ok(socket)
+    } else {
+        Err(io::Error::other("ssh does not forward the socket"))
+    }
+}
+
+/// A login to a machine. It ends when this is dropped, or with the process.
+struct Login {
+    /// `[USER@]HOST[:PORT]`.
+    machine: String,
+    /// Has the sockets, and is closed to other users.
+    directory: PathBuf,
+    forwarded_sockets: usize,
+    is_retired: bool,
+    _cleanup: Child,
+}
+
+impl Login {
+    /// Logs in. Unless `is_quiet`, `ssh` prints its own errors and questions.
+    ///
+    /// A login of the user's is not shared, as it may be older than the user's membership in the socket's group.
+    async fn open(remote: &Remote, connect_timeout: Duration, is_quiet: bool) -> io::Result<Self> {
+        let config = remote.config().await;
+        let (directory, cleanup) = private_directory()?;
+
+        let control = control_path(&directory);
+        let timeouts = config.missing_timeouts(connect_timeout);
+        let mut options = vec!["-fN", "-oControlMaster=yes", "-oControlPersist=2h"];
+        options.extend(["-S", &control]);
+        options.extend(timeouts.iter().map(String::as_str));
+        let mut errors = Stdio::inherit();
+        if is_quiet {
+            options.push("-oBatchMode=yes");
+            errors = Stdio::piped();
+        }
+
+        let mut ssh = remote.ssh(&options);
+        ssh.stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(errors);
+        let ssh = ssh.spawn();
+        let ssh = ssh.map_err(|error| io::Error::other(format!("failed to run ssh: {error}")))?;
+        let limit = LOGIN_TIMEOUT + config.connect_timeout.unwrap_or_default();
+        in_time(limit, wait(ssh)).await?;
+
+        Ok(Self {
+            machine: remote.authority(),
+            directory,
+            forwarded_sockets: 0,
+            is_retired: false,
+            _cleanup: cleanup,
+        })
+    }
+
+    fn serves(&self, remote: &Remote) -> bool {
+        self.machine == remote.authority() && !self.is_retired && !self.is_lost()
+    }
+
+    fn is_lost(&self) -> bool {
+        !self.directory.join("control").exists()
+    }
+}
+
+/// Starts a session in the login that has this directory.
+async fn start_in(directory: &Path, remote: &Remote, line: &str) -> io::Result<(Session, String)> {
+    // If the session is refused, `ssh` connects by itself. The proxy command makes that fail.
+    let control = control_path(directory);
+    let mut ssh = remote.ssh(&["-oControlMaster=no", "-oProxyCommand=false", "-S", &control]);
+    // Ctrl-C must not reach the session, as a command may have requests to send after it.
+    ssh.arg(RUN_FIRST_LINE)
+        .process_group(0)
+        .stderr(Stdio::piped());
+    in_time(SESSION_TIMEOUT, Session::start(ssh, line)).await
+}
+
+fn control_path(directory: &Path) -> String {
+    format!("{}/control", directory.display()).replace('%', "%%")
+}
+
+/// Creates the directory of a login, and the process that cleans up after it.
+fn private_directory() -> io::Result<(PathBuf, Child)> {
+    let mut parent = std::env::temp_dir();
+    if parent.as_os_str().len() > TMPDIR_BYTES_MAX {
+        parent = PathBuf::from("/tmp");
+    }
+    let directory = tempfile::Builder::new()
+        .prefix("shoal-")
+        .permissions(Permissions::from_mode(0o700))
+        .tempdir_in(parent)?;
+
+    let cleanup = Command::new("sh")
+        .args(["-c", CLEANUP_SCRIPT, "sh"])
+        .arg(directory.path())
+        .process_group(0)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()?;
+    Ok((directory.keep(), cleanup))
+}
+
+pub(super) async fn in_time<T>(
+    limit: Duration,
+    step: impl Future<Output = io::Result<T>>,
+) -> io::Result<T> {
+    match tokio::time::timeout(limit, step).await {
+        Ok(result) => result,
+        Err(_) => Err(io::Error::new(
+            io::ErrorKind::TimedOut,
+            format!("no login within {} s", limit.as_secs()),
+        )),
+    }
+}

@@ -8,6 +8,7 @@ mod facts;
 mod firewall;
 mod host;
 mod init;
+mod openings;
 mod package;
 mod reachability;
 mod release;

@@ -10,6 +10,7 @@ use shoal_protocol::token::Role;
 
 use super::cluster::Cluster;
 use super::host::Host;
+use super::openings::Openings;
 use super::package::PackageArgs;
 use super::reachability::{check_inbound, private_address, reachable_managers};
 use crate::client::{Client, Remote, escape};
@@ -48,15 +49,13 @@ pub(crate) struct AddArgs {
 /// Joins machines to the cluster. Stops at the first failure.
 pub(super) async fn run(client: &Client, args: AddArgs) -> Result<(), CliError> {
     check_addresses(&args.machines, args.advertise_addr.as_deref())?;
-    for remote in &args.machines {
-        add(client, remote, &args).await?;
-    }
-    node_loss::mention(client, |_| true).await
+    add_all(client, None, &args).await
 }
 
 /// Joins the other founders of a cluster of peers.
 pub(super) async fn add_peers(
     client: &Client,
+    first: (Remote, Host),
     machines: Vec<Remote>,
     advertise_addr: Option<String>,
     packages: PackageArgs,
@@ -69,7 +68,7 @@ pub(super) async fn add_peers(
         packages,
         machines,
     };
-    run(client, args).await
+    add_all(client, Some(first), &args).await
 }
 
 /// Fails if several machines would advertise the same address.
@@ -88,16 +87,42 @@ pub(super) fn check_addresses(
     Ok(())
 }
 
-async fn add(client: &Client, remote: &Remote, args: &AddArgs) -> Result<(), CliError> {
+/// Examines all machines before it changes one, so that the first advice on firewalls covers them all.
+async fn add_all(
+    client: &Client,
+    founder: Option<(Remote, Host)>,
+    args: &AddArgs,
+) -> Result<(), CliError> {
     let cluster = Cluster::read(client).await?;
-    let mut host = Host::open(Some(remote)).await?;
+    let mut hosts = Vec::from_iter(founder);
+    let founders = hosts.len();
+    for remote in &args.machines {
+        hosts.push((remote.clone(), Host::open(Some(remote)).await?));
+    }
+    let openings = Openings::plan(&cluster, &mut hosts, args.outbound_only).await?;
+
+    for (remote, host) in hosts.into_iter().skip(founders) {
+        add(client, &openings, &remote, host, args).await?;
+    }
+    openings.mention();
+    node_loss::mention(client, |_| true).await
+}
+
+async fn add(
+    client: &Client,
+    openings: &Openings,
+    remote: &Remote,
+    mut host: Host,
+    args: &AddArgs,
+) -> Result<(), CliError> {
+    let cluster = Cluster::read(client).await?;
     if host.facts.is_member() && cluster.node(&host.facts.node).is_none() {
         return Err(host.shell.error(
             "it is a member of another cluster, or was removed from this one, and was not changed; to end its tasks \
              and its membership, run 'shoal leave --force' on it, then add it again",
         ));
     }
-    let managers = reachable_managers(&cluster, &mut host).await?;
+    let managers = reachable_managers(&cluster, openings, &mut host).await?;
     host.mention_kept_address(args.advertise_addr.as_deref());
     host.provision(&args.packages, cluster.level).await?;
     if !host.facts.is_member() {
@@ -144,6 +169,7 @@ async fn add(client: &Client, remote: &Remote, args: &AddArgs) -> Result<(), Cli
     if !args.outbound_only {
         check_inbound(
             &cluster,
+            openings,
             &host,
             &node,
             remote,
@@ -151,7 +177,6 @@ async fn add(client: &Client, remote: &Remote, args: &AddArgs) -> Result<(), Cli
         )
         .await?;
     }
-    host.mention_firewall();
     let role = variant_name(&node.spec.role);
     let Node {
         description,

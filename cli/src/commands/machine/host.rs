@@ -6,7 +6,7 @@ use shoal_protocol::level::Level;
 use shoal_protocol::units::human_size;
 
 use super::facts::Facts;
-use super::firewall::Ports;
+use super::firewall::{Opening, Sources};
 use super::package::{Package, PackageArgs};
 use super::shell::Shell;
 use crate::client::{Client, Remote, SOCKET_DEFAULT, Target};
@@ -15,9 +15,6 @@ use crate::error::CliError;
 /// Timeout for a node to take its place in the cluster, and the interval at which that is checked.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-
-/// The ports of HTTP and HTTPS.
-const WEB_PORTS: [u16; 2] = [80, 443];
 
 /// A machine that can be a node, with a shell of root.
 pub(super) struct Host {
@@ -165,20 +162,15 @@ impl Host {
         }
     }
 
-    /// Says how to open the ports of nodes and of websites, if the machine has a firewall. Most cannot be tried.
-    pub(super) fn mention_firewall(&self) {
-        if let Some(firewall) = &self.facts.firewall {
-            let tcp = [&[self.facts.port][..], &WEB_PORTS].concat();
-            let instruction = firewall.instruction(
-                Ports {
-                    tcp: &tcp,
-                    udp: self.facts.wireguard_port,
-                },
-                false,
-            );
-            self.shell.report(format!(
-                "it has a firewall; to let other nodes and visitors of websites in, {instruction}"
-            ));
+    /// Returns what the machine has to let in: `sources` to the cluster's ports, and everyone to those of websites.
+    pub(super) fn opening(&self, sources: Sources) -> Opening {
+        Opening {
+            name: self.shell.name.clone(),
+            firewall: self.facts.firewall.clone(),
+            tcp_port: self.facts.port,
+            udp_port: self.facts.wireguard_port,
+            sources,
+            has_web_ports: true,
         }
     }
 }

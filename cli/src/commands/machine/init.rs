@@ -1,11 +1,14 @@
 //! The command `shoal machine init`.
 
+use std::collections::BTreeSet;
+
 use shoal_protocol::docker_api::{Info, LocalNodeState, Swarm};
 use shoal_protocol::object::network::POOL_PREFIX;
 use shoal_protocol::spec::cluster::InitRequest;
 use shoal_protocol::subnet::Subnet;
 
 use super::add;
+use super::firewall::Sources;
 use super::host::Host;
 use super::package::PackageArgs;
 use crate::client::{Client, Remote, Target};
@@ -44,8 +47,9 @@ pub(super) async fn run(args: InitArgs) -> Result<(), CliError> {
     let Some((first, others)) = args.machines.split_first() else {
         return Ok(());
     };
-    init_first(first, &args).await?;
+    let host = init_first(first, &args).await?;
     if others.is_empty() {
+        host.opening(Sources::Nodes(BTreeSet::new())).mention();
         return Ok(());
     }
 
@@ -53,10 +57,18 @@ pub(super) async fn run(args: InitArgs) -> Result<(), CliError> {
     if cluster_secret::read(&client).await?.is_none() {
         cluster_secret::rotate(&client).await?;
     }
-    add::add_peers(&client, others.to_vec(), args.advertise_addr, args.packages).await
+    let first = (first.clone(), host);
+    add::add_peers(
+        &client,
+        first,
+        others.to_vec(),
+        args.advertise_addr,
+        args.packages,
+    )
+    .await
 }
 
-async fn init_first(machine: &Remote, args: &InitArgs) -> Result<(), CliError> {
+async fn init_first(machine: &Remote, args: &InitArgs) -> Result<Host, CliError> {
     let store = ContextStore::locate()?;
     let mut host = Host::open(Some(machine)).await?;
     if !host.facts.is_member() && store.is_taken(&args.name) {
@@ -108,11 +120,11 @@ async fn init_first(machine: &Remote, args: &InitArgs) -> Result<(), CliError> {
         manager: true,
     };
     store.update(&args.name, &swarm.id, |context| context.remember(machine))?;
-    host.mention_firewall();
     let cluster = if is_new { "a new" } else { "an existing" };
     print(&format!(
         "{name} is a manager of {cluster} cluster, at {}.\n",
         info.node_addr
     ))?;
-    select(&store, &args.name)
+    select(&store, &args.name)?;
+    Ok(host)
 }

@@ -5,21 +5,22 @@ use std::net::{IpAddr, SocketAddr};
 use shoal_protocol::docker_api::{Node, NodeState};
 
 use super::cluster::Cluster;
-use super::facts::Facts;
-use super::firewall::explain_shut;
-use super::host::{Host, read_facts};
+use super::host::Host;
+use super::openings::{Openings, is_private};
 use super::shell::Shell;
-use crate::client::{Remote, SOCKET_DEFAULT};
+use crate::client::Remote;
 use crate::error::CliError;
 use crate::table::printable;
 
 /// Returns the addresses of the managers that the machine can connect to. Fails if it can connect to none.
 pub(super) async fn reachable_managers(
     cluster: &Cluster,
+    openings: &Openings,
     host: &mut Host,
 ) -> Result<Vec<String>, CliError> {
     let mut open = Vec::new();
-    let mut shut = Vec::new();
+    let mut advice = Vec::new();
+    let mut explained = Vec::new();
     for node in cluster
         .nodes
         .iter()
@@ -31,26 +32,38 @@ pub(super) async fn reachable_managers(
         if let Some(address) = find_open(&mut host.shell, address, cluster.login(node)).await? {
             open.push(address);
         } else {
-            let facts = facts_of(cluster, node)
-                .await
-                .unwrap_or_else(|| Facts::parse(""));
-            shut.push(explain_shut(
-                &host.shell.name,
-                &node.description.hostname,
-                address,
-                facts.firewall.as_ref(),
-                facts.wireguard_port,
-            ));
+            let opening = openings.of_member(cluster, node).await;
+            advice.push(opening.explain_shut(&host.shell.name, address));
+            explained.push(opening.name);
         }
     }
-    if open.is_empty() && !shut.is_empty() {
+    if advice.is_empty() {
+        return Ok(open);
+    }
+
+    // Workers are not tried, as they may be behind NAT. Where a manager admits only known nodes, they will too.
+    for node in &cluster.nodes {
+        if node.status.state == NodeState::Ready
+            && node.manager_status.is_none()
+            && node.id != host.facts.node
+        {
+            let opening = openings.of_member(cluster, node).await;
+            advice.extend(opening.remedy());
+            explained.push(opening.name);
+        }
+    }
+
+    if open.is_empty() {
+        advice.extend(openings.remedies(&explained));
         return Err(CliError::Failed(format!(
-            "{}\nThen run the same command again.",
-            shut.join("\n")
+            "{}\nThen run the same command again, with --outbound-only if {} is behind NAT.",
+            advice.join("\n"),
+            host.shell.name
         )));
     }
-    shut.iter()
-        .for_each(|text| eprintln!("WARNING: {}", printable(text)));
+    for text in advice {
+        eprintln!("WARNING: {}", printable(&text));
+    }
     Ok(open)
 }
 
@@ -79,19 +92,10 @@ pub(super) async fn private_address(
     Ok(Some(address))
 }
 
-/// Sources: RFC 1918; RFC 6598, whose range Tailscale uses; RFC 4193.
-fn is_private(address: IpAddr) -> bool {
-    match address {
-        IpAddr::V4(address) => {
-            address.is_private() || matches!(address.octets(), [100, 64..=127, ..])
-        }
-        IpAddr::V6(address) => address.is_unique_local(),
-    }
-}
-
 /// Fails unless another node, if possible the manager in use, can connect to the machine.
 pub(super) async fn check_inbound(
     cluster: &Cluster,
+    openings: &Openings,
     host: &Host,
     node: &Node,
     remote: &Remote,
@@ -119,15 +123,13 @@ pub(super) async fn check_inbound(
             .report(format!("TCP port {} is open both ways", address.port()));
         return Ok(());
     }
+
+    let opening = openings.of_host(host);
+    let mut advice = vec![opening.explain_shut(&other.description.hostname, address)];
+    advice.extend(openings.remedies(std::slice::from_ref(&opening.name)));
     Err(CliError::Failed(format!(
         "{}\nThe machine has joined. Run the same command again to check it, or with --outbound-only if it is behind NAT.",
-        explain_shut(
-            &other.description.hostname,
-            &host.shell.name,
-            address,
-            host.facts.firewall.as_ref(),
-            host.facts.wireguard_port
-        )
+        advice.join("\n")
     )))
 }
 
@@ -176,13 +178,4 @@ async fn is_open(from: &mut Shell, host: &str, port: u16) -> Result<bool, CliErr
         .request("try a port", &format!("probe {host} {port}"))
         .await?
         == "open")
-}
-
-/// Returns the facts of a member, if the user can become root there.
-async fn facts_of(cluster: &Cluster, node: &Node) -> Option<Facts> {
-    let mut shell = Shell::open(cluster.logins.get(&node.id)?.as_ref())
-        .await
-        .ok()?;
-    shell.become_root().await.ok()?;
-    read_facts(&mut shell, SOCKET_DEFAULT).await.ok()
 }

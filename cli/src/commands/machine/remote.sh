@@ -297,7 +297,7 @@ while read -r request first second; do
       flock -w 600 9 || fail "another installation is still running"
       install_package "$first" "$second" 9>&-
     ) ;;
-    facts | inspect | start | serve_docker | probe | address_towards | uninstall)
+    facts | inspect | start | serve_docker | probe | source_address | address_towards | uninstall)
       output=$(set -e && "$request" "$first" "$second" 2>&1 </dev/null)
       ;;
     *) exit 2 ;;

@@ -8,6 +8,8 @@ cache=/var/cache/shoal
 work=$cache/upload.$$
 # As in the unit, the programs of a package come before those in /usr/local.
 export PATH="/usr/sbin:/usr/bin:/sbin:/bin:/usr/local/sbin:/usr/local/bin:$PATH" LC_ALL=C DEBIAN_FRONTEND=noninteractive
+# After apt, needrestart would ask which services to restart, or restart them.
+export NEEDRESTART_SUSPEND=1
 umask 022
 
 has() { command -v "$1" >/dev/null; }
@@ -88,10 +90,14 @@ inspect() {
   mkdir files
   case $1 in
     deb) dpkg-deb -x package files ;;
-    archive) tar -xf package -C files --strip-components 1 --no-same-owner ;;
+    archive)
+      has tar || install_tool tar || fail "unpacking the archive needs the package tar; install it"
+      tar -xf package -C files --strip-components 1 --no-same-owner
+      ;;
     rpm)
-      rpm -U --test --replacepkgs --oldpackage package
-      rpm -qp --queryformat '%{NAME}d %{VERSION}\n' package | tr '~' -
+      # The package is not signed, which the rpm of Fedora refuses. Its checksum was verified.
+      rpm -U --nosignature --test --replacepkgs --oldpackage package
+      rpm -qp --nosignature --queryformat '%{NAME}d %{VERSION}\n' package | tr '~' -
       return
       ;;
   esac
@@ -106,23 +112,24 @@ inspect() {
 # Installs the inspected package, which has the format $1 and the digest $2, and has the daemon run from it.
 install_package() {
   cd "$work"
-  has nft || install_nftables || fail "networks need the package nftables; install it"
+  has nft || install_tool nftables || fail "networks need the package nftables; install it"
   before=$(systemctl show --property MainPID shoald)
   case $1 in
     deb) unlocked dpkg --force-confold --install package ;;
-    rpm) rpm -U --replacepkgs --replacefiles --oldpackage package ;;
+    rpm) rpm -U --nosignature --replacepkgs --replacefiles --oldpackage package ;;
     archive) sh files/install || fail "$(daemon_log)" ;;
   esac
   [ "$(systemctl show --property MainPID shoald)" != "$before" ] || systemctl restart shoald || fail "$(daemon_log)"
   echo "$2 $(program_identity)" >$cache/installed
 }
 
-install_nftables() {
+# Installs the distribution's package $1.
+install_tool() {
   if has apt-get; then
     unlocked apt-get -qq update
-    apt-get -qq -o DPkg::Lock::Timeout=300 install nftables
+    apt-get -qq -o DPkg::Lock::Timeout=300 install "$1"
   else
-    dnf -qy install nftables
+    dnf -qy install "$1"
   fi
 }
 
@@ -273,10 +280,11 @@ clean_engine() {
 remove_programs() {
   if dpkg --status shoal >/dev/null 2>&1; then
     unlocked dpkg --purge shoal
-  elif rpm --query shoal >/dev/null 2>&1; then
-    rpm --erase shoal
+  elif rpm --query --nosignature shoal >/dev/null 2>&1; then
+    rpm --erase --nosignature shoal
   fi
 
+  rm -f /etc/needrestart/conf.d/shoal.conf
   cd /usr/local
   ! grep -qs '^# Written by "shoal machine"' bin/docker || rm bin/docker
   rm -rf bin/shoal bin/shoald lib/systemd/system/shoal[d-]* share/doc/shoal share/man/man[18]/shoal[d.-]* \

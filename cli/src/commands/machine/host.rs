@@ -16,6 +16,9 @@ use crate::error::CliError;
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
+/// The last line of the answer to `check_host` if the check has found an error.
+const UNFIT: &str = "unfit";
+
 /// A machine that can be a node, with a shell of root.
 pub(super) struct Host {
     pub(super) shell: Shell,
@@ -66,11 +69,31 @@ impl Host {
         {
             self.install(&package).await?;
         }
+        self.check().await?;
         self.start().await?;
         self.shell
             .request("write /usr/local/bin/docker", "serve_docker")
             .await
             .map(drop)
+    }
+
+    /// Reports what the machine lacks for running tasks. An error fails, unless the machine is a member already.
+    async fn check(&mut self) -> Result<(), CliError> {
+        let output = self
+            .shell
+            .request("check the machine", "check_host")
+            .await?;
+        let is_unfit = output.lines().last() == Some(UNFIT);
+        for line in output.lines().filter(|line| *line != UNFIT) {
+            self.shell.report(line);
+        }
+
+        if is_unfit && !self.facts.is_member() {
+            return Err(self.shell.error(
+                "it cannot run tasks, and was not made a member; fix the errors above, then run the same command again",
+            ));
+        }
+        Ok(())
     }
 
     /// Sends a package, and checks that it runs there and in a cluster of `level`. Returns `None` if it is installed.

@@ -146,6 +146,18 @@ unlocked() {
   done
 }
 
+# Prints what the machine lacks for running tasks, and then "unfit" if that includes an error.
+check_host() {
+  status=0
+  said=$(timeout -k 5 120 shoald check-host 2>&1) || status=$?
+  case $status in
+    0) echo "$said" ;;
+    1) printf '%s\nunfit\n' "$said" ;;
+    2) ;; # a daemon without this command
+    *) printf '%s\n' "$said" "warning: 'shoald check-host' did not finish (status $status); run it there as root" ;;
+  esac
+}
+
 daemon_log() { journalctl --unit shoald --lines 8 --output cat --no-pager; }
 
 start() {
@@ -305,7 +317,7 @@ while read -r request first second; do
       flock -w 600 9 || fail "another installation is still running"
       install_package "$first" "$second" 9>&-
     ) ;;
-    facts | inspect | start | serve_docker | probe | source_address | address_towards | uninstall)
+    facts | inspect | check_host | start | serve_docker | probe | source_address | address_towards | uninstall)
       output=$(set -e && "$request" "$first" "$second" 2>&1 </dev/null)
       ;;
     *) exit 2 ;;

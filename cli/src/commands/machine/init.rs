@@ -103,6 +103,7 @@ async fn init_first(machine: &Remote, args: &InitArgs) -> Result<Host, CliError>
             .report("an existing cluster keeps its pool of addresses");
     }
     let info = host.daemon.get::<Info>("/info").await?.swarm;
+    host.facts.node.clone_from(&info.node_id);
     let name = &host.shell.name;
     if info.local_node_state == LocalNodeState::Active && !info.control_available {
         return Err(host.shell.error(format!(

@@ -56,7 +56,7 @@ pub(super) async fn reachable_managers(
     if open.is_empty() {
         advice.extend(openings.remedies(&explained));
         return Err(CliError::Failed(format!(
-            "{}\nThen run the same command again, with --outbound-only if {} is behind NAT.",
+            "{}\nThen run the same command again. If {} is behind NAT, use 'shoal machine add --outbound-only'.",
             advice.join("\n"),
             host.shell.name
         )));

@@ -6,7 +6,7 @@ use shoal_protocol::level::Level;
 use shoal_protocol::units::human_size;
 
 use super::facts::Facts;
-use super::firewall::Ports;
+use super::firewall::{Opening, Sources};
 use super::package::{Package, PackageArgs};
 use super::shell::Shell;
 use crate::client::{Client, Remote, SOCKET_DEFAULT, Target};
@@ -16,14 +16,14 @@ use crate::error::CliError;
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The ports of HTTP and HTTPS.
-const WEB_PORTS: [u16; 2] = [80, 443];
+/// The last line of the answer to `check_host` if the check has found an error.
+const UNFIT: &str = "unfit";
 
 /// A machine that can be a node, with a shell of root.
 pub(super) struct Host {
     pub(super) shell: Shell,
     pub(super) facts: Facts,
-    /// A client of the machine's daemon. It logs in at its first request, when the user is in the socket's group.
+    /// A client of the machine's daemon. Its first request must wait until the user is in the socket's group.
     pub(super) daemon: Client,
     socket: String,
 }
@@ -69,11 +69,31 @@ impl Host {
         {
             self.install(&package).await?;
         }
+        self.check().await?;
         self.start().await?;
         self.shell
             .request("write /usr/local/bin/docker", "serve_docker")
             .await
             .map(drop)
+    }
+
+    /// Reports what the machine lacks for running tasks. An error fails, unless the machine is a member already.
+    async fn check(&mut self) -> Result<(), CliError> {
+        let output = self
+            .shell
+            .request("check the machine", "check_host")
+            .await?;
+        let is_unfit = output.lines().last() == Some(UNFIT);
+        for line in output.lines().filter(|line| *line != UNFIT) {
+            self.shell.report(line);
+        }
+
+        if is_unfit && !self.facts.is_member() {
+            return Err(self.shell.error(
+                "it cannot run tasks, and was not made a member; fix the errors above, then run the same command again",
+            ));
+        }
+        Ok(())
     }
 
     /// Sends a package, and checks that it runs there and in a cluster of `level`. Returns `None` if it is installed.
@@ -133,7 +153,7 @@ impl Host {
     pub(super) async fn start(&mut self) -> Result<(), CliError> {
         let output = self.shell.request("start shoald", "start").await?;
         output.lines().for_each(|line| self.shell.report(line));
-        // Logs in here, so that a failed login is not repeated by polling.
+        // Connects here, so that a failure is not repeated by polling.
         self.daemon.get_text("/_ping").await.map(drop)
     }
 
@@ -165,20 +185,15 @@ impl Host {
         }
     }
 
-    /// Says how to open the ports of nodes and of websites, if the machine has a firewall. Most cannot be tried.
-    pub(super) fn mention_firewall(&self) {
-        if let Some(firewall) = &self.facts.firewall {
-            let tcp = [&[self.facts.port][..], &WEB_PORTS].concat();
-            let instruction = firewall.instruction(
-                Ports {
-                    tcp: &tcp,
-                    udp: self.facts.wireguard_port,
-                },
-                false,
-            );
-            self.shell.report(format!(
-                "it has a firewall; to let other nodes and visitors of websites in, {instruction}"
-            ));
+    /// Returns what the machine has to let in: `sources` to the cluster's ports, and everyone to those of websites.
+    pub(super) fn opening(&self, sources: Sources) -> Opening {
+        Opening {
+            name: self.shell.name.clone(),
+            firewall: self.facts.firewall.clone(),
+            tcp_port: self.facts.port,
+            udp_port: self.facts.wireguard_port,
+            sources,
+            has_web_ports: true,
         }
     }
 }

@@ -185,7 +185,7 @@ prepare_manual() {
   need journalctl systemd
   need psql postgresql-client
   need_newest_client
-  build_release 984fa14
+  build_release 5a561b2
 }
 
 prepare_networks() {

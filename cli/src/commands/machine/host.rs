@@ -111,8 +111,9 @@ impl Host {
             return self.check_level(&self.facts.version, level).map(|()| None);
         }
         shell.report(format!(
-            "sending {}",
-            human_size(package.bytes.len() as u64)
+            "sending {} from {}",
+            human_size(package.bytes.len() as u64),
+            package.origin
         ));
         shell.upload(&package.bytes, &package.digest).await?;
         let output = shell

@@ -105,7 +105,7 @@ inspect() {
   ! findmnt -no OPTIONS -T . 2>/dev/null | grep -qw noexec ||
     fail "it cannot be tried, as $(findmnt -no TARGET -T .) is mounted with noexec; mount that with exec, or install shoal by hand"
   said=$(files/usr/bin/shoald --version 2>&1) ||
-    fail "it does not run here (${said##*: }); name one that was built for $(uname -m) and $(getconf GNU_LIBC_VERSION)"
+    fail "it does not run here (${said##*: }); name one that was built for $(uname -m) and $(getconf GNU_LIBC_VERSION), or run 'scripts/archive $(uname -m)' in a checkout"
   echo "$said"
 }
 
@@ -297,6 +297,7 @@ remove_programs() {
   fi
 
   rm -f /etc/needrestart/conf.d/shoal.conf
+  rmdir /etc/needrestart/conf.d /etc/needrestart 2>/dev/null || true
   cd /usr/local
   ! grep -qs '^# Written by "shoal machine"' bin/docker || rm bin/docker
   rm -rf bin/shoal bin/shoald lib/systemd/system/shoal[d-]* share/doc/shoal share/man/man[18]/shoal[d.-]* \

@@ -20,9 +20,12 @@ pub(super) async fn sample(docker: &Docker, id: &str) -> Result<ContainerStats, 
         what: what.to_owned(),
         source: "the engine sent no response".into(),
     };
-    let stats = response
+    let mut stats = response
         .ok_or_else(no_response)?
         .map_err(|error| failed(what, error))?;
+
+    // Docker Engine 28 leaves this out of a single sample.
+    stats.id = Some(id.to_owned());
     let stats = serde_json::to_value(stats).and_then(serde_json::from_value);
     stats.map_err(|error| DriverError::Failed {
         what: what.to_owned(),

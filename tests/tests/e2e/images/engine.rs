@@ -1,12 +1,14 @@
 //! Deploy, edit and redeploy on Docker Engine. `scripts/test docker-newest` runs these with containerd's image store.
 
 use std::fs;
+use std::process::Command;
 
 use anyhow::{Result, ensure};
-use shoal_tests::lab::{Driver, IMAGE, Lab, PACKAGES_WAIT, repository};
+use shoal_tests::lab::{Driver, IMAGE, Lab, Node, PACKAGES_WAIT, repository};
 use shoal_tests::pack_image;
+use shoal_tests::shoal::run;
 
-use crate::{check, cluster};
+use crate::{WAIT, check, cluster};
 
 #[test]
 #[ignore = "needs root, buildah and Docker Engine"]
@@ -50,10 +52,12 @@ fn reload(lab: &Lab) -> Result<()> {
         );
 
         for node in lab.nodes() {
-            let engine = node.shoal();
-            let loaded = engine.ok(&["image", "inspect", "--format", "{{.Id}}", IMAGE])?;
-            let container = engine.ok(&["ps", "-q"])?;
-            let running = engine.ok(&["inspect", "--format", "{{.Image}}", container.trim()])?;
+            let loaded = docker(node, &["inspect", "--format", "{{.Id}}", IMAGE])?;
+            let container = docker(node, &["ps", "--quiet"])?;
+            let running = docker(
+                node,
+                &["inspect", "--format", "{{.Image}}", container.trim()],
+            )?;
             ensure!(running == loaded, "{version}: {running} runs, not {loaded}");
         }
     }
@@ -69,4 +73,12 @@ fn reload(lab: &Lab) -> Result<()> {
         "{refused:?}"
     );
     Ok(())
+}
+
+fn docker(node: Node<'_>, arguments: &[&str]) -> Result<String> {
+    let mut docker = Command::new("docker");
+    docker
+        .arg(format!("--host=unix://{}", node.socket().display()))
+        .args(arguments);
+    run(docker, WAIT)?.success()
 }

@@ -13,6 +13,7 @@ use shoal_protocol::registry_auth::{RegistryAuth, host_of};
 
 use crate::client::Client;
 use crate::error::CliError;
+use crate::table::printable;
 
 mod credential_helper;
 pub(crate) mod credential_store;
@@ -61,7 +62,14 @@ pub(crate) async fn has_new_image(client: &Client, service: &str) -> Result<bool
         ))
         .await
     {
-        Ok(answer) => Ok(answer["Changed"] == true),
+        Ok(answer) => {
+            // After a change, the update has the same warning.
+            let is_changed = answer["Changed"] == true;
+            if let Some(warning) = answer["Warning"].as_str().filter(|_| !is_changed) {
+                eprintln!("{}", printable(warning));
+            }
+            Ok(is_changed)
+        }
         // Daemons before 0.3 do not have this route.
         Err(CliError::Daemon {
             status: 404 | 501, ..

@@ -67,7 +67,7 @@ pub(crate) async fn prepare(
         match source {
             Source::Running => {
                 eprintln!(
-                    "{} keeps the image that was built last; add --build to ship changed code",
+                    "{} keeps its built image; add --build to ship changed code",
                     spec.name
                 );
                 copy_image(spec, running[&*spec.name]);

@@ -74,13 +74,24 @@ pub(super) async fn pin(
             .platforms
             .clone_from(&kept.placement.platforms);
     }
-    let image = &spec.task_template.container_spec.image;
-    match running.filter(|running| running.spec.task_template.container_spec.image == *image) {
-        Some(running) if when == ResolveImage::Always => {
-            registry::has_new_image(client, &running.id).await
-        }
-        Some(_) | None => Ok(false),
+
+    let template = &mut spec.task_template;
+    let Some(running) = running
+        .filter(|it| it.spec.task_template.container_spec.image == template.container_spec.image)
+    else {
+        return Ok(false);
+    };
+
+    // Docker Engine lists attestations as a platform, and the embedded driver does not. That must not replace tasks.
+    let platforms = &running.spec.task_template.placement.platforms;
+    if !platforms.is_empty() && !template.placement.platforms.is_empty() {
+        template.placement.platforms.clone_from(platforms);
     }
+
+    if when != ResolveImage::Always {
+        return Ok(false);
+    }
+    registry::has_new_image(client, &running.id).await
 }
 
 /// Tells of the flag that sends the user's login, which stays on the client by default, since the cluster stores it.

@@ -18,10 +18,11 @@ use shoal_control::task::plan::LABEL_SERVICE;
 use shoal_protocol::image::{is_built, is_origin_unknown};
 use shoal_protocol::registry_auth::RegistryAuth;
 use shoal_protocol::spec::ServiceSpec;
-use shoal_protocol::{Level, ServiceId};
+use shoal_protocol::{Level, ServiceId, WallTime};
 use tokio::time::timeout;
 
 use self::decision::{InRegistry, Lookup, NodeImage, Step, TaggedImage};
+use crate::docker_proxy::DockerProxy;
 use crate::local::registry::distribution_request;
 use crate::server::fan_out::{CONCURRENT_NODES_MAX, query_node, target_nodes};
 use crate::snapshot::{NodeState, NodeView, SnapshotQuery};
@@ -29,8 +30,9 @@ use crate::{Api, ApiError};
 
 mod decision;
 
-/// Timeouts for the queries of a node and of a registry. They are short, as every deployment waits for them.
-const NODE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeouts for the queries of a node and of a registry. Every deployment waits for them, but the engine of a busy node
+/// takes seconds.
+const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a query of a registry that nobody waits for any more.
 const ABANDONED_QUERY_TIMEOUT: Duration = Duration::from_secs(15);
@@ -61,10 +63,11 @@ pub(crate) async fn changed(
     let (_, service) = api.service(&name, false).await?;
     let mut spec = service.spec.clone();
     spec.task_template.container_spec.resolved_images.clear();
-    api.resolve_image(service.id, &mut spec, Some(&service.spec), Some(true), None)
+    let warning = api
+        .resolve_image(service.id, &mut spec, Some(&service.spec), Some(true), None)
         .await?;
     Ok(Json(
-        json!({"Changed": !spec.has_same_tasks(&service.spec)}),
+        json!({"Changed": !spec.has_same_tasks(&service.spec), "Warning": warning}),
     ))
 }
 
@@ -89,7 +92,7 @@ impl Api {
             return Ok(None);
         };
 
-        let mut nodes = self.node_images(&lookup.tag, id).await?;
+        let (mut nodes, silent) = self.node_images(&lookup.tag, id).await?;
         self.determine_origins(&lookup, &mut nodes, auth).await;
 
         let resolution = match lookup.on_node_images(&nodes) {
@@ -98,8 +101,14 @@ impl Api {
                 lookup.on_registry_digest(self.query_registry(&lookup.tag, auth).await)
             }
         };
+
+        let silence = lookup.silence_warning(&resolution, &silent);
         spec.task_template.container_spec.resolved_images = resolution.images;
-        Ok(resolution.warning)
+        Ok(resolution
+            .warning
+            .into_iter()
+            .chain(silence)
+            .reduce(|first, second| format!("{first}\n{second}")))
     }
 
     /// Asks the registry about the images whose nodes cannot tell whether they were loaded or pulled.
@@ -143,41 +152,65 @@ impl Api {
         }
     }
 
-    /// Queries the ready nodes for their image under a tag. This node comes first.
-    async fn node_images(&self, tag: &str, service: ServiceId) -> Result<Vec<NodeImage>, ApiError> {
+    /// Queries the ready nodes for their image under a tag. This node comes first. Also returns the host names of those
+    /// that did not respond.
+    async fn node_images(
+        &self,
+        tag: &str,
+        service: ServiceId,
+    ) -> Result<(Vec<NodeImage>, Vec<String>), ApiError> {
         let mut nodes = target_nodes(self, false).await?;
         nodes.retain(|(node, is_me)| *is_me || node.state == NodeState::Ready);
         nodes.sort_by_key(|(_, is_me)| !is_me);
+        nodes.truncate(CONCURRENT_NODES_MAX);
+
+        let queries = nodes
+            .iter()
+            .map(|(node, is_me)| self.query_tagged(node, *is_me, tag, service));
+        let responses = join_all(queries).await;
+
+        let (mut images, mut silent) = (Vec::new(), Vec::new());
+        for ((node, _), response) in nodes.into_iter().zip(responses) {
+            let Some(status) = node.status else {
+                continue;
+            };
+            match response {
+                Ok(tagged) => {
+                    let engine = if status.has_engine() {
+                        status.engine
+                    } else {
+                        String::new()
+                    };
+                    images.push(NodeImage {
+                        hostname: status.hostname,
+                        platform: (status.architecture, engine),
+                        tagged,
+                    });
+                }
+                Err(error) => {
+                    tracing::info!(node = status.hostname, tag, %error, "a node did not report its image");
+                    silent.push(status.hostname);
+                }
+            }
+        }
+        Ok((images, silent))
+    }
+
+    async fn query_tagged(
+        &self,
+        node: &NodeView,
+        is_me: bool,
+        tag: &str,
+        service: ServiceId,
+    ) -> Result<TaggedImage, ApiError> {
         // References consist of characters that need no escaping.
         let path = format!("/shoal/tagged?tag={tag}&service={service}");
-        let query = async |(node, is_me): (NodeView, bool)| {
-            let response = async {
-                if is_me {
-                    self.local_tagged_image(tag, service).await
-                } else {
-                    query_node(self, &node, &path).await
-                }
-            };
-            let tagged = timeout(NODE_TIMEOUT, response).await.ok()?.ok()?;
-            let status = node.status?;
-            let engine = if status.has_engine() {
-                status.engine
-            } else {
-                String::new()
-            };
-            Some(NodeImage {
-                hostname: status.hostname,
-                platform: (status.architecture, engine),
-                tagged,
-            })
+        let response = if is_me {
+            timeout(NODE_TIMEOUT, self.local_tagged_image(tag, service)).await
+        } else {
+            timeout(NODE_TIMEOUT, query_node(self, node, &path)).await
         };
-        Ok(
-            join_all(nodes.into_iter().take(CONCURRENT_NODES_MAX).map(query))
-                .await
-                .into_iter()
-                .flatten()
-                .collect(),
-        )
+        response.unwrap_or_else(|_| Err(ApiError::unavailable("timed out waiting for a response")))
     }
 
     async fn local_tagged_image(
@@ -185,40 +218,45 @@ impl Api {
         tag: &str,
         service: ServiceId,
     ) -> Result<TaggedImage, ApiError> {
-        let images = self.backend.images().await?;
-        let Some(image) = images
-            .into_iter()
-            .find(|image| image.tags.iter().any(|other| other == tag))
-        else {
+        let found = match self.backend.engine() {
+            Some(engine) => inspect_in_engine(&engine, tag).await?,
+            None => self.inspect_in_store(tag).await?,
+        };
+        let Some(mut image) = found else {
             return Ok(TaggedImage {
                 is_running: true,
                 ..TaggedImage::default()
             });
         };
-        let is_running = self
-            .running_image_ids(service)
-            .await?
-            .iter()
-            .all(|id| *id == image.id);
-        Ok(TaggedImage {
-            is_loaded: image.digests.is_empty() || is_built(tag),
-            is_origin_unknown: is_origin_unknown(&image.id, &image.digests) && !is_built(tag),
-            content: self.content_digest(&image.id).await?,
-            created: image.created.0,
-            id: image.id,
-            is_running,
-        })
+
+        let running = self.running_image_ids(service).await?;
+        image.is_running = running.iter().all(|id| *id == image.id);
+        Ok(image)
     }
 
-    /// Returns a digest that is the same for an image in both stores of Docker Engine; empty without an engine.
-    async fn content_digest(&self, id: &str) -> Result<String, ApiError> {
-        let Some(engine) = self.backend.engine() else {
-            return Ok(String::new());
+    async fn inspect_in_store(&self, tag: &str) -> Result<Option<TaggedImage>, ApiError> {
+        let images = self.backend.images().await?;
+        let Some(image) = images
+            .into_iter()
+            .find(|image| image.tags.iter().any(|other| other == tag))
+        else {
+            return Ok(None);
         };
 
-        let image = engine.get_json(&format!("/images/{id}/json")).await?;
-        let content = json!([image["Created"], image["Config"], image["RootFS"]]);
-        Ok(hex::encode(Sha256::digest(content.to_string())))
+        // The fake driver has no inventory.
+        let mut layers = String::new();
+        if let Ok(inventory) = self.backend.inventory().await {
+            let details = inventory.image(&image.id).await?;
+            layers = digest_of(&details.layers.iter().map(|(digest, _)| &**digest).collect());
+        }
+
+        Ok(Some(TaggedImage {
+            is_loaded: image.digests.is_empty(),
+            created: image.created.0,
+            id: image.id,
+            layers,
+            ..TaggedImage::default()
+        }))
     }
 
     /// Returns the IDs of the images that the running containers of a service have on this node.
@@ -291,4 +329,32 @@ impl Api {
             .unwrap_or_default()
             .to_owned())
     }
+}
+
+/// Inspects one image. Listing all takes long with containerd's store, which adds up their sizes.
+async fn inspect_in_engine(
+    engine: &DockerProxy,
+    tag: &str,
+) -> Result<Option<TaggedImage>, ApiError> {
+    let image = match engine.get_json(&format!("/images/{tag}/json")).await {
+        Err(error) if error.status == StatusCode::NOT_FOUND => return Ok(None),
+        response => response?,
+    };
+
+    let id = image["Id"].as_str().unwrap_or_default();
+    let digests = Vec::<String>::deserialize(&image["RepoDigests"]).unwrap_or_default();
+    let created = image["Created"].as_str().and_then(WallTime::parse);
+    Ok(Some(TaggedImage {
+        id: id.to_owned(),
+        is_loaded: digests.is_empty() || is_built(tag),
+        is_origin_unknown: is_origin_unknown(id, &digests) && !is_built(tag),
+        content: digest_of(&json!([image["Created"], image["Config"], image["RootFS"]])),
+        layers: digest_of(&image["RootFS"]["Layers"]),
+        created: created.map_or(0, |time| time.0),
+        is_running: false,
+    }))
+}
+
+fn digest_of(value: &Value) -> String {
+    hex::encode(Sha256::digest(value.to_string()))
 }

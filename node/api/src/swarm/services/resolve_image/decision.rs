@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
 use serde::{Deserialize, Serialize};
-use shoal_protocol::image::{Reference, is_digest};
+use shoal_protocol::image::{Reference, is_built, is_digest};
 use shoal_protocol::spec::ServiceSpec;
 
 /// The image that one node has under a tag. Nodes exchange it as JSON.
@@ -23,6 +23,8 @@ pub(crate) struct TaggedImage {
     /// A digest of the configuration and the layers; empty if the ID is one. With containerd's image store, the ID also
     /// depends on how the layers are compressed.
     pub(super) content: String,
+    /// A digest of the layers alone, which is the same with every engine; empty from version 0.4.
+    pub(super) layers: String,
     /// The creation time, in nanoseconds since 1970.
     pub(super) created: u64,
     /// True if all running containers of the service on the node use this image.
@@ -32,6 +34,15 @@ pub(crate) struct TaggedImage {
 impl TaggedImage {
     fn is_same_image(&self, other: &Self) -> bool {
         self.id == other.id || (!self.content.is_empty() && self.content == other.content)
+    }
+
+    fn has_other_layers(&self, other: &Self) -> bool {
+        !self.layers.is_empty() && !other.layers.is_empty() && self.layers != other.layers
+    }
+
+    /// Nodes of version 0.4 with Docker Engine report whole seconds.
+    fn created_seconds(&self) -> u64 {
+        self.created / 1_000_000_000
     }
 }
 
@@ -198,6 +209,25 @@ impl Lookup {
         }
     }
 
+    /// Returns a warning if nodes that did not respond may have an image that the resolution should have considered.
+    pub(super) fn silence_warning(
+        &self,
+        resolution: &Resolution,
+        silent: &[String],
+    ) -> Option<String> {
+        let is_from_registry = resolution.images.iter().any(|image| !is_digest(image));
+        if silent.is_empty() || is_from_registry || is_built(&self.tag) {
+            return None;
+        }
+
+        Some(format!(
+            "these nodes did not report their image {}: {}; they may reject the service's tasks, and a newer image there \
+             is ignored; deploy again when they respond",
+            self.tag,
+            silent.join(", ")
+        ))
+    }
+
     fn unchanged(&self) -> Resolution {
         Resolution {
             images: self.pinned.clone(),
@@ -218,8 +248,27 @@ fn newest_loaded(nodes: &[NodeImage]) -> Option<(Vec<String>, Vec<&str>)> {
         }
     }
 
+    // All nodes with one engine may have missed an image that those with another have.
+    let mut newest_of_architecture: BTreeMap<&str, &TaggedImage> = BTreeMap::new();
+    for node in with_image() {
+        let image = newest[&node.platform];
+        let best = newest_of_architecture
+            .entry(&node.platform.0)
+            .or_insert(image);
+        if image.created_seconds() > best.created_seconds() {
+            *best = image;
+        }
+    }
+    newest.retain(|(architecture, _), image| {
+        !image.has_other_layers(newest_of_architecture[&**architecture])
+    });
+
     let ids: BTreeSet<String> = with_image()
-        .filter(|node| node.tagged.is_same_image(newest[&node.platform]))
+        .filter(|node| {
+            newest
+                .get(&node.platform)
+                .is_some_and(|it| it.is_same_image(&node.tagged))
+        })
         .map(|node| node.tagged.id.clone())
         .collect();
     let outdated = with_image()
@@ -489,13 +538,60 @@ mod tests {
                         created: *created,
                         is_running: true,
                         content: id.split_once('-').unwrap_or_default().0.to_owned(),
-                        is_origin_unknown: false,
+                        ..TaggedImage::default()
                     },
                 };
             let images: Vec<NodeImage> = (1..).zip(nodes).map(image).collect();
             let got = newest_loaded(&images)
                 .map(|(ids, outdated)| format!("{} | {}", ids.join(" "), outdated.join(" ")));
             assert_eq!(got.as_deref().map(str::trim), want, "{name}");
+        }
+    }
+
+    #[test]
+    fn nodes_with_another_engine_are_outdated_if_their_layers_are_older() {
+        let node = |engine: &str, layers: &str, seconds: u64| NodeImage {
+            hostname: engine.to_owned(),
+            platform: ("amd64".to_owned(), engine.to_owned()),
+            tagged: TaggedImage {
+                id: format!("{engine}-{layers}"),
+                layers: layers.to_owned(),
+                created: seconds * 1_000_000_000,
+                is_loaded: true,
+                ..TaggedImage::default()
+            },
+        };
+        for (layers, seconds, want) in [
+            ("b", 2, "docker-b embedded-b |"),
+            ("a", 1, "docker-b | embedded"),
+            ("c", 3, "embedded-c | docker"),
+            ("", 1, "docker-b embedded- |"),
+        ] {
+            let nodes = [node("docker", "b", 2), node("embedded", layers, seconds)];
+            let (ids, outdated) = newest_loaded(&nodes).unwrap();
+            assert_eq!(
+                format!("{} | {}", ids.join(" "), outdated.join(" ")).trim(),
+                want
+            );
+        }
+    }
+
+    #[test]
+    fn silent_nodes_are_named_unless_the_image_is_from_a_registry() {
+        let silent = ["n2".to_owned()];
+        for (image, silent, warns) in [
+            (digest(), &silent[..], true),
+            (digest(), &[], false),
+            (format!("web:1@{}", digest()), &silent, false),
+        ] {
+            let lookup = lookup(Redeploy, Some(&image));
+            assert_eq!(
+                lookup
+                    .silence_warning(&lookup.unchanged(), silent)
+                    .is_some(),
+                warns,
+                "{image}"
+            );
         }
     }
 

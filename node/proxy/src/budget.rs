@@ -52,22 +52,29 @@ impl Budget {
 impl Share {
     /// Takes an amount; `None` if the share is used up.
     pub fn take(self: &Arc<Self>, amount: usize) -> Option<Grant> {
-        let Budget { free, factor } = &*self.budget;
-        let wanted = self.used.load(Relaxed) + amount * HEADROOM;
         let take = |free: usize| {
-            if wanted <= free * factor {
+            if self.allows(amount, free) {
                 free.checked_sub(amount)
             } else {
                 None
             }
         };
-        free.fetch_update(Relaxed, Relaxed, take).ok()?;
+        self.budget.free.fetch_update(Relaxed, Relaxed, take).ok()?;
 
         self.used.fetch_add(amount, Relaxed);
         Some(Grant {
             share: self.clone(),
             amount,
         })
+    }
+
+    /// Returns true if this amount could be taken at the moment.
+    pub fn has_room(&self, amount: usize) -> bool {
+        self.allows(amount, self.budget.free.load(Relaxed))
+    }
+
+    fn allows(&self, amount: usize, free: usize) -> bool {
+        self.used.load(Relaxed) + amount * HEADROOM <= free * self.budget.factor
     }
 }
 

@@ -1,16 +1,18 @@
 //! A trunk: many tunnels of a front door to one node, multiplexed on one stream of their link.
 //!
 //! A stream for each tunnel would not do. Yamux has room for 4,000 on a connection, and lets the sender of each fill
-//! 256 KiB at the receiver. Here a [`Channel`] begins with a small window, which doubles while it holds the sender back
-//! and the budget of buffers allows. HTTP/2 could not replace this, as `h2` has one window size for all streams.
+//! 256 KiB at the receiver. Here a [`Channel`] has a large window only while the budget of buffers pays for it. HTTP/2
+//! could not replace this, as `h2` has one window size for all streams.
 //!
-//! [`state`] has the rules and [`frame`] the format. This module does the I/O.
+//! [`state`] and [`window`] have the rules, and [`frame`] the format. This module does the I/O.
 
+use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures::{SinkExt, StreamExt};
 use parking_lot::Mutex;
@@ -22,9 +24,13 @@ use tracing::debug;
 
 mod frame;
 mod state;
+mod window;
 
 use frame::{Codec, DATA_BYTES_MAX, Frame};
 use state::State;
+
+/// Time without data after which a channel counts as idle.
+const IDLE_AFTER: Duration = Duration::from_millis(500);
 
 /// The near end of a trunk, which opens its channels. The trunk ends with the last of them.
 pub(super) struct Trunk(Arc<Mutex<State>>);
@@ -117,10 +123,18 @@ async fn drive(
         biased;
         result = read => result,
         result = write => result,
+        never = reclaim_idle(state) => match never {},
     };
     state.lock().end();
     if let Err(error) = result {
         debug!(%error, "a trunk failed");
+    }
+}
+
+async fn reclaim_idle(state: &Mutex<State>) -> Infallible {
+    loop {
+        tokio::time::sleep(IDLE_AFTER).await;
+        state.lock().reclaim_idle();
     }
 }
 

@@ -16,6 +16,7 @@ const CREDIT: u8 = 2;
 const BLOCKED: u8 = 3;
 const FINISH: u8 = 4;
 const RESET: u8 = 5;
+const RELEASE: u8 = 6;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Frame {
@@ -24,6 +25,10 @@ pub(super) enum Frame {
     Data(Bytes),
     /// Allows so many more bytes.
     Credit(usize),
+    /// Asks for unused credit. It is encoded as a credit of 0, which version 0.4 ignores.
+    Reclaim,
+    /// Gives up so much credit. It is sent only in response to [`Frame::Reclaim`], so version 0.4 never gets it.
+    Release(usize),
     /// The data that follows uses up the sender's credit, as with `STREAM_DATA_BLOCKED` of QUIC.
     Blocked,
     /// Ends one direction.
@@ -43,6 +48,8 @@ impl Encoder<(u32, Frame)> for Codec {
             Frame::Open => (OPEN, 0),
             Frame::Data(data) => (DATA, data.len()),
             Frame::Credit(bytes) => (CREDIT, *bytes),
+            Frame::Reclaim => (CREDIT, 0),
+            Frame::Release(bytes) => (RELEASE, *bytes),
             Frame::Blocked => (BLOCKED, 0),
             Frame::Finish => (FINISH, 0),
             Frame::Reset => (RESET, 0),
@@ -80,7 +87,9 @@ impl Decoder for Codec {
         let frame = match kind {
             OPEN => Frame::Open,
             DATA if is_data => Frame::Data(input.split_to(length).freeze()),
+            CREDIT if length == 0 => Frame::Reclaim,
             CREDIT => Frame::Credit(length),
+            RELEASE => Frame::Release(length),
             BLOCKED => Frame::Blocked,
             FINISH => Frame::Finish,
             RESET => Frame::Reset,

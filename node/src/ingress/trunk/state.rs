@@ -6,17 +6,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
-use shoal_proxy::{Grant, Share};
+use shoal_proxy::Share;
 use tokio::io::ReadBuf;
 use tokio_util::sync::CancellationToken;
 
 use super::frame::{DATA_BYTES_MAX, Frame};
-
-/// The window with which each direction begins. It is a part of the protocol.
-pub(super) const WINDOW_BYTES_MIN: usize = 32 << 10;
-
-/// The size up to which a window grows.
-const WINDOW_BYTES_MAX: usize = 4 << 20;
+use super::window::{WINDOW_BYTES_MIN, Window};
 
 /// Upper bound on the channels that the near end has open. It starts another trunk then.
 const CHANNELS_MAX: usize = 16_384;
@@ -52,13 +47,8 @@ struct Entry {
 
 struct Inbound {
     unread: VecDeque<u8>,
-    window: usize,
-    /// The part of the window that the sender has not been given back yet.
-    owed: usize,
-    is_sender_blocked: bool,
+    window: Window,
     is_finished: bool,
-    buffers: Arc<Share>,
-    grants: Vec<Grant>,
     reader: Option<Waker>,
 }
 
@@ -79,8 +69,8 @@ impl State {
         }
 
         self.opened = self.opened.checked_add(1)?;
-        self.channels.insert(self.opened, Entry::new(buffers));
         self.outbox.push(self.opened, Frame::Open);
+        self.add(self.opened, buffers);
         Some(self.opened)
     }
 
@@ -91,8 +81,27 @@ impl State {
             return Err(violation("opens too many channels, or one twice"));
         }
 
-        self.channels.insert(id, Entry::new(buffers));
+        self.add(id, buffers);
         Ok(())
+    }
+
+    fn add(&mut self, id: u32, buffers: &Arc<Share>) {
+        let mut entry = Entry::new(buffers);
+        if let Some(credit) = entry.inbound.window.open() {
+            // Unlike other credit, it must not overtake the frame that opens the channel.
+            self.outbox.frames.push_back((id, Frame::Credit(credit)));
+            wake(&mut self.outbox.driver);
+        }
+        self.channels.insert(id, entry);
+    }
+
+    /// Asks for the credit of the channels that have been idle since the last call, if their budget is running low.
+    pub(super) fn reclaim_idle(&mut self) {
+        for (id, entry) in &mut self.channels {
+            if entry.inbound.window.check_idle() {
+                self.outbox.push(*id, Frame::Reclaim);
+            }
+        }
     }
 
     /// Takes a frame of the other end. Those for a channel that was closed here are dropped.
@@ -109,7 +118,22 @@ impl State {
                 entry.outbound.credit = entry.outbound.credit.saturating_add(bytes);
                 wake(&mut entry.outbound.writer);
             }
-            Frame::Blocked => entry.inbound.is_sender_blocked = true,
+            Frame::Reclaim => {
+                let surplus = entry.outbound.credit.saturating_sub(WINDOW_BYTES_MIN);
+                entry.outbound.credit -= surplus;
+                self.outbox
+                    .push(id, Frame::Release(surplus.min(u32::MAX as usize)));
+            }
+            Frame::Release(bytes) => {
+                let window = &mut entry.inbound.window;
+                if !window.has_room(entry.inbound.unread.len().saturating_add(bytes)) {
+                    return Err(violation("releases more than it has"));
+                }
+                if let Some(credit) = window.release(bytes) {
+                    self.outbox.push(id, Frame::Credit(credit));
+                }
+            }
+            Frame::Blocked => entry.inbound.window.record_blocked(),
             Frame::Finish => {
                 entry.inbound.is_finished = true;
                 wake(&mut entry.inbound.reader);
@@ -253,12 +277,8 @@ impl Entry {
         Self {
             inbound: Inbound {
                 unread: VecDeque::new(),
-                window: WINDOW_BYTES_MIN,
-                owed: 0,
-                is_sender_blocked: false,
+                window: Window::new(buffers),
                 is_finished: false,
-                buffers: buffers.clone(),
-                grants: Vec::new(),
                 reader: None,
             },
             outbound: Outbound {
@@ -283,7 +303,7 @@ impl Entry {
 impl Inbound {
     fn store(&mut self, data: &[u8]) -> io::Result<()> {
         let length = self.unread.len() + data.len();
-        if self.is_finished || length + self.owed > self.window {
+        if self.is_finished || !self.window.has_room(length) {
             return Err(violation("sends more than it may"));
         }
 
@@ -301,21 +321,11 @@ impl Inbound {
         let length = oldest.len().min(buffer.remaining());
         buffer.put_slice(&oldest[..length]);
         self.unread.drain(..length);
-        self.owed += length;
 
         if self.unread.is_empty() {
             self.unread = VecDeque::new();
-            // Both ends now wait for nothing but the window.
-            if std::mem::take(&mut self.is_sender_blocked)
-                && self.window < WINDOW_BYTES_MAX
-                && let Some(grant) = self.buffers.take(self.window)
-            {
-                self.grants.push(grant);
-                self.owed += self.window;
-                self.window *= 2;
-            }
         }
-        (self.owed >= self.window / 4).then(|| std::mem::take(&mut self.owed))
+        self.window.consume(length, self.unread.is_empty())
     }
 }
 

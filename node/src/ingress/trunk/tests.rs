@@ -7,7 +7,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use super::state::WINDOW_BYTES_MIN;
+use super::window::{WINDOW_BYTES_FIRST, WINDOW_BYTES_MIN};
 use super::*;
 
 struct Pair {
@@ -103,6 +103,52 @@ async fn a_paused_channel_holds_only_what_the_budget_allows_and_stops_no_other()
 }
 
 #[tokio::test]
+async fn a_new_channel_has_a_large_window_in_both_directions() {
+    let (mut pair, mut near, mut far) = Pair::new(32 << 20).await;
+    assert_eq!(pair.fill(&mut far).await, WINDOW_BYTES_FIRST);
+    assert_eq!(pair.fill(&mut near).await, WINDOW_BYTES_FIRST);
+}
+
+#[tokio::test]
+async fn idle_channels_give_their_windows_back_when_the_budget_runs_low() {
+    let (mut pair, _near, _far) = Pair::new(32 << 20).await;
+    let mut idle = Vec::new();
+    while pair.buffers.has_room(2 << 20) {
+        let (mut near, mut far) = pair.open().await;
+        transfer(&mut far, &mut near, 100 << 10).await;
+        idle.push((near, far));
+    }
+
+    soon(async {
+        while !pair.buffers.has_room(2 << 20) {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    })
+    .await;
+
+    for (near, far) in &mut idle[..3] {
+        transfer(far, near, 1 << 20).await;
+        transfer(near, far, 1 << 20).await;
+    }
+}
+
+#[tokio::test]
+async fn credit_that_is_reclaimed_during_a_transfer_loses_no_byte() {
+    let (pair, mut near, mut far) = Pair::new(4 << 20).await;
+    let reclaim = async {
+        loop {
+            pair.trunk.0.lock().reclaim_idle();
+            pair.trunk.0.lock().reclaim_idle();
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::select! {
+        () = transfer(&mut far, &mut near, 4 << 20) => {}
+        () = reclaim => {}
+    }
+}
+
+#[tokio::test]
 async fn a_drop_delivers_what_was_sent_and_differs_from_a_finish() {
     for finishes in [true, false] {
         let (pair, mut near, mut far) = Pair::new(0).await;
@@ -133,8 +179,15 @@ async fn a_peer_that_breaks_the_rules_loses_its_trunk() {
     let open = [0, 0, 0, 0, 1, 0, 0, 0, 0];
     let full = [&[1, 0, 0, 0, 1, 0, 0, 0x80, 0][..], &[0; WINDOW_BYTES_MIN]].concat();
     let too_long = vec![1, 0, 0, 0, 1, 0xff, 0xff, 0xff, 0xff];
+    let releases_too_much = vec![6, 0, 0, 0, 1, 0, 0, 0x80, 1];
 
-    for input in [open.to_vec(), full.repeat(2), too_long, vec![9; 9]] {
+    for input in [
+        open.to_vec(),
+        full.repeat(2),
+        too_long,
+        releases_too_much,
+        vec![9; 9],
+    ] {
         let (mut near, far) = duplex(1 << 20);
         near.write_all(&[&open[..], &input].concat()).await.unwrap();
         let held = Mutex::new(Vec::new());

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use shoal_control::flows::{FLOWS_MAX, Flows};
 use shoal_control::http::table::HttpTable;
 use shoal_control::quota::Limits;
@@ -34,6 +34,7 @@ use tokio_util::task::TaskTracker;
 
 mod connector;
 mod datagrams;
+mod distances;
 mod forward;
 mod forwarders;
 mod front_door;
@@ -113,6 +114,11 @@ pub trait Tunnels: Send + Sync + 'static {
 
     /// Opens a stream for datagrams, which the other node has to pass to [`IngressHandle::serve_datagrams`].
     async fn open_datagrams(&self, node: NodeId) -> io::Result<Box<dyn TunnelStream>>;
+
+    /// Returns the present round trip to each node that this one has a link to.
+    fn round_trips(&self) -> BTreeMap<NodeId, Duration> {
+        BTreeMap::new()
+    }
 }
 
 /// Settings of a node's ingress.
@@ -169,6 +175,8 @@ fn descriptors_max() -> usize {
 struct Shared {
     config: IngressConfig,
     tunnels: Arc<dyn Tunnels>,
+    /// The round trips to other nodes.
+    distances: RwLock<BTreeMap<NodeId, Duration>>,
     pool: Arc<ConnectionPool>,
     peer_pools: Mutex<BTreeMap<NodeId, Arc<ConnectionPool>>>,
     /// Limits the clients that wait for a permit.
@@ -227,6 +235,7 @@ impl Ingress {
         let tunnels_max = TUNNELS_MAX.min(descriptors_max() / 5 * 3);
         let shared = Arc::new(Shared {
             pool: ConnectionPool::new(config.connections_max),
+            distances: RwLock::default(),
             peer_pools: Mutex::default(),
             waiting: FairSemaphore::new(permit::WAITING),
             flows: Mutex::new(Flows::new(config.flows_max)),

@@ -1,5 +1,5 @@
 //! The policy by which published ports and HTTP routes choose a backend (power of two choices), and eject one that
-//! fails. It has no state: a port counts connections under a lock, and the proxy counts requests in atomics.
+//! fails. Backends are weighed by load, latency and distance. It has no state: a port counts connections under a lock, and the proxy counts requests in atomics.
 
 #![forbid(unsafe_code)]
 
@@ -25,6 +25,9 @@ pub const EJECTION_MAX: Duration = Duration::from_secs(10);
 /// The chance that a local backend wins against a remote one with the same load. If it always won, an idle service
 /// with two replicas would use only one.
 const LOCAL_PREFERENCE: f64 = 0.75;
+
+/// Latencies and round trips up to this count as equal, so that all replicas on a LAN get requests.
+const NEGLIGIBLE: Duration = Duration::from_millis(20);
 
 /// The preference class of a backend. Lower classes are used first, so ejections never leave a service without
 /// backends.
@@ -55,10 +58,15 @@ pub struct Candidate {
     /// Its open connections, or its requests in flight.
     pub load: u32,
     pub is_local: bool,
+    /// The round trip to its node; zero if that is not known.
+    pub distance: Duration,
+    /// The time that its responses take at present. `None` if that says nothing, so that only the load counts.
+    pub latency: Option<Duration>,
 }
 
-/// Draws two different backends of the best tier, and returns the less loaded. So the one with the highest load, as one
-/// that hangs, gets nothing. `describe` returns `None` for a backend that must not be chosen.
+/// Draws two different backends of the best tier, and returns the better. So one that hangs, and has the highest load,
+/// gets nothing. A distant one is returned only if it would save time over a nearer one. `describe` returns `None` for a
+/// backend that must not be chosen.
 pub fn choose<'a, T>(
     backends: &'a [T],
     describe: impl Fn(&T) -> Option<Candidate>,
@@ -66,18 +74,49 @@ pub fn choose<'a, T>(
 ) -> Option<&'a T> {
     let described = |backend| Some((backend, describe(backend)?));
 
-    // The list is only scanned while some backend is failing.
+    // The list is only scanned while some backend is failing or distant.
+    let mut winner = None;
     if let [Some(first), Some(second)] = draw_two(backends, rng)?.map(described)
         && [first.1.tier, second.1.tier] == [Tier::Healthy; 2]
     {
-        return Some(better([first, second], rng));
+        let (backend, candidate) = better([first, second], rng);
+        if candidate.distance <= NEGLIGIBLE {
+            return Some(backend);
+        }
+        winner = Some((backend, candidate));
     }
 
     let mut usable: Vec<_> = backends.iter().filter_map(described).collect();
     let best = usable.iter().map(|(_, candidate)| candidate.tier).min()?;
     usable.retain(|(_, candidate)| candidate.tier == best);
-    let pair = draw_two(&usable, rng)?.map(|drawn| *drawn);
-    Some(better(pair, rng))
+    let (backend, candidate) = winner.or_else(|| better_of_two(&usable, rng))?;
+
+    let nearest = usable.iter().map(|(_, it)| it.distance).min()?;
+    if candidate.distance <= nearest + NEGLIGIBLE {
+        return Some(backend);
+    }
+
+    usable.retain(|(_, it)| it.distance <= nearest + NEGLIGIBLE);
+    let (near_backend, near) = better_of_two(&usable, rng)?;
+    if is_worth_the_distance(&candidate, &near) {
+        Some(backend)
+    } else {
+        Some(near_backend)
+    }
+}
+
+/// Returns true if a request would wait longer in the queue of `near` than it takes to reach `far`.
+///
+/// The latency of `far` is no guide, as it has had few requests or none. So this assumes that both are equally fast, and
+/// that the latency of `near` is proportional to its load.
+fn is_worth_the_distance(far: &Candidate, near: &Candidate) -> bool {
+    let Some(latency) = near.latency else {
+        return true;
+    };
+
+    let per_request = latency / near.load.saturating_add(1);
+    let saved = per_request.saturating_mul(near.load.saturating_sub(far.load));
+    saved > far.distance.saturating_sub(near.distance)
 }
 
 /// Returns the length of an ejection that follows so many others without a success between them.
@@ -98,13 +137,34 @@ fn draw_two<'a, T>(items: &'a [T], rng: &mut impl Rng) -> Option<[&'a T; 2]> {
     Some([&items[first], &items[second]])
 }
 
-fn better<T>([(first, a), (second, b)]: [(T, Candidate); 2], rng: &mut impl Rng) -> T {
-    let takes_first = if a.load == b.load && a.is_local != b.is_local {
+fn better_of_two<T: Copy>(
+    backends: &[(T, Candidate)],
+    rng: &mut impl Rng,
+) -> Option<(T, Candidate)> {
+    let pair = draw_two(backends, rng)?.map(|drawn| *drawn);
+    Some(better(pair, rng))
+}
+
+/// Compares the products of latency and load, as linkerd does.
+fn better<T>([first, second]: [(T, Candidate); 2], rng: &mut impl Rng) -> (T, Candidate) {
+    let (a, b) = (&first.1, &second.1);
+    let order = match (a.latency, b.latency) {
+        (Some(latency_a), Some(latency_b)) => cost(latency_a, a.load).cmp(&cost(latency_b, b.load)),
+        _ => a.load.cmp(&b.load),
+    };
+
+    let takes_first = if order.is_eq() && a.is_local != b.is_local {
         a.is_local == rng.random_bool(LOCAL_PREFERENCE)
     } else {
-        a.load <= b.load
+        order.is_le()
     };
     if takes_first { first } else { second }
+}
+
+fn cost(latency: Duration, load: u32) -> Duration {
+    latency
+        .max(NEGLIGIBLE)
+        .saturating_mul(load.saturating_add(1))
 }
 
 #[cfg(test)]
@@ -114,21 +174,63 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn the_backend_with_the_highest_load_gets_nothing() {
+    /// A backend's distance in milliseconds, its latency in milliseconds, and its load.
+    type Row = (u64, Option<u64>, u32);
+
+    /// Returns how often each backend is chosen in 1,000 draws.
+    fn shares(rows: &[Row]) -> Vec<usize> {
         let mut rng = StdRng::seed_from_u64(1);
-        let describe = |&load: &u32| {
+        let numbered = Vec::from_iter(rows.iter().enumerate());
+        let describe = |&(_, &(distance, latency, load)): &(usize, &Row)| {
             Some(Candidate {
                 tier: Tier::Healthy,
                 load,
-                is_local: load == 1,
+                is_local: distance == 0,
+                distance: Duration::from_millis(distance),
+                latency: latency.map(Duration::from_millis),
             })
         };
 
-        for loads in [&[1, 0][..], &[0, 1, 0]] {
-            for _ in 0..1000 {
-                assert_eq!(choose(loads, describe, &mut rng), Some(&0));
-            }
+        let mut counts = vec![0; rows.len()];
+        for _ in 0..1000 {
+            counts[choose(&numbered, describe, &mut rng).unwrap().0] += 1;
+        }
+        counts
+    }
+
+    #[test]
+    fn the_backend_with_the_highest_load_gets_nothing() {
+        assert_eq!(shares(&[(0, None, 1), (1, Some(500), 0)]), [0, 1000]);
+        assert_eq!(
+            shares(&[(1, Some(1), 0), (0, Some(1), 1), (1, Some(1), 0)])[1],
+            0
+        );
+    }
+
+    #[test]
+    fn all_replicas_on_a_lan_get_requests_unless_one_is_slow() {
+        let counts = shares(&[(0, Some(1), 0), (1, Some(4), 0), (9, Some(15), 0)]);
+        assert!(counts.iter().all(|count| *count > 200), "{counts:?}");
+
+        assert_eq!(shares(&[(0, Some(300), 0), (1, Some(5), 3)]), [0, 1000]);
+        assert_eq!(shares(&[(0, Some(300), 0), (1, Some(5), 30)]), [1000, 0]);
+    }
+
+    #[test]
+    fn distant_replicas_get_requests_only_if_the_near_one_has_a_queue_or_fails() {
+        let far = (100, Some(0), 0);
+        for (near, is_enough) in [
+            ((0, Some(2), 0), true),
+            ((30, Some(35), 0), true),
+            ((0, Some(500), 0), true),
+            ((0, Some(2), 1000), true),
+            ((0, Some(150), 1), true),
+            ((0, Some(150), 8), false),
+            ((0, None, 1), false),
+            ((0, None, 0), false),
+        ] {
+            let counts = shares(&[near, far, far]);
+            assert_eq!(counts[0] == 1000, is_enough, "{near:?}: {counts:?}");
         }
     }
 }

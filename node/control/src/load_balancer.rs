@@ -6,12 +6,17 @@
 //! suspect.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use rand::Rng;
 use shoal_balancer::{Candidate, Tier, ejection_time};
 use shoal_protocol::{NodeId, TaskId, Time};
 
 use crate::routes::{Backend, Route};
+
+/// The delay that each open connection is assumed to cause, as a port does not see responses. A backend that is 100 ms away
+/// is used once a near one has ten connections more.
+const DELAY_PER_CONNECTION: Duration = Duration::from_millis(10);
 
 /// The load and the failures of one port's backends.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -31,11 +36,13 @@ struct BackendState {
 }
 
 impl Balancer {
-    /// Chooses a backend of `route` that is not in `tried`, or returns `None` if there is none.
+    /// Chooses a backend of `route` that is not in `tried`, or returns `None` if there is none. `distances` has the round
+    /// trips to other nodes.
     pub fn choose(
         &self,
         route: &Route,
         here: NodeId,
+        distances: &BTreeMap<NodeId, Duration>,
         tried: &BTreeSet<TaskId>,
         rng: &mut impl Rng,
         now: Time,
@@ -46,10 +53,13 @@ impl Balancer {
             .filter(|(task, _)| !tried.contains(task))
             .collect();
         let describe = |&(&task, backend): &(&TaskId, &Backend)| {
+            let load = self.open(task);
             Some(Candidate {
                 tier: self.tier(task, backend, now),
-                load: self.open(task),
+                load,
                 is_local: backend.node == here,
+                distance: distances.get(&backend.node).copied().unwrap_or_default(),
+                latency: Some(DELAY_PER_CONNECTION.saturating_mul(load.saturating_add(1))),
             })
         };
         shoal_balancer::choose(&untried, describe, rng).map(|(task, _)| **task)

@@ -1,11 +1,13 @@
-//! The load and the failures of backends, by which [`shoal_balancer`] chooses one for each request. They are in atomics,
-//! since all threads choose for every request.
+//! The load, the speed and the failures of backends, by which [`shoal_balancer`] chooses one for each request. Most are
+//! in atomics, since all threads choose for every request.
 
 use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU32};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
+use std::time::Duration;
 
+use hyper::StatusCode;
 use parking_lot::Mutex;
 use rand::Rng;
 use rustls::pki_types::ServerName;
@@ -18,6 +20,7 @@ use tracing::debug;
 use crate::budget::Share;
 use crate::clock::AtomicInstant;
 use crate::error::Error;
+use crate::latency::Latency;
 use crate::pool::Pool;
 use crate::responses::Responses;
 use crate::table::{Backend, Endpoint, Protocol};
@@ -54,6 +57,9 @@ pub(crate) struct Upstream {
     probing: Mutex<Probing>,
     is_suspect: AtomicBool,
     requests: AtomicU32,
+    latency: Mutex<Latency>,
+    /// The round trip to its node, in microseconds.
+    distance_us: AtomicU64,
     ejections: AtomicU32,
     ejected_until: AtomicInstant,
 }
@@ -94,6 +100,8 @@ impl Upstream {
             probing: Mutex::new(Probing::Off),
             is_suspect: AtomicBool::new(backend.suspect),
             requests: AtomicU32::new(0),
+            latency: Mutex::new(Latency::new(now)),
+            distance_us: AtomicU64::new(0),
             ejections: AtomicU32::new(0),
             ejected_until: AtomicInstant::new(now),
         }
@@ -212,6 +220,21 @@ impl Upstream {
         Selected(self.clone())
     }
 
+    pub(crate) fn set_distance(&self, distance: Duration) {
+        let micros = distance.as_micros().try_into().unwrap_or(u64::MAX);
+        self.distance_us.store(micros, Relaxed);
+    }
+
+    /// Starts to measure the time until the head of a response.
+    pub(crate) fn start_stopwatch(self: &Arc<Self>, now: Instant) -> Stopwatch {
+        self.latency.lock().begin_request(now);
+        Stopwatch {
+            backend: self.clone(),
+            sent: now,
+            is_served: false,
+        }
+    }
+
     fn tier(&self, now: Instant) -> Tier {
         let is_in_reserve = self.role() == Role::Reserve && self.recalled_until.get() <= now;
         let is_ejected =
@@ -237,10 +260,32 @@ impl Drop for Selected {
     }
 }
 
-/// Chooses a backend that is neither in `tried` nor held.
+/// Measures one request, until it is dropped.
+pub(crate) struct Stopwatch {
+    backend: Arc<Upstream>,
+    sent: Instant,
+    is_served: bool,
+}
+
+impl Stopwatch {
+    pub(crate) fn stop(mut self, status: StatusCode) {
+        self.is_served = !status.is_server_error();
+    }
+}
+
+impl Drop for Stopwatch {
+    fn drop(&mut self) {
+        let mut latency = self.backend.latency.lock();
+        latency.end_request(self.sent, self.is_served, Instant::now());
+    }
+}
+
+/// Chooses a backend that is neither in `tried` nor held. During an update only the load counts, so that a new version
+/// gets enough requests to be judged, even if it is slow or distant.
 pub(crate) fn choose(
     all: &[Arc<Upstream>],
     tried: &[Endpoint],
+    is_updating: bool,
     rng: &mut impl Rng,
     now: Instant,
 ) -> Option<Selected> {
@@ -252,6 +297,12 @@ pub(crate) fn choose(
             tier: upstream.tier(now),
             load: upstream.requests.load(Relaxed),
             is_local: upstream.is_local,
+            distance: Duration::from_micros(upstream.distance_us.load(Relaxed)),
+            latency: if is_updating {
+                None
+            } else {
+                upstream.latency.lock().estimate(now)
+            },
         })
     };
     shoal_balancer::choose(all, describe, rng).map(Upstream::select)
@@ -263,7 +314,6 @@ mod tests {
     use crate::Budget;
     use rand::SeedableRng;
     use rand::rngs::SmallRng;
-    use std::time::Duration;
 
     fn upstreams(now: Instant) -> [Arc<Upstream>; 3] {
         [0, 1, 2].map(|task| {
@@ -299,7 +349,7 @@ mod tests {
         for seed in 0..50 {
             let mut rng = SmallRng::seed_from_u64(seed);
             let mut tried = Vec::new();
-            while let Some(selected) = choose(&all, &tried, &mut rng, now) {
+            while let Some(selected) = choose(&all, &tried, false, &mut rng, now) {
                 tried.push(selected.endpoint);
             }
             assert_eq!(
@@ -318,7 +368,7 @@ mod tests {
         let all = upstreams(now);
         let mut rng = SmallRng::seed_from_u64(1);
         let held: Vec<_> = (0..3000)
-            .map(|_| choose(&all, &[], &mut rng, now))
+            .map(|_| choose(&all, &[], false, &mut rng, now))
             .collect();
         assert!(
             all.iter()
@@ -329,6 +379,25 @@ mod tests {
             all.iter()
                 .all(|upstream| upstream.requests.load(Relaxed) == 0)
         );
+    }
+
+    #[test]
+    fn distant_backends_get_requests_only_during_an_update() {
+        let now = Instant::now();
+        let all = upstreams(now);
+        for far in &all[1..] {
+            far.set_distance(Duration::from_millis(100));
+        }
+
+        let mut rng = SmallRng::seed_from_u64(1);
+        for (is_updating, want) in [(false, 1), (true, 3)] {
+            let chosen = (0..100).map(|_| {
+                choose(&all, &[], is_updating, &mut rng, now)
+                    .unwrap()
+                    .endpoint
+            });
+            assert_eq!(std::collections::BTreeSet::from_iter(chosen).len(), want);
+        }
     }
 
     #[test]

@@ -61,7 +61,7 @@ pub(crate) async fn checkout(
 ) -> Result<Checkout, Error> {
     let chosen = match pinned {
         Some(pinned) if is_usable(pinned) => Some(pinned.select()),
-        Some(_) | None => balancer::choose(&route.upstreams, &[], &mut *worker.rng.lock(), now),
+        Some(_) | None => choose(worker, route, &[], now),
     };
     let pooled = chosen
         .as_ref()
@@ -74,6 +74,16 @@ pub(crate) async fn checkout(
         // Boxed, so that the future of every request does not have the size of this rare case.
         (chosen, _) => Box::pin(connect(worker, route, chosen, Vec::new(), idle_max)).await,
     }
+}
+
+fn choose(
+    worker: &Worker,
+    route: &ActiveRoute,
+    tried: &[Endpoint],
+    now: Instant,
+) -> Option<Selected> {
+    let rng = &mut *worker.rng.lock();
+    balancer::choose(&route.upstreams, tried, route.is_updating, rng, now)
 }
 
 fn is_usable(backend: &Upstream) -> bool {
@@ -125,9 +135,7 @@ async fn connect(
         let is_empty = route.upstreams.is_empty();
 
         // Each turn begins one more attempt, while the earlier ones go on.
-        let chosen = first
-            .take()
-            .or_else(|| balancer::choose(&route.upstreams, &tried, &mut *worker.rng.lock(), now));
+        let chosen = first.take().or_else(|| choose(worker, &route, &tried, now));
         let newest = chosen.as_deref().map(Arc::clone);
         let wake = match chosen {
             Some(backend) => {

@@ -26,6 +26,9 @@ use crate::{pool, rollout, target};
 /// Maximum number of connections on which a request is tried. After that it gets 502.
 const ATTEMPTS_MAX: usize = 4;
 
+/// The largest body of a request that counts towards a backend's latency.
+const MEASURED_BYTES_MAX: u64 = 16 << 10;
+
 /// Returns the response to a request. `visit` is set while the route's service is updated.
 pub(crate) async fn forward(
     worker: &Worker,
@@ -57,6 +60,13 @@ pub(crate) async fn forward(
         } = &mut checkout;
         target::set_form(&mut request, backend.protocol)?;
 
+        // The time of an upload depends on its client.
+        let is_measured = request
+            .body()
+            .size_hint()
+            .exact()
+            .is_some_and(|length| length <= MEASURED_BYTES_MAX);
+        let stopwatch = is_measured.then(|| backend.start_stopwatch(Instant::now()));
         let unanswered = Unanswered {
             worker,
             route,
@@ -67,6 +77,9 @@ pub(crate) async fn forward(
             sent = connection.send(request) => match sent {
                 Ok(response) => {
                     unanswered.answered();
+                    if let Some(stopwatch) = stopwatch {
+                        stopwatch.stop(response.status());
+                    }
                     backend.responses.record(Outcome::Status(response.status().as_u16()), visit);
                     let chosen = backend.endpoint;
                     let first = Forwarded { response, checkout, chosen };
@@ -95,7 +108,7 @@ pub(crate) async fn forward(
                 (Error::ResponseTimeout, None)
             }
         };
-        drop(unanswered);
+        drop((unanswered, stopwatch));
 
         if attempts >= ATTEMPTS_MAX {
             debug!(task = %backend.name, attempts, "a request has no attempts left");

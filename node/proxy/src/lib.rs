@@ -23,6 +23,7 @@ mod handler;
 mod handshake;
 mod headers;
 mod judge;
+mod latency;
 mod listener;
 mod metrics;
 mod pacing;

@@ -81,6 +81,13 @@ impl Proxy {
         trials.follow(&next, &self.workers[0]);
     }
 
+    /// Tells the round trip to each node of the present table.
+    pub fn set_distances(&self, distance_to: impl Fn(u128) -> Duration) {
+        for upstream in self.shared.router.borrow().upstreams.values() {
+            upstream.set_distance(distance_to(upstream.endpoint.node));
+        }
+    }
+
     /// Returns the verdicts on the tasks that are on trial, the most important first.
     pub fn verdicts(&self) -> Vec<(u128, Verdict)> {
         self.trials.lock().verdicts()

@@ -67,7 +67,7 @@ fn other_version(worker: &Worker, route: &ActiveRoute, first: &Selected) -> Opti
     let version = first.rollout().version;
     let mut others = route.upstreams.clone();
     others.retain(|other| other.rollout().version != version && !other.is_suspect());
-    balancer::choose(&others, &[], &mut *worker.rng.lock(), Instant::now())
+    balancer::choose(&others, &[], true, &mut *worker.rng.lock(), Instant::now())
 }
 
 async fn send(

@@ -172,7 +172,7 @@ async fn connect(
     let mut pending = BTreeSet::new();
     let mut attempts = FuturesUnordered::new();
     loop {
-        let newest = port.choose(&tried, (shared.config.clock)());
+        let newest = port.choose(&tried, &shared.distances.read(), (shared.config.clock)());
         let started = newest
             .as_ref()
             .map(|selected| (selected.task, selected.counts.clone()));

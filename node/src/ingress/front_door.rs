@@ -110,6 +110,10 @@ pub(super) async fn run(
     mut tables: watch::Receiver<Arc<HttpTable>>,
 ) {
     let _monitor = AbortOnDropHandle::new(tokio::spawn(monitor(shared.clone(), proxy.clone())));
+    let _distances = AbortOnDropHandle::new(tokio::spawn(super::distances::run(
+        shared.clone(),
+        proxy.clone(),
+    )));
     let has_keys = watch::Sender::new(false);
     let mut certificates = shared.certificates.subscribe();
     let mut listeners: BTreeMap<u16, AbortOnDropHandle<()>> = BTreeMap::new();

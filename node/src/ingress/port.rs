@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use rand::SeedableRng;
@@ -119,6 +120,7 @@ impl Port {
     pub(super) fn choose(
         self: &Arc<Self>,
         tried: &BTreeSet<TaskId>,
+        distances: &BTreeMap<NodeId, Duration>,
         now: Time,
     ) -> Option<SelectedBackend> {
         let mut state = self.state();
@@ -129,7 +131,7 @@ impl Port {
             counts,
             ..
         } = &mut *state;
-        let task = balancer.choose(route, self.here, tried, rng, now)?;
+        let task = balancer.choose(route, self.here, distances, tried, rng, now)?;
         let backend = route.backends.get(&task)?.clone();
         let counts = counts.get(&task)?.clone();
         balancer.opening(task);

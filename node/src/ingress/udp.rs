@@ -113,7 +113,7 @@ fn start_flow(
     datagram: &[u8],
 ) -> Option<Sent> {
     let (selected, path) = loop {
-        let selected = port.choose(tried, (shared.config.clock)())?;
+        let selected = port.choose(tried, &shared.distances.read(), (shared.config.clock)())?;
         match Path::to(shared, &selected, key.client) {
             Ok(path) => break (selected, path),
             Err(error) => {

@@ -42,7 +42,7 @@ fn shares(
     let mut rng = StdRng::seed_from_u64(7);
     let mut shares = BTreeMap::new();
     for _ in 0..1000 {
-        if let Some(task) = balancer.choose(route, HERE, tried, &mut rng, now) {
+        if let Some(task) = balancer.choose(route, HERE, &BTreeMap::new(), tried, &mut rng, now) {
             *shares.entry(task).or_default() += 1;
         }
     }
@@ -181,7 +181,7 @@ proptest! {
         let list: Vec<_> = backends.iter().map(|(&task, &(node, suspect))| (task, node, suspect)).collect();
         let route = route(&list);
         let tried = tried.into_iter().map(TaskId).collect::<BTreeSet<_>>();
-        let choose = || balancer.choose(&route, HERE, &tried, &mut StdRng::seed_from_u64(seed), now);
+        let choose = || balancer.choose(&route, HERE, &BTreeMap::new(), &tried, &mut StdRng::seed_from_u64(seed), now);
         let choice = choose();
         prop_assert_eq!(choice, choose(), "equal input gives an equal choice");
         let mut untried = route.backends.iter().filter(|(task, _)| !tried.contains(task));

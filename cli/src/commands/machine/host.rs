@@ -81,7 +81,7 @@ impl Host {
     async fn check(&mut self) -> Result<(), CliError> {
         let output = self
             .shell
-            .request("check the machine", "check_host")
+            .request("check the machine", &format!("check_host {}", self.socket))
             .await?;
         let is_unfit = output.lines().last() == Some(UNFIT);
         for line in output.lines().filter(|line| *line != UNFIT) {

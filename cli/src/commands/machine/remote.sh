@@ -146,8 +146,13 @@ unlocked() {
   done
 }
 
-# Prints what the machine lacks for running tasks, and then "unfit" if that includes an error.
+# Prints what the machine lacks for running tasks, and then "unfit" if that includes an error. $1 is the daemon's socket.
 check_host() {
+  # The check reads shoald.toml, so it would try the wrong directory for a daemon that got another one by a flag.
+  if [ ! -e "$(data_dir)/shoald.pid" ] && timeout 20 shoal -H "unix://$1" system dial-stdio >/dev/null 2>&1; then
+    echo "warning: the machine was not checked, as its daemon has another data-dir than shoald.toml; run 'shoald check-host' with that daemon's flags"
+    return
+  fi
   status=0
   said=$(timeout -k 5 120 shoald check-host 2>&1) || status=$?
   case $status in

@@ -21,7 +21,7 @@ pub(crate) use login::start_session;
 use login::{SESSION_TIMEOUT, in_time};
 pub(crate) use session::{READY, Session};
 
-/// Timeout for a session to end after its last output. The command goes on without that.
+/// Timeout for a session to end after its last output. The command then continues.
 const END_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Some servers give a command a shorter `PATH` than a terminal.

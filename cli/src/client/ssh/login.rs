@@ -64,7 +64,7 @@ pub(crate) async fn start_session(
     Ok(started)
 }
 
-/// Makes the next session on a machine log in again. Running sessions go on.
+/// Makes the next session on a machine log in again. Running sessions continue.
 pub(super) async fn retire(remote: &Remote) {
     for login in LOGINS.lock().await.iter_mut() {
         if login.serves(remote) {

@@ -93,4 +93,11 @@ mod tests {
         assert_eq!(error.to_string(), "n2: no space");
         assert!(report(b"oops", true).is_err());
     }
+
+    #[test]
+    fn an_unpack_error_in_the_output_fails_the_command() {
+        let answer = br#"{"stream":"Loaded image: a:1\n"}{"stream":"Error unpacking image a:1: not found\n"}"#;
+        let error = report(answer, true).unwrap_err();
+        assert_eq!(error.to_string(), "Error unpacking image a:1: not found");
+    }
 }

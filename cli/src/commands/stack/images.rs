@@ -3,7 +3,7 @@
 use clap::ValueEnum;
 use shoal_compose::IMAGE_LABEL;
 use shoal_protocol::docker_api::Service;
-use shoal_protocol::spec::ServiceSpec;
+use shoal_protocol::spec::{ServiceSpec, TaskTemplate};
 
 use super::build::{is_built, is_on_a_node};
 use crate::client::Client;
@@ -82,16 +82,21 @@ pub(super) async fn pin(
         return Ok(false);
     };
 
-    // Docker Engine lists attestations as a platform, and the embedded driver does not. That must not replace tasks.
-    let platforms = &running.spec.task_template.placement.platforms;
-    if !platforms.is_empty() && !template.placement.platforms.is_empty() {
-        template.placement.platforms.clone_from(platforms);
-    }
+    keep_platforms(template, &running.spec.task_template);
 
     if when != ResolveImage::Always {
         return Ok(false);
     }
     registry::has_new_image(client, &running.id).await
+}
+
+/// Keeps the platforms that a service has for the same image. Docker Engine lists attestations as a platform and the
+/// embedded driver does not, which must not replace tasks.
+fn keep_platforms(new: &mut TaskTemplate, running: &TaskTemplate) {
+    let platforms = &running.placement.platforms;
+    if !platforms.is_empty() && !new.placement.platforms.is_empty() {
+        new.placement.platforms.clone_from(platforms);
+    }
 }
 
 /// Tells of the flag that sends the user's login, which stays on the client by default, since the cluster stores it.
@@ -113,4 +118,37 @@ async fn ask_for_login(
     }
     warn(&[message]);
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_protocol::spec::Platform;
+
+    use super::*;
+
+    fn template(architectures: &[&str]) -> TaskTemplate {
+        let mut template = TaskTemplate::default();
+        for architecture in architectures {
+            template.placement.platforms.push(Platform {
+                architecture: (*architecture).to_owned(),
+                ..Platform::default()
+            });
+        }
+        template
+    }
+
+    #[test]
+    fn another_list_of_platforms_for_the_same_image_is_no_change() {
+        let (embedded, engine) = (&["amd64"][..], &["amd64", "unknown"][..]);
+        for (new, running, want) in [
+            (embedded, engine, engine),
+            (engine, embedded, embedded),
+            (engine, &[], engine),
+            (&[], engine, &[]),
+        ] {
+            let mut new = template(new);
+            keep_platforms(&mut new, &template(running));
+            assert_eq!(new, template(want));
+        }
+    }
 }

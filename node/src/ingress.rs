@@ -34,7 +34,6 @@ use tokio_util::task::TaskTracker;
 
 mod connector;
 mod datagrams;
-mod distances;
 mod forward;
 mod forwarders;
 mod front_door;
@@ -114,11 +113,6 @@ pub trait Tunnels: Send + Sync + 'static {
 
     /// Opens a stream for datagrams, which the other node has to pass to [`IngressHandle::serve_datagrams`].
     async fn open_datagrams(&self, node: NodeId) -> io::Result<Box<dyn TunnelStream>>;
-
-    /// Returns the present round trip to each node that this one has a link to.
-    fn round_trips(&self) -> BTreeMap<NodeId, Duration> {
-        BTreeMap::new()
-    }
 }
 
 /// Settings of a node's ingress.
@@ -283,6 +277,12 @@ impl IngressHandle {
             (desired.table, desired.host) = (table, host);
             changed
         });
+    }
+
+    /// Sets the round-trip time to a node, so that ports and routes can prefer nearby backends.
+    pub fn set_distance(&self, node: NodeId, round_trip: Duration) {
+        self.shared.distances.write().insert(node, round_trip);
+        front_door::apply_distances(&self.shared, &self.proxy);
     }
 
     /// Returns a watch on the ports that could not be opened, with the reason for each.

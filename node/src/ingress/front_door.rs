@@ -110,10 +110,6 @@ pub(super) async fn run(
     mut tables: watch::Receiver<Arc<HttpTable>>,
 ) {
     let _monitor = AbortOnDropHandle::new(tokio::spawn(monitor(shared.clone(), proxy.clone())));
-    let _distances = AbortOnDropHandle::new(tokio::spawn(super::distances::run(
-        shared.clone(),
-        proxy.clone(),
-    )));
     let has_keys = watch::Sender::new(false);
     let mut certificates = shared.certificates.subscribe();
     let mut listeners: BTreeMap<u16, AbortOnDropHandle<()>> = BTreeMap::new();
@@ -126,6 +122,7 @@ pub(super) async fn run(
             .keys()
             .all(|host| served.contains_key(host));
         proxy.apply(convert(&table, served, shared.config.node));
+        apply_distances(&shared, &proxy);
         has_keys.send_replace(is_complete);
 
         let unwanted: Vec<_> = listeners
@@ -155,6 +152,12 @@ pub(super) async fn run(
             return;
         }
     }
+}
+
+/// Tells the proxy the round-trip time to each backend of its current table.
+pub(super) fn apply_distances(shared: &Shared, proxy: &Proxy) {
+    let distances = shared.distances.read();
+    proxy.set_distances(|node| distances.get(&NodeId(node)).copied().unwrap_or_default());
 }
 
 async fn monitor(shared: Arc<Shared>, proxy: Proxy) {

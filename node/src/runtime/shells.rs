@@ -1,7 +1,6 @@
 //! Handles to a member's I/O components (its shells) for use outside the event loop, and the adapters that let the
 //! ingress and the overlay open streams on the transport.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -162,12 +161,5 @@ impl Tunnels for TransportTunnels {
     async fn open_datagrams(&self, node: NodeId) -> io::Result<Box<dyn TunnelStream>> {
         let stream = self.0.open_datagrams(node).await?;
         Ok(Box::new(stream))
-    }
-
-    fn round_trips(&self) -> BTreeMap<NodeId, Duration> {
-        let links = self.0.sample_links().into_iter();
-        links
-            .filter_map(|(node, link)| Some((node, link.round_trip?)))
-            .collect()
     }
 }

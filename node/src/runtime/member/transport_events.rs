@@ -44,6 +44,7 @@ impl Member {
             TransportEvent::PathMeasured { node, sample } => {
                 tracing::debug!(%node, round_trip = ?sample.round_trip, sample.is_outbound, "path measured");
                 self.handle(Event::PathMeasured { node, sample });
+                self.ingress.set_distance(node, sample.round_trip);
                 self.links.table.mark_changed();
                 self.update_patience(node);
             }

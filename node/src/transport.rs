@@ -51,6 +51,7 @@ mod multiaddr;
 mod peer;
 mod protocols;
 mod rate_limiter;
+mod read_ahead;
 mod secret;
 mod send;
 mod silence;

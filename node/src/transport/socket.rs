@@ -17,6 +17,8 @@ use rustix::net::SendFlags;
 use shoal_control::links::Segments;
 use tokio::io::Interest;
 
+use super::read_ahead::ReadAhead;
+
 /// Upper bound on the bytes that wait unsent in a socket. The rest waits in its stream, where a ping can overtake it.
 const UNSENT_BYTES_MAX: libc::c_int = 32 << 10;
 
@@ -60,6 +62,7 @@ pub(super) struct SocketInfo {
 /// A socket that is listed in [`Sockets`] until it is dropped.
 pub(super) struct Socket {
     stream: TcpStream,
+    read_ahead: ReadAhead,
     remote: SocketAddr,
     sockets: Sockets,
     /// Upper bound on the data in one segment; 0 leaves it to the kernel.
@@ -83,6 +86,7 @@ impl Sockets {
         self.0.lock().entry(remote).or_default().push(entry);
         Ok(Socket {
             stream,
+            read_ahead: ReadAhead::default(),
             remote,
             sockets: self,
             segment_bytes_max,
@@ -197,7 +201,8 @@ impl AsyncRead for Socket {
         cx: &mut Context<'_>,
         buffer: &mut [u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_read(cx, buffer)
+        let this = &mut *self;
+        this.read_ahead.poll_read(&mut this.stream.0, cx, buffer)
     }
 }
 

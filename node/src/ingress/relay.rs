@@ -12,6 +12,7 @@ use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::IpTransparent;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::io::Errno;
+use rustix::net::sockopt::set_tcp_cork;
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, Interest};
 use tokio::net::TcpStream;
@@ -123,17 +124,33 @@ pub(super) async fn relay_tcp(
             true => Ok(()),
         };
         let from_party = async {
-            let (from_client, to_task) = copy(from_client, to_task, bytes.0).await?;
+            let (from_client, to_task) = copy(from_client, to_task, bytes.0, |_, _| {}).await?;
             end(to_task).await.map(|()| from_client)
         };
-        let to_party = async { end(copy(from_task, to_client, bytes.1).await?.1).await };
+        let to_party = async {
+            let (_, to_client) = copy(from_task, to_client, bytes.1, cork_if_closed).await?;
+            end(to_client).await
+        };
         join_directions(from_party, to_party, Party::Client, evicted).await
     };
+
     if result.is_err() {
+        // The reset would discard a response that is still corked.
+        let _ = set_tcp_cork(&client, false);
         reset(client);
         reset(task);
     }
     result
+}
+
+/// Holds back the last bytes of a task that has already closed, so that they share a packet with the FIN. On a short
+/// connection that saves one packet, and one wake-up of the client.
+fn cork_if_closed(from_task: &ReadHalf<'_>, to_client: &WriteHalf<'_>) {
+    if let Some(Ok(ready)) = from_task.ready(Interest::READABLE).now_or_never()
+        && ready.is_read_closed()
+    {
+        let _ = set_tcp_cork(to_client.as_ref(), true);
+    }
 }
 
 /// The program at the other end of a TCP connection.
@@ -169,7 +186,7 @@ pub(super) async fn relay<S: AsyncRead + AsyncWrite + Unpin>(
         let was_reset = AtomicBool::new(false);
 
         let from_party = async {
-            let (from_tcp, mut to_stream) = copy(from_tcp, to_stream, bytes.0).await?;
+            let (from_tcp, mut to_stream) = copy(from_tcp, to_stream, bytes.0, |_, _| {}).await?;
             if was_reset.load(Ordering::Relaxed) {
                 return Err(io::ErrorKind::ConnectionReset.into());
             }
@@ -177,7 +194,7 @@ pub(super) async fn relay<S: AsyncRead + AsyncWrite + Unpin>(
         };
         let to_party = async {
             let sent = async {
-                copy(from_stream, &mut to_tcp, bytes.1)
+                copy(from_stream, &mut to_tcp, bytes.1, |_, _| {})
                     .await?
                     .1
                     .shutdown()
@@ -247,6 +264,7 @@ async fn copy<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
     mut reader: R,
     mut writer: W,
     count: impl Fn(u64),
+    before_write: impl Fn(&R, &W),
 ) -> io::Result<(R, W)> {
     let mut buffer = vec![0; BUFFER_MIN];
     loop {
@@ -255,6 +273,7 @@ async fn copy<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
             return Ok((reader, writer));
         }
 
+        before_write(&reader, &writer);
         let keeps_up = {
             let mut write = pin!(writer.write_all(&buffer[..read]));
             match write.as_mut().now_or_never() {
@@ -268,5 +287,38 @@ async fn copy<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
         if keeps_up && read == buffer.len() && read < BUFFER_MAX {
             buffer.resize(read * 2, 0);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_last_response_arrives_whether_the_task_closes_or_resets() {
+        for close in [drop, reset] {
+            let (mut client, client_side) = connected().await;
+            let (mut task, task_side) = connected().await;
+            task.write_all(b"goodbye").await.unwrap();
+            close(task);
+
+            let bytes = (|_| {}, |_| {});
+            tokio::spawn(relay_tcp(client_side, task_side, bytes, pending()));
+
+            let mut response = [0; 7];
+            client.read_exact(&mut response).await.unwrap();
+            assert_eq!(&response, b"goodbye");
+            assert_eq!(client.read(&mut response).await.unwrap_or(0), 0);
+        }
+    }
+
+    async fn connected() -> (TcpStream, TcpStream) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let near = TcpStream::connect(listener.local_addr().unwrap()).await;
+        (near.unwrap(), listener.accept().await.unwrap().0)
     }
 }

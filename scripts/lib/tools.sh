@@ -40,7 +40,7 @@ part wireguard-speed "tool: the speed of the kernel's WireGuard beside Swarm, bu
 run_wireguard-speed() {
   build_shipped bench
   tar --absolute-names -cf "$scratch/repository.tar" "$PWD"/{scripts/engine,target/demo/whoami.tar}
-  stage 'a machine' scripts/vm --with docker.io,haproxy,iptables,wrk --timeout 2400 tests/machine/wireguard-speed \
+  stage 'a machine' scripts/vm --with docker.io,haproxy,iptables,wireguard-go,wireguard-tools,wrk --timeout 2400 tests/machine/wireguard-speed \
     "$shipped"/{bench,shoal,shoald} "$scratch/repository.tar"
 }
 

@@ -1,7 +1,7 @@
 //! The paths of packets between the nodes of a test cluster. Where the kernel has no WireGuard, Debian's `wireguard-go`
 //! stands in for it.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
@@ -64,21 +64,26 @@ impl WireGuardGo {
         }
         for node in lab.nodes() {
             let name = format!("shw-{}", &node.id()?[..8]);
-            let socket = PathBuf::from(format!("/var/run/wireguard/{name}.sock"));
-            let child = http::in_namespace(node.namespace().as_deref(), || {
-                let mut command = Command::new("wireguard-go");
-                command
-                    .args(["--foreground", &name])
-                    .stdout(Stdio::null())
-                    .stderr(Stdio::null());
-                command.spawn().context(
-                    "failed to start wireguard-go: install the Debian package of that name",
-                )
-            })?;
-            devices.0.push((child, socket.clone()));
-            wait_until("wireguard-go listens", WAIT, || Ok(socket.exists()))?;
+            devices.start(node.namespace().as_deref(), &name)?;
         }
         Ok(devices)
+    }
+
+    /// Adds a device in a network namespace. Its name must be unique on the machine.
+    pub fn start(&mut self, namespace: Option<&Path>, name: &str) -> Result<()> {
+        let child = http::in_namespace(namespace, || {
+            Command::new("wireguard-go")
+                .args(["--foreground", name])
+                .stdout(Stdio::null())
+                .stderr(Stdio::null())
+                .spawn()
+                .context("failed to start wireguard-go: install the Debian package of that name")
+        })?;
+
+        let socket = PathBuf::from(format!("/var/run/wireguard/{name}.sock"));
+        self.0.push((child, socket.clone()));
+        wait_until("wireguard-go listens", WAIT, || Ok(socket.exists()))?;
+        Ok(())
     }
 }
 

@@ -1,5 +1,5 @@
 //! Measures the time in which a service lacks replicas after a node was lost, on shoal and, in the same run, on Docker
-//! Swarm.
+//! Swarm. shoal has three peers, and Swarm has three managers.
 //!
 //! The time starts before the node is killed or disconnected. It ends when all replacements have answered an HTTP
 //! request.
@@ -12,14 +12,17 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use shoal_tests::evidence::{self, Seen};
 use shoal_tests::http;
-use shoal_tests::lab::{IMAGE, Lab, Node};
+use shoal_tests::lab::{Guard, IMAGE, Lab, LabConfig, Node};
 use shoal_tests::wait::wait_until;
 
 use super::swarm::Swarm;
-use super::{LabArgs, Printer, five_nodes, load_average};
+use super::{LabArgs, Printer, load_average};
 
 /// The port that the service publishes.
 pub(crate) const PORT: u16 = 8080;
+
+/// Number of nodes that are managers, in any cluster.
+const MANAGERS: usize = 3;
 
 /// Number of replicas of the service.
 pub(crate) const REPLICAS: usize = 10;
@@ -91,7 +94,7 @@ pub(crate) trait Cluster {
     fn recover(&self, loss: Loss, victim: usize) -> Result<()>;
 }
 
-/// Seconds of each round, by kind of the lost node: `-worker`, `-holder`, and an empty name for all rounds.
+/// Seconds of each round, by kind of the lost node: `-worker`, `-holder`, `-other`, and an empty name for all rounds.
 pub(crate) type Took = BTreeMap<&'static str, Vec<f64>>;
 
 /// Measures failovers on Swarm and on shoal, for the given numbers of rounds.
@@ -104,7 +107,7 @@ pub(crate) fn compare(
 ) -> Result<()> {
     let mut peer = Took::new();
     if swarms > 0 {
-        let swarm = Swarm::create(&args.swarm_dir())?;
+        let swarm = Swarm::create(&args.swarm_dir(), MANAGERS)?;
         peer = rounds("swarm", &swarm, loss, swarms)?;
     }
     for (kind, values) in &peer {
@@ -116,7 +119,13 @@ pub(crate) fn compare(
         );
     }
     if ours > 0 {
-        let lab = five_nodes(args)?;
+        let lab = Guard(Lab::create(LabConfig::new(
+            &args.dir,
+            MANAGERS,
+            args.driver,
+        )?)?);
+        lab.form()?;
+        lab.load_image()?;
         serve(&lab)?;
         for (kind, values) in rounds("shoal", &*lab, loss, ours)? {
             let beside = peer.get(kind).map(Vec::as_slice).unwrap_or_default();
@@ -131,20 +140,11 @@ pub(crate) fn compare(
     Ok(())
 }
 
-/// Makes one node fail in each round: workers and the holder in turn, or only the holder if there are no workers. A
-/// worker with a task takes the place of a node without one.
+/// Makes one node fail in each round.
 pub(crate) fn rounds(name: &str, cluster: &dyn Cluster, loss: Loss, rounds: usize) -> Result<Took> {
     let mut took = Took::new();
-    let workers = cluster.workers();
     for round in 0..rounds {
-        let (mut kind, mut victim) = match workers.get(round / 2 % workers.len().max(1)) {
-            Some(worker) if round % 2 == 0 => ("-worker", *worker),
-            Some(_) | None => ("-holder", cluster.holder()?),
-        };
-        let mut others = workers.iter();
-        while !cluster.has_task(victim)? {
-            (kind, victim) = ("-worker", *others.next().context("no worker runs a task")?);
-        }
+        let (kind, victim) = choose_victim(cluster, round)?;
         let what = format!(
             "{name}, round {}: {} of {} {victim}",
             round + 1,
@@ -163,6 +163,29 @@ pub(crate) fn rounds(name: &str, cluster: &dyn Cluster, loss: Loss, rounds: usiz
         }
     }
     Ok(took)
+}
+
+/// Returns the kind and the number of the node that fails in a round. The holder alternates with a worker, or with
+/// another manager if there are no workers. A worker with a task takes the place of a node without one.
+fn choose_victim(cluster: &dyn Cluster, round: usize) -> Result<(&'static str, usize)> {
+    let workers = cluster.workers();
+    let (kind, victim) = if round % 2 == 1 {
+        ("-holder", cluster.holder()?)
+    } else if workers.is_empty() {
+        ("-other", cluster.holder()? % MANAGERS + 1)
+    } else {
+        ("-worker", workers[round / 2 % workers.len()])
+    };
+    if cluster.has_task(victim)? {
+        return Ok((kind, victim));
+    }
+
+    for worker in workers {
+        if cluster.has_task(worker)? {
+            return Ok(("-worker", worker));
+        }
+    }
+    bail!("no worker runs a task")
 }
 
 impl Cluster for Lab {

@@ -19,6 +19,7 @@ use shoal_tests::wait::wait_until;
 use shoal_tests::{http, shoal};
 
 use crate::ingress::task_addresses;
+use crate::selection::Selection;
 use crate::throughput::LIMIT;
 use crate::{LabArgs, Printer, load_average, median};
 use proxies::{PEERS, Proxy};
@@ -50,7 +51,12 @@ const FIGURES: [(&str, &str); 3] = [("", "requests/s"), ("-p99", "ms"), ("-cpu",
 type Sample = [f64; FIGURES.len()];
 
 /// Measures all proxies. Each figure of a peer is followed by its ratio to that of shoal.
-pub(crate) fn https(printer: &Printer, args: &LabArgs, rounds: usize) -> Result<()> {
+pub(crate) fn https(
+    printer: &Printer,
+    args: &LabArgs,
+    rounds: usize,
+    selection: &Selection,
+) -> Result<()> {
     PEERS.iter().try_for_each(proxies::Peer::print_version)?;
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(
@@ -73,7 +79,9 @@ pub(crate) fn https(printer: &Printer, args: &LabArgs, rounds: usize) -> Result<
     let tasks = task_addresses(lab.node(1))?;
     let mut proxies = vec![Proxy::shoal("shoal", lab.node(1))?];
     for (peer, port) in PEERS.iter().zip(8441..) {
-        proxies.push(peer.start(lab.node(1), port, &tasks)?);
+        if selection.has_way(peer.program) {
+            proxies.push(peer.start(lab.node(1), port, &tasks)?);
+        }
     }
     let tunnel = Proxy::shoal("tunnel", lab.node(2))?;
     proxies
@@ -82,23 +90,31 @@ pub(crate) fn https(printer: &Printer, args: &LabArgs, rounds: usize) -> Result<
         .try_for_each(|proxy| bench.wait_status(proxy, HOST, Some(200)))?;
 
     // This comes first, while no proxy has free memory from an earlier load.
-    let idle = proxies
-        .iter()
-        .map(|proxy| bench.idle_megabytes(proxy).context(proxy.name));
-    bench.print(
-        "https-idle",
-        "MB",
-        1,
-        &proxies,
-        &idle.collect::<Result<Vec<_>>>()?,
-    );
-    bench.compare("https-new", &proxies, |proxy| bench.handshakes(proxy))?;
+    if selection.has_load("idle") {
+        let mut idle = Vec::new();
+        for proxy in &proxies {
+            idle.push(bench.idle_megabytes(proxy).context(proxy.name)?);
+        }
+        bench.print("https-idle", "MB", 1, &proxies, &idle);
+    }
+    if selection.has_load("new") {
+        bench.compare("https-new", &proxies, |proxy| bench.handshakes(proxy))?;
+    }
 
     // The tunnel takes its turn among the others, as the machine's speed drifts.
+    let has_tunnel = selection.has_way(tunnel.name);
     proxies.push(tunnel);
-    bench.compare("https-h1", &proxies, |proxy| bench.h2load(proxy, HTTP1))?;
-    bench.compare("https-h2", &proxies, |proxy| bench.h2load(proxy, HTTP2))?;
-    bench.many_routes(&proxies[0], &proxies[proxies.len() - 1])?;
+    let measured = &proxies[..proxies.len() - usize::from(!has_tunnel)];
+    if selection.has_load("h1") {
+        bench.compare("https-h1", measured, |proxy| bench.h2load(proxy, HTTP1))?;
+    }
+    if selection.has_load("h2") {
+        bench.compare("https-h2", measured, |proxy| bench.h2load(proxy, HTTP2))?;
+    }
+    if selection.has_load("routes") {
+        bench.many_routes(&proxies[0], &proxies[proxies.len() - 1])?;
+    }
+
     eprintln!("load average {}", load_average());
     Ok(())
 }
@@ -350,8 +366,7 @@ fn sample(proxy: &Proxy, load: impl Fn(&Proxy) -> Result<Vec<Duration>>) -> Resu
 }
 
 fn median_of(samples: &[Sample], figure: usize) -> f64 {
-    let mut values: Vec<f64> = samples.iter().map(|sample| sample[figure]).collect();
-    values.sort_by(f64::total_cmp);
+    let values: Vec<f64> = samples.iter().map(|sample| sample[figure]).collect();
     median(&values)
 }
 

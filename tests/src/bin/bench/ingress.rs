@@ -1,96 +1,93 @@
 //! Compares a published port with HAProxy in TCP mode, which balances over the same tasks on the same node, and with
-//! direct connections to the tasks. Also measures a port whose tasks are all on another node. All clients run on the
-//! node that they connect to.
+//! direct connections to the tasks. A port whose tasks are all on another node encrypts the hop, so its peer is a pair
+//! of HAProxies with TLS between them. All clients run on the node that they connect to.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::path::PathBuf;
+use std::process::Command;
 
 use anyhow::{Context, Result};
 use shoal_tests::http;
 use shoal_tests::lab::{Guard, IMAGE, Lab, LabConfig, Node};
 use shoal_tests::wait::wait_until;
 
-use super::failover::PORT;
-use super::{LabArgs, Printer, load_average};
-use crate::throughput::{Kind, LIMIT, ROUNDS, Route, compare, wait_open};
+use crate::failover::PORT;
+use crate::haproxy::{HaProxy, Tls};
+use crate::selection::Selection;
+use crate::throughput::{LIMIT, Peers, Route, compare};
+use crate::{LabArgs, Printer, load_average};
 
-/// Port of HAProxy.
+/// Port of HAProxy for clients, and for the HAProxy of the other node.
 const PEER_PORT: u16 = 8090;
+const PEER_TLS_PORT: u16 = 8443;
 
 /// Number of tasks behind the port.
-const REPLICAS: &str = "2";
+const REPLICAS: usize = 2;
 
-/// Measures all ways and prints their rates with the ratio to HAProxy.
-pub(crate) fn ingress(printer: &Printer, args: &LabArgs) -> Result<()> {
+const PEERS: [Peers; 3] = [
+    ("ingress", &["haproxy"]),
+    ("bare", &["haproxy"]),
+    ("tunnel", &["haproxy-tls"]),
+];
+
+/// Measures the selected ways and prints their rates with the ratio to HAProxy.
+pub(crate) fn ingress(printer: &Printer, args: &LabArgs, selection: &Selection) -> Result<()> {
     let lab = Guard(Lab::create(
         LabConfig::new(&args.dir, 2, args.driver)?.with_roles(),
     )?);
     lab.form()?;
     lab.load_image()?;
-    let node = lab.node(1);
-    let other = lab.node(2);
-    let ports = format!("{PORT}:80");
-    let place = [
-        "--constraint",
-        "node.hostname==n1",
-        "--replicas",
-        REPLICAS,
-        "-p",
-        &ports,
-    ];
-    node.shoal().ok(&[
-        &["service", "create", "--name", "http"],
-        &place[..],
-        &[IMAGE],
-    ]
-    .concat())?;
+    let (node, other) = (lab.node(1), lab.node(2));
+    have_many_ports(node)?;
+    have_many_ports(other)?;
+
+    let create = format!(
+        "service create --name http --constraint node.hostname==n1 --replicas {REPLICAS} -p {PORT}:80 {IMAGE}"
+    );
+    node.shoal().ok(&Vec::from_iter(create.split(' ')))?;
     let tasks = task_addresses(node)?;
-    for node in [node, other] {
-        have_many_ports(node)?;
-    }
-    let proxy = Proxy::start(node, &args.dir, &tasks)?;
-    let through = |node: Node<'_>, port| Route {
-        name: "",
-        namespace: node.namespace(),
-        addresses: vec![(node.address(), port).into()],
-    };
-    let ways = [
-        Route {
-            name: "ingress",
-            ..through(node, PORT)
-        },
-        Route {
-            name: "haproxy",
-            ..through(node, PEER_PORT)
-        },
+
+    let hop = SocketAddr::new(node.address(), PEER_TLS_PORT);
+    let _proxies = [
+        start_haproxy(node, PEER_PORT, &tasks, Tls::None)?,
+        start_haproxy(node, PEER_TLS_PORT, &tasks, Tls::FromClients)?,
+        start_haproxy(other, PEER_PORT, &[hop], Tls::ToServers)?,
+    ];
+
+    let ways = vec![
+        through("ingress", node, PORT),
+        through("haproxy", node, PEER_PORT),
         Route {
             name: "bare",
             namespace: node.namespace(),
             addresses: tasks,
         },
-        Route {
-            name: "tunnel",
-            ..through(other, PORT)
-        },
+        through("tunnel", other, PORT),
+        through("haproxy-tls", other, PEER_PORT),
     ];
-    wait_open(&ways)?;
-    for kind in [Kind::New, Kind::Kept, Kind::Bulk] {
-        let rates = compare(&ways, kind)?;
-        for (way, rate) in ways.iter().zip(&rates) {
-            let name = format!("{}-{}", way.name, kind.name());
-            let peer = (way.name != "haproxy").then_some(rates[1]);
-            printer.against("HAProxy", &name, *rate, kind.unit(), ROUNDS, peer);
-        }
-    }
+    compare(printer, ways, &PEERS, selection)?;
+
     let congestion = fs::read_to_string("/proc/sys/net/ipv4/tcp_congestion_control")?;
     eprintln!(
         "load average {}, congestion control {}",
         load_average(),
         congestion.trim()
     );
-    proxy.stop()
+    Ok(())
+}
+
+fn through(name: &'static str, node: Node<'_>, port: u16) -> Route {
+    Route {
+        name,
+        namespace: node.namespace(),
+        addresses: vec![(node.address(), port).into()],
+    }
+}
+
+fn start_haproxy(node: Node<'_>, port: u16, servers: &[SocketAddr], tls: Tls) -> Result<HaProxy> {
+    let bind = SocketAddr::new(node.address(), port);
+    HaProxy::start(node.namespace().as_deref(), &node.dir(), bind, servers, tls)
 }
 
 /// Waits until all tasks run on a node. Returns the addresses on which they listen.
@@ -107,7 +104,7 @@ pub(crate) fn task_addresses(node: Node<'_>) -> Result<Vec<SocketAddr>> {
             .filter_map(|pid| address_of(pid).ok())
             .map(|address| (address, 80).into())
             .collect();
-        Ok(addresses.len().to_string() == REPLICAS)
+        Ok(addresses.len() == REPLICAS)
     })?;
     Ok(addresses)
 }
@@ -137,64 +134,4 @@ fn have_many_ports(node: Node<'_>) -> Result<()> {
         fs::write("/proc/sys/net/ipv4/tcp_tw_reuse", "1")?;
         Ok(())
     })
-}
-
-/// A running HAProxy.
-pub(crate) struct Proxy {
-    child: Child,
-}
-
-impl Proxy {
-    fn start(node: Node<'_>, dir: &Path, tasks: &[SocketAddr]) -> Result<Self> {
-        Self::start_in(
-            node.namespace().as_deref(),
-            (node.address(), PEER_PORT).into(),
-            dir,
-            tasks,
-        )
-    }
-
-    /// Starts it at an address in a network namespace, with its configuration in `dir`.
-    pub(crate) fn start_in(
-        namespace: Option<&Path>,
-        bind: SocketAddr,
-        dir: &Path,
-        tasks: &[SocketAddr],
-    ) -> Result<Self> {
-        let servers = tasks
-            .iter()
-            .enumerate()
-            .map(|(index, task)| format!("  server task{index} {task}\n"));
-        let config = format!(
-            "global\n  nbthread 2\n  maxconn 8192\ndefaults\n  mode tcp\n  timeout connect 3s\n  timeout client 1m\n  timeout server 1m\n\
-             frontend published\n  bind {bind}\n  default_backend tasks\nbackend tasks\n  balance random(2)\n{}",
-            servers.collect::<String>()
-        );
-        let path = dir.join("haproxy.cfg");
-        fs::write(&path, config)?;
-        let child = http::in_namespace(namespace, || {
-            // In its own session, as the daemon is, because the kernel first divides the CPU time among sessions.
-            let haproxy = ["haproxy", "-db", "-f"];
-            let command = Command::new("setsid")
-                .args(haproxy)
-                .arg(&path)
-                .stdout(Stdio::null())
-                .spawn();
-            command.context("failed to start haproxy: install the Debian package 'haproxy'")
-        })?;
-        Ok(Self { child })
-    }
-
-    fn stop(mut self) -> Result<()> {
-        self.child.kill()?;
-        self.child.wait()?;
-        Ok(())
-    }
-}
-
-impl Drop for Proxy {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
 }

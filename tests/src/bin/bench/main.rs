@@ -19,8 +19,10 @@ mod alarms;
 mod control;
 mod crowd;
 mod database;
+mod distance;
 mod failover;
 mod growth;
+mod haproxy;
 mod https;
 mod idle;
 mod ingress;
@@ -28,15 +30,18 @@ mod links;
 mod load;
 mod networks;
 mod placement;
+mod profile;
 mod pull;
 mod report;
 mod rollout;
+mod selection;
 mod standby;
 mod swarm;
 mod thousand;
 mod throughput;
 mod volume_move;
 mod watch;
+mod wireguard;
 
 use alarms::Disturbance;
 
@@ -71,13 +76,16 @@ struct Args {
     /// Only the volumes of 'rounds' whose names match: 20000-files, 200000-files, 300mb, 3000mb
     #[arg(long, value_name = "REGEX")]
     volumes: Option<Regex>,
+    /// Record the whole machine with perf, and print the functions that take most time
+    #[arg(long, requires = "name", conflicts_with = "format")]
+    perf: bool,
     /// Only remove what a killed run left in the directory
     #[arg(long)]
     down: bool,
     #[command(flatten)]
     links: links::Options,
     #[command(flatten)]
-    networks: networks::Options,
+    selection: selection::Selection,
     #[command(flatten)]
     report: report::Options,
 }
@@ -130,6 +138,8 @@ enum Name {
     FalseAlarmsPause,
     /// Throughput of a published port, local and through the tunnel, compared with HAProxy and with direct connections
     Ingress,
+    /// Latency of routes and published ports when tasks are 100 ms away
+    Distance,
     /// HTTPS for a name: requests, latency, handshakes and memory, compared with Caddy, Traefik, nginx and HAProxy
     Https,
     /// Throughput between tasks on each path of an overlay network, compared with Docker Swarm
@@ -225,8 +235,10 @@ pub(crate) fn load_average() -> String {
     text.split(' ').next().unwrap_or_default().to_owned()
 }
 
-/// Returns the median of sorted values, 0 if there are none.
-pub(crate) fn median(sorted: &[f64]) -> f64 {
+/// Returns the median, or 0 if there are no values.
+pub(crate) fn median(values: &[f64]) -> f64 {
+    let mut sorted = values.to_vec();
+    sorted.sort_by(f64::total_cmp);
     match sorted.len() {
         0 => 0.0,
         n if n % 2 == 1 => sorted[n / 2],
@@ -293,6 +305,7 @@ fn run(args: &Args) -> Result<()> {
         None => names.retain(|name| *name != Name::Report),
     }
 
+    let recording = args.perf.then(profile::Recording::start).transpose()?;
     for name in names {
         match name {
             Name::Report => report::report(&lab, &args.report)?,
@@ -321,9 +334,10 @@ fn run(args: &Args) -> Result<()> {
             Name::FalseAlarmsPause => {
                 alarms::false_alarms(&printer, &lab, Disturbance::Pause, args.duration)?
             }
-            Name::Https => https::https(&printer, &lab, args.rounds)?,
-            Name::Ingress => ingress::ingress(&printer, &lab)?,
-            Name::Networks => networks::networks(&printer, &lab, &args.networks)?,
+            Name::Https => https::https(&printer, &lab, args.rounds, &args.selection)?,
+            Name::Ingress => ingress::ingress(&printer, &lab, &args.selection)?,
+            Name::Distance => distance::distance(&printer, &lab)?,
+            Name::Networks => networks::networks(&printer, &lab, &args.selection)?,
             Name::Links => links::links(&printer, &lab, &args.links)?,
             Name::Database => database::database(&printer, &lab, args.swarm > 0)?,
             Name::Rounds => standby::rounds(&printer, &lab, args.volumes.as_ref())?,
@@ -331,6 +345,10 @@ fn run(args: &Args) -> Result<()> {
             Name::LoadKill => load::under_load(&printer, &lab, Loss::Crash)?,
             Name::LoadCut => load::under_load(&printer, &lab, Loss::Cut)?,
         }
+    }
+
+    if let Some(recording) = recording {
+        recording.finish()?;
     }
     Ok(())
 }
@@ -351,7 +369,7 @@ mod tests {
     #[test]
     fn medians() {
         assert_eq!(median(&[]), 0.0);
-        assert_eq!(median(&[1.0, 2.0, 9.0]), 2.0);
+        assert_eq!(median(&[9.0, 1.0, 2.0]), 2.0);
         assert_eq!(median(&[1.0, 2.0, 3.0, 9.0]), 2.5);
     }
 }

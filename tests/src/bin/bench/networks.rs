@@ -1,17 +1,16 @@
 //! Measures connections between tasks on each path of an overlay network, beside Docker Swarm's overlay with and
-//! without encryption. Also compares a published port's tunnel with two proxies that WireGuard connects.
+//! without encryption, and beside wireguard-go between two hosts. Also compares a published port's tunnel with two
+//! proxies that WireGuard connects.
 //!
 //! All clusters run at the same time, and the ways take turns, so that all are measured under the same conditions. The
 //! clients run in the network namespace of a task.
 
 use std::net::{Ipv4Addr, SocketAddr};
-use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use regex::Regex;
 use serde_json::{Value, json};
 use shoal_tests::http;
 use shoal_tests::lab::hosts::Hosts;
@@ -21,10 +20,11 @@ use shoal_tests::packet_path::{PacketPath, WireGuardGo, has_kernel_wireguard};
 use shoal_tests::shoal::text;
 use shoal_tests::wait::wait_for;
 
-use super::ingress::Proxy;
-use super::swarm::api::call;
-use super::{LabArgs, Printer, load_average};
-use crate::throughput::{Kind, Route, measure, wait_open};
+use crate::haproxy::{HaProxy, Tls};
+use crate::selection::Selection;
+use crate::swarm::api::call;
+use crate::throughput::{Peers, Route, compare};
+use crate::{LabArgs, Printer, load_average, wireguard};
 
 /// Environment variable that marks each container with its place, by which its process is found.
 const VARIABLE: &str = "BENCH_PLACE";
@@ -40,29 +40,20 @@ const PLAIN: (&str, [u8; 3]) = ("plain", [10, 77, 1]);
 const ENCRYPTED: (&str, [u8; 3]) = ("encrypted", [10, 77, 2]);
 
 /// Each way with those that it is compared with.
-const PEERS: [(&str, &[&str]); 6] = [
+const PEERS: [Peers; 6] = [
     ("vxlan", &["swarm", "hosts"]),
     ("wireguard", &["swarm-encrypted", "swarm"]),
     ("wireguard-go", &["swarm"]),
-    ("stream", &["swarm-encrypted", "swarm"]),
+    (
+        "stream",
+        &["hosts-wireguard-go", "swarm-encrypted", "swarm"],
+    ),
     ("within", &["swarm-within"]),
     ("published", &["proxies"]),
 ];
 
-#[derive(Debug, clap::Args)]
-#[group(id = "networks")]
-#[command(next_help_heading = "Options of 'networks'")]
-pub(crate) struct Options {
-    /// Only the ways whose names match, such as 'vxlan|swarm$'
-    #[arg(long, value_name = "REGEX")]
-    ways: Option<Regex>,
-    /// Number of measurements of each way
-    #[arg(long, default_value = "5")]
-    samples: NonZeroUsize,
-}
-
 /// Measures all ways and prints their rates, for shoal's with the ratios to the others.
-pub(crate) fn networks(printer: &Printer, args: &LabArgs, options: &Options) -> Result<()> {
+pub(crate) fn networks(printer: &Printer, args: &LabArgs, selection: &Selection) -> Result<()> {
     let lab = Guard(Lab::create(LabConfig {
         managers: Some(1),
         ..LabConfig::new(&args.dir, 3, args.driver)?
@@ -75,6 +66,7 @@ pub(crate) fn networks(printer: &Printer, args: &LabArgs, options: &Options) -> 
     let has_wireguard = has_kernel_wireguard()?;
     let hosts = Hosts::create(&args.swarm_dir(), 2)?;
     serve_in_swarm(&hosts, has_wireguard)?;
+    let _tunnel = wireguard::connect_hosts(&args.dir)?;
 
     let wireguard = route(
         if has_wireguard {
@@ -89,19 +81,22 @@ pub(crate) fn networks(printer: &Printer, args: &LabArgs, options: &Options) -> 
     let near = SocketAddr::from((Ipv4Addr::LOCALHOST, HOST_PORT));
     let far = SocketAddr::new(wireguard.addresses[0].ip(), HOST_PORT);
     let _proxies = [
-        Proxy::start_in(
+        HaProxy::start(
             wireguard.namespace.as_deref(),
-            near,
             &lab.node(1).dir(),
+            near,
             &[far],
+            Tls::None,
         )?,
-        Proxy::start_in(
+        HaProxy::start(
             Some(&find("shoal-encrypted-n2")?),
-            far,
             &lab.node(2).dir(),
+            far,
             &wireguard.addresses,
+            Tls::None,
         )?,
     ];
+
     let first = lab.node(1);
     let mut ways = vec![
         Route {
@@ -125,34 +120,20 @@ pub(crate) fn networks(printer: &Printer, args: &LabArgs, options: &Options) -> 
             namespace: SWARM.path(1),
             addresses: vec![(SWARM.address(2), HOST_PORT).into()],
         },
+        Route {
+            name: "hosts-wireguard-go",
+            namespace: SWARM.path(1),
+            addresses: vec![(wireguard::address(2), HOST_PORT).into()],
+        },
     ];
-    ways.extend(
-        has_wireguard
-            .then(|| route("swarm-encrypted", "swarm", ENCRYPTED, "n2"))
-            .transpose()?,
-    );
-    ways.retain(|way| {
-        options
-            .ways
-            .as_ref()
-            .is_none_or(|pattern| pattern.is_match(way.name))
-    });
-    ensure!(!ways.is_empty(), "no way matches --ways");
+    if has_wireguard {
+        ways.push(route("swarm-encrypted", "swarm", ENCRYPTED, "n2")?);
+    }
+
     PacketPath::WireGuard.wait_for(first, 1)?;
     PacketPath::Vxlan.wait_for(first, 2)?;
-    wait_open(&ways)?;
-    let samples = options.samples.get();
-    for kind in [Kind::Bulk, Kind::Kept, Kind::New] {
-        let measured = measure(&ways, kind, samples)?;
-        print(printer, &ways, kind.name(), kind.unit(), samples, |way| {
-            measured[way].rate
-        });
-        if kind == Kind::Bulk {
-            print(printer, &ways, "cpu", "s/GB", samples, |way| {
-                measured[way].cpu_seconds * 1e3
-            });
-        }
-    }
+    compare(printer, ways, &PEERS, selection)?;
+
     eprintln!("load average {}", load_average());
     let has_changed = std::fs::read_to_string(first.log_path())?.contains("path is down");
     ensure!(
@@ -160,40 +141,6 @@ pub(crate) fn networks(printer: &Printer, args: &LabArgs, options: &Options) -> 
         "a path went down during the run, so its figures include the stream"
     );
     Ok(())
-}
-
-/// Prints a figure of each way, once for each peer that was measured.
-fn print(
-    printer: &Printer,
-    ways: &[Route],
-    figure: &str,
-    unit: &str,
-    samples: usize,
-    value: impl Fn(usize) -> f64,
-) {
-    for (index, way) in ways.iter().enumerate() {
-        let name = format!("{}-{figure}", way.name);
-        let peers = PEERS
-            .iter()
-            .filter(|(of, _)| *of == way.name)
-            .flat_map(|(_, peers)| *peers);
-        let peers: Vec<usize> = peers
-            .filter_map(|peer| ways.iter().position(|way| way.name == *peer))
-            .collect();
-        if peers.is_empty() {
-            printer.figure(&name, value(index), unit, samples, None);
-        }
-        for peer in peers {
-            printer.against(
-                ways[peer].name,
-                &name,
-                value(index),
-                unit,
-                samples,
-                Some(value(peer)),
-            );
-        }
-    }
 }
 
 /// Starts a task in each network on each node, a second one on the first node, and a published one on the second. The

@@ -130,7 +130,7 @@ fn compare(
     };
     let mut peers = Vec::new();
     if swarms > 0 {
-        let swarm = Swarm::create(&args.swarm_dir())?;
+        let swarm = Swarm::create(&args.swarm_dir(), 5)?;
         peers = rounds("swarm", swarms, &swarm.socket(1))?;
     }
     printer.spread(&format!("swarm-{name}"), &peers, "s", &[]);

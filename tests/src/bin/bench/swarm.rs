@@ -1,4 +1,5 @@
-//! A real Docker Swarm on this machine for comparison with shoal: three managers and two workers with default settings.
+//! A real Docker Swarm on this machine for comparison with shoal: three managers and optional workers, with default
+//! settings.
 //!
 //! Swarm's published ports need the kernel module ip_vs, which may be missing. So requests go directly to the address
 //! of each task, from the network namespace of its host.
@@ -23,7 +24,6 @@ use api::{API_WAIT, call};
 
 pub(crate) mod api;
 
-const HOSTS: usize = 5;
 const MANAGERS: usize = 3;
 /// Name of the service with ten replicas.
 pub(crate) const SERVICE: &str = "http";
@@ -43,6 +43,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// The hosts of a swarm. They are removed with all their files on drop.
 pub(crate) struct Swarm {
     hosts: Hosts,
+    count: usize,
     /// Node identifier of each host, in order.
     ids: Vec<String>,
 }
@@ -58,9 +59,10 @@ struct Task {
 impl Swarm {
     /// Starts the hosts, joins them into a swarm and starts the service. Removes hosts that an earlier run left in
     /// `dir`.
-    pub(crate) fn create(dir: &Path) -> Result<Self> {
+    pub(crate) fn create(dir: &Path, count: usize) -> Result<Self> {
         let mut swarm = Self {
-            hosts: Hosts::create(dir, HOSTS)?,
+            hosts: Hosts::create(dir, count)?,
+            count,
             ids: Vec::new(),
         };
         swarm.form()?;
@@ -72,7 +74,7 @@ impl Swarm {
         let own = |index: usize| json!({"ListenAddr": "0.0.0.0:2377", "AdvertiseAddr": SWARM.address(index).to_string()});
         call(&self.socket(1), "POST", "/swarm/init", &own(1), JOIN_WAIT)?;
         let tokens = call(&self.socket(1), "GET", "/swarm", &Value::Null, API_WAIT)?;
-        for index in 2..=HOSTS {
+        for index in 2..=self.count {
             let role = if index <= MANAGERS {
                 "Manager"
             } else {
@@ -83,7 +85,7 @@ impl Swarm {
             join["JoinToken"] = tokens["JoinTokens"][role].clone();
             call(&self.socket(index), "POST", "/swarm/join", &join, JOIN_WAIT)?;
         }
-        for index in 1..=HOSTS {
+        for index in 1..=self.count {
             let info = call(&self.socket(index), "GET", "/info", &Value::Null, API_WAIT)?;
             self.ids.push(text(&info["Swarm"], "NodeID").to_owned());
         }
@@ -116,7 +118,7 @@ impl Swarm {
             let nodes = self.request(0, "GET", "/nodes", &Value::Null)?;
             Ok(nodes
                 .as_array()
-                .is_some_and(|nodes| nodes.len() == HOSTS && nodes.iter().all(is_well)))
+                .is_some_and(|nodes| nodes.len() == self.count && nodes.iter().all(is_well)))
         })
         .map(|_| ())
     }
@@ -203,7 +205,7 @@ impl Swarm {
                 .map(|_| true)
         })?;
         wait_until("its containers are gone", RECOVER_WAIT, || {
-            for index in 1..=HOSTS {
+            for index in 1..=self.count {
                 let all = call(
                     &self.socket(index),
                     "GET",
@@ -231,7 +233,7 @@ impl Swarm {
 
 impl Cluster for Swarm {
     fn workers(&self) -> Vec<usize> {
-        (MANAGERS + 1..=HOSTS).collect()
+        (MANAGERS + 1..=self.count).collect()
     }
 
     fn holder(&self) -> Result<usize> {

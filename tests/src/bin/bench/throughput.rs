@@ -14,7 +14,8 @@ use anyhow::{Context, Result, bail, ensure};
 use shoal_tests::http;
 use shoal_tests::wait::{patient, wait_until};
 
-use super::median;
+use crate::selection::Selection;
+use crate::{Printer, median};
 
 /// Number of clients that open a new connection for each request.
 const CLIENTS: usize = 32;
@@ -29,16 +30,15 @@ const BULK_CLIENTS: usize = 2;
 /// Size of a large answer.
 const BULK_BYTES: usize = 64 << 20;
 
-/// Time for which each way is measured in a round, and number of rounds.
+/// Time for which each way is measured in a round.
 const WINDOW: Duration = Duration::from_secs(2);
-pub(crate) const ROUNDS: usize = 5;
 
 /// Timeout of a request.
 pub(crate) const LIMIT: Duration = Duration::from_secs(10);
 
 /// The kind of requests, and the unit of their rate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+enum Kind {
     /// Small answers, each over a new connection, in requests per second.
     New,
     /// Small answers over persistent connections, in requests per second.
@@ -48,7 +48,7 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    pub(crate) fn name(self) -> &'static str {
+    fn name(self) -> &'static str {
         match self {
             Self::New => "new",
             Self::Kept => "kept",
@@ -56,7 +56,7 @@ impl Kind {
         }
     }
 
-    pub(crate) fn unit(self) -> &'static str {
+    fn unit(self) -> &'static str {
         if self == Self::Bulk {
             "MB/s"
         } else {
@@ -73,49 +73,108 @@ pub(crate) struct Route {
     pub(crate) addresses: Vec<SocketAddr>,
 }
 
+/// The name of a way, and the names of those that it is compared with.
+pub(crate) type Peers = (&'static str, &'static [&'static str]);
+
 /// The medians of one way's measurements.
-pub(crate) struct Measured {
+struct Measured {
     /// In [`Kind::unit`].
-    pub(crate) rate: f64,
-    /// Processor time of the whole machine for each megabyte or request, with that of clients and servers.
-    pub(crate) cpu_seconds: f64,
+    rate: f64,
+    /// CPU time of the whole machine, including clients and servers, for each megabyte or request.
+    cpu_seconds: f64,
 }
 
-/// Measures all ways in turn. Returns the median rate of each.
-pub(crate) fn compare(ways: &[Route], kind: Kind) -> Result<Vec<f64>> {
-    Ok(measure(ways, kind, ROUNDS)?
-        .iter()
-        .map(|measured| measured.rate)
-        .collect())
-}
+/// Measures the selected ways under the selected loads, and prints their rates with the ratios to their peers.
+pub(crate) fn compare(
+    printer: &Printer,
+    mut ways: Vec<Route>,
+    peers: &[Peers],
+    selection: &Selection,
+) -> Result<()> {
+    ways.retain(|way| selection.has_way(way.name));
+    ensure!(!ways.is_empty(), "no way matches --ways");
+    let mut kinds = vec![Kind::Bulk, Kind::Kept, Kind::New];
+    kinds.retain(|kind| selection.has_load(kind.name()));
+    ensure!(!kinds.is_empty(), "no load matches --loads");
+    wait_open(&ways)?;
 
-/// Measures all ways in turn, so many times.
-pub(crate) fn measure(ways: &[Route], kind: Kind, rounds: usize) -> Result<Vec<Measured>> {
-    let mut samples = vec![(Vec::new(), Vec::new()); ways.len()];
-    for index in
-        (0..rounds).flat_map(|round| (0..ways.len()).map(move |turn| (round + turn) % ways.len()))
-    {
-        let way = &ways[index];
-        let start = Instant::now();
-        let busy = busy_seconds()?;
-        let measured = rate(way, kind, patient(WINDOW))
-            .with_context(|| format!("{} {}", way.name, kind.name()))?;
-        samples[index].0.push(measured);
-        samples[index]
-            .1
-            .push((busy_seconds()? - busy) / (measured * start.elapsed().as_secs_f64()));
-    }
-    let middle = |mut values: Vec<f64>| {
-        values.sort_by(f64::total_cmp);
-        median(&values)
+    let table = Table {
+        printer,
+        ways: &ways,
+        peers,
+        samples: selection.samples(),
     };
-    Ok(samples
-        .into_iter()
-        .map(|(rates, costs)| Measured {
-            rate: middle(rates),
-            cpu_seconds: middle(costs),
-        })
-        .collect())
+    for kind in kinds {
+        let measured = measure(&ways, kind, selection.samples())?;
+        table.print(kind.name(), kind.unit(), |way| measured[way].rate);
+        if kind == Kind::Bulk {
+            table.print("cpu", "s/GB", |way| measured[way].cpu_seconds * 1e3);
+        }
+    }
+    Ok(())
+}
+
+struct Table<'a> {
+    printer: &'a Printer,
+    ways: &'a [Route],
+    peers: &'a [Peers],
+    samples: usize,
+}
+
+impl Table<'_> {
+    /// Prints a figure of each way, once for each of its peers that was measured. `value` takes the index of a way.
+    fn print(&self, figure: &str, unit: &str, value: impl Fn(usize) -> f64) {
+        for (index, way) in self.ways.iter().enumerate() {
+            let name = format!("{}-{figure}", way.name);
+            let peers = self.peers_of(way);
+            if peers.is_empty() {
+                self.printer
+                    .figure(&name, value(index), unit, self.samples, None);
+            }
+
+            for peer in peers {
+                let (whom, theirs) = (self.ways[peer].name, Some(value(peer)));
+                self.printer
+                    .against(whom, &name, value(index), unit, self.samples, theirs);
+            }
+        }
+    }
+
+    fn peers_of(&self, way: &Route) -> Vec<usize> {
+        let Some((_, names)) = self.peers.iter().find(|(name, _)| *name == way.name) else {
+            return Vec::new();
+        };
+        (0..self.ways.len())
+            .filter(|index| names.contains(&self.ways[*index].name))
+            .collect()
+    }
+}
+
+/// Measures all ways in turn, `rounds` times.
+fn measure(ways: &[Route], kind: Kind, rounds: usize) -> Result<Vec<Measured>> {
+    let mut rates = vec![Vec::new(); ways.len()];
+    let mut costs = vec![Vec::new(); ways.len()];
+    for round in 0..rounds {
+        for turn in 0..ways.len() {
+            let index = (round + turn) % ways.len();
+            let way = &ways[index];
+
+            let start = Instant::now();
+            let busy_before = busy_seconds()?;
+            let measured = rate(way, kind, patient(WINDOW))
+                .with_context(|| format!("{} {}", way.name, kind.name()))?;
+            let busy = busy_seconds()? - busy_before;
+
+            rates[index].push(measured);
+            costs[index].push(busy / (measured * start.elapsed().as_secs_f64()));
+        }
+    }
+
+    let medians = rates.iter().zip(&costs).map(|(rates, costs)| Measured {
+        rate: median(rates),
+        cpu_seconds: median(costs),
+    });
+    Ok(medians.collect())
 }
 
 /// Returns the time that all processors have spent in programs, the kernel and interrupts. Source: proc_stat(5).
@@ -134,7 +193,7 @@ pub(crate) fn busy_seconds() -> Result<f64> {
 }
 
 /// Waits until requests succeed over each way.
-pub(crate) fn wait_open(ways: &[Route]) -> Result<()> {
+fn wait_open(ways: &[Route]) -> Result<()> {
     ways.iter().try_for_each(|way| {
         wait_until(way.name, LIMIT, || {
             Ok(rate(way, Kind::New, Duration::from_millis(100)).is_ok())

@@ -13,7 +13,7 @@ use shoal_tests::lab::Node;
 
 /// Another proxy. Each has all processors, keeps connections to the tasks, sets forwarded headers and logs no requests.
 pub(super) struct Peer {
-    program: &'static str,
+    pub(super) program: &'static str,
     version: &'static str,
     arguments: &'static str,
     /// The name and the text of its configuration file.

@@ -33,17 +33,19 @@ const TOOLS: &[(&str, &str)] = &[
     ("nsenter", "util-linux"),
     ("setpriv", "util-linux"),
     ("traefik", "none, see traefik.io"),
+    ("wg", "wireguard-tools"),
     ("wireguard-go", "wireguard-go"),
     ("wrk", "wrk"),
 ];
 
 /// The programs that shoal is compared with, each with the argument that prints its version.
-const PEERS: [(&str, &str); 5] = [
+const PEERS: [(&str, &str); 6] = [
     ("caddy", "version"),
     ("dockerd", "--version"),
     ("haproxy", "-v"),
     ("nginx", "-v"),
     ("traefik", "version"),
+    ("wireguard-go", "--version"),
 ];
 
 /// A machine is quiet if all its programs together use at most this many cores for one window.

@@ -54,15 +54,15 @@ pub(super) const PLAN: &[Step] = &[
     },
     Step {
         name: "scale",
-        arguments: "scale --swarm=3",
+        arguments: "scale --swarm=2",
         baseline: Some("scale"),
-        minutes: 3.5,
+        minutes: 2.9,
     },
     Step {
         name: "update",
-        arguments: "update --swarm=3",
+        arguments: "update --swarm=2",
         baseline: None,
-        minutes: 3.2,
+        minutes: 2.8,
     },
     Step {
         name: "idle",
@@ -73,8 +73,14 @@ pub(super) const PLAN: &[Step] = &[
     Step {
         name: "ingress",
         arguments: "ingress",
-        baseline: Some("ingress"),
-        minutes: 4.4,
+        baseline: Some("ingress --ways=^(ingress|haproxy|tunnel|haproxy-tls)$"),
+        minutes: 4.8,
+    },
+    Step {
+        name: "distance",
+        arguments: "distance",
+        baseline: Some("distance"),
+        minutes: 3.0,
     },
     Step {
         name: "https",
@@ -84,7 +90,7 @@ pub(super) const PLAN: &[Step] = &[
     },
     Step {
         name: "networks",
-        arguments: "networks --driver=docker --ways=^(vxlan|stream|swarm)$",
+        arguments: "networks --driver=docker --ways=^(vxlan|stream|swarm|hosts-wireguard-go)$",
         baseline: Some("networks --driver=docker --ways=^(vxlan|stream)$"),
         minutes: 4.0,
     },
@@ -96,9 +102,9 @@ pub(super) const PLAN: &[Step] = &[
     },
     Step {
         name: "swarm-crash",
-        arguments: "failover-crash --rounds=0 --swarm=5",
+        arguments: "failover-crash --rounds=0 --swarm=4",
         baseline: None,
-        minutes: 4.8,
+        minutes: 3.8,
     },
     Step {
         name: "failover-cut",
@@ -108,9 +114,9 @@ pub(super) const PLAN: &[Step] = &[
     },
     Step {
         name: "swarm-cut",
-        arguments: "failover-cut --rounds=0 --swarm=5",
+        arguments: "failover-cut --rounds=0 --swarm=4",
         baseline: None,
-        minutes: 6.0,
+        minutes: 4.5,
     },
     Step {
         name: "load-kill",

@@ -11,6 +11,7 @@
 //! | `{sum A B …}` | the sum |
 //! | `{ratio A B}` | A divided by B |
 //! | `{target A B 0.5}` | three cells: the ratio that is needed, the one that was measured, and whether that is enough |
+//! | `{limit A B 1.1}` | the same for a ratio that must not be exceeded |
 //! | `{fact NAME}` | a fact about the programs or the machine |
 
 use std::collections::BTreeMap;
@@ -82,12 +83,13 @@ impl Values {
             ["ratio", ours, theirs] => Ok(format!("{:.2}", self.ratio(ours, theirs)?)),
             ["target", ours, theirs, needed] => {
                 let ratio = self.ratio(ours, theirs)?;
-                let verdict = if ratio >= needed.parse::<f64>()? {
-                    "reached"
-                } else {
-                    "**not reached**"
-                };
-                Ok(format!("{needed} | {ratio:.3} | {verdict}"))
+                let verdict = verdict(ratio >= needed.parse::<f64>()?);
+                Ok(format!("≥ {needed} | {ratio:.3} | {verdict}"))
+            }
+            ["limit", ours, theirs, allowed] => {
+                let ratio = self.ratio(ours, theirs)?;
+                let verdict = verdict(ratio <= allowed.parse::<f64>()?);
+                Ok(format!("≤ {allowed} | {ratio:.3} | {verdict}"))
             }
             ["fact", name] => match self.facts.get(name) {
                 Some(fact) => Ok(fact.clone()),
@@ -106,6 +108,14 @@ impl Values {
     fn figure(&self, name: &str) -> Result<&Figure> {
         let found = self.figures.iter().find(|figure| figure.name == name);
         found.with_context(|| format!("no step has measured {name}"))
+    }
+}
+
+fn verdict(is_reached: bool) -> &'static str {
+    if is_reached {
+        "reached"
+    } else {
+        "**not reached**"
     }
 }
 
@@ -177,8 +187,10 @@ mod tests {
             ("{count a}", "4,001"),
             ("{sum a zero old:a}", "6"),
             ("{ratio a old:a}", "0.50"),
-            ("{target a old:a 0.5}", "0.5 | 0.500 | reached"),
-            ("{target a old:a 0.95}", "0.95 | 0.500 | **not reached**"),
+            ("{target a old:a 0.5}", "≥ 0.5 | 0.500 | reached"),
+            ("{target a old:a 0.95}", "≥ 0.95 | 0.500 | **not reached**"),
+            ("{limit a old:a 0.5}", "≤ 0.5 | 0.500 | reached"),
+            ("{limit old:a a 1.1}", "≤ 1.1 | 2.000 | **not reached**"),
             ("{fact version}", "1.2.3"),
         ] {
             assert_eq!(values().fill(template).unwrap(), want);

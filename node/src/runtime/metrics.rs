@@ -206,7 +206,7 @@ impl MemberMetrics {
     }
 
     fn register_state(&self, registry: &mut Registry) {
-        // The names with "document" are the former ones, and go with the next release.
+        // Versions before 0.2 used the names with "document". Released metrics are never removed.
         for name in ["shoal_state_records", "shoal_document_records"] {
             registry.register(
                 name,

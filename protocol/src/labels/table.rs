@@ -69,7 +69,7 @@ pub const DATA_OF: Label = internal(
 pub const DISCOVERY: Label = service(
     "shoal.discovery",
     Choice(&["compose", "swarm"]),
-    "whether its [names behave as with Compose](stacks.md#how-services-find-each-other)",
+    "whether its [names behave as with Compose](stacks.md#service-discovery)",
 );
 
 /// See [`crate::spec::guard`].
@@ -173,7 +173,7 @@ pub const ON: Label = service(
 pub const REBALANCE: Label = service(
     "shoal.rebalance",
     Choice(&["auto", "off"]),
-    "whether its replicas are [spread again](operations.md#spread-replicas-again) without a command",
+    "whether its replicas are [spread again](operations.md#rebalance-replicas) without a command",
 )
 .needing(feature("rebalancing", Level::REBALANCING));
 
@@ -290,7 +290,7 @@ pub const ALL: &[Label] = &[
         "shoal.front-door",
         Place::Node,
         Choice(&["true", "false"]),
-        "whether it [serves routes](https.md#choose-the-front-doors)",
+        "whether it [serves routes](https.md#choose-the-ingress-nodes)",
     ),
     row(
         "shoal.public-address",

@@ -18,6 +18,10 @@ use crate::routes::{Backend, Route};
 /// is used once a near one has ten connections more.
 const DELAY_PER_CONNECTION: Duration = Duration::from_millis(10);
 
+/// A backend is overdue while a connection has waited this long for its first byte. Then it may be hung or queueing, so
+/// its distance is no advantage.
+const FIRST_BYTE_OVERDUE: Duration = Duration::from_millis(250);
+
 /// The load and the failures of one port's backends.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Balancer {
@@ -25,10 +29,12 @@ pub struct Balancer {
 }
 
 /// The load and the failures of one backend.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct BackendState {
     /// Connections that are open or being opened.
     open: u32,
+    /// The number of connections that wait for their first byte, by the time at which they began to.
+    waiting: BTreeMap<Time, u32>,
     /// Number of ejections since the last successful connection.
     ejections: u32,
     /// End of the present ejection.
@@ -53,13 +59,12 @@ impl Balancer {
             .filter(|(task, _)| !tried.contains(task))
             .collect();
         let describe = |&(&task, backend): &(&TaskId, &Backend)| {
-            let load = self.open(task);
             Some(Candidate {
                 tier: self.tier(task, backend, now),
-                load,
+                load: self.open(task),
                 is_local: backend.node == here,
                 distance: distances.get(&backend.node).copied().unwrap_or_default(),
-                latency: Some(DELAY_PER_CONNECTION.saturating_mul(load.saturating_add(1))),
+                latency: self.latency(task, now),
             })
         };
         shoal_balancer::choose(&untried, describe, rng).map(|(task, _)| **task)
@@ -75,6 +80,25 @@ impl Balancer {
     pub fn closed(&mut self, task: TaskId) {
         if let Some(state) = self.backends.get_mut(&task) {
             state.open = state.open.saturating_sub(1);
+        }
+    }
+
+    /// Records that an open connection waits for its first byte from `task`.
+    pub fn start_waiting(&mut self, task: TaskId, now: Time) {
+        if let Some(state) = self.backends.get_mut(&task) {
+            *state.waiting.entry(now).or_default() += 1;
+        }
+    }
+
+    /// Ends a wait that began at `since`, because the byte has arrived or the connection has ended.
+    pub fn stop_waiting(&mut self, task: TaskId, since: Time) {
+        let Some(state) = self.backends.get_mut(&task) else {
+            return;
+        };
+        if let Some(count) = state.waiting.remove(&since)
+            && count > 1
+        {
+            state.waiting.insert(since, count - 1);
         }
     }
 
@@ -116,6 +140,17 @@ impl Balancer {
             .get(&task)
             .and_then(|state| state.ejected_until);
         until.is_some_and(|until| now < until)
+    }
+
+    /// Returns the assumed latency of a backend, or `None` if it is overdue.
+    fn latency(&self, task: TaskId, now: Time) -> Option<Duration> {
+        if let Some(state) = self.backends.get(&task)
+            && let Some((oldest, _)) = state.waiting.first_key_value()
+            && now.since(*oldest) >= FIRST_BYTE_OVERDUE
+        {
+            return None;
+        }
+        Some(DELAY_PER_CONNECTION.saturating_mul(self.open(task).saturating_add(1)))
     }
 
     fn tier(&self, task: TaskId, backend: &Backend, now: Time) -> Tier {

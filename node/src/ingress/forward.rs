@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use shoal_balancer::HEDGE_DELAY;
 use shoal_control::connections::Full;
 use shoal_control::proxy_protocol;
@@ -20,7 +21,7 @@ use tracing::debug;
 use super::forwarders::LoadGuard;
 use super::metrics::{BackendCounts, PortMetrics};
 use super::permit::{self, Permit};
-use super::port::{Port, SelectedBackend};
+use super::port::{FirstByteWait, Port, SelectedBackend};
 use super::tunnel::{self, Refusal, TunnelError};
 use super::{Shared, TunnelStream, relay};
 use crate::connection_tracker::Connection;
@@ -77,6 +78,8 @@ async fn forward_permitted(
         debug!(port = %port.published, %error, "failed to send the client's address to a task");
         return relay::reset(client);
     }
+
+    let wait = selected.start_waiting((shared.config.clock)());
     let result = match upstream {
         Upstream::Task(task, connection) => {
             let _load = load;
@@ -84,14 +87,14 @@ async fn forward_permitted(
             relay::relay_tcp(
                 client,
                 task,
-                counters(metrics, &touch),
+                counters(metrics, &touch, wait),
                 relay::either(evicted, connection.task_exited()),
             )
             .await
         }
         Upstream::Tunnel(stream, _to_node) => {
             drop(load);
-            relay_on_links(shared, port, client, stream, permit).await
+            relay_on_links(shared, port, client, stream, permit, wait).await
         }
     };
     if let Err(error) = result {
@@ -107,6 +110,7 @@ async fn relay_on_links(
     client: TcpStream,
     stream: Box<dyn TunnelStream>,
     mut permit: Permit,
+    wait: FirstByteWait,
 ) -> io::Result<()> {
     let client = client.into_std()?;
     let port = port.clone();
@@ -117,7 +121,7 @@ async fn relay_on_links(
             client,
             relay::Party::Client,
             stream,
-            counters(&port.metrics, &touch),
+            counters(&port.metrics, &touch, wait),
             evicted,
         )
         .await
@@ -125,15 +129,25 @@ async fn relay_on_links(
     relayed.await.map_err(io::Error::other)?
 }
 
-/// Returns functions that count bytes from the client and to the client, and call `touch` each time.
-fn counters(metrics: &PortMetrics, touch: &impl Fn()) -> (impl Fn(u64), impl Fn(u64)) {
-    let count = |which| {
+/// Returns functions that count bytes from the client and to the client, and call `touch` each time. The first byte to
+/// the client ends `wait`.
+fn counters(
+    metrics: &PortMetrics,
+    touch: &impl Fn(),
+    wait: FirstByteWait,
+) -> (impl Fn(u64), impl Fn(u64)) {
+    let wait = Mutex::new(Some(wait));
+    (
         move |bytes| {
-            metrics.add(which, bytes);
+            metrics.add(|port| &port.bytes_in, bytes);
             touch();
-        }
-    };
-    (count(|port| &port.bytes_in), count(|port| &port.bytes_out))
+        },
+        move |bytes| {
+            drop(wait.lock().take());
+            metrics.add(|port| &port.bytes_out, bytes);
+            touch();
+        },
+    )
 }
 
 /// Sends the PROXY protocol header with the client's address to the task, if the port is set to. It precedes all other

@@ -50,6 +50,13 @@ pub(super) struct SelectedBackend {
     pub(super) counts: Arc<BackendCounts>,
 }
 
+/// A connection's wait for the first byte from its backend, which the balancer counts until this is dropped.
+pub(super) struct FirstByteWait {
+    port: Arc<Port>,
+    task: TaskId,
+    since: Time,
+}
+
 impl Port {
     pub(super) fn new(published: PublishedPort, route: Route, config: &IngressConfig) -> Self {
         let rng = StdRng::seed_from_u64(config.seed ^ u64::from(published.number));
@@ -183,6 +190,24 @@ impl SelectedBackend {
     /// Counts a connection that reached the backend. It counts as open until the returned value is dropped.
     pub(super) fn count_open(&self) -> OpenConnection {
         OpenConnection::new(self.counts.clone())
+    }
+
+    pub(super) fn start_waiting(&self, now: Time) -> FirstByteWait {
+        self.port.state().balancer.start_waiting(self.task, now);
+        FirstByteWait {
+            port: self.port.clone(),
+            task: self.task,
+            since: now,
+        }
+    }
+}
+
+impl Drop for FirstByteWait {
+    fn drop(&mut self) {
+        self.port
+            .state()
+            .balancer
+            .stop_waiting(self.task, self.since);
     }
 }
 

@@ -50,6 +50,30 @@ fn shares(
 }
 
 #[test]
+fn a_near_backend_is_preferred_only_while_it_responds() {
+    let (near, far) = (TaskId(1), TaskId(2));
+    let route = route(&[(1, 1, false), (2, 2, false)]);
+    let distances = BTreeMap::from([(NodeId(2), Duration::from_millis(100))]);
+    let mut rng = StdRng::seed_from_u64(7);
+    let mut choose =
+        |balancer: &Balancer, now| balancer.choose(&route, HERE, &distances, &NONE, &mut rng, now);
+    let late = Time(0) + FIRST_BYTE_OVERDUE;
+
+    let mut balancer = Balancer::default();
+    for _ in 0..2 {
+        balancer.opening(near);
+        balancer.start_waiting(near, Time(0));
+    }
+    assert_eq!(choose(&balancer, Time(0)), Some(near));
+
+    balancer.stop_waiting(near, Time(0));
+    assert_eq!(choose(&balancer, late), Some(far));
+
+    balancer.stop_waiting(near, Time(0));
+    assert_eq!(choose(&balancer, late), Some(near));
+}
+
+#[test]
 fn an_idle_port_prefers_local_and_uses_remote() {
     let shares = shares(
         &Balancer::default(),

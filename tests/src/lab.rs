@@ -14,6 +14,7 @@ use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -291,7 +292,7 @@ impl Lab {
         }
         if lab.config.has_peers() {
             write_new_secret(&lab.secret_file())?;
-            fs::write(lab.settings_file(), lab.peer_settings())?;
+            fs::write(lab.settings_file(), lab.peer_settings()?)?;
         }
         if lab.config.layout.has_namespaces() {
             network::SHOAL.up(lab.config.nodes)?;
@@ -506,9 +507,9 @@ impl Lab {
     }
 
     /// Returns the text of that file: the three lines of the manual, with the first nodes as seeds.
-    fn peer_settings(&self) -> String {
+    fn peer_settings(&self) -> Result<String> {
         if self.config.nodes == 1 {
-            return "init = true\n".to_owned();
+            return Ok("init = true\n".to_owned());
         }
 
         let seeds: Vec<String> = self
@@ -516,11 +517,17 @@ impl Lab {
             .take(SEEDS_MAX)
             .map(|node| node.address().to_string())
             .collect();
-        format!(
-            "join = {seeds:?}\nbootstrap-expect = {}\ncluster-secret-file = {:?}\n",
+
+        // Version 0.4.0, the baseline of benchmarks, accepts the number only in quotes.
+        let mut version = Command::new(self.config.bin_dir.join("shoald"));
+        let is_0_4_0 = version.arg("--version").output()?.stdout == b"shoald 0.4.0\n";
+        let quote = if is_0_4_0 { "\"" } else { "" };
+
+        Ok(format!(
+            "join = {seeds:?}\nbootstrap-expect = {quote}{}{quote}\ncluster-secret-file = {:?}\n",
             seeds.len(),
             self.secret_file()
-        )
+        ))
     }
 
     /// Returns the file with the cluster secret that all peers are given.

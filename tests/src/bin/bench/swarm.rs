@@ -201,9 +201,11 @@ impl Swarm {
     /// Removes the service and waits until its containers are gone. The next service is then spread evenly again.
     fn clear(&self) -> Result<()> {
         wait_until("the service is removed", RECOVER_WAIT, || {
-            self.request(0, "DELETE", &format!("/services/{SERVICE}"), &Value::Null)
-                .map(|_| true)
+            // During an election the request can fail and still take effect, so only the list counts.
+            let _ = self.request(0, "DELETE", &format!("/services/{SERVICE}"), &Value::Null);
+            Ok(self.request(0, "GET", "/services", &Value::Null)? == json!([]))
         })?;
+
         wait_until("its containers are gone", RECOVER_WAIT, || {
             for index in 1..=self.count {
                 let all = call(

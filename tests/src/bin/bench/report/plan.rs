@@ -19,7 +19,7 @@ pub(super) const ENVIRONMENT: [(&str, &str); 4] = [
     ("SHOAL_STANDBY_FS", "ext4,xfs"),
 ];
 
-/// Swarm's failovers are steps of their own, as they take longest and mostly wait. `crowd` comes last, because it
+/// Swarm's failover is a step of its own, as it takes long and mostly waits. `crowd` comes last, because it
 /// leaves the kernel most to clean up.
 pub(super) const PLAN: &[Step] = &[
     Step {
@@ -111,12 +111,6 @@ pub(super) const PLAN: &[Step] = &[
         arguments: "failover-cut --rounds=6",
         baseline: Some("failover-cut --rounds=6"),
         minutes: 2.0,
-    },
-    Step {
-        name: "swarm-cut",
-        arguments: "failover-cut --rounds=0 --swarm=4",
-        baseline: None,
-        minutes: 4.5,
     },
     Step {
         name: "load-kill",

@@ -11,5 +11,4 @@ pub(crate) mod ports;
 pub(crate) mod process;
 mod schedule;
 pub(crate) mod secrets;
-pub(crate) mod security;
 pub(crate) mod service;

@@ -38,6 +38,7 @@ mod ports;
 pub mod rebalance;
 mod requirements;
 pub mod schedule;
+pub mod security;
 pub mod sent_files;
 pub mod standby;
 pub mod templates;

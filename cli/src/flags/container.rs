@@ -8,10 +8,10 @@ use std::str::FromStr;
 
 use shoal_protocol::spec::container::{CAPABILITY_ALL, HOST_GATEWAY, Ulimit};
 use shoal_protocol::spec::mount::clean_path;
+use shoal_protocol::spec::security::SecurityOption;
 use shoal_protocol::spec::{ContainerSpec, DeviceMapping, LogDriver, TaskTemplate};
 
 use super::optional::set;
-use super::security::SecurityOption;
 
 /// The value with which `service update` clears earlier additions or removals. Source: docker/cli,
 /// `opts.ResetCapabilities`.

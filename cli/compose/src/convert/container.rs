@@ -2,9 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use shoal_protocol::spec::container::{
-    AppArmor, AppArmorMode, Dns, Privileges, Seccomp, SeccompMode, SelinuxContext, Ulimit,
-};
+use shoal_protocol::spec::container::{Dns, Privileges, Ulimit};
+use shoal_protocol::spec::security::SecurityOption;
 use shoal_protocol::spec::templates::{self, TaskContext};
 use shoal_protocol::spec::{ContainerSpec, DeviceMapping, Healthcheck, Maybe};
 
@@ -114,40 +113,20 @@ fn variable(name: &str, value: Option<&str>) -> Result<String, Fault> {
     }
 }
 
-/// Converts `security_opt`. Source: moby, `parseSecurityOpt`.
+/// Converts `security_opt`.
 fn privileges(context: &Context<'_>, key: &str, service: &Service) -> Privileges {
     let mut privileges = Privileges {
         credential_spec: service.credential_spec,
         ..Privileges::default()
     };
     for option in &service.security_opt {
-        match option.split_once(['=', ':']).unwrap_or((option, "true")) {
-            ("no-new-privileges", "true" | "True" | "1") => privileges.no_new_privileges = true,
-            ("no-new-privileges", "false" | "False" | "0") => privileges.no_new_privileges = false,
-            ("seccomp", "unconfined") => {
-                privileges.seccomp = Some(Seccomp {
-                    mode: SeccompMode::Unconfined,
-                    ..Seccomp::default()
-                });
-            }
-            ("apparmor", "unconfined") => {
-                privileges.app_armor = Some(AppArmor {
-                    mode: AppArmorMode::Disabled,
-                });
-            }
-            ("label", "disable") => {
-                privileges.selinux_context = Some(SelinuxContext {
-                    disable: true,
-                    ..SelinuxContext::default()
-                });
-            }
-            ("seccomp", "builtin") | ("apparmor", "docker-default") => {}
-            _ => context.warn(
+        match option.parse::<SecurityOption>() {
+            // An explicit default would change the spec, and so restart the tasks of deployed stacks.
+            Ok(parsed) if parsed.is_default_profile() => {}
+            Ok(parsed) => parsed.apply(&mut privileges),
+            Err(error) => context.warn(
                 key,
-                &format!(
-                    "ignoring security_opt {option}: tasks have the default profiles or none; remove it, or use \
-                 seccomp=unconfined, apparmor=unconfined or label=disable"
-                ),
+                &format!("ignoring security_opt {option}: custom profiles are not supported; remove it, or {error}"),
             ),
         }
     }

@@ -6,9 +6,8 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 use shoal_containers::driver::container_manager::Restart;
 use shoal_protocol::json::{self, Unsupported};
-use shoal_protocol::spec::container::{
-    AppArmor, AppArmorMode, Privileges, Seccomp, SeccompMode, Ulimit,
-};
+use shoal_protocol::spec::container::{AppArmorMode, Privileges, SeccompMode, Ulimit};
+use shoal_protocol::spec::security::SecurityOption;
 use shoal_protocol::spec::{DeviceMapping, Limits, LogDriver, Mount};
 
 use crate::ApiError;
@@ -223,34 +222,24 @@ impl HostConfig {
 
     pub(super) fn privileges(&self) -> Result<Privileges, ApiError> {
         let mut privileges = Privileges::default();
-        let implied = ["seccomp=unconfined", "apparmor=unconfined"]
-            .into_iter()
-            .filter(|_| self.privileged);
-        for option in self.security_opt.iter().map(String::as_str).chain(implied) {
-            match option.split_once(['=', ':']).unwrap_or((option, "true")) {
-                ("no-new-privileges", value @ ("true" | "false")) => {
-                    privileges.no_new_privileges = value == "true"
-                }
-                ("seccomp", "unconfined") => {
-                    privileges.seccomp = Some(Seccomp {
-                        mode: SeccompMode::Unconfined,
-                        ..Seccomp::default()
-                    });
-                }
-                ("apparmor", "unconfined") => {
-                    privileges.app_armor = Some(AppArmor {
-                        mode: AppArmorMode::Disabled,
-                    })
-                }
-                ("seccomp", "builtin") | ("apparmor", "docker-default") | ("label", "disable") => {}
-                (kind, _) => {
-                    let what = format!("this --security-opt {kind}");
+        for option in &self.security_opt {
+            match option.parse::<SecurityOption>() {
+                // The embedded driver sets no SELinux labels.
+                Ok(SecurityOption::NoLabel) => {}
+                Ok(parsed) if parsed.is_default_profile() => {}
+                Ok(parsed) => parsed.apply(&mut privileges),
+                Err(error) => {
                     return Err(ApiError::unsupported_with_hint(
-                        &what,
+                        &format!("this --security-opt {}", error.name),
                         "it needs a node with Docker Engine",
                     ));
                 }
             }
+        }
+
+        if self.privileged {
+            SecurityOption::Seccomp(SeccompMode::Unconfined).apply(&mut privileges);
+            SecurityOption::AppArmor(AppArmorMode::Disabled).apply(&mut privileges);
         }
         Ok(privileges)
     }

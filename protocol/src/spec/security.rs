@@ -1,30 +1,49 @@
-//! Values of `--security-opt`, in the words of `docker run`.
+//! Security options, as in `--security-opt`, Compose's `security_opt` and the API's `SecurityOpt`. Source: moby,
+//! `parseSecurityOpt`.
 
 use std::str::FromStr;
 
-use shoal_protocol::spec::container::{
-    AppArmor, AppArmorMode, Privileges, Seccomp, SeccompMode, SelinuxContext,
-};
+use super::container::{AppArmor, AppArmorMode, Privileges, Seccomp, SeccompMode, SelinuxContext};
 
-/// One option of a container's security.
+/// One security option of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SecurityOption {
+pub enum SecurityOption {
+    /// `no-new-privileges[=BOOL]`.
     NoNewPrivileges(bool),
+    /// `seccomp=unconfined` or `seccomp=builtin`.
     Seccomp(SeccompMode),
+    /// `apparmor=unconfined` or `apparmor=docker-default`.
     AppArmor(AppArmorMode),
+    /// `label=disable`.
     NoLabel,
 }
 
+/// The option is malformed, or names a custom profile.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("use no-new-privileges, seccomp=unconfined, apparmor=unconfined or label=disable")]
+pub struct UnsupportedOption {
+    /// The option without its value, which may be a whole seccomp profile.
+    pub name: String,
+}
+
 impl SecurityOption {
+    /// Returns true if the option selects a profile that containers have by default.
+    pub fn is_default_profile(self) -> bool {
+        matches!(
+            self,
+            Self::Seccomp(SeccompMode::Default) | Self::AppArmor(AppArmorMode::Default)
+        )
+    }
+
     /// Sets the option and leaves the others as they are.
-    pub(crate) fn apply(self, privileges: &mut Privileges) {
+    pub fn apply(self, privileges: &mut Privileges) {
         match self {
             Self::NoNewPrivileges(is_on) => privileges.no_new_privileges = is_on,
             Self::Seccomp(mode) => {
                 privileges.seccomp = Some(Seccomp {
                     mode,
                     ..Seccomp::default()
-                })
+                });
             }
             Self::AppArmor(mode) => privileges.app_armor = Some(AppArmor { mode }),
             Self::NoLabel => {
@@ -38,23 +57,26 @@ impl SecurityOption {
 }
 
 impl FromStr for SecurityOption {
-    type Err = String;
+    type Err = UnsupportedOption;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        // Docker takes both signs.
+        // Docker accepts both separators, and the booleans of Go's `strconv.ParseBool`.
         let (name, value) = text.split_once(['=', ':']).unwrap_or((text, ""));
         match (name, value) {
-            ("no-new-privileges", "" | "true") => Ok(Self::NoNewPrivileges(true)),
-            ("no-new-privileges", "false") => Ok(Self::NoNewPrivileges(false)),
+            ("no-new-privileges", "" | "1" | "t" | "T" | "true" | "True" | "TRUE") => {
+                Ok(Self::NoNewPrivileges(true))
+            }
+            ("no-new-privileges", "0" | "f" | "F" | "false" | "False" | "FALSE") => {
+                Ok(Self::NoNewPrivileges(false))
+            }
             ("seccomp", "unconfined") => Ok(Self::Seccomp(SeccompMode::Unconfined)),
             ("seccomp", "builtin" | "default") => Ok(Self::Seccomp(SeccompMode::Default)),
             ("apparmor", "unconfined") => Ok(Self::AppArmor(AppArmorMode::Disabled)),
-            ("apparmor", "default") => Ok(Self::AppArmor(AppArmorMode::Default)),
+            ("apparmor", "docker-default" | "default") => Ok(Self::AppArmor(AppArmorMode::Default)),
             ("label", "disable") => Ok(Self::NoLabel),
-            _ => Err(
-                "use no-new-privileges, seccomp=unconfined, apparmor=unconfined or label=disable"
-                    .to_owned(),
-            ),
+            _ => Err(UnsupportedOption {
+                name: name.to_owned(),
+            }),
         }
     }
 }
@@ -85,6 +107,10 @@ mod tests {
             (
                 &["seccomp=unconfined", "apparmor:unconfined"],
                 json!({"Seccomp": {"Mode": "unconfined"}, "AppArmor": {"Mode": "disabled"}}),
+            ),
+            (
+                &["apparmor=docker-default", "no-new-privileges=1"],
+                json!({"AppArmor": {"Mode": "default"}, "NoNewPrivileges": true}),
             ),
             (
                 &["label=disable"],

@@ -13,6 +13,18 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Level(pub u16);
 
+/// A feature was requested that the cluster does not have at its current level.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{feature} needs shoal {needed} on all nodes: upgrade them, then run 'shoal upgrade finish'"
+)]
+pub struct LevelTooLow {
+    /// The feature as a singular noun phrase, such as `a standby copy`.
+    pub feature: String,
+    /// The level that introduced it.
+    pub needed: Level,
+}
+
 impl Level {
     /// The level of version 0.1, at which a cluster works unless it has a record of another one.
     pub const FIRST: Level = Level(2);
@@ -116,6 +128,17 @@ impl Level {
     /// From this level on, updates can be guarded ([`crate::spec::guard`]), and front doors report their verdicts on new
     /// tasks ([`crate::value::NodeStatus::verdicts`]).
     pub const GUARDED_UPDATES: Level = Level(6);
+
+    /// Refuses `feature` if this level is below `needed`, the level that introduced it.
+    pub fn require(self, needed: Level, feature: &str) -> Result<(), LevelTooLow> {
+        if self >= needed {
+            return Ok(());
+        }
+        Err(LevelTooLow {
+            feature: feature.to_owned(),
+            needed,
+        })
+    }
 
     /// Returns the level of a version such as `0.2.0`; `None` if this version does not know it.
     pub fn from_version(version: &str) -> Option<Level> {

@@ -46,7 +46,7 @@ pub mod write;
 
 pub use self::time::{Now, Time, WallTime};
 pub use id::{ClusterId, NodeId, ObjectId, ServiceId, TaskId};
-pub use level::Level;
+pub use level::{Level, LevelTooLow};
 pub use object::Kind;
 pub use record::{Key, Record, Stamp};
 pub use task::TaskState;

@@ -5,6 +5,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde_json::json;
 use shoal_containers::driver::DriverError;
+use shoal_protocol::LevelTooLow;
 use shoal_protocol::docker_api::KnownError;
 use shoal_protocol::spec::SpecError;
 use shoal_protocol::write::WriteError;
@@ -129,6 +130,12 @@ impl From<SpecError> for ApiError {
     /// Gives the same response as if the holder of the lease had refused the object.
     fn from(error: SpecError) -> Self {
         WriteError::Invalid(error.to_string()).into()
+    }
+}
+
+impl From<LevelTooLow> for ApiError {
+    fn from(error: LevelTooLow) -> Self {
+        Self::invalid(error.to_string())
     }
 }
 

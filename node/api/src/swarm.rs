@@ -3,9 +3,9 @@
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::routing::{get, post};
-use shoal_protocol::{Kind, Level};
+use shoal_protocol::Kind;
 
-use crate::{Api, ApiError};
+use crate::Api;
 
 pub(crate) mod cluster;
 mod lookup;
@@ -45,14 +45,4 @@ pub(super) fn routes() -> Router<Api> {
         .merge(tasks::routes())
         .merge(secrets_configs::routes(Kind::Secret))
         .merge(secrets_configs::routes(Kind::Config))
-}
-
-/// Refuses a feature while the cluster works at a level below the one that has it.
-pub(crate) fn require_level(level: Level, needed: Level, what: &str) -> Result<(), ApiError> {
-    if level >= needed {
-        return Ok(());
-    }
-    Err(ApiError::invalid(format!(
-        "{what} needs shoal {needed} on all nodes: upgrade them, then run 'shoal upgrade finish'"
-    )))
 }

@@ -45,12 +45,10 @@ pub(crate) async fn require_level(
         }) => None,
         upgrade => Level::from_version(&upgrade?.level),
     };
-    if level.is_none_or(|level| level < needed) {
-        return Err(CliError::Failed(format!(
-            "{setting} needs shoal {needed} on all nodes: upgrade them, then run 'shoal upgrade finish'"
-        )));
-    }
-    Ok(())
+    level
+        .unwrap_or(Level::FIRST)
+        .require(needed, setting)
+        .map_err(|error| CliError::Failed(error.to_string()))
 }
 
 /// Prints the versions of the nodes, or finishes the upgrade.

@@ -7,7 +7,6 @@ use shoal_protocol::Level;
 use shoal_protocol::token::Role;
 
 use crate::snapshot::SnapshotQuery;
-use crate::swarm::require_level;
 use crate::{Api, ApiError, ClusterUpdate};
 
 /// `GET /shoal/cluster-secret`. It is empty if the cluster has none.
@@ -25,7 +24,7 @@ pub(super) async fn rotate(State(api): State<Api>) -> Result<Json<Value>, ApiErr
     let Some(cluster) = snapshot.cluster.filter(|_| snapshot.role == Role::Manager) else {
         return Err(ApiError::not_manager());
     };
-    require_level(snapshot.level, Level::PEERS, "a cluster secret")?;
+    snapshot.level.require(Level::PEERS, "a cluster secret")?;
 
     let change = ClusterUpdate {
         tokens: vec![Role::Manager],

@@ -9,7 +9,6 @@ use shoal_protocol::value::Rebalance;
 use shoal_protocol::write::Write;
 
 use crate::render::{self, Extras};
-use crate::swarm::require_level;
 use crate::{Api, ApiError};
 
 /// `POST /shoal/services/{name}/run`: returns the service with the run that was started.
@@ -18,7 +17,7 @@ pub(super) async fn run(
     Path(name): Path<String>,
 ) -> Result<Json<Service>, ApiError> {
     let (snapshot, service) = api.service(&name, false).await?;
-    require_level(snapshot.level, Level::SCHEDULES, "a schedule")?;
+    snapshot.level.require(Level::SCHEDULES, "a schedule")?;
     let written = api.backend.write(Write::RunJob { id: service.id }).await?;
     api.wait_until_service(service.id, |object| object.covers(written.index))
         .await;
@@ -46,7 +45,7 @@ pub(super) async fn rebalance(
     Path(name): Path<String>,
 ) -> Result<Json<RebalanceStatus>, ApiError> {
     let (snapshot, service) = api.service(&name, false).await?;
-    require_level(snapshot.level, Level::REBALANCING, "rebalancing")?;
+    snapshot.level.require(Level::REBALANCING, "rebalancing")?;
     let id = service.id;
     let refusal = api.backend.rebalance_status(id).await?.refusal;
     if !refusal.is_empty() {

@@ -16,7 +16,6 @@ use shoal_protocol::{ClusterId, Level, NodeId, WallTime};
 use zeroize::Zeroizing;
 
 use self::settings::SettingsUpdate;
-use super::require_level;
 use crate::backend::{AddressOptions, ClusterUpdate, InitOptions, JoinOptions};
 use crate::error::ALREADY_IN_CLUSTER;
 use crate::server::caller::Caller;
@@ -225,28 +224,28 @@ pub(crate) async fn update(
         return Err(ApiError::not_manager());
     }
     if spec.dispatcher.is_chosen == Some(true) {
-        require_level(
-            snapshot.level,
-            Level::CHOSEN_HEARTBEAT,
-            "a heartbeat of 5s on every link",
-        )?;
+        snapshot
+            .level
+            .require(Level::CHOSEN_HEARTBEAT, "a heartbeat of 5s on every link")?;
     }
     if !spec.on_node_loss.is_empty() {
-        require_level(
-            snapshot.level,
-            Level::DATA_RULES,
-            "the cluster's rule for lost nodes",
-        )?;
+        snapshot
+            .level
+            .require(Level::DATA_RULES, "the cluster's rule for lost nodes")?;
     }
     if spec.provisional_tasks.is_some() {
-        require_level(snapshot.level, Level::PEERS, "running provisional tasks")?;
+        snapshot
+            .level
+            .require(Level::PEERS, "running provisional tasks")?;
     }
     if spec.alert_webhook.is_some() || spec.alert_heartbeat.is_some() || spec.alert_delay != 0 {
-        require_level(snapshot.level, Level::ALERTS, "sending alerts")?;
+        snapshot.level.require(Level::ALERTS, "sending alerts")?;
     }
     let cluster = snapshot.cluster.ok_or_else(settings_missing)?;
     if spec.http.is_some() {
-        require_level(snapshot.level, Level::HTTP_ROUTES, "a setting of routes")?;
+        snapshot
+            .level
+            .require(Level::HTTP_ROUTES, "a setting of routes")?;
     }
     let requested = settings::apply(&spec, &cluster)?;
     let tokens = [

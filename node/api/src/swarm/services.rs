@@ -12,7 +12,6 @@ use shoal_protocol::write::{CredentialsChange, Write};
 use shoal_protocol::{Level, ServiceId, labels};
 
 use self::stack_session::StackSession;
-use super::require_level;
 use crate::local::registry;
 use crate::render::{self, Extras};
 use crate::server::filters::Filters;
@@ -329,14 +328,14 @@ impl Api {
     ) -> Result<ServiceSpec, ApiError> {
         for feature in labels::new_features(&spec, before) {
             let level = self.backend.snapshot(SnapshotQuery::default()).await?.level;
-            require_level(level, feature.level, feature.name)?;
+            level.require(feature.level, feature.name)?;
         }
         if rebalance::is_changed(&spec, before) {
             rebalance::validate(&spec)?;
         }
         if let Some(setting) = spec.task_template.container_spec.extended_setting() {
             let level = self.backend.snapshot(SnapshotQuery::default()).await?.level;
-            require_level(level, Level::EXTENDED_SETTINGS, setting)?;
+            level.require(Level::EXTENDED_SETTINGS, setting)?;
         }
         self.check_routes(&spec, before).await?;
         self.with_network_ids(spec.checked()?).await

@@ -27,12 +27,10 @@ pub(super) fn of_volume(
     let refuse = |reason: String| {
         WriteError::Precondition(format!("failed to promote volume {volume}: {reason}"))
     };
-    if store.level() < Level::REMEMBERED_DATA {
-        return Err(refuse(format!(
-            "that needs {} on all nodes, and then 'shoal upgrade finish'",
-            Level::REMEMBERED_DATA
-        )));
-    }
+    store
+        .level()
+        .require(Level::REMEMBERED_DATA, "promoting a copy")
+        .map_err(|error| refuse(error.to_string()))?;
     let node = find_holder(store, volume, node)?;
     let hostname = store.hostname_or_id(node);
     if !facts.is_up(node) {

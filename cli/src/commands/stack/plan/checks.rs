@@ -186,11 +186,11 @@ fn check_service(spec: &ServiceSpec, stack: &str, cluster: &Cluster) -> Result<(
     if rebalance::is_changed(spec, cluster.spec(&spec.name)) {
         rebalance::validate(spec).map_err(|error| error.to_string())?;
     }
-    for (setting, needed) in settings {
-        if cluster.level.is_some_and(|level| level < needed) {
-            return Err(format!(
-                "{setting} needs shoal {needed} on all nodes: upgrade them, then run 'shoal upgrade finish'"
-            ));
+    if let Some(level) = cluster.level {
+        for (setting, needed) in settings {
+            level
+                .require(needed, &setting)
+                .map_err(|error| error.to_string())?;
         }
     }
     if let Some(setting) = spec

@@ -6,6 +6,7 @@ use shoal_control::task::ContainerPlan;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::NodeNetwork;
 use shoal_protocol::spec::mount::{Mount, MountKind};
+use shoal_protocol::{Level, LevelTooLow};
 use shoal_protocol::{ServiceId, TaskId};
 
 use super::Container;
@@ -29,9 +30,11 @@ impl EmbeddedDriver {
     pub(super) async fn create_container(&self, new: NewContainer) -> Result<(), DriverError> {
         let hooks = self.standalone.hooks()?;
         if !self.config.overlay.has_router_egress() {
-            let text =
-                "standalone containers need a finished upgrade: run 'shoal upgrade finish' first";
-            return Err(DriverError::Refused(text.to_owned()));
+            let error = LevelTooLow {
+                feature: "a standalone container".to_owned(),
+                needed: Level::NETWORKS,
+            };
+            return Err(DriverError::Refused(error.to_string()));
         }
         let _admission = self.standalone.admit(&new.spec.mounts).await?;
         let _guard = self.standalone.allocation_lock.lock().await;

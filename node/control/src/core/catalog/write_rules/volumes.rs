@@ -100,11 +100,8 @@ fn check_standby(id: ServiceId, spec: &ServiceSpec, store: &Store) -> Result<(),
 }
 
 fn check_level(store: &Store) -> Result<(), WriteError> {
-    if store.level() >= Level::STANDBY {
-        return Ok(());
-    }
-    let level = Level::STANDBY;
-    Err(WriteError::Precondition(format!(
-        "standby copies need {level} on all nodes, and then 'shoal upgrade finish'"
-    )))
+    store
+        .level()
+        .require(Level::STANDBY, "a standby copy")
+        .map_err(|error| WriteError::Precondition(error.to_string()))
 }

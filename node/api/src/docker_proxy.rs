@@ -23,7 +23,7 @@ use hyper_util::rt::TokioIo;
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
 use shoal_control::quota::Limits;
-use shoal_network::fair_semaphore::{FairSemaphore, Permit};
+use shoal_semaphore::{FairSemaphore, Permit};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_util::task::AbortOnDropHandle;

@@ -13,8 +13,8 @@ use std::sync::atomic::AtomicU64;
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use shoal_control::quota::Limits;
-use shoal_network::fair_semaphore::FairSemaphore;
 use shoal_protocol::NodeId;
+use shoal_semaphore::FairSemaphore;
 
 use self::server::caller::QuotaKey;
 

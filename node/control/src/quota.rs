@@ -1,7 +1,7 @@
 //! Quotas for a limited resource: a total, and a share for each source, so that no source can starve the others.
 //!
 //! Callers choose what a source is: a local user, an address, another node, an image registry. They also have to
-//! release what they acquire; shells do that with the permits of a semaphore in `shoal-network`.
+//! release what they acquire; shells do that with the permits of `shoal-semaphore`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -16,10 +16,10 @@ use futures::future::{BoxFuture, Shared, WeakShared};
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use shoal_control::quota::Limits;
-use shoal_network::fair_semaphore::FairSemaphore;
 use shoal_protocol::NodeId;
 use shoal_protocol::image::{Reference, is_digest};
 use shoal_protocol::registry_auth::RegistryAuth;
+use shoal_semaphore::FairSemaphore;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 

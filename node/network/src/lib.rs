@@ -1,7 +1,6 @@
 //! Container networking on Linux: the overlay router and its tunnels, DNS, interfaces and nftables rules. Also a fair
 //! semaphore, which the daemon's servers use to limit each client.
 
-pub mod fair_semaphore;
 pub mod host_check;
 pub mod interfaces;
 pub mod kernel;

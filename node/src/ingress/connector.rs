@@ -8,9 +8,9 @@ use std::thread::{self, ThreadId};
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use shoal_control::quota::Limits;
-use shoal_network::fair_semaphore::FairSemaphore;
 use shoal_protocol::{NodeId, TaskId};
 use shoal_proxy::{Connector, Endpoint, Share, Stream, guarded};
+use shoal_semaphore::FairSemaphore;
 use tokio_util::sync::CancellationToken;
 
 use super::trunk::Trunk;

@@ -20,8 +20,8 @@ use libp2p::{Multiaddr, PeerId};
 use shoal_control::connections::client_key;
 use shoal_control::quota::Limits;
 use shoal_control::token_bucket::TokenBucket;
-use shoal_network::fair_semaphore::{FairSemaphore, Permit};
 use shoal_protocol::Time;
+use shoal_semaphore::{FairSemaphore, Permit};
 
 use super::multiaddr::socket_address;
 

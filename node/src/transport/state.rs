@@ -10,8 +10,8 @@ use shoal_control::core::Trust as ReplicatedTrust;
 use shoal_control::dialer::Relays;
 use shoal_control::links::LinkSample;
 use shoal_identity::{Certificate, CertificateError, Membership, Trust};
-use shoal_network::fair_semaphore::FairSemaphore;
 use shoal_protocol::{Level, NodeId, WallTime};
+use shoal_semaphore::FairSemaphore;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 

@@ -6,8 +6,8 @@ use std::task::{Context, Poll};
 use std::{fmt, io};
 
 use libp2p::swarm::Stream;
-use shoal_network::fair_semaphore::Permit;
 use shoal_protocol::NodeId;
+use shoal_semaphore::Permit;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::compat::FuturesAsyncReadCompatExt;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};

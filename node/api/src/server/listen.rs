@@ -11,8 +11,8 @@ use std::{fs, io};
 use axum::Router;
 use axum::serve::Listener;
 use shoal_control::quota::Limits;
-use shoal_network::fair_semaphore::FairSemaphore;
 use shoal_protocol::endpoint::{Endpoint, TcpEndpoint};
+use shoal_semaphore::FairSemaphore;
 use tokio::net::unix::SocketAddr;
 use tokio::net::{UnixListener, UnixStream};
 

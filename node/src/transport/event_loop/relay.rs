@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use libp2p::StreamProtocol;
 use shoal_control::quota::Limits;
-use shoal_network::fair_semaphore::Permit;
 use shoal_protocol::{Level, NodeId};
+use shoal_semaphore::Permit;
 use tokio::io::{AsyncRead, AsyncWrite, BufReader};
 use tokio::time::timeout;
 

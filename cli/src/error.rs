@@ -30,6 +30,14 @@ pub(crate) enum CliError {
     /// A template of `--format` cannot be parsed or executed. Nothing was printed.
     #[error("template parsing error: {0}")]
     Template(#[from] TemplateError),
+    /// No service has this name. The message is that of Docker's client, which differs between commands.
+    #[error("{message}")]
+    NoSuchService {
+        /// The name that the user gave.
+        name: String,
+        /// The whole error text.
+        message: String,
+    },
     /// The command line is invalid.
     #[error("{0}")]
     Misused(String),
@@ -56,12 +64,21 @@ fn connect_hint(source: &io::Error) -> &'static str {
 }
 
 impl CliError {
+    /// Returns the error for a missing service, with the message `PREFIX: NAME`.
+    pub(crate) fn no_such_service(prefix: &str, name: &str) -> Self {
+        Self::NoSuchService {
+            name: name.to_owned(),
+            message: format!("{prefix}: {name}"),
+        }
+    }
+
     /// Returns the exit status of the process.
     pub(crate) fn exit_status(&self) -> u8 {
         match self {
             Self::Daemon { .. }
             | Self::Unreachable { .. }
             | Self::Template(_)
+            | Self::NoSuchService { .. }
             | Self::Detached
             | Self::Failed(_) => 1,
             Self::Misused(_) => 2,
@@ -76,7 +93,9 @@ impl CliError {
                 status,
                 message: format!("{message}\n{hint}"),
             },
-            Self::Failed(text) => Self::Failed(format!("{text}\n{hint}")),
+            Self::Failed(text) | Self::NoSuchService { message: text, .. } => {
+                Self::Failed(format!("{text}\n{hint}"))
+            }
             Self::Unreachable { .. }
             | Self::Template(_)
             | Self::Misused(_)

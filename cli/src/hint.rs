@@ -1,7 +1,6 @@
 //! Suggestions for misspelled names in errors, and for commands that people type by habit.
 
-use shoal_protocol::docker_api::KnownError;
-use shoal_protocol::docker_api::{Node, Service};
+use shoal_protocol::docker_api::{KnownError, Node, NotFound, Service};
 use strsim::osa_distance;
 
 use crate::client::Client;
@@ -21,8 +20,7 @@ enum Kind {
 ///
 /// Asks the daemon for the existing names. Returns `None` if that fails.
 pub(crate) async fn find(client: &Client, error: &CliError) -> Option<String> {
-    let text = error.to_string();
-    let (kind, name) = missing(&text)?;
+    let (kind, name) = missing(error)?;
     let names: Vec<String> = match kind {
         Kind::Service => {
             let services: Vec<Service> = client.get("/services").await.ok()?;
@@ -84,23 +82,22 @@ pub(crate) fn outside_a_cluster(error: CliError) -> CliError {
     }
 }
 
-/// Extracts the missing object from an error text of the daemon or of a command.
-fn missing(text: &str) -> Option<(Kind, &str)> {
-    if let Some((_, name)) = text
-        .rsplit_once("no such service: ")
-        .or_else(|| text.rsplit_once("no such task or service: "))
-    {
-        return Some((Kind::Service, name));
-    }
-    let text = text.strip_suffix(" not found")?;
-    let behind = |word: &str| {
-        text.rsplit_once(word)
-            .map(|(_, name)| name)
-            .filter(|name| !name.contains(' '))
+/// Returns the object that an error reports as missing.
+fn missing(error: &CliError) -> Option<(Kind, &str)> {
+    let missing = match error {
+        CliError::NoSuchService { name, .. } => return Some((Kind::Service, name)),
+        CliError::Daemon {
+            status: 404,
+            message,
+        } => NotFound::parse(message)?,
+        _ => return None,
     };
-    behind(": service ")
-        .map(|name| (Kind::Service, name))
-        .or_else(|| behind(": node ").map(|name| (Kind::Node, name)))
+
+    match missing.kind {
+        "service" => Some((Kind::Service, missing.name)),
+        "node" => Some((Kind::Node, missing.name)),
+        _ => None,
+    }
 }
 
 /// Returns the most similar name; `None` if no name is similar enough.
@@ -120,28 +117,25 @@ mod tests {
 
     #[test]
     fn the_missing_object_is_read_from_the_error() {
-        for (text, want) in [
+        let daemon = |status, message: &str| CliError::Daemon {
+            status,
+            message: message.to_owned(),
+        };
+        for (error, want) in [
             (
-                "Error response from daemon: service wbe not found",
+                daemon(404, "service wbe not found"),
                 Some((Kind::Service, "wbe")),
             ),
+            (daemon(404, "node n-1 not found"), Some((Kind::Node, "n-1"))),
             (
-                "db: Error response from daemon: service wbe not found",
+                CliError::no_such_service("no such service", "wbe"),
                 Some((Kind::Service, "wbe")),
             ),
-            (
-                "Error response from daemon: node n-1 not found",
-                Some((Kind::Node, "n-1")),
-            ),
-            ("no such service: wbe", Some((Kind::Service, "wbe"))),
-            ("no such task or service: wbe", Some((Kind::Service, "wbe"))),
-            (
-                "Error response from daemon: no suitable node was not found",
-                None,
-            ),
-            ("Error response from daemon: invalid filter 'foo'", None),
+            (daemon(404, "network wbe not found"), None),
+            (daemon(400, "invalid filter 'foo'"), None),
+            (CliError::Failed("no such service: wbe".to_owned()), None),
         ] {
-            assert_eq!(missing(text), want, "{text}");
+            assert_eq!(missing(&error), want, "{error}");
         }
     }
 

@@ -28,7 +28,7 @@ mod usage;
 mod volume;
 
 pub use disk::{DiskSpace, NodeDisk};
-pub use error::KnownError;
+pub use error::{KnownError, NotFound};
 pub use host_paths::{NodePaths, PathStatus};
 pub use links::{LinkPath, NodeLinks, PeerLink};
 pub use network::{Network, NetworkContainer, NetworkPeer, NetworkService, NetworkTask};
@@ -51,7 +51,7 @@ pub use stats::{
     BlockIo, BlockIoStats, ContainerStats, CpuStats, CpuUsage, InterfaceStats, MemoryStats,
     PidsStats, Throttling,
 };
-pub use status_text::{CompletedRollback, TaskBlocker, UpdateMessage};
+pub use status_text::{CompletedRollback, TaskBlocker, Unhealthy, UpdateMessage};
 pub use swarm::{Info, JoinTokens, LocalNodeState, Peer, Swarm, SwarmInfo, TlsInfo};
 pub use task::{
     ContainerStatus, Driver, PortStatus, Task, TaskNetwork, TaskNetworkAttachment, TaskNetworkSpec,

@@ -6,7 +6,7 @@ use axum::response::{IntoResponse, Response};
 use serde_json::json;
 use shoal_containers::driver::DriverError;
 use shoal_protocol::LevelTooLow;
-use shoal_protocol::docker_api::KnownError;
+use shoal_protocol::docker_api::{KnownError, NotFound};
 use shoal_protocol::spec::SpecError;
 use shoal_protocol::write::WriteError;
 
@@ -53,7 +53,7 @@ impl ApiError {
 
     /// Returns the error for an object that does not exist (404).
     pub fn not_found(kind: &str, name: &str) -> Self {
-        Self::new(StatusCode::NOT_FOUND, format!("{kind} {name} not found"))
+        Self::new(StatusCode::NOT_FOUND, NotFound { kind, name }.to_string())
     }
 
     /// Returns the error for an identifier prefix that matches several objects (400).

@@ -37,9 +37,49 @@ impl KnownError {
     }
 }
 
+/// The error for a missing object, such as `service web not found`. Source: SwarmKit, `controlapi`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("{kind} {name} not found")]
+pub struct NotFound<'a> {
+    /// The kind of object, such as `service`.
+    pub kind: &'a str,
+    /// The name or ID that was looked up.
+    pub name: &'a str,
+}
+
+impl<'a> NotFound<'a> {
+    /// Reads the message of a response with status 404.
+    pub fn parse(message: &'a str) -> Option<Self> {
+        let (kind, name) = message.strip_suffix(" not found")?.split_once(' ')?;
+        if name.contains(' ') {
+            return None;
+        }
+        Some(Self { kind, name })
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::KnownError::{self, *};
+    use super::NotFound;
+
+    #[test]
+    fn a_missing_object_is_read_and_written_as_released_daemons_do() {
+        let missing = NotFound {
+            kind: "node",
+            name: "n-1",
+        };
+        assert_eq!(missing.to_string(), "node n-1 not found");
+        assert_eq!(NotFound::parse("node n-1 not found"), Some(missing));
+
+        for other in [
+            "page not found",
+            "volume plugin nfs not found",
+            "invalid filter",
+        ] {
+            assert_eq!(NotFound::parse(other), None, "{other}");
+        }
+    }
 
     #[test]
     fn messages_of_released_daemons_are_recognised() {

@@ -36,6 +36,34 @@ impl fmt::Display for TaskBlocker {
     }
 }
 
+/// The error of a task that was stopped because its health check failed. Source: moby, `ErrContainerUnhealthy`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Unhealthy<'a> {
+    /// The output of the last check; may be empty.
+    pub output: &'a str,
+}
+
+impl<'a> Unhealthy<'a> {
+    const TEXT: &'static str = "dockerexec: unhealthy container";
+
+    /// Reads the error of a task, in which the exit code comes first.
+    pub fn parse(error: &'a str) -> Option<Self> {
+        let (_, rest) = error.split_once(Self::TEXT)?;
+        let output = rest.strip_prefix(": ").unwrap_or(rest);
+        Some(Self { output })
+    }
+}
+
+impl fmt::Display for Unhealthy<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(Self::TEXT)?;
+        if self.output.is_empty() {
+            return Ok(());
+        }
+        write!(f, ": {}", self.output)
+    }
+}
+
 /// The message of an update whose rollback is over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CompletedRollback<'a> {

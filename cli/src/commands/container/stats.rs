@@ -136,7 +136,7 @@ async fn resolve(client: &Client, usages: &Usages, name: &str) -> Result<String,
     if usages.tasks().any(|(_, task)| matches_name(task, &full)) {
         Ok(full)
     } else {
-        Err(CliError::Failed(format!("no such task or service: {name}")))
+        Err(CliError::no_such_service("no such task or service", name))
     }
 }
 

@@ -47,7 +47,7 @@ pub(crate) async fn run(client: &Client, args: InspectArgs) -> Result<(), CliErr
         });
         let (_, service) = answer.await.map_err(|error| {
             if error.is_not_found() {
-                CliError::Failed(format!("Error: no such service: {name}"))
+                CliError::no_such_service("Error: no such service", name)
             } else {
                 error
             }

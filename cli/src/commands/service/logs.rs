@@ -135,10 +135,10 @@ pub(crate) async fn run(client: &Client, args: LogsArgs) -> Result<(), CliError>
         {
             Ok(task) => Source::of_task(&task),
             Err(error) if error.is_not_found() => {
-                return Err(CliError::Failed(format!(
-                    "no such task or service: {}",
-                    args.name
-                )));
+                return Err(CliError::no_such_service(
+                    "no such task or service",
+                    &args.name,
+                ));
             }
             Err(error) => return Err(error),
         },

@@ -27,8 +27,10 @@ pub(crate) async fn run(client: &Client, args: PsArgs) -> Result<(), CliError> {
     for name in &args.services {
         match short_names::service(client, name, Access::Use).await {
             Ok((_, service)) => services.push(service),
-            Err(CliError::Failed(text)) => missing.push(text),
-            Err(error) if error.is_not_found() => missing.push(format!("no such service: {name}")),
+            Err(error @ CliError::Failed(_)) => missing.push(error),
+            Err(error) if error.is_not_found() => {
+                missing.push(CliError::no_such_service("no such service", name))
+            }
             Err(error) => return Err(error),
         }
     }
@@ -40,9 +42,14 @@ pub(crate) async fn run(client: &Client, args: PsArgs) -> Result<(), CliError> {
         tasks::list(client, &args.list, args.no_resolve, &filters).await?;
         route::ls::warn_of_problems(client, &services).await;
     }
-    if missing.is_empty() {
-        Ok(())
-    } else {
-        Err(CliError::Failed(missing.join("\n")))
+
+    // The caller prints the last error, with a suggestion.
+    let last = missing.pop();
+    for error in missing {
+        eprintln!("{error}");
+    }
+    match last {
+        Some(error) => Err(error),
+        None => Ok(()),
     }
 }

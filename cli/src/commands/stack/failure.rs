@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use http_body_util::{BodyExt, Limited};
 use shoal_protocol::TaskState;
-use shoal_protocol::docker_api::{Service, Task, UpdateMessage, frame};
+use shoal_protocol::docker_api::{Service, Task, Unhealthy, UpdateMessage, frame};
 use shoal_protocol::value::UpdateState;
 use tokio::time::timeout;
 
@@ -20,9 +20,6 @@ const LOG_LINES: usize = 15;
 /// Limits for fetching those lines. Beyond them the output is left out.
 const LOG_BYTES_MAX: usize = 1 << 20;
 const LOG_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// The start of the error of a task that its health check has ended, in Docker's words.
-const UNHEALTHY: &str = "dockerexec: unhealthy container";
 
 /// The state of a service after a failed deployment.
 #[derive(Debug, Default)]
@@ -43,8 +40,9 @@ pub(super) fn in_plain_words(
         return None;
     };
 
-    let cause = match cause.split_once(UNHEALTHY) {
-        Some((_, output)) => format!("its health check failed{output}"),
+    let cause = match Unhealthy::parse(cause) {
+        Some(Unhealthy { output: "" }) => "its health check failed".to_owned(),
+        Some(Unhealthy { output }) => format!("its health check failed: {output}"),
         None if cause.is_empty() => "it exited with 0".to_owned(),
         None => cause.trim_start_matches("task: ").to_owned(),
     };

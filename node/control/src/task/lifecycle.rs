@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use shoal_protocol::docker_api::TaskBlocker;
+use shoal_protocol::docker_api::Unhealthy;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::units::human_size;
 use shoal_protocol::value::TaskReport;
@@ -39,9 +40,6 @@ pub const PREPARE_DELAY_MAX: Duration = Duration::from_secs(8);
 /// Upper bound on a stored error text in bytes. Drivers pass on errors of other programs, and the text is sent to every
 /// node.
 pub const ERROR_BYTES_MAX: usize = 512;
-
-/// Error of a task that ended because its container was unhealthy, in Docker's words.
-const UNHEALTHY: &str = "dockerexec: unhealthy container";
 
 /// Exit code of a process that SIGKILL has ended.
 const KILLED_CODE: i32 = 137;
@@ -502,8 +500,7 @@ impl Lifecycle {
             HealthStatus::Unhealthy => {
                 let words: Vec<&str> = output.split_whitespace().collect();
                 let output = ellipsize(&words.join(" "), CHECK_OUTPUT_BYTES_MAX);
-                let colon = if output.is_empty() { "" } else { ": " };
-                self.unhealthy = Some(format!("{UNHEALTHY}{colon}{output}"));
+                self.unhealthy = Some(Unhealthy { output: &output }.to_string());
                 self.status.address = None; // clients are not sent there any more
             }
         }

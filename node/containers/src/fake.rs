@@ -119,28 +119,6 @@ impl FakeDriver {
         }
     }
 
-    /// Makes the next `times` calls of a kind fail.
-    pub fn fail_next(&self, call: FakeCall, times: u32) {
-        *self.lock().faults.entry(call).or_default() += times;
-        if call == FakeCall::Wait {
-            self.interrupted.send_modify(|count| *count += 1);
-        }
-    }
-
-    /// Ends a container as if its process had crashed.
-    pub fn crash(&self, task: TaskId, code: i32) {
-        if let Some(container) = self.lock().containers.get(&task) {
-            container.signal(Signal::Exit(code));
-        }
-    }
-
-    /// Makes the checks of a container succeed or fail from now on, whatever their command does.
-    pub fn set_health(&self, task: TaskId, is_healthy: bool) {
-        if let Some(container) = self.lock().containers.get(&task) {
-            *container.forced_health.lock() = Some(is_healthy);
-        }
-    }
-
     /// Returns the tasks whose containers run.
     pub fn running(&self) -> BTreeSet<TaskId> {
         self.lock()
@@ -188,6 +166,32 @@ impl FakeDriver {
             "stubborn" => Behaviour::IgnoresStop,
             _ if engine.removed.contains(image) => Behaviour::Missing,
             _ => Behaviour::Normal,
+        }
+    }
+}
+
+/// Fault injection, which releases do not have.
+#[cfg(any(test, feature = "testing"))]
+impl FakeDriver {
+    /// Makes the next `times` calls of a kind fail.
+    pub fn fail_next(&self, call: FakeCall, times: u32) {
+        *self.lock().faults.entry(call).or_default() += times;
+        if call == FakeCall::Wait {
+            self.interrupted.send_modify(|count| *count += 1);
+        }
+    }
+
+    /// Ends a container as if its process had crashed.
+    pub fn crash(&self, task: TaskId, code: i32) {
+        if let Some(container) = self.lock().containers.get(&task) {
+            container.signal(Signal::Exit(code));
+        }
+    }
+
+    /// Makes the checks of a container succeed or fail from now on, whatever their command does.
+    pub fn set_health(&self, task: TaskId, is_healthy: bool) {
+        if let Some(container) = self.lock().containers.get(&task) {
+            *container.forced_health.lock() = Some(is_healthy);
         }
     }
 }

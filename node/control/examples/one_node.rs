@@ -5,7 +5,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use shoal_control::core::{Action, Boot, Control, Event, Faults, bootstrap};
+use shoal_control::core::{Action, Boot, Control, Event, bootstrap};
+use shoal_control::faults::Faults;
 use shoal_control::task::{DriverCall, DriverReport, Running};
 use shoal_protocol::spec::Availability;
 use shoal_protocol::token::{Role, RoleGrant};

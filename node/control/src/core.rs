@@ -80,7 +80,7 @@ mod tests;
 mod throttle;
 
 pub use crate::stale_state::lineage_switch::LostChanges;
-pub use boot::{Boot, Faults};
+pub use boot::Boot;
 pub use event::{Action, Event, PersistBatch, RequestId, SpaceNeeded, Trust};
 pub use membership::nodes::Nodes;
 pub use membership::roles::Roles;
@@ -152,7 +152,7 @@ impl Control {
                 boot.me,
                 boot.incarnation,
                 boot.restarted,
-                boot.faults.no_rollback_detection,
+                boot.faults,
                 now.time,
             ),
             strays: StrayLineages::new(boot.me, boot.restarted, replica.store(), now),

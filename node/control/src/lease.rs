@@ -32,6 +32,7 @@ use shoal_protocol::lease::{
 };
 use shoal_protocol::{NodeId, Time};
 
+use crate::faults::{Fault, Faults};
 pub use candidate::Renewals;
 pub use disk_trust::DiskTrust;
 pub use event::{Action, Event};
@@ -72,17 +73,6 @@ const OVERDUE: Duration = Duration::from_millis(1500);
 /// Upper bound on the requests, and on the releases, that a voter reads from one message: every lease twice. It ignores
 /// the rest.
 const ITEMS_MAX: usize = 34;
-
-/// Safety rules that a test can switch off to prove that its checks notice the violation. All rules are on by default.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Faults {
-    /// Forget after a restart what was granted before it.
-    pub forget_grants_on_restart: bool,
-    /// Treat the grants that are on disk at a restart as expired.
-    pub no_restart_wait: bool,
-    /// Let voters acknowledge writes under any epoch.
-    pub no_epoch_fence: bool,
-}
 
 /// All leases and the voters, as one node sees them.
 #[derive(Debug)]
@@ -128,10 +118,10 @@ impl Leases {
         now: Time,
     ) -> Self {
         durable.incarnation += 1;
-        if restarted && faults.forget_grants_on_restart {
+        if restarted && faults.has(Fault::ForgetGrantsOnRestart) {
             durable.grants.clear();
         }
-        let locked = restarted && !faults.no_restart_wait;
+        let locked = restarted && !faults.has(Fault::NoRestartWait);
         let as_slot = |(&lease, &granted): (&LeaseId, &Granted)| {
             (lease, GrantState::restarted(granted, locked, now))
         };
@@ -259,7 +249,7 @@ impl Leases {
     /// The caller has to apply the write in the same step: later holders and the next voters merge what was applied.
     pub fn may_append(&self, voters: SetVersion, lease: LeaseId, epoch: u64) -> bool {
         let granted = self.slots.get(&lease).map_or(0, GrantState::epoch);
-        let is_fenced = granted > epoch && !self.faults.no_epoch_fence;
+        let is_fenced = granted > epoch && !self.faults.has(Fault::NoEpochFence);
         lease.is_valid()
             && voters == self.voters().version
             && self.is_ready()

@@ -17,6 +17,7 @@ pub mod data;
 pub mod dialer;
 pub mod discovery;
 pub mod drain;
+pub mod faults;
 pub mod findings;
 pub mod fitness;
 pub mod flows;

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use shoal_control::core::{Action, Event, Faults, Notice, RequestId};
+use shoal_control::core::{Action, Event, Notice, RequestId};
+use shoal_control::faults::Faults;
 use shoal_control::renewal::Source;
 use shoal_control::task::DriverReport;
 use shoal_control::topology::MESH_LIMIT_DEFAULT;

@@ -17,6 +17,7 @@ pub(super) enum Signal {
     /// Ends the process at once, like SIGKILL.
     Kill,
     /// Makes the process end by itself with this exit code.
+    #[cfg(any(test, feature = "testing"))]
     Exit(i32),
 }
 
@@ -121,6 +122,7 @@ impl Process {
             };
             match signal {
                 None | Some(Signal::Kill) => return Some(137),
+                #[cfg(any(test, feature = "testing"))]
                 Some(Signal::Exit(code)) => return Some(code),
                 Some(Signal::Named(name)) => {
                     // Without a trap nothing happens: signals have no default actions for the first process of a

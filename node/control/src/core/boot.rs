@@ -10,6 +10,7 @@ use shoal_protocol::token::RoleGrant;
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::{ClusterId, NodeId};
 
+use crate::faults::Faults;
 use crate::lease;
 use crate::stale_state::lineage_switch::LostChanges;
 
@@ -45,21 +46,8 @@ pub struct Boot {
     pub serves_host_ports: bool,
     /// The addresses at which members were last reached.
     pub addresses: BTreeMap<NodeId, BTreeSet<SocketAddr>>,
-    /// Seed foreverything random, such as new IDs and choices between equal options.
+    /// Seed for everything random, such as new IDs and choices between equal options.
     pub seed: u64,
-    /// Safety rules to switch off, so that tests can show that their checks notice it. All rules are on by default.
+    /// The safety rules that a test has turned off.
     pub faults: Faults,
-}
-
-/// Safety rules that a simulation can switch off. The daemon never does that.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct Faults {
-    /// Accept writes of replaced lease holders, which have lower epochs.
-    pub no_fencing: bool,
-    /// Disable the detection of disk rollbacks.
-    pub no_rollback_detection: bool,
-    /// Never compare replicated states with other nodes.
-    pub no_repair: bool,
-    /// Safety rules of [`crate::lease`] to switch off.
-    pub leases: lease::Faults,
 }

@@ -53,7 +53,7 @@ impl Leadership {
         let durable = boot.leases.clone().unwrap_or_default();
         Self {
             me: boot.me,
-            leases: Leases::with_faults(boot.me, durable, boot.restarted, boot.faults.leases, now),
+            leases: Leases::with_faults(boot.me, durable, boot.restarted, boot.faults, now),
             terms: Terms::default(),
             voter_timeout: boot.voter_timeout,
             is_leaving: false,

@@ -8,9 +8,10 @@ use shoal_protocol::value::{ClusterObject, NodeStatus};
 use shoal_protocol::write::{WriteError, Written};
 use shoal_protocol::{ClusterId, Key, NodeId, Now, Time, WallTime};
 
-use super::boot::{Boot, Faults};
+use super::boot::Boot;
 use super::event::{Action, Event, PersistBatch, RequestId};
 use super::{Control, bootstrap};
+use crate::faults::Faults;
 
 /// The node whose decisions are tested.
 pub(super) const ME: NodeId = NodeId(1);

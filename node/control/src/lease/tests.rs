@@ -479,10 +479,7 @@ fn violation(faults: Faults) -> Option<String> {
 #[test]
 #[ignore = "searches for minutes"]
 fn without_a_restarted_voters_wait_the_checks_fail() {
-    let found = violation(Faults {
-        no_restart_wait: true,
-        ..Faults::default()
-    });
+    let found = violation(Faults::new(&[Fault::NoRestartWait]));
     assert!(
         found
             .as_ref()
@@ -493,19 +490,13 @@ fn without_a_restarted_voters_wait_the_checks_fail() {
 
 #[test]
 fn without_memory_of_grants_the_checks_fail() {
-    let found = violation(Faults {
-        forget_grants_on_restart: true,
-        ..Faults::default()
-    });
+    let found = violation(Faults::new(&[Fault::ForgetGrantsOnRestart]));
     assert!(found.is_some());
 }
 
 #[test]
 fn without_the_fence_the_checks_fail() {
-    let found = violation(Faults {
-        no_epoch_fence: true,
-        ..Faults::default()
-    });
+    let found = violation(Faults::new(&[Fault::NoEpochFence]));
     assert!(
         found
             .as_ref()

@@ -16,6 +16,7 @@ use shoal_protocol::lease::VoterSet;
 use shoal_protocol::{Key, NodeId, Stamp, Time};
 
 use super::disk_trust::DiskTrust;
+use crate::faults::{Fault, Faults};
 use crate::store::Store;
 
 /// Interval at which a running voter increments its incarnation. An older snapshot is detected even if the node was
@@ -36,8 +37,7 @@ pub(crate) struct RollbackDetector {
     was_overtaken: bool,
     /// The machine of that start.
     clone_host: String,
-    /// Disables the detection: see [`crate::core::Faults`].
-    is_disabled: bool,
+    faults: Faults,
 }
 
 /// The response to a status that a forgotten start of this node wrote.
@@ -54,10 +54,10 @@ impl RollbackDetector {
         me: NodeId,
         incarnation: u64,
         restarted: bool,
-        is_disabled: bool,
+        faults: Faults,
         now: Time,
     ) -> Self {
-        let trust = if restarted && !is_disabled {
+        let trust = if restarted && !faults.has(Fault::NoRollbackDetection) {
             DiskTrust::Unverified
         } else {
             DiskTrust::Trusted
@@ -70,7 +70,7 @@ impl RollbackDetector {
             since: now,
             was_overtaken: false,
             clone_host: String::new(),
-            is_disabled,
+            faults,
         }
     }
 
@@ -118,7 +118,7 @@ impl RollbackDetector {
             .stamp(&Key::NodeStatus(self.me))
             .filter(|stamp| *stamp > written)?;
         self.trust = match self.trust {
-            _ if self.is_disabled => return None,
+            _ if self.faults.has(Fault::NoRollbackDetection) => return None,
             DiskTrust::Cloned => return None,
             // No other node can know what the only voter granted.
             _ if voters.members == [self.me] => DiskTrust::Trusted,

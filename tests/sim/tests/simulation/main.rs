@@ -3,8 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use shoal_control::core::Faults;
-use shoal_control::lease;
+use shoal_control::faults::{Fault, Faults};
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::spec::Availability;
 use shoal_protocol::token::Role;
@@ -416,10 +415,7 @@ fn a_replaced_holders_late_write_starts_nothing() {
 
 #[test]
 fn without_fencing_a_replaced_holders_late_write_starts_a_task() {
-    let faults = Faults {
-        no_fencing: true,
-        ..Faults::default()
-    };
+    let faults = Faults::new(&[Fault::NoFencing]);
     let made: Vec<usize> = LATE
         .map(|seed| containers_after_a_late_write(seed, faults))
         .collect();

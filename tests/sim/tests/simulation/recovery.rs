@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use shoal_control::core::Faults;
+use shoal_control::faults::{Fault, Faults};
 use shoal_protocol::token::Role;
 use shoal_protocol::write::{Write, WriteError};
 use shoal_protocol::{Key, ServiceId, TaskId};
@@ -686,13 +686,7 @@ fn a_manager_with_an_earlier_copy_of_its_disk_is_no_witness() {
 #[test]
 fn without_doubt_in_its_disk_a_manager_helps_to_lose_a_write() {
     let lost = (0..10).filter(|seed| {
-        let mut sim = without_a_witness(
-            *seed,
-            Faults {
-                no_rollback_detection: true,
-                ..Faults::default()
-            },
-        );
+        let mut sim = without_a_witness(*seed, Faults::new(&[Fault::NoRollbackDetection]));
         submit(&mut sim, 1, create(3, 1)).is_ok() && !knows(&sim, 1, 2)
     });
     assert!(lost.count() > 0, "the simulator does not notice it");

@@ -128,10 +128,7 @@ fn finds_violation(faults: Faults, text: &str) -> bool {
 
 #[test]
 fn without_repair_documents_stay_apart() {
-    let faults = Faults {
-        no_repair: true,
-        ..Faults::default()
-    };
+    let faults = Faults::new(&[Fault::NoRepair]);
     assert!(
         finds_violation(faults, "not settled"),
         "lost messages must show"
@@ -141,17 +138,12 @@ fn without_repair_documents_stay_apart() {
 #[test]
 #[ignore = "searches for minutes"]
 fn without_a_restarted_voters_wait_two_nodes_hold_a_lease() {
-    let leases = lease::Faults {
-        forget_grants_on_restart: true,
-        no_restart_wait: true,
-        ..lease::Faults::default()
-    };
     // A voter that doubts its disk waits for others, which hides the fault in most runs.
-    let faults = Faults {
-        leases,
-        no_rollback_detection: true,
-        ..Faults::default()
-    };
+    let faults = Faults::new(&[
+        Fault::ForgetGrantsOnRestart,
+        Fault::NoRestartWait,
+        Fault::NoRollbackDetection,
+    ]);
     assert!(
         finds_violation(faults, "lease"),
         "a forgotten grant must show"

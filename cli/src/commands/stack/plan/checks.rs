@@ -189,7 +189,7 @@ fn check_service(spec: &ServiceSpec, stack: &str, cluster: &Cluster) -> Result<(
     if let Some(level) = cluster.level {
         for (setting, needed) in settings {
             level
-                .require(needed, &setting)
+                .require(needed, setting)
                 .map_err(|error| error.to_string())?;
         }
     }

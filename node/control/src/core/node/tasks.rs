@@ -10,6 +10,7 @@ use shoal_protocol::{Key, NodeId, Now, ObjectId, ServiceId, TaskId, TaskState, T
 
 use super::attachments::{Attached, Attachments};
 use crate::core::boot::Boot;
+use crate::faults::{Fault, Faults};
 use crate::http::declared::routes_of;
 use crate::http::table::routed_ports;
 use crate::overlay::standalone::Standalone;
@@ -38,8 +39,7 @@ pub(crate) struct Tasks {
     fenced: BTreeSet<TaskId>,
     /// The provisional tasks that this daemon has decided on, which need no such word.
     released: BTreeSet<TaskId>,
-    /// Starts tasks even if their records may be out of date: see [`crate::core::Faults`].
-    is_fencing_disabled: bool,
+    faults: Faults,
 }
 
 impl Tasks {
@@ -61,7 +61,7 @@ impl Tasks {
             is_synced: false,
             fenced: BTreeSet::new(),
             released: BTreeSet::new(),
-            is_fencing_disabled: boot.faults.no_fencing,
+            faults: boot.faults,
         }
     }
 
@@ -271,7 +271,7 @@ impl Tasks {
             (None, _) | (_, None) => false,
         };
         // After a reboot, the disk may have old tasks that were replaced or are complete by now.
-        (is_of_earlier_holder || !self.is_synced) && !self.is_fencing_disabled
+        (is_of_earlier_holder || !self.is_synced) && !self.faults.has(Fault::NoFencing)
     }
 }
 

@@ -15,6 +15,7 @@ use crate::core::catalog::disk_full;
 use crate::core::diagnostics::RefusedValues;
 use crate::core::event::{PersistBatch, SpaceNeeded};
 use crate::core::outbox::{AfterPersist, Outbox};
+use crate::faults::{Fault, Faults};
 use crate::stale_state::collected_records;
 use crate::stale_state::lineage_switch::{self, LineageCheck, LineageSwitch};
 use crate::stale_state::rejected_records::RejectedRecords;
@@ -30,8 +31,7 @@ pub(crate) struct Replica {
     lineage: LineageSwitch,
     rejected: RejectedRecords,
     refused: RefusedValues,
-    /// Accepts records of replaced lease holders: see [`crate::core::Faults`].
-    is_fencing_disabled: bool,
+    faults: Faults,
 }
 
 impl Replica {
@@ -51,7 +51,7 @@ impl Replica {
             lineage: LineageSwitch::new(boot.lost_changes.clone()),
             rejected: RejectedRecords::default(),
             refused: RefusedValues::default(),
-            is_fencing_disabled: boot.faults.no_fencing,
+            faults: boot.faults,
         }
     }
 
@@ -137,7 +137,7 @@ impl Replica {
 
     /// Returns whether a record was written by a lease holder that was replaced, as far as this node knows.
     pub(crate) fn is_fenced(&self, record: &Record) -> bool {
-        if self.is_fencing_disabled {
+        if self.faults.has(Fault::NoFencing) {
             return false;
         }
         let Some(lease) = lease_of(&record.key) else {

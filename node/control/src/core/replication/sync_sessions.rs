@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use shoal_protocol::{NodeId, Time};
 
-use crate::core::boot::Faults;
 use crate::core::telemetry::Counts;
+use crate::faults::{Fault, Faults};
 
 /// Time for which two states have to differ before they are compared. Records on their way make them differ for
 /// moments.
@@ -28,8 +28,7 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(1);
 /// The sessions with other nodes.
 #[derive(Debug, Default)]
 pub(crate) struct SyncSessions {
-    /// Compares states only where a decision waits for it: see [`crate::core::Faults`].
-    is_repair_disabled: bool,
+    faults: Faults,
     peers: BTreeMap<NodeId, Peer>,
     next_repair: Time,
     last_session_id: u64,
@@ -62,7 +61,7 @@ struct Session {
 impl SyncSessions {
     pub(crate) fn new(faults: Faults) -> Self {
         Self {
-            is_repair_disabled: faults.no_repair,
+            faults,
             ..Self::default()
         }
     }
@@ -134,7 +133,7 @@ impl SyncSessions {
     /// Requests a session with a manager that has just connected. Both nodes may have missed records of each other
     /// while they were not connected.
     pub(crate) fn manager_connected(&mut self, node: NodeId) {
-        if !self.is_repair_disabled {
+        if !self.faults.has(Fault::NoRepair) {
             self.request(node);
         }
     }
@@ -181,7 +180,7 @@ impl SyncSessions {
                 Vec::new()
             };
         }
-        if due.is_empty() && self.next_repair <= now && !self.is_repair_disabled {
+        if due.is_empty() && self.next_repair <= now && !self.faults.has(Fault::NoRepair) {
             self.next_repair = now + REPAIR_INTERVAL;
             let differing: Vec<NodeId> = eligible
                 .iter()

@@ -9,8 +9,9 @@ use rand::{RngExt, SeedableRng};
 use shoal_protocol::lease::{LeaseId, LeaseMessage, SetVersion, VoterSet};
 use shoal_protocol::{NodeId, Time};
 
+use crate::faults::Faults;
 use crate::lease::rank::preferred_holder;
-use crate::lease::{Action, Durable, Event, Faults, Leases, desired_voters};
+use crate::lease::{Action, Durable, Event, Leases, desired_voters};
 
 /// Simulated milliseconds between two checks of the cluster.
 const STEP_MS: u64 = 5;

@@ -18,6 +18,10 @@ use super::host::Host;
 /// Upper bound on the violations that are kept. One is enough to fail a run.
 const VIOLATIONS_MAX: usize = 16;
 
+/// A node's cached tables are recomputed after one in this many events, as that costs more than most events do. The
+/// number is prime, so that periodic events do not always select the same node.
+const AUDIT_EVERY: u64 = 31;
+
 /// The leases and containers seen so far.
 #[derive(Debug, Default)]
 pub struct History {
@@ -34,6 +38,8 @@ pub struct History {
     provisional: BTreeSet<TaskId>,
     /// The nodes on which a check has ever failed.
     pub(super) unfit: BTreeSet<NodeId>,
+    /// Number of events that were observed.
+    events: u64,
     violations: Vec<String>,
 }
 
@@ -49,6 +55,16 @@ impl History {
                 "decisions do not settle at {now:?}; replay: SHOAL_SEED={seed}"
             ));
         }
+
+        self.events += 1;
+        if self.events.is_multiple_of(AUDIT_EVERY)
+            && let Some(table) = hosts[at].control().and_then(Control::find_outdated_table)
+        {
+            self.violation(format!(
+                "node {at} has outdated {table} at {now:?}; replay: SHOAL_SEED={seed}"
+            ));
+        }
+
         // A daemon begins to use a lease only with an event of its own.
         if LeaseId::all().all(|lease| hosts[at].uses(lease, moment).is_none()) {
             self.holders.remove(&at);

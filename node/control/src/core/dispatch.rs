@@ -2,6 +2,7 @@
 //!
 //! Only `core.rs` and these modules use the fields of `Control`. They fix the order in which the parts run.
 
+mod audit;
 mod changes;
 pub(super) mod fence;
 mod messages;

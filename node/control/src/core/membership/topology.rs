@@ -95,38 +95,10 @@ impl TopologyTracker {
         if !std::mem::take(&mut self.are_members_stale) {
             return false;
         }
-        let roles = Roles::new(store, nodes, voters);
-        let level = store.level();
-        let is_manager = |node| {
-            let is_named = store
-                .node_spec(node)
-                .is_some_and(|spec| spec.role == Role::Manager);
-            is_named || roles.is_voter(node) || node == nodes.me() && roles.is_manager(node)
-        };
-        let reads = |node| {
-            store
-                .node_status(node)
-                .and_then(|status| Level::from_version(&status.version))
-                .unwrap_or(level)
-        };
-        let is_older = |node| level < Level::STAR && reads(node) < Level::STAR;
-        let members: BTreeSet<NodeId> = store.listed().chain([nodes.me()]).collect();
-        let has_many_managers = level >= Level::PEERS
-            && members.iter().filter(|node| is_manager(**node)).count() > VOTERS_MAX;
-        let is_hub = |node| {
-            if has_many_managers {
-                roles.is_voter(node)
-            } else {
-                is_manager(node)
-            }
-        };
 
-        let mut topology = Topology::new(members, self.mesh_limit, is_hub, is_older);
-        self.hubs.clone_from(topology.hubs());
-        if self.is_falling_back && topology.size() <= FALLBACK_MESH_MAX && store.covers_lost_nodes()
-        {
-            topology = topology.members().collect();
-        }
+        let planned = self.plan(store, nodes, voters);
+        self.hubs.clone_from(planned.hubs());
+        let topology = self.with_fallback(planned, store);
         if topology != *nodes.topology() {
             self.are_links_stale = true;
             nodes.handle_view_event(view::Event::Members(topology), now);
@@ -152,4 +124,69 @@ impl TopologyTracker {
             outbox.push(Action::Trust(trust));
         }
     }
+
+    /// Returns the name of a table that differs from a fresh computation although it is not marked as stale.
+    pub(crate) fn find_outdated(
+        &self,
+        store: &Store,
+        nodes: &Nodes,
+        voters: &VoterSet,
+    ) -> Option<&'static str> {
+        if !self.are_members_stale
+            && *nodes.topology() != self.with_fallback(self.plan(store, nodes, voters), store)
+        {
+            return Some("topology");
+        }
+        if !self.are_links_stale && self.trust != Roles::new(store, nodes, voters).trust() {
+            return Some("admitted nodes");
+        }
+        None
+    }
+
+    /// Returns the mesh or star that the replicated state asks for.
+    fn plan(&self, store: &Store, nodes: &Nodes, voters: &VoterSet) -> Topology {
+        let roles = Roles::new(store, nodes, voters);
+        let members: BTreeSet<NodeId> = store.listed().chain([nodes.me()]).collect();
+
+        let mut hubs = BTreeSet::new();
+        for &node in &members {
+            let is_named = store
+                .node_spec(node)
+                .is_some_and(|spec| spec.role == Role::Manager);
+            if is_named || roles.is_voter(node) || node == nodes.me() && roles.is_manager(node) {
+                hubs.insert(node);
+            }
+        }
+        // Among peers every node is a manager, and a star needs few hubs.
+        if store.level() >= Level::PEERS && hubs.len() > VOTERS_MAX {
+            hubs.retain(|node| roles.is_voter(*node));
+        }
+
+        Topology::new(
+            members,
+            self.mesh_limit,
+            |node| hubs.contains(&node),
+            |node| predates_star(node, store),
+        )
+    }
+
+    /// Replaces a star whose hubs are lost by a mesh, if the cluster is small enough.
+    fn with_fallback(&self, topology: Topology, store: &Store) -> Topology {
+        if self.is_falling_back && topology.size() <= FALLBACK_MESH_MAX && store.covers_lost_nodes()
+        {
+            return topology.members().collect();
+        }
+        topology
+    }
+}
+
+/// Returns whether a node runs a version that needs a link to every other node.
+fn predates_star(node: NodeId, store: &Store) -> bool {
+    if store.level() >= Level::STAR {
+        return false;
+    }
+    store
+        .node_status(node)
+        .and_then(|status| Level::from_version(&status.version))
+        .is_none_or(|level| level < Level::STAR)
 }

@@ -179,6 +179,34 @@ impl Tasks {
         attached
     }
 
+    /// Returns the name of a table that differs from a fresh computation although it is not marked as stale.
+    pub(crate) fn find_outdated(&self, store: &Store) -> Option<&'static str> {
+        if self.is_stale {
+            return None;
+        }
+
+        let mut fenced = BTreeSet::new();
+        let mut with_template = BTreeSet::new();
+        for (service, slot, task) in store.slots_on(self.me) {
+            let has_template =
+                self.templates.contains_key(&task.id) || store.template(service, task).is_some();
+            if has_template {
+                with_template.insert(task.id);
+            }
+            if !has_template || self.is_fenced(store, service, slot, task.id) {
+                fenced.insert(task.id);
+            }
+        }
+
+        if !self.templates.keys().eq(&with_template) {
+            return Some("assigned tasks");
+        }
+        if self.fenced != fenced {
+            return Some("fenced tasks");
+        }
+        None
+    }
+
     /// Republishes all task reports, because the earlier ones lost against those of a forgotten start, or lack the
     /// fields of a new level.
     pub(crate) fn report_again(&mut self) {

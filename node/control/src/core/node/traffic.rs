@@ -89,9 +89,9 @@ impl Traffic {
         if !self.is_overlay_stale || self.waits_for_reports(store, nodes, tasks, now) {
             return None;
         }
+
         self.is_overlay_stale = false;
-        let mut plan = tasks.plan_networks(store, |node| nodes.reachability(node));
-        plan.paths = PathPlan::new(store, self.me, &plan, nodes.topology().is_star());
+        let plan = self.overlay_plan(store, nodes, tasks);
         if self.overlay.as_ref() == Some(&plan) {
             return None;
         }
@@ -138,8 +138,7 @@ impl Traffic {
             return None;
         }
 
-        let isolation = Isolation::find(store, nodes.hears_majority(), |node| nodes.health(node));
-        let table = http_table(store, self.me, isolation, |node| nodes.reachability(node));
+        let table = self.http_table(store, nodes);
         if self.http.as_deref() == Some(&table) {
             return None;
         }
@@ -147,6 +146,41 @@ impl Traffic {
         let table = Arc::new(table);
         self.http = Some(Arc::clone(&table));
         Some(Action::HttpRoutes(table))
+    }
+
+    /// Returns the name of a table that differs from a fresh computation although it is not marked as stale.
+    pub(crate) fn find_outdated(
+        &self,
+        store: &Store,
+        nodes: &Nodes,
+        tasks: &Tasks,
+    ) -> Option<&'static str> {
+        if !self.are_routes_stale {
+            if self.ingress != routes::route_table(store, |node| nodes.reachability(node)) {
+                return Some("ingress routes");
+            }
+            if self.host != self.host_routes(store) {
+                return Some("host ports");
+            }
+        }
+        if !self.is_http_stale && self.http.as_deref() != Some(&self.http_table(store, nodes)) {
+            return Some("HTTP routes");
+        }
+        if !self.is_overlay_stale && self.overlay != Some(self.overlay_plan(store, nodes, tasks)) {
+            return Some("overlay networks");
+        }
+        None
+    }
+
+    fn overlay_plan(&self, store: &Store, nodes: &Nodes, tasks: &Tasks) -> overlay::Plan {
+        let mut plan = tasks.plan_networks(store, |node| nodes.reachability(node));
+        plan.paths = PathPlan::new(store, self.me, &plan, nodes.topology().is_star());
+        plan
+    }
+
+    fn http_table(&self, store: &Store, nodes: &Nodes) -> HttpTable {
+        let isolation = Isolation::find(store, nodes.hears_majority(), |node| nodes.health(node));
+        http_table(store, self.me, isolation, |node| nodes.reachability(node))
     }
 
     /// Returns the ports that tasks publish on this node only, if shoal forwards them instead of the engine.

@@ -513,7 +513,26 @@ impl Operator {
         }
         self.end_faults();
         (0..MACHINES).for_each(|peer| self.sim.reset(index, peer));
-        self.pass(45);
-        self.model.stray_until_now(&self.sim);
+
+        // The machine acts on its own decisions until it rejoins the majority. No task that it starts later is excused.
+        for _ in 0..45 {
+            if self.has_one_lineage() {
+                self.model.end_stray(&self.sim);
+            }
+            self.pass(1);
+        }
+        self.model.end_stray(&self.sim);
+        self.model.stray_tasks.clear();
+    }
+
+    fn has_one_lineage(&self) -> bool {
+        let controls = self
+            .members()
+            .filter_map(|index| self.sim.hosts[index].control());
+        let mut lineages: Vec<u64> = controls
+            .map(|control| control.store().lineage_id())
+            .collect();
+        lineages.dedup();
+        lineages.len() == 1
     }
 }

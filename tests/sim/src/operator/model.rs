@@ -23,6 +23,8 @@ pub(super) struct Model {
     pub(super) violations: Vec<(&'static str, String)>,
     /// The machine that is on the wrong side of a recovery.
     pub(super) stray: Option<usize>,
+    /// The tasks that it started there, until the majority has had time to stop them.
+    pub(super) stray_tasks: BTreeSet<TaskId>,
     /// True once a user has asked for promotions without an operator.
     pub(super) allows_failover: bool,
     /// The identities of the copies that were promoted so far.
@@ -145,12 +147,17 @@ impl Model {
         self.calm_ticks = 0;
     }
 
-    /// Excuses the tasks that the stray machine has started, and checks it again from now on.
-    pub(super) fn stray_until_now(&mut self, sim: &Sim) {
+    /// Checks the stray machine again from now on, except for the tasks that it has already started.
+    pub(super) fn end_stray(&mut self, sim: &Sim) {
         if let Some(stray) = self.stray.take() {
-            self.judged
-                .extend(sim.hosts[stray].plans().map(|plan| plan.task));
+            self.stray_tasks = sim.hosts[stray].plans().map(|plan| plan.task).collect();
+            self.judged.extend(&self.stray_tasks);
         }
+    }
+
+    /// Returns true if a task was started on the wrong side of a recovery, which the manual warns of.
+    fn is_stray(&self, writer: &Writer) -> bool {
+        self.stray == Some(writer.host) || self.stray_tasks.contains(&writer.task)
     }
 
     /// Returns true if a user has said that the service may go on with this volume.
@@ -222,7 +229,7 @@ impl Model {
         let is_superseded = self.failovers.iter().any(|next| {
             own.is_some_and(|own| own.id == next.id && own.generation < next.generation)
         });
-        if is_superseded && self.stray != Some(writer.host) {
+        if is_superseded && !self.is_stray(writer) {
             self.violate(
                 "unfenced",
                 format!(
@@ -236,7 +243,7 @@ impl Model {
     fn write(&mut self, sim: &mut Sim, writer: &Writer) {
         let volumes = &mut sim.hosts[writer.host].storage.volumes;
         let volume = volumes.get_mut(VOLUME).expect("a volume in use stays");
-        let is_new = self.judged.insert(writer.task) && self.stray != Some(writer.host);
+        let is_new = self.judged.insert(writer.task) && !self.is_stray(writer);
         let row = self.next_row();
         if is_new {
             let Writer { host, .. } = writer;
@@ -246,7 +253,7 @@ impl Model {
         if self.is_agreed(volume) && (is_new || self.has_head(volume)) {
             self.accept(volume);
             self.head = self.head.and(Some(row));
-        } else if self.has_head(volume) && self.stray != Some(writer.host) {
+        } else if self.has_head(volume) && !self.is_stray(writer) {
             self.head = Some(row);
         } else if is_new && self.head.is_some() {
             let (host, head, last) = (writer.host, self.head, volume.rows.last());

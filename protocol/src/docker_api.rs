@@ -1,7 +1,7 @@
 //! Response bodies of Docker's API: one type for each object, written by the daemon and read by clients.
 //!
-//! The parts that users write are in [`crate::spec`] and [`crate::object`]. Points in time are texts in RFC 3339
-//! format. Source: Docker Engine API v1.50, field by field as Docker Engine 20.10 answers.
+//! The parts that users write are in [`crate::spec`] and [`crate::object`]. Timestamps are strings in RFC 3339
+//! format. Source: Docker Engine API v1.50, field by field as Docker Engine 20.10 returns them.
 
 use std::collections::BTreeMap;
 
@@ -68,7 +68,7 @@ pub use volume::{
 /// it promises one. Without that frame, a client cannot tell truncated output from complete output.
 pub const MARK_END: &str = "x-shoal-mark-end";
 
-/// The version of an object, which an update has to name in `?version=`.
+/// The version of an object, which an update must pass in `?version=`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct Version {
@@ -76,7 +76,7 @@ pub struct Version {
     pub index: u64,
 }
 
-/// The answer to the creation of a service, secret or config.
+/// The response to the creation of a service, secret or config.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct Created {
@@ -88,7 +88,7 @@ pub struct Created {
     pub warnings: Vec<String>,
 }
 
-/// The answer to the creation of a network.
+/// The response to the creation of a network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct NetworkCreated {
@@ -98,7 +98,7 @@ pub struct NetworkCreated {
     pub warning: String,
 }
 
-/// The answer to the update of a service.
+/// The response to the update of a service.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct Updated {

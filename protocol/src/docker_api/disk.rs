@@ -8,7 +8,7 @@ use crate::units::human_size;
 const LOW_PERCENT: u64 = 5;
 const LOW_BYTES: u64 = 5_000_000_000;
 
-/// The disk of one node: a part of the answer to `GET /shoal/disks`.
+/// The disk of one node: a part of the response to `GET /shoal/disks`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct NodeDisk {
@@ -17,7 +17,7 @@ pub struct NodeDisk {
     pub id: String,
     /// Host name of the node.
     pub hostname: String,
-    /// `None` if the node did not tell.
+    /// `None` if the node did not report it.
     pub disk: Option<DiskSpace>,
 }
 
@@ -35,13 +35,15 @@ impl DiskSpace {
     /// Returns a warning if the disk is nearly full. `owner` is "this node", or "node" with a name.
     pub fn warning(self, owner: &str) -> Option<String> {
         let low = LOW_BYTES.min(self.total_bytes / 100 * LOW_PERCENT);
-        (self.free_bytes < low).then(|| {
-            format!(
-                "the disk of {owner} is nearly full: {} of {} are free; make room there, or move a volume away",
-                human_size(self.free_bytes),
-                human_size(self.total_bytes)
-            )
-        })
+        if self.free_bytes >= low {
+            return None;
+        }
+
+        Some(format!(
+            "the disk of {owner} is nearly full: {} of {} are free; make room there, or move a volume away",
+            human_size(self.free_bytes),
+            human_size(self.total_bytes)
+        ))
     }
 }
 

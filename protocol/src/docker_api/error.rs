@@ -15,7 +15,7 @@ pub enum KnownError {
     /// An update would change more of a secret or config than its labels. Source: SwarmKit, `UpdateSecret`.
     #[error("only updates to Labels are allowed")]
     ImmutableData,
-    /// An update names another version than the object has.
+    /// The version in an update differs from the object's current version.
     #[error("update out of sequence")]
     OutOfSequence,
     /// A backup failed to decrypt.

@@ -3,17 +3,17 @@
 
 /// Length of a header: one byte for the stream, three zeros, and the payload's length in big-endian order.
 pub const HEADER_BYTES: usize = 8;
-/// Upper bound on the payload of one frame. A larger length is taken for a different format.
+/// Upper bound on the payload of one frame. A larger length means that the stream has a different format.
 const PAYLOAD_BYTES_MAX: usize = 4 << 20;
 
 /// The stream that a frame belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stream {
-    /// The program's standard output.
+    /// The standard output of the process.
     Stdout = 1,
-    /// The program's standard error.
+    /// The standard error of the process.
     Stderr = 2,
-    /// An error of the daemon, which says why output is missing. Clients stop at it.
+    /// An error of the daemon that explains why output is missing. Clients stop reading at it.
     SystemError = 3,
 }
 
@@ -25,13 +25,11 @@ pub struct Malformed;
 /// Returns one frame whose payload is the concatenation of `parts`.
 pub fn encode(stream: Stream, parts: &[&[u8]]) -> Vec<u8> {
     let length: usize = parts.iter().map(|part| part.len()).sum();
+    let length_field = u32::try_from(length).expect("a line of output is far below 4 GiB");
+
     let mut frame = Vec::with_capacity(HEADER_BYTES + length);
     frame.extend([stream as u8, 0, 0, 0]);
-    frame.extend(
-        u32::try_from(length)
-            .expect("a line of output is far below 4 GiB")
-            .to_be_bytes(),
-    );
+    frame.extend(length_field.to_be_bytes());
     for part in parts {
         frame.extend_from_slice(part);
     }
@@ -43,6 +41,7 @@ pub fn decode(buffer: &[u8]) -> Result<Option<(Stream, &[u8])>, Malformed> {
     let Some((header, rest)) = buffer.split_first_chunk::<HEADER_BYTES>() else {
         return Ok(None);
     };
+
     let [stream, _, _, _, length @ ..] = *header;
     let stream = match stream {
         0 | 1 => Stream::Stdout,
@@ -50,6 +49,7 @@ pub fn decode(buffer: &[u8]) -> Result<Option<(Stream, &[u8])>, Malformed> {
         3 => Stream::SystemError,
         _ => return Err(Malformed),
     };
+
     let length = u32::from_be_bytes(length) as usize;
     if length > PAYLOAD_BYTES_MAX {
         return Err(Malformed);

@@ -11,7 +11,7 @@ pub struct NodePaths {
     /// Identifier of the node.
     #[serde(rename = "ID")]
     pub id: String,
-    /// The reason why the node did not answer; empty if it did.
+    /// The reason why the node did not respond; empty if it did.
     pub error: String,
     /// The status of each path.
     pub paths: BTreeMap<String, PathStatus>,

@@ -1,4 +1,4 @@
-//! The links between nodes: the answer to `GET /shoal/links`, and what nodes report to each other.
+//! The links between nodes: the response to `GET /shoal/links`, and what nodes report to each other.
 
 use std::net::SocketAddr;
 
@@ -15,7 +15,7 @@ pub struct NodeLinks {
     pub id: NodeId,
     /// Host name of the node.
     pub hostname: String,
-    /// The reason why the node did not answer; empty if it did.
+    /// The reason why the node did not respond; empty if it did.
     pub error: String,
     /// The links that the node has or should have.
     pub links: Vec<PeerLink>,
@@ -30,16 +30,16 @@ pub struct PeerLink {
     pub id: NodeId,
     /// How that node is reached.
     pub path: LinkPath,
-    /// The node in between; `None` unless the link is relayed.
+    /// The relay node; `None` unless the link is relayed.
     pub relay: Option<NodeId>,
     /// The address at which the other node is observed; `None` unless the link is direct.
     pub address: Option<SocketAddr>,
     /// Round-trip time in milliseconds; `None` until it is measured.
     pub round_trip_ms: Option<f64>,
-    /// Share of the TCP segments to that node that were lost in the last minutes, 0 to 1; `None` unless the link is
+    /// Fraction of the TCP segments to that node that were lost in the last minutes, 0 to 1; `None` unless the link is
     /// direct.
     pub loss: Option<f64>,
-    /// Size of the largest IP packet that is known to pass, if larger ones vanish without an ICMP error.
+    /// Size of the largest IP packet that is known to pass, if larger ones are dropped without an ICMP error.
     pub packet_bytes_max: Option<u16>,
     /// The paths of containers' packets, such as `wireguard`; empty without a shared network, and in nodes' reports.
     #[serde(skip_serializing_if = "String::is_empty")]

@@ -39,7 +39,7 @@ pub struct Network {
     pub config_from: ConfigFrom,
     /// True if the network only holds configuration for other networks.
     pub config_only: bool,
-    /// The attached containers on the node that was asked, by identifier; `None` if there are none.
+    /// The attached containers on the responding node, by identifier; `None` if there are none.
     pub containers: Option<BTreeMap<String, NetworkContainer>>,
     /// Options of the driver.
     pub options: BTreeMap<String, String>,

@@ -36,10 +36,8 @@ pub struct Node {
 impl Node {
     /// Returns true if the node runs its containers with Docker Engine.
     pub fn has_engine(&self) -> bool {
-        !self
-            .description
-            .engine
-            .plugins
+        let plugins = &self.description.engine.plugins;
+        !plugins
             .iter()
             .any(|plugin| plugin.name.starts_with(crate::value::EMBEDDED))
     }
@@ -52,7 +50,8 @@ impl Node {
             engine,
             ..
         } = &self.description;
-        constraint.matches(match &constraint.key {
+
+        let actual = match &constraint.key {
             ConstraintKey::Ip => return constraint.matches_ip(self.status.addr.parse().ok()),
             ConstraintKey::NodeId => &self.id,
             ConstraintKey::Hostname => hostname,
@@ -62,7 +61,8 @@ impl Node {
             ConstraintKey::Architecture => &platform.architecture,
             ConstraintKey::NodeLabel(name) => self.spec.labels.get(name).map_or("", String::as_str),
             ConstraintKey::EngineLabel(name) => engine.labels.get(name).map_or("", String::as_str),
-        })
+        };
+        constraint.matches(actual)
     }
 }
 
@@ -70,7 +70,7 @@ impl Node {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct Description {
-    /// Host name, which other nodes may have too.
+    /// Host name, which need not be unique.
     pub hostname: String,
     /// Architecture and operating system.
     pub platform: Platform,
@@ -123,13 +123,13 @@ pub struct NodeStatus {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeState {
-    /// No manager has heard from the node yet.
+    /// No manager has had contact with the node yet.
     #[default]
     #[serde(alias = "")]
     Unknown,
-    /// The node does not answer.
+    /// The node does not respond.
     Down,
-    /// The node answers.
+    /// The node responds.
     Ready,
     /// The node will be down soon. Only Docker's engine uses this state.
     Disconnected,
@@ -152,12 +152,12 @@ pub struct ManagerStatus {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Reachability {
-    /// No manager has heard from this one yet.
+    /// No other manager has had contact with this one yet.
     #[default]
     #[serde(alias = "")]
     Unknown,
-    /// The manager does not answer.
+    /// The manager does not respond.
     Unreachable,
-    /// The manager answers.
+    /// The manager responds.
     Reachable,
 }

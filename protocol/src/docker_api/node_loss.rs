@@ -1,4 +1,4 @@
-//! The forecast of what the loss of a node would do. Docker's API has nothing like it.
+//! A forecast of the effects of losing a node. Docker's API has no counterpart.
 
 use serde::{Deserialize, Serialize};
 
@@ -23,7 +23,7 @@ pub struct NodeLoss {
 pub struct ServiceLoss {
     /// Name of the service.
     pub service: String,
-    /// What would become of its tasks on the node.
+    /// What would happen to its tasks on the node.
     pub outcome: LossOutcome,
     /// What would keep them from starting elsewhere, or what they would lack there.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -35,26 +35,26 @@ pub struct ServiceLoss {
     /// For a service with a standby copy, the seconds of writes that a promotion would lose.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub loses_seconds: Option<u64>,
-    /// The outcome and its cause, for people.
+    /// A human-readable description of the outcome and its cause.
     pub message: String,
     /// What to do about it; empty if nothing is needed.
     pub remedy: String,
 }
 
-/// What would become of the tasks on a lost node.
+/// What would happen to the tasks on a lost node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum LossOutcome {
-    /// The service is global, and goes on with the tasks of the other nodes.
+    /// The service is global, and keeps running on the other nodes.
     Continues,
     /// They start on other nodes.
     #[default]
     Moves,
     /// They start with the standby copy of their volumes.
     Promoted,
-    /// They wait for the node, as it has their data or as the service asks for that.
+    /// They wait for the node, because it holds their data or because the service's policy says so.
     Waits,
-    /// At least one of them starts nowhere.
+    /// At least one of them cannot start on any node.
     StaysDown,
 }
 
@@ -64,7 +64,7 @@ pub enum LossOutcome {
 pub enum LossReason {
     /// The other nodes have no quorum, and may not run the tasks without one.
     Quorum,
-    /// No node has the CPU, memory, ports or addresses, or takes tasks.
+    /// No node has enough CPU, memory, ports or addresses, or accepts tasks.
     Room,
     /// No other node satisfies the constraints.
     Constraint,
@@ -74,7 +74,7 @@ pub enum LossReason {
     BindSource,
     /// No manager is left to decrypt the secrets.
     Secret,
-    /// The data are on the node.
+    /// The data is on the node.
     Data,
     /// The service has `--on-node-loss wait`.
     Policy,

@@ -1,4 +1,4 @@
-//! The questions that a client asks before a deployment, and the daemon's answers. None of them changes anything.
+//! The queries that a client sends before a deployment, and the daemon's responses. All of them are read-only.
 
 use serde::{Deserialize, Serialize};
 
@@ -27,9 +27,9 @@ pub struct PlannedService {
     pub name: String,
     /// Its next spec; `None` removes it.
     pub spec: Option<ServiceSpec>,
-    /// The service of which this is the new name; empty if there is none.
+    /// The former name of the service; empty if it is not being renamed.
     pub renamed_from: String,
-    /// True if the write only stops the service or takes a route from it, for the sake of a later one.
+    /// True if the write only stops the service or removes one of its routes, to prepare for a later write.
     pub is_interim: bool,
 }
 
@@ -39,9 +39,9 @@ pub struct PlannedService {
 pub struct PlanReview {
     /// The writes that the daemon would refuse.
     pub refusals: Vec<Refusal>,
-    /// What the user should know about the others, apart from the two lists below.
+    /// Warnings about the other writes, apart from those in the two lists below.
     pub warnings: Vec<String>,
-    /// A warning for each storage that gets more writers than the one that it had.
+    /// A warning for each storage that had a single writer and gets more.
     pub added_writers: Vec<String>,
     /// The data that services would no longer see.
     pub storage_changes: Vec<StorageChange>,
@@ -57,15 +57,15 @@ pub struct Refusal {
     pub message: String,
 }
 
-/// A path in a container that held data, and would get other storage.
+/// A path in a container that held data, and would be backed by different storage.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct StorageChange {
     /// Name of the service.
     pub service: String,
-    /// What changes, and where the data stay.
+    /// What changes, and where the data stays.
     pub message: String,
-    /// The copy by which the service would keep its data; `None` if no copy does that.
+    /// The copy that would let the service keep its data; `None` if no copy can do that.
     pub copy: Option<DataCopy>,
 }
 
@@ -107,11 +107,11 @@ impl Default for CopySource {
 pub struct NodeRequest {
     /// The services.
     pub services: Vec<ServiceSpec>,
-    /// Identifiers of the nodes from which to choose, in groups of falling preference. Empty to choose none.
+    /// Identifiers of the nodes from which to choose, in groups of decreasing preference. Empty to choose none.
     pub candidates: Vec<Vec<String>>,
 }
 
-/// The scheduler's answer to a [`NodeRequest`].
+/// The scheduler's response to a [`NodeRequest`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct NodeChoice {

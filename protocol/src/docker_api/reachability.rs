@@ -1,4 +1,4 @@
-//! Reachability of tasks through the cluster's networks: the answer to `GET /shoal/networks/check`.
+//! Reachability of tasks through the cluster's networks: the response to `GET /shoal/networks/check`.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,7 +11,7 @@ pub struct NodeReachability {
     pub id: String,
     /// Host name of the node.
     pub hostname: String,
-    /// The reason why the node did not answer; empty if it did.
+    /// The reason why the node did not respond; empty if it did.
     pub error: String,
     /// The tasks that containers on the node find by name.
     pub tasks: Vec<TaskReachability>,
@@ -27,6 +27,6 @@ pub struct TaskReachability {
     pub task: String,
     /// Address of the task in the network.
     pub address: String,
-    /// Time until the task answered, in milliseconds; `None` if it did not.
+    /// Time until the task responded, in milliseconds; `None` if it did not.
     pub milliseconds: Option<f64>,
 }

@@ -33,7 +33,7 @@ pub struct Service {
     /// Number of tasks; only filled for `?status=true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service_status: Option<ServiceStatus>,
-    /// Number and time of the last run; `None` if the service is no job.
+    /// Number and time of the last run; `None` if the service is not a job.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub job_status: Option<JobStatus>,
 }
@@ -88,10 +88,10 @@ pub struct UpdateStatus {
     pub state: UpdateState,
     /// Time when the update began.
     pub started_at: String,
-    /// Time when the update ended; `None` while it goes on.
+    /// Time when the update ended; `None` while it is in progress.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub completed_at: Option<String>,
-    /// Description of the state for people, with the reason for a failure.
+    /// Human-readable description of the state, with the reason for a failure.
     pub message: String,
 }
 
@@ -106,12 +106,13 @@ impl Service {
         self.job_status.as_ref()?.schedule.as_ref()
     }
 
-    /// Returns the number of running and of desired tasks. The second one shrinks as tasks complete for good. Both
+    /// Returns the numbers of running and of desired tasks. The latter decreases as tasks complete permanently. Both
     /// are 0 if tasks were not counted.
     pub fn counts(&self) -> (u64, u64) {
         let Some(status) = self.service_status else {
             return (0, 0);
         };
+
         let desired = match self.spec.mode.kind() {
             ModeKind::ReplicatedJob { completions, .. } => status
                 .desired_tasks
@@ -123,11 +124,11 @@ impl Service {
         (status.running_tasks, desired)
     }
 
-    /// Returns the number of replicas that have done their work and are not started again, as those of a migration;
-    /// `None` if there are none, and for a job.
+    /// Returns the number of replicas that have completed and are not restarted, such as those of a migration.
+    /// Returns `None` if there are none, and for a job.
     pub fn completed_replicas(&self) -> Option<u64> {
-        let status = self.service_status.filter(|_| self.spec.stays_complete())?;
-        Some(status.completed_tasks).filter(|count| *count > 0)
+        let completed = self.service_status?.completed_tasks;
+        (self.spec.stays_complete() && completed > 0).then_some(completed)
     }
 }
 
@@ -188,19 +189,19 @@ pub struct ScheduleStatus {
     pub last_failure: String,
     /// The cause of that failure.
     pub error: String,
-    /// Identifier of the task whose log tells more about that failure; empty if there is none.
+    /// Identifier of the task whose log has details of that failure; empty if there is none.
     pub failed_task: String,
-    /// Number of times that were skipped because a run was in progress.
+    /// Number of runs that were skipped because another was in progress.
     pub skipped: u64,
 }
 
-/// The answer to `GET /shoal/services/{name}/rebalance`.
+/// The response to `GET /shoal/services/{name}/rebalance`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct RebalanceStatus {
     /// True while the service is being rebalanced.
     pub active: bool,
-    /// The move that is in progress while it is, or else the moves that a rebalancing would make.
+    /// The move in progress if `active` is true; otherwise the moves that a rebalancing would make.
     pub moves: Vec<PlannedMove>,
     /// The reason why no rebalancing can begin; empty if one can.
     pub refusal: String,
@@ -216,8 +217,8 @@ pub struct RebalanceStatus {
 pub struct PlannedMove {
     /// Name of the replica, such as `web.2`.
     pub task: String,
-    /// Host name of the node that it leaves.
+    /// Host name of the source node.
     pub from: String,
-    /// Host name of the node that gets it.
+    /// Host name of the destination node.
     pub to: String,
 }

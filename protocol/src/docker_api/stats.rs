@@ -17,9 +17,9 @@ pub struct ContainerStats {
     pub read: String,
     /// Time when `precpu_stats` was read.
     pub preread: String,
-    /// Processor time used so far.
+    /// CPU time used so far.
     pub cpu_stats: CpuStats,
-    /// Processor time at the previous reading; clients compute the load from the difference.
+    /// CPU time at the previous reading; clients compute the load from the difference.
     pub precpu_stats: CpuStats,
     /// Memory in use.
     pub memory_stats: MemoryStats,
@@ -36,29 +36,29 @@ pub struct ContainerStats {
     pub storage_stats: BTreeMap<String, u64>,
 }
 
-/// Processor time of a container and its machine.
+/// CPU time of a container and its machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CpuStats {
-    /// Processor time of the container.
+    /// CPU time of the container.
     pub cpu_usage: CpuUsage,
-    /// Time of all processors of the machine together in nanoseconds, whether busy or idle.
+    /// Total time of all CPUs of the machine in nanoseconds, whether busy or idle.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub system_cpu_usage: Option<u64>,
-    /// Number of processors of the machine.
+    /// Number of CPUs of the machine.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub online_cpus: Option<usize>,
-    /// Effects of the container's processor limit.
+    /// Effects of the container's CPU limit.
     pub throttling_data: Throttling,
 }
 
-/// Processor time of a container, in nanoseconds.
+/// CPU time of a container, in nanoseconds.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CpuUsage {
-    /// Total of all processors.
+    /// Total of all CPUs.
     pub total_usage: u64,
-    /// Time on each processor; `None` with cgroup v2, which does not count it.
+    /// Time on each CPU; `None` with cgroup v2, which does not count it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub percpu_usage: Option<Vec<u64>>,
     /// Time spent in the kernel.
@@ -67,15 +67,15 @@ pub struct CpuUsage {
     pub usage_in_usermode: u64,
 }
 
-/// The effects of a container's processor limit.
+/// The effects of a container's CPU limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Throttling {
     /// Number of periods in which the limit was enforced.
     pub periods: u64,
-    /// Number of these periods in which the container had to wait.
+    /// Number of these periods in which the container was throttled.
     pub throttled_periods: u64,
-    /// Total waiting time in nanoseconds.
+    /// Total time throttled, in nanoseconds.
     pub throttled_time: u64,
 }
 
@@ -105,17 +105,16 @@ impl MemoryStats {
     /// `calculateMemUsageUnixNoCache`.
     pub fn used(&self) -> Option<u64> {
         let usage = self.usage?;
-        let stats = self.stats.as_ref();
-        let cache = stats.and_then(|stats| {
-            stats
-                .get("total_inactive_file")
-                .or_else(|| stats.get("inactive_file"))
-        });
-        Some(
-            cache
-                .and_then(|cache| usage.checked_sub(*cache))
-                .unwrap_or(usage),
-        )
+        let cache = self.inactive_file_cache().unwrap_or(0);
+        Some(usage.checked_sub(cache).unwrap_or(usage))
+    }
+
+    fn inactive_file_cache(&self) -> Option<u64> {
+        let stats = self.stats.as_ref()?;
+        stats
+            .get("total_inactive_file")
+            .or_else(|| stats.get("inactive_file"))
+            .copied()
     }
 }
 
@@ -130,9 +129,13 @@ pub struct BlockIoStats {
 impl BlockIoStats {
     /// Returns the bytes of an operation, `read` or `write`, summed over all disks.
     pub fn bytes(&self, operation: &str) -> Option<u64> {
-        let of_disk = |disk: &&BlockIo| disk.op.eq_ignore_ascii_case(operation);
-        let disks = self.io_service_bytes_recursive.as_ref();
-        disks.map(|disks| disks.iter().filter(of_disk).map(|disk| disk.value).sum())
+        let disks = self.io_service_bytes_recursive.as_ref()?;
+        let bytes = disks
+            .iter()
+            .filter(|disk| disk.op.eq_ignore_ascii_case(operation))
+            .map(|disk| disk.value)
+            .sum();
+        Some(bytes)
     }
 }
 

@@ -1,14 +1,14 @@
 //! The texts in the status of a task or an update that nodes and clients react to.
 //!
-//! Docker's API and the released records have a message there, but no code. So the words here are part of both
-//! formats: they are written and read by these types alone, and are never reworded.
+//! Docker's API and the released record formats have a message there, but no code. So these texts are part of both
+//! formats: only these types write and parse them, and they are never reworded.
 
 use std::fmt;
 
 /// What keeps a task from running. It is displayed as the start of the task's error, which details may follow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TaskBlocker {
-    /// The task fits on no node. Source: SwarmKit, `scheduler.noSuitableNode`.
+    /// The task does not fit on any node. Source: SwarmKit, `scheduler.noSuitableNode`.
     NoSuitableNode,
     /// The container runs, but accepts no connection on the port of a route.
     NotListening,
@@ -64,7 +64,7 @@ impl fmt::Display for Unhealthy<'_> {
     }
 }
 
-/// The message of an update whose rollback is over.
+/// The message of an update whose rollback has completed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CompletedRollback<'a> {
     /// No reason is given, as when a user asked for the rollback.
@@ -102,7 +102,7 @@ pub enum UpdateMessage<'a> {
     },
     /// A task has failed the update.
     Failed {
-        /// What has become of the update, such as `update paused`.
+        /// What happened to the update, such as `update paused`.
         consequence: &'a str,
         /// ID of the task.
         task: &'a str,
@@ -115,7 +115,7 @@ impl<'a> UpdateMessage<'a> {
     const IN_PROGRESS: &'static str = "update in progress";
     const DUE_TO: &'static str = " due to failure or early termination of task ";
 
-    /// Reads such a message, also if other words precede that of a failure.
+    /// Parses such a message. The message of a failure may have a prefix.
     pub fn parse(message: &'a str) -> Option<Self> {
         if let Some(rest) = message.strip_prefix(Self::IN_PROGRESS) {
             let reason = rest.trim_start_matches(": ");

@@ -26,13 +26,13 @@ pub struct Swarm {
     pub tls_info: TlsInfo,
     /// True while some nodes still trust a former root certificate.
     pub root_rotation_in_progress: bool,
-    /// Address ranges from which networks get their subnets; `None` if the user named none.
+    /// Address ranges from which networks get their subnets; `None` if the user specified none.
     pub default_addr_pool: Option<Vec<String>>,
     /// Prefix length of the subnet that a network gets from these ranges.
     pub subnet_size: u8,
     /// Port for traffic between tasks that the user asked for.
     pub data_path_port: u32,
-    /// The join tokens; `None` in answers that are not about the cluster itself.
+    /// The join tokens; `None` in responses that are not about the cluster itself.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub join_tokens: Option<JoinTokens>,
 }
@@ -88,9 +88,9 @@ pub struct SwarmInfo {
     pub local_node_state: LocalNodeState,
     /// True if the node is a manager.
     pub control_available: bool,
-    /// The reason why the node does not take part; empty if there is none.
+    /// The reason why the node does not participate in the cluster; empty if there is none.
     pub error: String,
-    /// The managers that answer.
+    /// The managers that respond.
     pub remote_managers: Option<Vec<Peer>>,
     /// Number of nodes in the cluster.
     #[serde(skip_serializing_if = "is_zero")]
@@ -107,7 +107,7 @@ pub struct SwarmInfo {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LocalNodeState {
-    /// The daemon is in no cluster.
+    /// The daemon is not in a cluster.
     #[default]
     #[serde(alias = "")]
     Inactive,
@@ -115,7 +115,7 @@ pub enum LocalNodeState {
     Pending,
     /// The daemon is a member of a cluster.
     Active,
-    /// The daemon failed to take part in its cluster.
+    /// The daemon failed to participate in its cluster.
     Error,
     /// The daemon is a member, but its keys have to be unlocked first.
     Locked,

@@ -42,7 +42,7 @@ pub struct Task {
     pub status: TaskStatus,
     /// The state that the managers want.
     pub desired_state: TaskState,
-    /// The run of the job that the task belongs to; `None` if the service is no job.
+    /// The run of the job that the task belongs to; `None` if the service is not a job.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub job_iteration: Option<Version>,
     /// Networks and addresses of the task.
@@ -124,9 +124,9 @@ pub struct Driver {
 pub struct TaskStatus {
     /// Time of the report.
     pub timestamp: String,
-    /// Phase of the task's life.
+    /// Phase of the task's lifecycle.
     pub state: TaskState,
-    /// Description of the state for people.
+    /// Human-readable description of the state.
     pub message: String,
     /// Description of a failure; empty if there was none.
     #[serde(skip_serializing_if = "is_zero")]

@@ -1,4 +1,4 @@
-//! The progress of an upgrade: the answer to `GET /shoal/upgrade`.
+//! The progress of an upgrade: the response to `GET /shoal/upgrade`.
 
 use serde::{Deserialize, Serialize};
 
@@ -25,6 +25,6 @@ pub struct NodeVersion {
     pub hostname: String,
     /// Version of the node's daemon, such as `0.2.0`, as it last reported; empty if it is not known.
     pub version: String,
-    /// True if the node's version blocks the end of the upgrade.
+    /// True if the node's version prevents the upgrade from being finished.
     pub is_behind: bool,
 }

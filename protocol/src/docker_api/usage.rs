@@ -1,4 +1,4 @@
-//! Resource usage of tasks: the answer to `GET /shoal/stats`.
+//! Resource usage of tasks: the response to `GET /shoal/stats`.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,7 +11,7 @@ pub struct NodeUsage {
     pub id: String,
     /// Host name of the node.
     pub hostname: String,
-    /// The reason why the node did not answer; empty if it did.
+    /// The reason why the node did not respond; empty if it did.
     pub error: String,
     /// Usage of each running task.
     pub tasks: Vec<TaskUsage>,
@@ -27,14 +27,14 @@ pub struct TaskUsage {
     pub id: String,
     /// Name of the service.
     pub service: String,
-    /// Name of the task for people, such as `db.1`.
+    /// Display name of the task, such as `db.1`.
     pub name: String,
     /// Identifier of the container.
     #[serde(rename = "ContainerID")]
     pub container_id: String,
     /// Time of the reading, in nanoseconds since 1970.
     pub time_ns: u64,
-    /// Processor time in nanoseconds, summed over all processors.
+    /// CPU time in nanoseconds, summed over all CPUs.
     pub processor_ns: u64,
     /// Memory in use in bytes, without the cache that the kernel reclaims first.
     pub memory_bytes: Option<u64>,
@@ -53,14 +53,15 @@ pub struct TaskUsage {
 }
 
 impl TaskUsage {
-    /// Returns the number of processors that the task has kept busy since an earlier reading: 0.5 is half of one.
+    /// Returns the number of CPUs that the task has kept busy since an earlier reading: 0.5 is half of one.
     /// `None` if that reading is not an earlier one of the same container.
     pub fn cpu_load_since(&self, before: &Self) -> Option<f64> {
-        let passed = self
-            .time_ns
-            .checked_sub(before.time_ns)
-            .filter(|passed| *passed > 0)?;
-        let worked = self.processor_ns.checked_sub(before.processor_ns)?;
-        (before.container_id == self.container_id).then(|| worked as f64 / passed as f64)
+        if before.container_id != self.container_id || before.time_ns >= self.time_ns {
+            return None;
+        }
+
+        let elapsed = self.time_ns - before.time_ns;
+        let busy = self.processor_ns.checked_sub(before.processor_ns)?;
+        Some(busy as f64 / elapsed as f64)
     }
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::volume::LABEL_SET_ASIDE;
 
-/// The volumes of one node: a part of the answer to `GET /shoal/volumes`.
+/// The volumes of one node: a part of the response to `GET /shoal/volumes`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct NodeVolumes {
@@ -16,7 +16,7 @@ pub struct NodeVolumes {
     pub id: String,
     /// Host name of the node.
     pub hostname: String,
-    /// The reason why the node did not answer; empty if it did.
+    /// The reason why the node did not respond; empty if it did.
     pub error: String,
     /// Volumes of the node, ordered by name.
     pub volumes: Vec<NodeVolume>,
@@ -40,7 +40,7 @@ pub struct NodeVolume {
     pub size: Option<u64>,
     /// Time of the latest change of a file, in RFC 3339 format; empty if there are none, or they were not counted.
     pub written_at: String,
-    /// Names of the containers that use the volume and have not ended.
+    /// Names of the containers that use the volume and have not exited.
     pub users: Vec<String>,
     /// For a standby copy, whose name ends with `@standby`, its age in seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -64,7 +64,7 @@ impl NodeVolume {
     }
 }
 
-/// A volume that the cluster knows of without asking its node: a part of the answer to `GET /shoal/data`.
+/// A volume that the cluster knows of without asking its node: a part of the response to `GET /shoal/data`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct KnownVolume {
@@ -75,11 +75,11 @@ pub struct KnownVolume {
     pub node_id: String,
     /// Host name of that node.
     pub hostname: String,
-    /// Names of the services whose data it holds, removed ones too.
+    /// Names of the services whose data it holds, including removed ones.
     pub services: Vec<String>,
     /// The reason why those services cannot use it now, with the remedy; empty if they can.
     pub outage: String,
-    /// Names of the existing services that mount this very volume, also those without a task.
+    /// Names of the existing services that mount this particular volume, including those without a task.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub mounted_by: Vec<String>,
     /// If no service mounts it: the service or stack that it is left over from, such as `stack shop`.
@@ -93,7 +93,7 @@ pub struct KnownVolume {
 pub struct MoveProgress {
     /// Name of the volume.
     pub volume: String,
-    /// How far it has come.
+    /// The current stage.
     pub stage: MoveStage,
     /// Number of bytes copied so far.
     pub bytes: u64,
@@ -122,15 +122,15 @@ pub enum MoveStage {
     Copying,
     /// Little is left to copy. A backup skips this stage.
     Copied,
-    /// The containers have to end.
+    /// Waiting for the containers to exit.
     Waiting,
     /// The last changes are copied.
     Finishing,
-    /// The end of a move.
+    /// The move has completed.
     Moved,
-    /// The end of the copy for a backup.
+    /// The copy for a backup has completed.
     Ready,
-    /// The volume stays where it was.
+    /// The operation failed, and the volume stays where it was.
     Failed,
 }
 
@@ -140,17 +140,18 @@ impl fmt::Display for MoveStage {
     }
 }
 
-/// The answer to `GET /shoal/volumes/{name}/pause`: what a round would read while the volume's writers are frozen.
+/// The response to `GET /shoal/volumes/{name}/pause`: what a replication cycle would read while the volume's writers
+/// are frozen.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct PauseEstimate {
     /// Size of the large files that are being written; 0 if their file system has reflinks.
     pub busy_bytes: u64,
-    /// Milliseconds in which the node reads that much from its page cache.
+    /// Milliseconds that the node needs to read that much from its page cache.
     pub pause_ms: u64,
 }
 
-/// The standby copy of a volume: a part of the answer to `GET /shoal/status`.
+/// The standby copy of a volume: a part of the response to `GET /shoal/status`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct StandbyStatus {
@@ -164,7 +165,7 @@ pub struct StandbyStatus {
     pub primary: String,
     /// Host name of the node that has the newest copy, or gets the first; empty until one is chosen.
     pub node: String,
-    /// The copy has all that was written before this time, in RFC 3339 format; empty if there is no copy.
+    /// The copy contains all writes before this time, in RFC 3339 format; empty if there is no copy.
     pub copied_at: String,
     /// Age of the copy; `None` if there is none.
     pub age_seconds: Option<u64>,
@@ -172,17 +173,19 @@ pub struct StandbyStatus {
     pub pause_ms: u64,
     /// Bytes that were sent for this copy.
     pub sent_bytes: u64,
-    /// The reason why the last round failed; empty if it did not.
+    /// The reason why the last replication cycle failed; empty if it did not.
     pub error: String,
     /// The warning of `shoal status` about this volume; empty if there is none.
     pub problem: String,
 }
 
 impl StandbyStatus {
-    /// Returns the age of the copy for people, such as `1m5s`.
+    /// Formats the age of the copy for display, such as `1m5s`.
     pub fn age(&self) -> String {
-        self.age_seconds
-            .map_or_else(|| "no copy yet".to_owned(), age_text)
+        match self.age_seconds {
+            Some(seconds) => age_text(seconds),
+            None => "no copy yet".to_owned(),
+        }
     }
 }
 
@@ -191,7 +194,7 @@ pub fn age_text(seconds: u64) -> String {
     crate::units::go_duration(seconds.saturating_mul(1_000_000_000))
 }
 
-/// The answer to `POST /shoal/volumes/{name}/promote`.
+/// The response to `POST /shoal/volumes/{name}/promote`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct Promotion {
@@ -206,14 +209,14 @@ pub struct Promotion {
     /// Identifier of that node.
     #[serde(rename = "ToID")]
     pub to_id: String,
-    /// The copies have all that was written before this time, in RFC 3339 format.
+    /// The copies contain all writes before this time, in RFC 3339 format.
     pub copied_at: String,
     /// Age of the copies.
     pub age_seconds: u64,
-    /// If volumes of that node take over instead of copies: their present names, in the order of `volumes`.
+    /// If volumes of that node are promoted instead of copies: their current names, in the order of `volumes`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub chosen: Vec<String>,
-    /// What is wrong with the copies, or keeps a service from starting on their node.
+    /// Problems with the copies, or reasons why a service cannot start on their node.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
     /// The other volumes of the services that have no copy. They start empty.

@@ -12,9 +12,9 @@ pub use settings::{AcmeSettings, HttpSettings, HttpSettingsError, LETS_ENCRYPT};
 pub const FRONT_DOOR_LABEL: &str = "shoal.front-door";
 /// Node label with the addresses at which visitors reach the node, separated by commas.
 pub const PUBLIC_ADDRESS_LABEL: &str = "shoal.public-address";
-/// Port on which front doors serve HTTP.
+/// Port on which ingress nodes serve HTTP.
 pub const HTTP_PORT: u16 = 80;
-/// Port on which front doors serve HTTPS.
+/// Port on which ingress nodes serve HTTPS.
 pub const HTTPS_PORT: u16 = 443;
 
 /// The state of a route. Source: shoal's own API, `GET /shoal/routes`.
@@ -67,6 +67,7 @@ impl RouteStatus {
             .days_left
             .map(|days| days.to_string())
             .unwrap_or_default();
+
         [
             self.name(),
             self.service.clone(),
@@ -78,7 +79,7 @@ impl RouteStatus {
     }
 }
 
-/// A request for one response of a route's application. Source: shoal's own API, `POST /shoal/routes/check`.
+/// A request to probe the application behind a route once. Source: shoal's own API, `POST /shoal/routes/check`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct CheckRequest {
@@ -104,7 +105,7 @@ pub struct CheckResult {
 pub struct RenewRequest {
     /// Host name that gets a new key and certificate; empty for none.
     pub host: String,
-    /// True to have the CA revoke that name's present certificate once it is replaced.
+    /// True to have the CA revoke that name's current certificate once it is replaced.
     pub revoke: bool,
     /// True to register another ACME account.
     pub new_account: bool,

@@ -19,12 +19,12 @@ const PATH_BYTES_MAX: usize = 256;
 
 type Labels = BTreeMap<String, String>;
 
-/// A host name and path prefix that lead to a port of a service's containers.
+/// A host name and path prefix that route to a port of a service's containers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HttpRoute {
-    /// In lower case and without a final dot. A leading `*.` stands for one DNS label.
+    /// In lower case and without a trailing dot. A leading `*.` matches one DNS label.
     pub host: String,
-    /// Without a final slash; empty for all paths.
+    /// Without a trailing slash; empty for all paths.
     pub path: String,
     /// Port inside the containers.
     pub port: u16,
@@ -41,9 +41,9 @@ pub struct RouteOptions {
     pub protocol: BackendProtocol,
     /// `max-age` of `Strict-Transport-Security`; `None` sends no such header.
     pub hsts: Option<Duration>,
-    /// Time for which a container may be silent before it responds; `None` means the default.
+    /// Timeout for a container's response; `None` means the default.
     pub timeout: Option<Duration>,
-    /// True if a cookie keeps each browser with one task.
+    /// True if a cookie pins each browser to one task.
     pub is_sticky: bool,
     /// The host name to which requests for any other are redirected.
     pub canonical: Option<String>,
@@ -59,13 +59,13 @@ pub enum TlsMode {
     Auto,
     /// The cluster's private CA.
     Internal,
-    /// The secret of this name, which has the chain and the key.
+    /// The secret of this name, which contains the chain and the key.
     Secret(String),
     /// None: the name is served by plain HTTP.
     Off,
 }
 
-/// The protocol between a front door and a container.
+/// The protocol between an ingress node and a container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum BackendProtocol {
     /// HTTP/1.1.
@@ -87,7 +87,7 @@ pub struct RouteLabelError {
     pub source: RouteError,
 }
 
-/// Why a part of a route is refused, be it in a label or in a flag.
+/// Why a part of a route is refused, whether in a label or in a flag.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RouteError {
     /// The text is not a port in its one accepted spelling.
@@ -111,7 +111,7 @@ pub enum RouteError {
     WildcardWithAcme {
         /// The name with the wildcard.
         host: String,
-        /// The port that it leads to.
+        /// The port that it routes to.
         port: u16,
     },
     /// Two routes have this host and path.
@@ -140,7 +140,7 @@ pub enum RouteError {
     /// The value of `timeout` is zero.
     #[error("expected a timeout above 0, such as 5m")]
     ZeroTimeout,
-    /// The value of `hsts` or `timeout` is no duration.
+    /// The value of `hsts` or `timeout` is not a duration.
     #[error(transparent)]
     Duration(#[from] UnitError),
 }
@@ -153,30 +153,14 @@ pub fn of_routes(labels: &Labels) -> impl Iterator<Item = (&String, &String)> {
 
 /// Parses the routes of a service. The error names the label and the remedy.
 pub fn parse(labels: &Labels) -> Result<Vec<HttpRoute>, RouteLabelError> {
-    let mut ports: BTreeMap<u16, (&str, RouteOptions)> = BTreeMap::new();
-    // A label sorts before those that it is a prefix of, so the names of a port come before its options.
-    for (label, value) in of_routes(labels) {
-        let in_label = |source| RouteLabelError {
-            label: label.clone(),
-            source,
-        };
-        let mut parts = label[PREFIX.len()..].splitn(2, '.');
-        let port = parse_port(parts.next().unwrap_or_default()).map_err(in_label)?;
-        match (parts.next(), ports.get_mut(&port)) {
-            (None, _) => drop(ports.insert(port, (value, RouteOptions::default()))),
-            (Some(option), Some((_, options))) => options.set(option, value).map_err(in_label)?,
-            (Some(_), None) => {
-                return Err(in_label(RouteError::NoNames(port)));
-            }
-        }
-    }
     let mut routes = Vec::new();
     let mut seen = BTreeSet::new();
-    for (port, (names, options)) in ports {
+    for (port, (names, options)) in group_by_port(labels)? {
         let in_label = |source| RouteLabelError {
             label: format!("{PREFIX}{port}"),
             source,
         };
+
         for name in names.split(',') {
             let (host, path) = parse_name(name).map_err(in_label)?;
             if host.starts_with('*') && options.tls == TlsMode::Auto {
@@ -185,6 +169,7 @@ pub fn parse(labels: &Labels) -> Result<Vec<HttpRoute>, RouteLabelError> {
             if !seen.insert((host.clone(), path.clone())) {
                 return Err(in_label(RouteError::Duplicate(host + &path)));
             }
+
             routes.push(HttpRoute {
                 host,
                 path,
@@ -193,53 +178,59 @@ pub fn parse(labels: &Labels) -> Result<Vec<HttpRoute>, RouteLabelError> {
             });
         }
     }
+
     Ok(routes)
+}
+
+/// Returns the unparsed names and the options of each port.
+fn group_by_port(labels: &Labels) -> Result<BTreeMap<u16, (&str, RouteOptions)>, RouteLabelError> {
+    let mut ports = BTreeMap::new();
+    // A label sorts before those that it is a prefix of, so the names of a port come before its options.
+    for (label, value) in of_routes(labels) {
+        let in_label = |source| RouteLabelError {
+            label: label.clone(),
+            source,
+        };
+        let mut parts = label[PREFIX.len()..].splitn(2, '.');
+        let port = parse_port(parts.next().unwrap_or_default()).map_err(in_label)?;
+
+        let Some(option) = parts.next() else {
+            ports.insert(port, (value.as_str(), RouteOptions::default()));
+            continue;
+        };
+        let Some((_, options)) = ports.get_mut(&port) else {
+            return Err(in_label(RouteError::NoNames(port)));
+        };
+        options.set(option, value).map_err(in_label)?;
+    }
+
+    Ok(ports)
 }
 
 /// Parses a container's port. Only one spelling is accepted, so that two labels never mean the same port.
 pub fn parse_port(text: &str) -> Result<u16, RouteError> {
-    let port = text.parse().ok().filter(|_| !text.starts_with(['0', '+']));
-    port.ok_or_else(|| RouteError::Port(text.to_owned()))
+    match text.parse() {
+        Ok(port) if !text.starts_with(['0', '+']) => Ok(port),
+        Ok(_) | Err(_) => Err(RouteError::Port(text.to_owned())),
+    }
 }
 
-/// Parses `HOST[/PATH]` into the forms that [`HttpRoute`] has.
+/// Parses `HOST[/PATH]` into a host and a path, normalised as in [`HttpRoute`].
 pub fn parse_name(text: &str) -> Result<(String, String), RouteError> {
     let text = text.trim();
     let (host, path) = text.split_at(text.find('/').unwrap_or(text.len()));
     let host = host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase();
     let path = path.strip_suffix('/').unwrap_or(path);
-    let is_dns_label = |label: &str| {
-        (1..=DNS_LABEL_BYTES_MAX).contains(&label.len())
-            && label.trim_matches('-') == label
-            && label
-                .bytes()
-                .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
-    };
-    let is_segment = |segment: &str| {
-        !["", ".", ".."].contains(&segment)
-            && segment
-                .bytes()
-                .all(|byte| byte.is_ascii_alphanumeric() || b"-._~@+".contains(&byte))
-    };
+
     let remedy = if !host.is_ascii() {
         "write an international name in its xn-- form"
     } else if host.contains(':') {
         "leave out the scheme and the port"
-    } else if host.len() > HOST_BYTES_MAX
-        || !host
-            .strip_prefix("*.")
-            .unwrap_or(&host)
-            .split('.')
-            .all(is_dns_label)
-    {
+    } else if !is_host_name(&host) {
         "expected a host name such as example.com or *.example.com, and commas between names"
-    } else if host
-        .rsplit('.')
-        .next()
-        .is_some_and(|last| last.bytes().all(|byte| byte.is_ascii_digit()))
-    {
+    } else if ends_with_number(&host) {
         "use a host name, or publish a port to be reached by address"
-    } else if path.len() > PATH_BYTES_MAX || !path.split('/').skip(1).all(is_segment) {
+    } else if !is_path_prefix(path) {
         "expected a path prefix such as /api/v1, of letters, digits and -._~@+"
     } else {
         return Ok((host, path.to_owned()));
@@ -250,12 +241,43 @@ pub fn parse_name(text: &str) -> Result<(String, String), RouteError> {
     })
 }
 
-/// Returns the names of the secrets that have the certificates of these routes.
+/// Returns true for a DNS name, which may begin with a wildcard.
+fn is_host_name(host: &str) -> bool {
+    let name = host.strip_prefix("*.").unwrap_or(host);
+    host.len() <= HOST_BYTES_MAX && name.split('.').all(is_dns_label)
+}
+
+fn is_dns_label(label: &str) -> bool {
+    (1..=DNS_LABEL_BYTES_MAX).contains(&label.len())
+        && label.trim_matches('-') == label
+        && label
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+}
+
+/// Returns true if the last label is numeric, as in an IPv4 address.
+fn ends_with_number(host: &str) -> bool {
+    let last = host.rsplit('.').next();
+    last.is_some_and(|last| last.bytes().all(|byte| byte.is_ascii_digit()))
+}
+
+fn is_path_prefix(path: &str) -> bool {
+    path.len() <= PATH_BYTES_MAX && path.split('/').skip(1).all(is_path_segment)
+}
+
+fn is_path_segment(segment: &str) -> bool {
+    !["", ".", ".."].contains(&segment)
+        && segment
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"-._~@+".contains(&byte))
+}
+
+/// Returns the names of the secrets that hold the certificates of these routes.
 pub fn secrets(labels: &Labels) -> impl Iterator<Item = &str> {
     of_routes(labels).filter_map(|(label, value)| secret_of(label, value))
 }
 
-/// Replaces the names of those secrets for which `rename` returns another.
+/// Renames each secret for which `rename` returns a new name.
 pub fn rename_secrets(labels: &mut Labels, rename: impl Fn(&str) -> Option<String>) {
     for (label, value) in labels {
         if let Some(name) = secret_of(label, value).and_then(&rename) {
@@ -265,27 +287,21 @@ pub fn rename_secrets(labels: &mut Labels, rename: impl Fn(&str) -> Option<Strin
 }
 
 fn secret_of<'a>(label: &str, value: &'a str) -> Option<&'a str> {
-    value
-        .strip_prefix("secret:")
-        .filter(|_| label.starts_with(PREFIX) && label.ends_with(".tls"))
+    if !label.starts_with(PREFIX) || !label.ends_with(".tls") {
+        return None;
+    }
+    value.strip_prefix("secret:")
 }
 
 impl RouteOptions {
     /// Sets an option from the last part of its label, and its value.
     pub fn set(&mut self, option: &str, value: &str) -> Result<(), RouteError> {
-        let duration = || {
-            value
-                .parse()
-                .map(|Nanos(nanos)| Duration::from_nanos(nanos))
-        };
         match (option, value) {
             ("tls", _) => self.tls = value.parse()?,
             ("protocol", "http") => self.protocol = BackendProtocol::Http,
             ("protocol", "h2c") => self.protocol = BackendProtocol::H2c,
             ("protocol", "https") => self.protocol = BackendProtocol::Https,
-            ("protocol", _) => {
-                return Err(RouteError::Protocol(value.to_owned()));
-            }
+            ("protocol", _) => return Err(RouteError::Protocol(value.to_owned())),
             ("sticky", "cookie" | "off") => self.is_sticky = value == "cookie",
             ("sticky", _) => return Err(RouteError::Sticky(value.to_owned())),
             ("strip-prefix", "true" | "false") => self.strips_prefix = value == "true",
@@ -297,17 +313,23 @@ impl RouteOptions {
                 }
                 self.canonical = Some(host);
             }
-            ("hsts", _) => self.hsts = Some(duration()?),
-            ("timeout", _) if duration()?.is_zero() => {
-                return Err(RouteError::ZeroTimeout);
+            ("hsts", _) => self.hsts = Some(parse_duration(value)?),
+            ("timeout", _) => {
+                let timeout = parse_duration(value)?;
+                if timeout.is_zero() {
+                    return Err(RouteError::ZeroTimeout);
+                }
+                self.timeout = Some(timeout);
             }
-            ("timeout", _) => self.timeout = Some(duration()?),
-            _ => {
-                return Err(RouteError::UnknownOption(option.to_owned()));
-            }
+            _ => return Err(RouteError::UnknownOption(option.to_owned())),
         }
         Ok(())
     }
+}
+
+fn parse_duration(text: &str) -> Result<Duration, UnitError> {
+    let Nanos(nanos) = text.parse()?;
+    Ok(Duration::from_nanos(nanos))
 }
 
 impl FromStr for TlsMode {

@@ -7,18 +7,18 @@ use serde::{Deserialize, Serialize};
 /// The default ACME directory.
 pub const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
 
-/// The settings of all front doors. An update replaces them as a whole.
+/// The settings of all ingress nodes. An update replaces them as a whole.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct HttpSettings {
     /// The CA for names with `tls=auto`.
     #[serde(rename = "ACME")]
     pub acme: AcmeSettings,
-    /// Addresses and CIDR ranges of the proxies whose forwarded headers are believed.
+    /// Addresses and CIDR ranges of the proxies whose forwarded headers are trusted.
     pub trusted_proxies: Vec<String>,
     /// True if those proxies may begin a connection with a header of the PROXY protocol.
     pub proxy_protocol: bool,
-    /// True if front doors log each request.
+    /// True if ingress nodes log each request.
     pub access_log: bool,
 }
 
@@ -28,31 +28,31 @@ pub struct HttpSettings {
 pub struct AcmeSettings {
     /// URL of the directory; empty means [`LETS_ENCRYPT`].
     pub directory: String,
-    /// PEM certificates that are trusted for the directory, beside the system's.
+    /// PEM certificates that are trusted for the directory, in addition to the system's.
     pub root: String,
     /// Contact address of the account.
     pub email: String,
     /// Key ID for external account binding (RFC 8555, 7.3.4).
     #[serde(rename = "EABKeyID")]
     pub eab_id: String,
-    /// Name of the secret that has the MAC key for it, in base64url.
+    /// Name of the secret that holds the MAC key for it, in base64url.
     #[serde(rename = "EABSecret")]
     pub eab_secret: String,
 }
 
-/// Why the settings of front doors are refused.
+/// Why the settings of ingress nodes are refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HttpSettingsError {
     /// A trusted proxy is neither an address nor a range.
     #[error("trusted proxy '{0}' is malformed: expected an address or a CIDR range")]
     TrustedProxy(String),
-    /// The PROXY protocol is on, but nobody may use it.
+    /// The PROXY protocol is enabled, but there are no trusted proxies that may use it.
     #[error("only trusted proxies may use the PROXY protocol: set --trusted-proxies too")]
     NoTrustedProxies,
-    /// The ACME directory is no HTTPS URL.
+    /// The ACME directory is not an HTTPS URL.
     #[error("ACME directory '{0}' is malformed: expected a URL that begins with https://")]
     Directory(String),
-    /// The contact is no email address.
+    /// The contact is not an email address.
     #[error("ACME contact '{0}' is malformed: expected an email address")]
     Contact(String),
     /// The root has no certificate, or has a private key.
@@ -73,16 +73,15 @@ impl HttpSettings {
 
     /// Refuses settings that cannot work.
     pub fn check(&self) -> Result<(), HttpSettingsError> {
-        if let Some(range) = self
-            .trusted_proxies
-            .iter()
-            .find(|range| parse_range(range).is_none())
-        {
-            return Err(HttpSettingsError::TrustedProxy(range.clone()));
+        for range in &self.trusted_proxies {
+            if parse_range(range).is_none() {
+                return Err(HttpSettingsError::TrustedProxy(range.clone()));
+            }
         }
         if self.proxy_protocol && self.trusted_proxies.is_empty() {
             return Err(HttpSettingsError::NoTrustedProxies);
         }
+
         self.acme.check()
     }
 }
@@ -98,37 +97,48 @@ impl AcmeSettings {
     }
 
     fn check(&self) -> Result<(), HttpSettingsError> {
-        let is_word =
-            |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic());
-        let is_email = self
-            .email
-            .split_once('@')
-            .is_some_and(|(user, domain)| is_word(user) && is_word(domain));
-        let is_root =
-            self.root.contains("-----BEGIN CERTIFICATE-----") && !self.root.contains("PRIVATE KEY");
-        if !self
-            .directory()
-            .strip_prefix("https://")
-            .is_some_and(is_word)
-        {
-            Err(HttpSettingsError::Directory(self.directory.clone()))
-        } else if !self.email.is_empty() && !is_email {
-            Err(HttpSettingsError::Contact(self.email.clone()))
-        } else if !self.root.is_empty() && !is_root {
-            Err(HttpSettingsError::Root)
-        } else if self.eab_id.is_empty() != self.eab_secret.is_empty() {
-            Err(HttpSettingsError::IncompleteBinding)
-        } else {
-            Ok(())
+        if !is_https_url(self.directory()) {
+            return Err(HttpSettingsError::Directory(self.directory.clone()));
         }
+        if !self.email.is_empty() && !is_email(&self.email) {
+            return Err(HttpSettingsError::Contact(self.email.clone()));
+        }
+        if !self.root.is_empty() && !has_certificate_without_key(&self.root) {
+            return Err(HttpSettingsError::Root);
+        }
+        if self.eab_id.is_empty() != self.eab_secret.is_empty() {
+            return Err(HttpSettingsError::IncompleteBinding);
+        }
+        Ok(())
     }
+}
+
+fn is_https_url(text: &str) -> bool {
+    text.strip_prefix("https://").is_some_and(is_word)
+}
+
+fn is_email(text: &str) -> bool {
+    text.split_once('@')
+        .is_some_and(|(user, domain)| is_word(user) && is_word(domain))
+}
+
+/// Returns true for one or more printable ASCII characters without spaces.
+fn is_word(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic())
+}
+
+fn has_certificate_without_key(pem: &str) -> bool {
+    pem.contains("-----BEGIN CERTIFICATE-----") && !pem.contains("PRIVATE KEY")
 }
 
 fn parse_range(text: &str) -> Option<(IpAddr, u8)> {
     let mut parts = text.splitn(2, '/');
     let address: IpAddr = parts.next()?.parse().ok()?;
     let bits = if address.is_ipv4() { 32 } else { 128 };
-    let prefix = parts.next().map_or(Ok(bits), str::parse).ok()?;
+    let prefix = match parts.next() {
+        Some(prefix) => prefix.parse().ok()?,
+        None => bits,
+    };
     (prefix <= bits).then_some((address, prefix))
 }
 

@@ -1,10 +1,10 @@
 //! Specs of services and nodes as Docker's API has them: one type for each object, read and written by the daemon and
 //! its clients.
 //!
-//! Every field of the API is here. A field without effect in shoal is either kept and shown again, if no user relies on
-//! an effect, or refused by name ([`mod@validate`]). Records store the JSON that these types write; older versions
-//! stored what users sent, which these types read too. Source: Docker Engine API v1.50, `ServiceSpec`, `TaskSpec`,
-//! `NodeSpec`.
+//! Every field of the API is here. A field without effect in shoal is either stored and returned unchanged, if no user
+//! relies on an effect, or refused by name ([`mod@validate`]). Records store the JSON that these types write; older
+//! versions stored what users sent, which these types read too. Source: Docker Engine API v1.50, `ServiceSpec`,
+//! `TaskSpec`, `NodeSpec`.
 
 use std::collections::BTreeMap;
 
@@ -70,7 +70,7 @@ pub const LABEL_STACK: &str = "com.docker.stack.namespace";
 /// Upper bound on the JSON of a spec in bytes.
 pub const SPEC_BYTES_MAX: usize = 256 * 1024;
 
-/// Returns true if a field has its zero value, so that Docker leaves it out.
+/// Returns true if a field has its zero value, which Docker omits.
 pub(crate) fn is_zero<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
@@ -93,7 +93,7 @@ pub struct ServiceSpec {
     /// Policy for rollbacks; `None` means [`UpdateConfig::swarm_default`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rollback_config: Option<UpdateConfig>,
-    /// Networks, in the place where older clients name them; see [`ServiceSpec::networks`].
+    /// Networks, in the field where older clients set them; see [`ServiceSpec::networks`].
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub networks: Vec<NetworkAttachment>,
     /// Published ports and the mode of service discovery.
@@ -120,14 +120,15 @@ impl ServiceSpec {
         }
     }
 
-    /// Returns whether no task has to be replaced when one spec follows the other.
+    /// Returns true if changing from one spec to the other replaces no task.
     pub fn has_same_tasks(&self, other: &Self) -> bool {
-        let ports = |spec: &Self| {
-            let mut ports: Vec<PortConfig> = spec.endpoint_spec.ports.clone();
-            ports.sort();
-            ports
-        };
-        self.template() == other.template() && ports(self) == ports(other)
+        self.template() == other.template() && self.sorted_ports() == other.sorted_ports()
+    }
+
+    fn sorted_ports(&self) -> Vec<PortConfig> {
+        let mut ports = self.endpoint_spec.ports.clone();
+        ports.sort();
+        ports
     }
 
     /// Returns the spec with the tasks of another one: their template, networks and ports.
@@ -147,23 +148,19 @@ impl ServiceSpec {
         }
     }
 
-    /// Returns true for a service that is no job, but whose tasks are not restarted after they end with status 0.
+    /// Returns true for a service that is not a job, but whose tasks are not restarted after they exit with 0.
     pub fn stays_complete(&self) -> bool {
         !self.mode.is_job() && self.task_template.restart_policy.condition != RestartCondition::Any
     }
 
     /// Returns the policy for updates.
     pub fn update_policy(&self) -> UpdateConfig {
-        self.update_config
-            .as_ref()
-            .map_or_else(UpdateConfig::swarm_default, UpdateConfig::with_defaults)
+        UpdateConfig::effective(self.update_config.as_ref())
     }
 
     /// Returns the policy for rollbacks.
     pub fn rollback_policy(&self) -> UpdateConfig {
-        self.rollback_config
-            .as_ref()
-            .map_or_else(UpdateConfig::swarm_default, UpdateConfig::with_defaults)
+        UpdateConfig::effective(self.rollback_config.as_ref())
     }
 }
 
@@ -194,7 +191,7 @@ pub struct TaskTemplate {
     /// Log driver of the containers; `None` means the node's default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub log_driver: Option<LogDriver>,
-    /// Counter that users raise to replace all tasks without another change.
+    /// Counter that users increase to replace all tasks without any other change.
     pub force_update: u64,
     /// Kind of runtime, such as a container.
     #[serde(skip_serializing_if = "Maybe::is_absent")]
@@ -335,7 +332,7 @@ pub struct Reservations {
     pub generic_resources: Vec<GenericResource>,
 }
 
-/// The conditions and delays for the restart of an ended task.
+/// The conditions and delays for restarting a task that has exited.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct RestartPolicy {
@@ -346,7 +343,7 @@ pub struct RestartPolicy {
     pub delay: Option<u64>,
     /// Upper bound on restarts within the window; 0 means no limit.
     pub max_attempts: u64,
-    /// Nanoseconds over which restarts are counted; `None` and 0 mean without end.
+    /// Nanoseconds over which restarts are counted; `None` and 0 mean no time limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub window: Option<u64>,
 }
@@ -362,7 +359,7 @@ pub enum RestartCondition {
     None,
     /// Restarts a task that failed.
     OnFailure,
-    /// Restarts every ended task; in a job, only those that failed, because completed ones have done their work.
+    /// Restarts every task that exits; in a job, only those that failed, because completed ones have done their work.
     #[default]
     #[serde(alias = "")]
     Any,
@@ -372,7 +369,7 @@ pub enum RestartCondition {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct EndpointSpec {
-    /// Way in which clients inside the cluster find the tasks.
+    /// How clients inside the cluster discover the tasks.
     pub mode: EndpointMode,
     /// The published ports.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -397,10 +394,11 @@ pub struct PortConfig {
 }
 
 impl Serialize for PortConfig {
-    /// Leaves out an empty name and an unassigned port in formats with field names, as Docker does. The positional
-    /// codec writes every field.
+    /// Omits an empty name and an unassigned port in formats with field names, as Docker does. The positional codec
+    /// writes every field.
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         use serde::ser::SerializeStruct;
+
         let Self {
             name,
             protocol,
@@ -411,6 +409,7 @@ impl Serialize for PortConfig {
         let has_name = !name.is_empty() || !serializer.is_human_readable();
         let has_published = *published_port != 0 || !serializer.is_human_readable();
         let count = 3 + usize::from(has_name) + usize::from(has_published);
+
         let mut fields = serializer.serialize_struct("PortConfig", count)?;
         if has_name {
             fields.serialize_field("Name", name)?;

@@ -22,19 +22,19 @@ pub const DATA_PATH_PORT: u32 = 4789;
 /// The values that [`ClusterSpec::alert_delay`] may have.
 const ALERT_DELAYS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(86_400);
 
-/// The settings of a cluster. In an update, absent fields and zeros keep the present value.
+/// The settings of a cluster. In an update, absent fields and zeros keep the current value.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct ClusterSpec {
     /// Name of the cluster, which is always [`NAME`].
     pub name: String,
-    /// Labels that users set; `None` keeps the present ones, an empty map removes them.
+    /// Labels that users set; `None` keeps the current ones, an empty map removes them.
     pub labels: Option<BTreeMap<String, String>>,
     /// Settings for the history of tasks.
     pub orchestration: Orchestration,
     /// Settings of Raft. Without effect, because shoal does not use Raft; kept and shown.
     pub raft: Raft,
-    /// Heartbeat of the nodes, which decides for how long one may be silent.
+    /// Heartbeat of the nodes, which determines how long one may be unresponsive.
     pub dispatcher: Dispatcher,
     /// Settings of the nodes' certificates.
     #[serde(rename = "CAConfig")]
@@ -49,7 +49,7 @@ pub struct ClusterSpec {
     /// The data path port of [`InitRequest`]: the UDP port of VXLAN, for networks without encryption.
     #[serde(skip_serializing_if = "is_zero")]
     pub data_path_port: u32,
-    /// The default policy for a task with data on a lost node: [`WAIT`] or [`RESCHEDULE`]. Empty in clusters from
+    /// The default policy for a stateful task on a lost node: [`WAIT`] or [`RESCHEDULE`]. Empty in clusters from
     /// before 0.3, which reschedule. Docker's API lacks this field, so it is not shown there.
     #[serde(skip_serializing_if = "is_zero")]
     pub on_node_loss: String,
@@ -57,14 +57,14 @@ pub struct ClusterSpec {
     /// before 0.4, which run none. Docker's API lacks this field, so it is not shown there.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub provisional_tasks: Option<bool>,
-    /// Name of the secret with the URL that is told of problems. In an update, an empty name removes the setting.
+    /// Name of the secret with the URL that is notified of problems. In an update, an empty name removes the setting.
     /// Docker's API lacks this field and the next two.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub alert_webhook: Option<String>,
     /// Name of the secret with the URL that is requested regularly while there is no problem; removed likewise.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub alert_heartbeat: Option<String>,
-    /// Nanoseconds for which a problem has to last, or to be over, until that is reported; 0 means a minute.
+    /// Nanoseconds for which a problem must last, or stay resolved, before that is reported; 0 means a minute.
     #[serde(skip_serializing_if = "is_zero")]
     pub alert_delay: u64,
 }
@@ -101,21 +101,22 @@ pub struct Raft {
 /// Default heartbeat period. Source: Docker.
 pub const HEARTBEAT_DEFAULT: Duration = Duration::from_secs(5);
 
-/// The heartbeat of nodes. A silent node fails after three periods; unless one was chosen, sooner on a steady LAN.
+/// The heartbeat of nodes. An unresponsive node is declared down after three periods, or sooner on a stable LAN if the
+/// user has not chosen a period.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct Dispatcher {
     /// Nanoseconds between two heartbeats.
     #[serde(skip_serializing_if = "is_zero")]
     pub heartbeat_period: u64,
-    /// True if a user has chosen [`HEARTBEAT_DEFAULT`], which clients also send back unasked. Docker's API lacks this
-    /// field, so it is not shown there.
+    /// True if a user has explicitly chosen [`HEARTBEAT_DEFAULT`], which clients otherwise just echo back. Docker's
+    /// API lacks this field, so it is not shown there.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub is_chosen: Option<bool>,
 }
 
 impl Dispatcher {
-    /// Returns the update for a period that a user has named, in nanoseconds; 0 goes back to no choice.
+    /// Returns the update for a period that a user has chosen, in nanoseconds; 0 resets the choice.
     pub fn choose(period_ns: u64) -> Self {
         let default = HEARTBEAT_DEFAULT.as_nanos() as u64;
         Self {
@@ -127,8 +128,14 @@ impl Dispatcher {
     /// Returns the period, if a user has chosen it.
     pub fn chosen_period(&self) -> Option<Duration> {
         let period = Duration::from_nanos(self.heartbeat_period);
-        (!period.is_zero() && (period != HEARTBEAT_DEFAULT || self.is_chosen == Some(true)))
-            .then_some(period)
+        let is_chosen = period != HEARTBEAT_DEFAULT || self.is_chosen == Some(true);
+        (is_chosen && !period.is_zero()).then_some(period)
+    }
+
+    fn merge(&mut self, sent: &Self) {
+        merge_number(&mut self.heartbeat_period, sent.heartbeat_period);
+        let is_chosen = sent.is_chosen.or(self.is_chosen);
+        self.is_chosen = is_chosen.filter(|is_chosen| *is_chosen);
     }
 }
 
@@ -142,13 +149,13 @@ pub struct CaConfig {
     /// External certificate authorities; not supported.
     #[serde(rename = "ExternalCAs", skip_serializing)]
     pub external_cas: Unsupported,
-    /// Root certificate of the user's own; not supported.
+    /// A custom root certificate; not supported.
     #[serde(rename = "SigningCACert", skip_serializing)]
     pub signing_ca_cert: Unsupported,
     /// Private key of that certificate; not supported.
     #[serde(rename = "SigningCAKey", skip_serializing)]
     pub signing_ca_key: Unsupported,
-    /// Counter that users raise to get a new root certificate.
+    /// Counter that users increase to rotate the root certificate.
     pub force_rotate: u64,
 }
 
@@ -184,10 +191,10 @@ impl ClusterSpec {
             heartbeat_period: HEARTBEAT_DEFAULT.as_nanos() as u64,
             is_chosen: None,
         };
-        let labels = Some(BTreeMap::new());
+
         Self {
             name: NAME.to_owned(),
-            labels,
+            labels: Some(BTreeMap::new()),
             raft,
             dispatcher,
             data_path_port: DATA_PATH_PORT,
@@ -195,26 +202,25 @@ impl ClusterSpec {
         }
     }
 
-    /// Returns the names of the secrets that settings refer to, each after the flag that sets it.
+    /// Returns the secrets that the settings refer to, as pairs of the flag that sets one and the secret's name.
     pub fn secrets(&self) -> impl Iterator<Item = (&'static str, &str)> {
-        let named = [
-            ("--alert-webhook", &self.alert_webhook),
-            ("--alert-heartbeat", &self.alert_heartbeat),
+        let eab_secret = self.http.as_ref().map(|http| http.acme.eab_secret.as_str());
+        let eab_secret = eab_secret.filter(|name| !name.is_empty());
+
+        let secrets = [
+            ("--alert-webhook", self.alert_webhook.as_deref()),
+            ("--alert-heartbeat", self.alert_heartbeat.as_deref()),
+            ("--acme-eab-secret", eab_secret),
         ];
-        let eab = self
-            .http
-            .iter()
-            .map(|http| ("--acme-eab-secret", &*http.acme.eab_secret));
-        let named = named
+        secrets
             .into_iter()
-            .filter_map(|(flag, name)| Some((flag, name.as_deref()?)));
-        named.chain(eab.filter(|(_, name)| !name.is_empty()))
+            .filter_map(|(flag, name)| Some((flag, name?)))
     }
 
     /// Refuses settings that have no effect here but that users would rely on.
     pub fn check(&self) -> Result<(), SpecError> {
         if !["", NAME].contains(&self.name.as_str()) {
-            return invalid("modification of cluster name is not allowed"); // SwarmKit's words
+            return invalid("modification of cluster name is not allowed"); // SwarmKit's message
         }
         if !["", WAIT, RESCHEDULE].contains(&self.on_node_loss.as_str()) {
             return invalid(format!(
@@ -226,25 +232,20 @@ impl ClusterSpec {
         {
             return invalid("--alert-delay has to be between 1s and 24h");
         }
-        self.http
-            .iter()
-            .try_for_each(HttpSettings::check)
-            .map_err(|error| SpecError::Invalid(error.to_string()))?;
+        if let Some(http) = &self.http {
+            http.check()
+                .map_err(|error| SpecError::Invalid(error.to_string()))?;
+        }
+
         let ca = &self.ca_config;
-        for (is_given, what) in [
-            (ca.external_cas.is_set, "an external CA (--external-ca) is"),
-            (
-                ca.signing_ca_cert.is_set || ca.signing_ca_key.is_set,
-                "a custom root CA (--ca-cert, --ca-key) is",
-            ),
-            (
-                self.task_defaults.log_driver.is_some(),
-                "a log driver for all services is",
-            ),
-        ] {
-            if is_given {
-                return unsupported(what);
-            }
+        if ca.external_cas.is_set {
+            return unsupported("an external CA (--external-ca) is");
+        }
+        if ca.signing_ca_cert.is_set || ca.signing_ca_key.is_set {
+            return unsupported("a custom root CA (--ca-cert, --ca-key) is");
+        }
+        if self.task_defaults.log_driver.is_some() {
+            return unsupported("a log driver for all services is");
         }
         Ok(())
     }
@@ -265,44 +266,46 @@ impl ClusterSpec {
             self.on_node_loss.clone_from(&sent.on_node_loss);
         }
         self.provisional_tasks = sent.provisional_tasks.or(self.provisional_tasks);
-        let name = |new: &Option<String>, old: Option<String>| {
-            new.clone().or(old).filter(|name| !name.is_empty())
-        };
-        self.alert_webhook = name(&sent.alert_webhook, self.alert_webhook.take());
-        self.alert_heartbeat = name(&sent.alert_heartbeat, self.alert_heartbeat.take());
-        let or = |new: u64, old: u64| if new == 0 { old } else { new };
-        self.alert_delay = or(sent.alert_delay, self.alert_delay);
-        let new = &sent.raft;
-        let old = &self.raft;
-        self.raft = Raft {
-            snapshot_interval: or(new.snapshot_interval, old.snapshot_interval),
-            keep_old_snapshots: new.keep_old_snapshots.or(old.keep_old_snapshots),
-            log_entries_for_slow_followers: or(
-                new.log_entries_for_slow_followers,
-                old.log_entries_for_slow_followers,
-            ),
-            election_tick: if new.election_tick == 0 {
-                old.election_tick
-            } else {
-                new.election_tick
-            },
-            heartbeat_tick: if new.heartbeat_tick == 0 {
-                old.heartbeat_tick
-            } else {
-                new.heartbeat_tick
-            },
-        };
-        self.ca_config.force_rotate = or(sent.ca_config.force_rotate, self.ca_config.force_rotate);
-        self.dispatcher.heartbeat_period = or(
-            sent.dispatcher.heartbeat_period,
-            self.dispatcher.heartbeat_period,
+
+        merge_name(&mut self.alert_webhook, sent.alert_webhook.as_deref());
+        merge_name(&mut self.alert_heartbeat, sent.alert_heartbeat.as_deref());
+        merge_number(&mut self.alert_delay, sent.alert_delay);
+
+        self.raft.merge(&sent.raft);
+        merge_number(
+            &mut self.ca_config.force_rotate,
+            sent.ca_config.force_rotate,
         );
-        self.dispatcher.is_chosen = sent
-            .dispatcher
-            .is_chosen
-            .or(self.dispatcher.is_chosen)
-            .filter(|is_chosen| *is_chosen);
+        self.dispatcher.merge(&sent.dispatcher);
     }
+}
+
+impl Raft {
+    fn merge(&mut self, sent: &Self) {
+        merge_number(&mut self.snapshot_interval, sent.snapshot_interval);
+        self.keep_old_snapshots = sent.keep_old_snapshots.or(self.keep_old_snapshots);
+        merge_number(
+            &mut self.log_entries_for_slow_followers,
+            sent.log_entries_for_slow_followers,
+        );
+        merge_number(&mut self.election_tick, sent.election_tick);
+        merge_number(&mut self.heartbeat_tick, sent.heartbeat_tick);
+    }
+}
+
+/// Applies the number in an update, where zero keeps the current value.
+fn merge_number<T: Default + PartialEq>(current: &mut T, sent: T) {
+    if !is_zero(&sent) {
+        *current = sent;
+    }
+}
+
+/// Applies the name in an update, where `None` keeps the current one and an empty name removes it.
+fn merge_name(current: &mut Option<String>, sent: Option<&str>) {
+    if let Some(name) = sent {
+        *current = Some(name.to_owned());
+    }
+    current.take_if(|name| name.is_empty());
 }
 
 /// The request to create a cluster.
@@ -327,7 +330,7 @@ pub struct InitRequest {
     pub spec: ClusterSpec,
     /// True if managers have to be unlocked with a key after each start.
     pub auto_lock_managers: bool,
-    /// `active`, `pause` or `drain`; an empty text means `active`.
+    /// `active`, `pause` or `drain`; an empty string means `active`.
     pub availability: String,
     /// Address ranges from which networks get their blocks; empty means the default.
     pub default_addr_pool: Vec<String>,
@@ -350,7 +353,7 @@ pub struct JoinRequest {
     pub remote_addrs: Vec<String>,
     /// Join token, which also decides the node's role.
     pub join_token: String,
-    /// `active`, `pause` or `drain`; an empty text means `active`.
+    /// `active`, `pause` or `drain`; an empty string means `active`.
     pub availability: String,
 }
 

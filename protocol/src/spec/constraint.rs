@@ -39,7 +39,7 @@ pub enum ConstraintKey {
     EngineLabel(String),
 }
 
-/// Reasons for a text not to be a constraint.
+/// Why a string is not a valid constraint.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidConstraint {
     /// The text contains neither `==` nor `!=`.
@@ -61,11 +61,12 @@ impl FromStr for Constraint {
 
     fn from_str(text: &str) -> Result<Self, InvalidConstraint> {
         let (key, equal, value) = match (text.split_once("=="), text.split_once("!=")) {
-            // SwarmKit looks for `==` first, wherever it stands in the text.
+            // SwarmKit looks for `==` first, wherever it occurs in the text.
             (Some((key, value)), _) => (key, true, value),
             (None, Some((key, value))) => (key, false, value),
             (None, None) => return Err(InvalidConstraint::Operator),
         };
+
         let key = key.trim();
         let value = value.trim();
         if !is_key(key) {
@@ -74,6 +75,7 @@ impl FromStr for Constraint {
         if value.is_empty() || !value.chars().all(is_value_char) {
             return Err(InvalidConstraint::Value(value.to_owned()));
         }
+
         Ok(Self {
             key: parse_key(key)?,
             equal,
@@ -84,16 +86,13 @@ impl FromStr for Constraint {
 
 /// Parses the key of a constraint.
 pub(super) fn parse_key(key: &str) -> Result<ConstraintKey, InvalidConstraint> {
-    let label = |prefix: &str| {
-        let (head, name) = key.split_at_checked(prefix.len())?;
-        (head.eq_ignore_ascii_case(prefix) && !name.is_empty()).then(|| name.to_owned())
-    };
-    if let Some(name) = label("node.labels.") {
+    if let Some(name) = label_name(key, "node.labels.") {
         return Ok(ConstraintKey::NodeLabel(name));
     }
-    if let Some(name) = label("engine.labels.") {
+    if let Some(name) = label_name(key, "engine.labels.") {
         return Ok(ConstraintKey::EngineLabel(name));
     }
+
     Ok(match key.to_ascii_lowercase().as_str() {
         "node.id" => ConstraintKey::NodeId,
         "node.hostname" => ConstraintKey::Hostname,
@@ -105,13 +104,19 @@ pub(super) fn parse_key(key: &str) -> Result<ConstraintKey, InvalidConstraint> {
     })
 }
 
+/// Returns the non-empty rest of `key` after `prefix`, which is compared without regard to case.
+fn label_name(key: &str, prefix: &str) -> Option<String> {
+    let (head, name) = key.split_at_checked(prefix.len())?;
+    (head.eq_ignore_ascii_case(prefix) && !name.is_empty()).then(|| name.to_owned())
+}
+
 fn is_key(key: &str) -> bool {
     let mut chars = key.chars();
-    let first = chars
+    let has_valid_start = chars
         .next()
         .is_some_and(|char| char.is_ascii_alphabetic() || char == '_');
     let rest = chars.as_str();
-    first
+    has_valid_start
         && !rest.is_empty()
         && rest
             .chars()
@@ -133,8 +138,9 @@ fn is_within(address: IpAddr, block: IpAddr, prefix: u32) -> Option<bool> {
         (IpAddr::V6(address), IpAddr::V6(block)) => (address.to_bits(), block.to_bits(), 128),
         (IpAddr::V4(_), IpAddr::V6(_)) | (IpAddr::V6(_), IpAddr::V4(_)) => return Some(false),
     };
-    let rest = bits.checked_sub(prefix)?;
-    Some((address ^ block).checked_shr(rest).unwrap_or(0) == 0)
+
+    let host_bits = bits.checked_sub(prefix)?;
+    Some((address ^ block).checked_shr(host_bits).unwrap_or(0) == 0)
 }
 
 impl Constraint {
@@ -142,18 +148,15 @@ impl Constraint {
     /// address nor a block, it never holds, whichever the operator. Source: SwarmKit, `constraint.NodeMatches`.
     pub fn matches_ip(&self, actual: Option<IpAddr>) -> bool {
         let Some(actual) = actual else { return false };
-        let is_same = match self.value.split_once('/') {
-            None => self
-                .value
-                .parse()
-                .ok()
-                .map(|wanted: IpAddr| wanted == actual),
-            Some((block, prefix)) => {
-                let block = block.parse::<IpAddr>().ok().zip(prefix.parse::<u32>().ok());
-                block.and_then(|(block, prefix)| is_within(actual, block, prefix))
-            }
-        };
-        is_same.is_some_and(|is_same| is_same == self.equal)
+        self.includes_ip(actual) == Some(self.equal)
+    }
+
+    /// Returns whether the value is this address or a block that contains it; `None` if the value is malformed.
+    fn includes_ip(&self, actual: IpAddr) -> Option<bool> {
+        match self.value.split_once('/') {
+            Some((block, prefix)) => is_within(actual, block.parse().ok()?, prefix.parse().ok()?),
+            None => Some(self.value.parse::<IpAddr>().ok()? == actual),
+        }
     }
 
     /// Returns true if the constraint holds for a node whose attribute has the value `actual`. A missing attribute

@@ -94,7 +94,7 @@ pub const AWAIT_CLIENT: &str = "shoal.await-client";
 /// Time after which such a container stops waiting for a client.
 pub const AWAIT_CLIENT_MAX: std::time::Duration = std::time::Duration::from_secs(30);
 
-/// The settings of a container. Empty texts and lists mean the image's own setting.
+/// The settings of a container. Empty strings and lists mean the image's own setting.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct ContainerSpec {
@@ -121,10 +121,10 @@ pub struct ContainerSpec {
     /// Environment variables, each as `NAME=VALUE`.
     #[serde(skip_serializing_if = "is_zero")]
     pub env: Vec<String>,
-    /// Working directory of the program.
+    /// Working directory of the process.
     #[serde(skip_serializing_if = "is_zero")]
     pub dir: String,
-    /// User of the program: `user`, `uid`, `user:group` or `uid:gid`.
+    /// User of the process: `user`, `uid`, `user:group` or `uid:gid`.
     #[serde(skip_serializing_if = "is_zero")]
     pub user: String,
     /// Names or numbers of additional groups of the user.
@@ -136,7 +136,7 @@ pub struct ContainerSpec {
     /// True to run an init process as the first one, which forwards signals and reaps orphans.
     #[serde(skip_serializing_if = "is_zero")]
     pub init: Option<bool>,
-    /// Signal that asks the container to end; empty means the image's, else `SIGTERM`.
+    /// Signal that asks the container to exit; empty means the image's, else `SIGTERM`.
     #[serde(skip_serializing_if = "is_zero")]
     pub stop_signal: String,
     /// True if the container has a terminal.
@@ -177,7 +177,7 @@ pub struct ContainerSpec {
     /// Capabilities in addition to the default ones: names with or without `CAP_`, or [`CAPABILITY_ALL`].
     #[serde(skip_serializing_if = "is_zero")]
     pub capability_add: Vec<String>,
-    /// Capabilities to take away, in the same form. Those in `capability_add` are kept.
+    /// Capabilities to drop, in the same form. Those in `capability_add` are kept.
     #[serde(skip_serializing_if = "is_zero")]
     pub capability_drop: Vec<String>,
     /// Resource limits of each process.
@@ -210,7 +210,7 @@ pub struct Privileges {
     /// Whether AppArmor confines the container, on nodes that have it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub app_armor: Option<AppArmor>,
-    /// True if programs cannot gain privileges, for instance by setuid (`no_new_privs`, prctl(2)).
+    /// True if processes cannot gain privileges, for instance by setuid (`no_new_privs`, prctl(2)).
     #[serde(skip_serializing_if = "is_zero")]
     pub no_new_privileges: bool,
 }
@@ -222,7 +222,7 @@ impl Privileges {
             .is_some_and(|seccomp| seccomp.mode == SeccompMode::Unconfined)
     }
 
-    /// Returns true if AppArmor shall not confine the container.
+    /// Returns true if AppArmor must not confine the container.
     pub fn is_app_armor_disabled(&self) -> bool {
         self.app_armor
             .is_some_and(|app_armor| app_armor.mode == AppArmorMode::Disabled)
@@ -248,7 +248,7 @@ pub enum SeccompMode {
     #[default]
     #[serde(alias = "")]
     Default,
-    /// Programs may use every call.
+    /// Processes may use every system call.
     Unconfined,
     /// The filter of the request; not supported.
     Custom,
@@ -262,7 +262,7 @@ pub struct AppArmor {
     pub mode: AppArmorMode,
 }
 
-/// Whether a container has a profile of AppArmor.
+/// Whether a container has an AppArmor profile.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AppArmorMode {
@@ -270,7 +270,7 @@ pub enum AppArmorMode {
     #[default]
     #[serde(alias = "")]
     Default,
-    /// AppArmor leaves the container alone.
+    /// AppArmor does not confine the container.
     Disabled,
 }
 
@@ -362,74 +362,92 @@ pub fn capability(text: &str) -> Option<&'static str> {
 /// Checks the settings of a container. Error texts follow Docker's where it has them.
 pub(super) fn validate(settings: &ContainerSpec) -> Result<(), SpecError> {
     if let Some(privileges) = &settings.privileges {
-        let Privileges {
-            credential_spec,
-            selinux_context,
-            seccomp,
-            app_armor: _,
-            no_new_privileges: _,
-        } = privileges;
-        let SelinuxContext {
-            disable: _,
-            user,
-            role,
-            r#type,
-            level,
-        } = selinux_context.unwrap_or_default();
-        for (is_given, what) in [
-            (credential_spec.is_set, "credential specs are"),
-            (
-                [user, role, r#type, level].iter().any(|part| part.is_set),
-                "SELinux labels are",
-            ),
-            (
-                seccomp.is_some_and(|own| own.mode == SeccompMode::Custom || own.profile.is_set),
-                "custom seccomp profiles are",
-            ),
-        ] {
-            if is_given {
-                return unsupported(what);
-            }
-        }
+        validate_privileges(privileges)?;
     }
     device::validate(&settings.devices)?;
-    for name in settings
-        .capability_add
-        .iter()
-        .chain(&settings.capability_drop)
+    validate_capabilities(&settings.capability_add)?;
+    validate_capabilities(&settings.capability_drop)?;
+    validate_ulimits(&settings.ulimits)?;
+
+    let score = settings.oom_score_adj;
+    if !(-1000..=1000).contains(&score) {
+        return invalid(format!(
+            "Invalid value {score}, range for oom score adj is [-1000, 1000]"
+        ));
+    }
+
+    validate_groups(&settings.groups)?;
+    validate_hosts(&settings.hosts)?;
+    validate_dns(&settings.dns)?;
+    validate_sysctls(&settings.sysctls)
+}
+
+fn validate_privileges(privileges: &Privileges) -> Result<(), SpecError> {
+    let Privileges {
+        credential_spec,
+        selinux_context,
+        seccomp,
+        app_armor: _,
+        no_new_privileges: _,
+    } = privileges;
+    let SelinuxContext {
+        disable: _,
+        user,
+        role,
+        r#type,
+        level,
+    } = selinux_context.unwrap_or_default();
+
+    if credential_spec.is_set {
+        return unsupported("credential specs are");
+    }
+    if [user, role, r#type, level].iter().any(|part| part.is_set) {
+        return unsupported("SELinux labels are");
+    }
+    if let Some(seccomp) = seccomp
+        && (seccomp.mode == SeccompMode::Custom || seccomp.profile.is_set)
     {
+        return unsupported("custom seccomp profiles are");
+    }
+    Ok(())
+}
+
+fn validate_capabilities(names: &[String]) -> Result<(), SpecError> {
+    for name in names {
         if capability(name).is_none() {
             return invalid(format!("invalid capability: {name:?}"));
         }
     }
-    for Ulimit { name, soft, hard } in &settings.ulimits {
+    Ok(())
+}
+
+fn validate_ulimits(ulimits: &[Ulimit]) -> Result<(), SpecError> {
+    for Ulimit { name, soft, hard } in ulimits {
         if !ULIMITS.contains(&name.as_str()) {
             return invalid(format!("invalid ulimit type: {name}"));
         }
-        let is_above = *hard != -1 && (*soft == -1 || soft > hard);
-        if *soft < -1 || *hard < -1 || is_above {
+
+        let soft_exceeds_hard = *hard != -1 && (*soft == -1 || soft > hard);
+        if *soft < -1 || *hard < -1 || soft_exceeds_hard {
             return invalid(format!(
                 "ulimit soft limit must be less than or equal to hard limit: {soft} > {hard}"
             ));
         }
     }
-    if !(-1000..=1000).contains(&settings.oom_score_adj) {
-        let score = settings.oom_score_adj;
-        return invalid(format!(
-            "Invalid value {score}, range for oom score adj is [-1000, 1000]"
-        ));
+    Ok(())
+}
+
+fn validate_groups(groups: &[String]) -> Result<(), SpecError> {
+    for group in groups {
+        if group.is_empty() || group.contains([':', '\n']) {
+            return invalid(format!("invalid supplementary groups: {groups:?}"));
+        }
     }
-    if settings
-        .groups
-        .iter()
-        .any(|group| group.is_empty() || group.contains([':', '\n']))
-    {
-        return invalid(format!(
-            "invalid supplementary groups: {:?}",
-            settings.groups
-        ));
-    }
-    for entry in &settings.hosts {
+    Ok(())
+}
+
+fn validate_hosts(hosts: &[String]) -> Result<(), SpecError> {
+    for entry in hosts {
         let mut words = entry.split_whitespace();
         let address = words.next().unwrap_or_default();
         if words.next().is_none() || entry.contains('\n') {
@@ -439,32 +457,40 @@ pub(super) fn validate(settings: &ContainerSpec) -> Result<(), SpecError> {
             return invalid(format!("invalid IP address in add-host: {address:?}"));
         }
     }
-    for server in &settings.dns.nameservers {
+    Ok(())
+}
+
+fn validate_dns(dns: &Dns) -> Result<(), SpecError> {
+    for server in &dns.nameservers {
         if server.parse::<IpAddr>().is_err() {
             return invalid(format!("bad nameserver address: {server:?}"));
         }
     }
-    let words = settings.dns.search.iter().chain(&settings.dns.options);
-    if let Some(bad) = words
-        .into_iter()
-        .find(|word| word.is_empty() || word.chars().any(char::is_whitespace))
-    {
-        return invalid(format!(
-            "{bad:?} is not a valid search domain or DNS option"
-        ));
+
+    for word in dns.search.iter().chain(&dns.options) {
+        if word.is_empty() || word.chars().any(char::is_whitespace) {
+            return invalid(format!(
+                "{word:?} is not a valid search domain or DNS option"
+            ));
+        }
     }
-    let is_name = |name: &str| {
-        name.split('.').all(|part| {
-            !part.is_empty()
-                && part
-                    .bytes()
-                    .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
-        }) && name.contains('.')
-    };
-    match settings.sysctls.keys().find(|name| !is_name(name)) {
-        Some(name) => invalid(format!("invalid sysctl: {name:?}")),
-        None => Ok(()),
+    Ok(())
+}
+
+fn validate_sysctls(sysctls: &BTreeMap<String, String>) -> Result<(), SpecError> {
+    for name in sysctls.keys() {
+        if !name.contains('.') || !name.split('.').all(is_sysctl_component) {
+            return invalid(format!("invalid sysctl: {name:?}"));
+        }
     }
+    Ok(())
+}
+
+fn is_sysctl_component(component: &str) -> bool {
+    !component.is_empty()
+        && component
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
 }
 
 impl ContainerSpec {

@@ -16,10 +16,10 @@ use crate::labels::table;
 /// waits while one of the other side writes to the same storage.
 pub const REPLACES: &str = table::REPLACES.name;
 
-/// Directories with devices, sockets and the kernel's state. Nothing below them is data.
+/// Directories with devices, sockets and the kernel's state. Nothing below them counts as data.
 const RUNTIME_DIRECTORIES: [&str; 5] = ["/dev", "/proc", "/run", "/sys", "/var/run"];
 
-/// Paths of the machine that Compose files often mount without `:ro`. Paths below them can be data.
+/// Host paths that Compose files often mount without `:ro`. They do not count as data, but paths below them can.
 const SYSTEM_PATHS: [&str; 5] = ["/", "/etc/localtime", "/etc/timezone", "/tmp", "/var/log"];
 
 /// Placeholders that give each task a volume of its own.
@@ -87,50 +87,53 @@ impl DataMount {
 }
 
 impl Mount {
-    /// Returns the storage of this mount if that outlives the task, whether it is writable or not.
+    /// Returns the storage of this mount if it outlives the task, whether it is writable or not.
     pub fn storage(&self) -> Option<DataMount> {
         let is_per_task = TASK_PLACEHOLDERS
             .iter()
             .any(|placeholder| self.source.contains(placeholder));
-        let storage = if is_per_task {
+        if is_per_task {
             return None;
-        } else if let Some(path) = self.host_path() {
-            may_hold_data(&path).then_some(Storage::HostPath(path))?
-        } else if self.is_named_volume() && self.copy_of().is_none() {
-            Storage::Volume(self.source.clone())
-        } else {
-            return None;
+        }
+
+        let storage = match self.host_path() {
+            Some(path) if may_hold_data(&path) => Storage::HostPath(path),
+            None if self.is_named_volume() && self.copy_of().is_none() => {
+                Storage::Volume(self.source.clone())
+            }
+            Some(_) | None => return None,
+        };
+        let subpath = match &self.volume_options {
+            Some(options) => options.subpath.clone(),
+            None => String::new(),
         };
 
-        let options = self.volume_options.as_ref();
         Some(DataMount {
             target: clean_path(&self.target),
             storage,
-            subpath: options.map_or_else(String::new, |options| options.subpath.clone()),
+            subpath,
         })
     }
 
-    /// Returns the path of the node that this mounts, directly or as the device of a volume with the option `bind`.
+    /// Returns the host path that this mounts, directly or as the device of a volume with the option `bind`.
     fn host_path(&self) -> Option<String> {
         if self.kind == MountKind::Bind {
             return Some(clean_path(&self.source));
         }
 
-        let options = &self
-            .volume_options
-            .as_ref()?
-            .driver_config
-            .as_ref()?
-            .options;
-        let device = options.get("device")?;
-        let mut words = options.get("o")?.split(',');
+        let driver = self.volume_options.as_ref()?.driver_config.as_ref()?;
+        let device = driver.options.get("device")?;
+        let mut words = driver.options.get("o")?.split(',');
         let is_bind = words.any(|word| word == "bind" || word == "rbind");
         is_bind.then(|| clean_path(device))
     }
 
     /// Returns the storage of this mount if tasks can write to it.
     pub fn data(&self) -> Option<DataMount> {
-        self.storage().filter(|_| !self.read_only)
+        if self.read_only {
+            return None;
+        }
+        self.storage()
     }
 
     /// Returns the stack that declares the volume as its own. Clients give external volumes no such label.
@@ -148,7 +151,7 @@ fn may_hold_data(path: &str) -> bool {
 }
 
 impl ContainerSpec {
-    /// Returns the data that the mounts name.
+    /// Returns the mounts of writable storage that outlives the task.
     pub fn data_mounts(&self) -> impl Iterator<Item = DataMount> {
         self.mounts.iter().filter_map(Mount::data)
     }
@@ -163,7 +166,7 @@ impl ContainerSpec {
     }
 }
 
-/// The data to which a user has let several tasks of a service write at once.
+/// The data that the user allows several tasks of a service to write to concurrently.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Sharing {
     /// None: the tasks of a slot write one after the other.
@@ -187,7 +190,7 @@ impl Sharing {
     }
 }
 
-/// What it means that a service begins to write to the data of another one of its stack, which its file does not list.
+/// Why a service begins to write to the data of another service of its stack that the stack's file does not list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Takeover {
     /// Both run the same program, so the service was renamed.
@@ -197,12 +200,12 @@ pub enum Takeover {
 }
 
 impl ServiceSpec {
-    /// Returns the data that the mounts name.
+    /// Returns the mounts of writable storage that outlives the task.
     pub fn data_mounts(&self) -> impl Iterator<Item = DataMount> {
         self.task_template.container_spec.data_mounts()
     }
 
-    /// Returns what the tasks of this service may write to at once.
+    /// Returns what the tasks of this service may write to concurrently.
     pub fn sharing(&self) -> Sharing {
         let has_replicas = self.tasks_at_once().is_some_and(|tasks| tasks > 1);
         match (label_value(&self.labels), has_replicas) {
@@ -212,7 +215,7 @@ impl ServiceSpec {
         }
     }
 
-    /// Returns true if this service can write to the files of a mount, were it on the same node.
+    /// Returns true if this service could write to the files of a mount if it ran on the same node.
     pub fn writes_to(&self, mount: &DataMount) -> bool {
         self.data_mounts().any(|own| own.overlaps(mount))
     }
@@ -225,8 +228,8 @@ impl ServiceSpec {
             .collect()
     }
 
-    /// Returns true if this service may begin to write to the data of `other`. Replicas of its own are no such permission,
-    /// as `other` may be its former self.
+    /// Returns true if this service may begin to write to the data of `other`. Having several replicas itself does not
+    /// permit that, because `other` may be the same service under its former name.
     pub fn may_share_with(&self, other: &Self) -> bool {
         self.mode.is_job()
             || other.mode.is_job()
@@ -234,7 +237,7 @@ impl ServiceSpec {
             || other.sharing() != Sharing::Nothing
     }
 
-    /// Classifies that this service writes to `mount`, as `other` does. Returns `None` if both may.
+    /// Classifies the case that both this service and `other` write to `mount`. Returns `None` if that is allowed.
     pub fn takeover(&self, other: &Self, mount: &DataMount) -> Option<Takeover> {
         if !other.writes_to(mount) || self.may_share_with(other) {
             return None;
@@ -247,7 +250,7 @@ impl ServiceSpec {
             return None;
         }
 
-        // Host paths and external volumes exist apart from any stack, and are the usual way to share files.
+        // Host paths and external volumes exist independently of any stack, and are the usual way to share files.
         let mounts = &self.task_template.container_spec.mounts;
         let is_own_volume = mounts
             .iter()

@@ -2,7 +2,7 @@
 
 use super::{
     Maybe, ModeKind, NodeNetwork, RESTART_DELAY_NANOS_DEFAULT, RestartCondition,
-    STOP_GRACE_NANOS_DEFAULT, ServiceSpec, UpdateConfig,
+    STOP_GRACE_NANOS_DEFAULT, ServiceSpec,
 };
 
 impl ServiceSpec {
@@ -24,17 +24,20 @@ impl ServiceSpec {
             }
             ModeKind::Global | ModeKind::GlobalJob => {}
         }
+
         spec.endpoint_spec = Maybe::from((*spec.endpoint_spec).clone());
+
         // Clients look up the networks of a service by identifier.
         for network in spec
             .networks
             .iter_mut()
             .chain(&mut spec.task_template.networks)
         {
-            if let Some(own) = NodeNetwork::named(&network.target) {
-                network.target = own.id();
+            if let Some(predefined) = NodeNetwork::named(&network.target) {
+                network.target = predefined.id();
             }
         }
+
         spec.task_template.runtime = Maybe::from(*spec.task_template.runtime);
         spec.task_template.container_spec.resolved_images.clear();
         spec
@@ -45,22 +48,20 @@ impl ServiceSpec {
     #[must_use]
     pub fn with_defaults(&self) -> Self {
         let mut spec = self.as_shown();
+
         let is_job = spec.mode.is_job();
         if !is_job {
-            for policy in [&mut spec.update_config, &mut spec.rollback_config] {
-                *policy = Some(
-                    policy
-                        .as_ref()
-                        .map_or_else(UpdateConfig::swarm_default, UpdateConfig::with_defaults),
-                );
-            }
+            spec.update_config = Some(spec.update_policy());
+            spec.rollback_config = Some(spec.rollback_policy());
         }
+
         let had_policy = !spec.task_template.restart_policy.is_absent();
         let policy = &mut *spec.task_template.restart_policy;
         policy.delay.get_or_insert(RESTART_DELAY_NANOS_DEFAULT);
         if is_job && !had_policy {
             policy.condition = RestartCondition::OnFailure;
         }
+
         spec.task_template
             .container_spec
             .stop_grace_period

@@ -36,7 +36,7 @@ impl DeviceMapping {
         })
     }
 
-    /// Returns the permissions in force.
+    /// Returns the effective permissions.
     pub fn permissions(&self) -> &str {
         if self.cgroup_permissions.is_empty() {
             ALL_PERMISSIONS
@@ -46,33 +46,38 @@ impl DeviceMapping {
     }
 
     fn validate(&self) -> Result<(), SpecError> {
-        let target = Some(&self.path_in_container).filter(|path| !path.is_empty());
-        for path in [&self.path_on_host].into_iter().chain(target) {
-            if path.len() > PATH_BYTES_MAX {
-                return invalid(format!(
-                    "a device's path of {} bytes exceeds {PATH_BYTES_MAX}",
-                    path.len()
-                ));
-            }
-            if !path.starts_with('/') || path.contains('\0') || clean_path(path) == "/" {
-                return invalid(format!(
-                    "invalid device path {path:?}: use an absolute path such as /dev/dri"
-                ));
-            }
+        validate_path(&self.path_on_host)?;
+        if !self.path_in_container.is_empty() {
+            validate_path(&self.path_in_container)?;
         }
+
         let permissions = self.permissions();
-        if ALL_PERMISSIONS
+        let distinct_letters = ALL_PERMISSIONS
             .chars()
             .filter(|letter| permissions.contains(*letter))
-            .count()
-            != permissions.len()
-        {
+            .count();
+        if distinct_letters != permissions.len() {
             return invalid(format!(
                 "invalid device permissions {permissions:?}: use each of r, w and m at most once"
             ));
         }
         Ok(())
     }
+}
+
+fn validate_path(path: &str) -> Result<(), SpecError> {
+    if path.len() > PATH_BYTES_MAX {
+        return invalid(format!(
+            "a device's path of {} bytes exceeds {PATH_BYTES_MAX}",
+            path.len()
+        ));
+    }
+    if !path.starts_with('/') || path.contains('\0') || clean_path(path) == "/" {
+        return invalid(format!(
+            "invalid device path {path:?}: use an absolute path such as /dev/dri"
+        ));
+    }
+    Ok(())
 }
 
 /// Parses `SOURCE[:TARGET][:PERMISSIONS]`, the value of `docker run --device`.
@@ -91,12 +96,14 @@ impl FromStr for DeviceMapping {
                 ));
             }
         };
+
         let device = Self {
             path_on_host: source.to_owned(),
             path_in_container: target.to_owned(),
             cgroup_permissions: permissions.to_owned(),
         };
-        device.validate().map(|()| device)
+        device.validate()?;
+        Ok(device)
     }
 }
 

@@ -1,8 +1,8 @@
-//! Whether the names of a service behave as on Compose's one host, or as in a swarm.
+//! Whether service discovery behaves as on Compose's single host, or as in a swarm.
 //!
-//! With Compose a name leads to a container from its start, healthy or not, and a container finds its own address under
-//! its name. Files rely on both: a database may be set up by a neighbour before its check can pass, and a broker
-//! listens on its name.
+//! With Compose a name resolves to a container from its start, healthy or not, and a container can resolve its own
+//! name to its own address. Compose files rely on both: a database may be set up by another container before its health
+//! check can pass, and a broker listens on its name.
 
 use super::ServiceSpec;
 use crate::labels::table;

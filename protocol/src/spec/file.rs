@@ -114,53 +114,41 @@ impl FileReference<'_> {
 impl FileTarget {
     /// Returns the user ID, group ID and permission bits of the file.
     pub fn owner_and_mode(&self) -> Result<(u32, u32, u32), SpecError> {
-        let number = |what: &str, text: &str| match text {
-            "" => Ok(0),
-            text => text.parse::<u32>().map_err(|_| {
-                SpecError::Invalid(format!(
-                    "invalid {what} '{text}' of the file {}: expected a number",
-                    self.name
-                ))
-            }),
-        };
+        let uid = self.parse_id("UID", &self.uid)?;
+        let gid = self.parse_id("GID", &self.gid)?;
         let mode = self.mode.unwrap_or(MODE_DEFAULT) & 0o777;
-        Ok((number("UID", &self.uid)?, number("GID", &self.gid)?, mode))
+        Ok((uid, gid, mode))
+    }
+
+    /// Parses a user or group ID, where empty means 0. `field` is its name in the error.
+    fn parse_id(&self, field: &str, text: &str) -> Result<u32, SpecError> {
+        if text.is_empty() {
+            return Ok(0);
+        }
+        text.parse().map_err(|_| {
+            SpecError::Invalid(format!(
+                "invalid {field} '{text}' of the file {}: expected a number",
+                self.name
+            ))
+        })
     }
 }
 
 /// Checks the secrets and configs of a container. Error texts follow SwarmKit's `validateSecretRefsSpec` where it has
 /// them.
 pub(super) fn validate(container: &ContainerSpec) -> Result<(), SpecError> {
-    let mounts = container
+    let mut paths: BTreeSet<String> = container
         .mounts
         .iter()
-        .map(|mount| clean_path(&mount.target));
-    let mut paths: BTreeSet<String> = mounts.collect();
+        .map(|mount| clean_path(&mount.target))
+        .collect();
     let mut targets: BTreeMap<(Kind, &str), &str> = BTreeMap::new();
+
     for reference in container.files() {
-        let FileReference {
-            kind,
-            id,
-            name,
-            file,
-        } = reference;
-        let kind_name = kind.name();
-        if id.is_empty() || name.is_empty() {
-            return invalid(format!("malformed {kind_name} reference"));
-        }
-        let (Some(file), Some(path)) = (file, reference.path()) else {
-            return invalid(format!(
-                "malformed {kind_name} reference, no target provided"
-            ));
-        };
-        let is_path =
-            !file.name.is_empty() && file.name.len() <= PATH_BYTES_MAX && !file.name.contains('\0');
-        if !is_path || path == "/" || file.name.ends_with('/') {
-            return invalid(format!(
-                "malformed file {kind_name} reference, invalid target file name provided"
-            ));
-        }
+        let (file, path) = validate_reference(reference)?;
+        let FileReference { kind, name, .. } = reference;
         if let Some(other) = targets.insert((kind, &file.name), name) {
+            let kind_name = kind.name();
             return invalid(format!(
                 "{kind_name} references '{other}' and '{name}' have a conflicting target: '{}'",
                 file.name
@@ -174,6 +162,7 @@ pub(super) fn validate(container: &ContainerSpec) -> Result<(), SpecError> {
         }
         file.owner_and_mode()?;
     }
+
     if container.configs.iter().any(|config| config.runtime.is_set) {
         return unsupported("configs that are not mounted as files are");
     }
@@ -188,6 +177,28 @@ pub(super) fn validate(container: &ContainerSpec) -> Result<(), SpecError> {
         }
     }
     Ok(())
+}
+
+/// Checks one reference on its own. Returns its file and the absolute path of that file.
+fn validate_reference(reference: FileReference<'_>) -> Result<(&FileTarget, String), SpecError> {
+    let kind_name = reference.kind.name();
+    if reference.id.is_empty() || reference.name.is_empty() {
+        return invalid(format!("malformed {kind_name} reference"));
+    }
+    let (Some(file), Some(path)) = (reference.file, reference.path()) else {
+        return invalid(format!(
+            "malformed {kind_name} reference, no target provided"
+        ));
+    };
+
+    let is_path =
+        !file.name.is_empty() && file.name.len() <= PATH_BYTES_MAX && !file.name.contains('\0');
+    if !is_path || path == "/" || file.name.ends_with('/') {
+        return invalid(format!(
+            "malformed file {kind_name} reference, invalid target file name provided"
+        ));
+    }
+    Ok((file, path))
 }
 
 #[cfg(test)]

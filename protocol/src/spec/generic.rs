@@ -1,4 +1,4 @@
-//! Generic resources: user-defined resources of nodes beside CPU and memory, such as GPUs.
+//! Generic resources: user-defined resources of nodes other than CPU and memory, such as GPUs.
 //!
 //! For each kind a node offers either a number (`gpu=2`) or names (`gpu=UUID1`, `gpu=UUID2`). Tasks request numbers,
 //! and get that many names if the node has names. Source: Docker Engine API v1.50, `GenericResources`; SwarmKit,
@@ -69,9 +69,45 @@ impl Amount {
             Self::Names(names) => names.len() as u64,
         }
     }
+
+    /// Parses the values that were given for one kind: either a single number, or names.
+    fn parse(kind: &str, values: &[&str]) -> Result<Self, SpecError> {
+        let numbers: Vec<i64> = values
+            .iter()
+            .filter_map(|value| value.parse().ok())
+            .collect();
+
+        match (numbers.as_slice(), values.len()) {
+            ([number], 1) => match u64::try_from(*number) {
+                Ok(number) => Ok(Self::Count(number)),
+                Err(_) => parse_error(&format!("cannot ask for negative resource {kind}")),
+            },
+            ([], _) => {
+                let names = values.iter().map(|name| (*name).to_owned());
+                Ok(Self::Names(names.collect()))
+            }
+            _ => {
+                let all = values.join(" ");
+                parse_error(&format!(
+                    "mixed discrete and named resources in expression '{kind}=[{all}]'"
+                ))
+            }
+        }
+    }
+
+    /// Formats the amount as the value of an environment variable.
+    fn to_variable_value(&self) -> String {
+        match self {
+            Self::Count(count) => count.to_string(),
+            Self::Names(names) => {
+                let names: Vec<&str> = names.iter().map(String::as_str).collect();
+                names.join(",")
+            }
+        }
+    }
 }
 
-/// The generic resources that a node offers or that a task got, by kind. Part of stored records.
+/// The generic resources that a node offers or that a task was assigned, by kind. Part of stored records.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GenericResources(pub BTreeMap<String, Amount>);
 
@@ -79,46 +115,21 @@ impl GenericResources {
     /// Parses the resources of a node, each as `KIND=NUMBER` or as `KIND=NAME`, once for each name. Source: SwarmKit,
     /// `genericresource.Parse`.
     pub fn parse<'a>(terms: impl IntoIterator<Item = &'a str>) -> Result<Self, SpecError> {
-        let wrong = |reason: String| invalid(format!("could not parse GenericResource: {reason}"));
         let mut values: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for term in terms {
-            match term
-                .split_once('=')
-                .map(|(kind, value)| (kind.trim(), value.trim()))
-            {
-                Some((kind, value))
-                    if !kind.is_empty() && !value.is_empty() && !value.contains('=') =>
-                {
-                    values.entry(kind).or_default().push(value);
-                }
-                _ => {
-                    return wrong(format!(
-                        "incorrect term {term}, missing '=' or malformed expression"
-                    ));
-                }
-            }
+            let Some((kind, value)) = split_term(term) else {
+                return parse_error(&format!(
+                    "incorrect term {term}, missing '=' or malformed expression"
+                ));
+            };
+            values.entry(kind).or_default().push(value);
         }
+
         let mut resources = BTreeMap::new();
         for (kind, values) in values {
-            let numbers: Vec<i64> = values
-                .iter()
-                .filter_map(|value| value.parse().ok())
-                .collect();
-            let amount = match (numbers.as_slice(), values.len()) {
-                ([number], 1) => match u64::try_from(*number) {
-                    Ok(number) => Amount::Count(number),
-                    Err(_) => return wrong(format!("cannot ask for negative resource {kind}")),
-                },
-                ([], _) => Amount::Names(values.iter().map(|name| (*name).to_owned()).collect()),
-                _ => {
-                    let all = values.join(" ");
-                    return wrong(format!(
-                        "mixed discrete and named resources in expression '{kind}=[{all}]'"
-                    ));
-                }
-            };
-            resources.insert(kind.to_owned(), amount);
+            resources.insert(kind.to_owned(), Amount::parse(kind, &values)?);
         }
+
         let resources = Self(resources);
         resources.check()?;
         Ok(resources)
@@ -134,17 +145,13 @@ impl GenericResources {
         let mut list = Vec::new();
         for (kind, amount) in &self.0 {
             match amount {
-                Amount::Count(count) => list.push(GenericResource::discrete(
-                    kind,
-                    i64::try_from(*count).unwrap_or(i64::MAX),
-                )),
-                Amount::Names(names) => list.extend(names.iter().map(|name| GenericResource {
-                    named_resource_spec: Some(NamedResource {
-                        kind: kind.clone(),
-                        value: name.clone(),
-                    }),
-                    discrete_resource_spec: None,
-                })),
+                Amount::Count(count) => {
+                    let count = i64::try_from(*count).unwrap_or(i64::MAX);
+                    list.push(GenericResource::discrete(kind, count));
+                }
+                Amount::Names(names) => {
+                    list.extend(names.iter().map(|name| GenericResource::named(kind, name)));
+                }
             }
         }
         list
@@ -153,46 +160,56 @@ impl GenericResources {
     /// Returns the environment variables that tell a container its task's resources. Source: Docker,
     /// `DOCKER_RESOURCE_…`.
     pub fn variables(&self) -> Vec<String> {
-        let value = |amount: &Amount| match amount {
-            Amount::Count(count) => count.to_string(),
-            Amount::Names(names) => names
-                .iter()
-                .map(String::as_str)
-                .collect::<Vec<_>>()
-                .join(","),
-        };
         self.0
             .iter()
             .map(|(kind, amount)| {
-                format!("DOCKER_RESOURCE_{}={}", kind.to_uppercase(), value(amount))
+                let value = amount.to_variable_value();
+                format!("DOCKER_RESOURCE_{}={value}", kind.to_uppercase())
             })
             .collect()
     }
 
     fn check(&self) -> Result<(), SpecError> {
-        let names = || {
-            self.0.values().flat_map(|amount| match amount {
-                Amount::Count(_) => None,
-                Amount::Names(names) => Some(names),
-            })
-        };
         if self.0.len() > KINDS_MAX {
             return invalid(format!(
                 "{} kinds of generic resources exceed the limit of {KINDS_MAX}",
                 self.0.len()
             ));
         }
-        let count = names().map(BTreeSet::len).sum::<usize>();
+
+        let count = self.names().count();
         if count > NAMES_MAX {
             return invalid(format!(
                 "{count} named generic resources exceed the limit of {NAMES_MAX}"
             ));
         }
-        self.0
-            .keys()
-            .chain(names().flatten())
-            .try_for_each(|word| check_word(word))
+
+        for word in self.0.keys().chain(self.names()) {
+            check_word(word)?;
+        }
+        Ok(())
     }
+
+    /// Returns the names of the named resources of all kinds.
+    fn names(&self) -> impl Iterator<Item = &String> {
+        let sets = self.0.values().filter_map(|amount| match amount {
+            Amount::Count(_) => None,
+            Amount::Names(names) => Some(names),
+        });
+        sets.flatten()
+    }
+}
+
+/// Splits `KIND=VALUE` and trims both parts; `None` if the term is malformed.
+fn split_term(term: &str) -> Option<(&str, &str)> {
+    let (kind, value) = term.split_once('=')?;
+    let (kind, value) = (kind.trim(), value.trim());
+    let is_valid = !kind.is_empty() && !value.is_empty() && !value.contains('=');
+    is_valid.then_some((kind, value))
+}
+
+fn parse_error<T>(reason: &str) -> Result<T, SpecError> {
+    invalid(format!("could not parse GenericResource: {reason}"))
 }
 
 impl GenericResource {
@@ -207,28 +224,33 @@ impl GenericResource {
             discrete_resource_spec,
         }
     }
+
+    fn named(kind: &str, name: &str) -> Self {
+        let named_resource_spec = Some(NamedResource {
+            kind: kind.to_owned(),
+            value: name.to_owned(),
+        });
+        Self {
+            named_resource_spec,
+            discrete_resource_spec: None,
+        }
+    }
 }
 
 /// Returns the requested number of each kind. A request for a named resource counts as more than any node has, because
 /// only numbers can be requested, as in Docker's scheduler.
 pub fn requested_counts(resources: &[GenericResource]) -> BTreeMap<String, u64> {
     let mut wanted: BTreeMap<String, u64> = BTreeMap::new();
-    for GenericResource {
-        named_resource_spec,
-        discrete_resource_spec,
-    } in resources
-    {
-        let named = named_resource_spec
-            .iter()
-            .map(|named| (&named.kind, u64::MAX));
-        let counted = discrete_resource_spec
-            .iter()
-            .map(|some| (&some.kind, u64::try_from(some.value).unwrap_or(0)));
-        for (kind, more) in named.chain(counted) {
-            let count = wanted.entry(kind.clone()).or_default();
-            *count = count.saturating_add(more);
+    for resource in resources {
+        if let Some(named) = &resource.named_resource_spec {
+            wanted.insert(named.kind.clone(), u64::MAX);
+        }
+        if let Some(discrete) = &resource.discrete_resource_spec {
+            let count = wanted.entry(discrete.kind.clone()).or_default();
+            *count = count.saturating_add(u64::try_from(discrete.value).unwrap_or(0));
         }
     }
+
     wanted.retain(|_, count| *count > 0);
     wanted
 }
@@ -241,6 +263,7 @@ pub(super) fn validate(resources: &[GenericResource]) -> Result<(), SpecError> {
             resources.len()
         ));
     }
+
     for resource in resources {
         let GenericResource {
             named_resource_spec,
@@ -250,10 +273,11 @@ pub(super) fn validate(resources: &[GenericResource]) -> Result<(), SpecError> {
             check_word(kind)?;
             check_word(value)?;
         }
+
         // An entry without kind and number requests nothing.
         let discrete = discrete_resource_spec
             .as_ref()
-            .filter(|asked| **asked != DiscreteResource::default());
+            .filter(|discrete| **discrete != DiscreteResource::default());
         if let Some(DiscreteResource { kind, value }) = discrete {
             check_word(kind)?;
             if *value < 0 {
@@ -266,11 +290,13 @@ pub(super) fn validate(resources: &[GenericResource]) -> Result<(), SpecError> {
 
 /// Checks a kind or name. A kind becomes part of the name of an environment variable, a name part of its value.
 fn check_word(word: &str) -> Result<(), SpecError> {
-    let is_fit =
-        |char: char| !char.is_whitespace() && !char.is_control() && char != ',' && char != '=';
-    if word.is_empty() || word.len() > WORD_BYTES_MAX || !word.chars().all(is_fit) {
+    let has_invalid_char = word
+        .chars()
+        .any(|char| char.is_whitespace() || char.is_control() || char == ',' || char == '=');
+    if word.is_empty() || word.len() > WORD_BYTES_MAX || has_invalid_char {
         return invalid(format!(
-            "'{word}' is not a kind or name of a generic resource: expected 1 to {WORD_BYTES_MAX} bytes without spaces, commas and '='"
+            "'{word}' is not a kind or name of a generic resource: expected 1 to {WORD_BYTES_MAX} bytes without \
+             spaces, commas and '='"
         ));
     }
     Ok(())

@@ -9,7 +9,7 @@ use crate::labels::table;
 /// Label whose value is [`GUARDED`] or [`SWARM`], the default.
 pub const UPDATE: &str = table::UPDATE.name;
 
-/// Label that says that the order `start-first` is a default, and not the user's choice.
+/// Label that marks the order `start-first` as a default rather than the user's choice.
 pub const IMPLIED_ORDER: &str = table::IMPLIED_ORDER.name;
 
 /// Label for [`Guard::start_timeout`].
@@ -30,11 +30,11 @@ const CANARY_PERIOD_DEFAULT: Duration = Duration::from_secs(30);
 /// The settings of a guarded update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Guard {
-    /// Time in which a new task has to accept connections, and then again to respond well.
+    /// Timeout for a new task to accept connections, and then again for it to give healthy responses.
     pub start_timeout: Duration,
     /// Time for which the first new task runs before any old task stops.
     pub canary_period: Duration,
-    /// True if a task stops first where its successor does not fit beside it.
+    /// True if a task is stopped first when its successor does not fit next to it.
     pub may_stop_first: bool,
 }
 
@@ -51,11 +51,11 @@ impl ServiceSpec {
             return None;
         }
 
-        let start_timeout = table::UPDATE_START_TIMEOUT.duration(&self.labels);
+        let start_timeout = table::UPDATE_START_TIMEOUT
+            .duration(&self.labels)
+            .unwrap_or_default();
         Some(Guard {
-            start_timeout: start_timeout
-                .unwrap_or_default()
-                .unwrap_or(START_TIMEOUT_DEFAULT),
+            start_timeout: start_timeout.unwrap_or(START_TIMEOUT_DEFAULT),
             canary_period: self.chosen_monitor().unwrap_or(CANARY_PERIOD_DEFAULT),
             may_stop_first: self.labels.contains_key(IMPLIED_ORDER),
         })

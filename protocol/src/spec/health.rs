@@ -11,7 +11,7 @@ const NANOS_MIN: u64 = 1_000_000;
 /// What precedes a host name in a command line.
 const HOST_PREFIXES: [&str; 7] = ["://", "@", "/dev/tcp/", " -h", " -h ", " --host ", "host="];
 
-/// The health check of a container. Empty texts and zeros mean the image's own setting, else Docker's default.
+/// The health check of a container. Empty strings and zeros mean the image's own setting, else Docker's default.
 ///
 /// Source: Docker Engine API v1.50, `HealthConfig`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,26 +46,35 @@ impl Healthcheck {
             .join(" ")
             .to_ascii_lowercase()
             .replace(['"', '\''], "");
-        let is_in_name = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
+
         command
             .match_indices(&host.to_ascii_lowercase())
             .any(|(start, found)| {
-                let before = &command[..start];
-                let after = &command[start + found.len()..];
-                let port = after
-                    .strip_prefix([':', ' '])
-                    .and_then(|rest| rest.split([' ', '/', ';', '|', ')']).next());
-                let has_port = port.is_some_and(|port| port.parse::<u16>().is_ok());
-                let is_user = after
-                    .split([' ', '/'])
-                    .next()
-                    .is_some_and(|rest| rest.contains('@'));
-                let has_prefix = HOST_PREFIXES.iter().any(|prefix| before.ends_with(prefix));
-                (has_prefix || has_port && !before.ends_with(is_in_name))
-                    && !after.starts_with(is_in_name)
-                    && !is_user
+                is_host_position(&command[..start], &command[start + found.len()..])
             })
     }
+}
+
+/// Returns true if the word between `before` and `after` in a command line is a whole host name.
+fn is_host_position(before: &str, after: &str) -> bool {
+    let is_user = after
+        .split([' ', '/'])
+        .next()
+        .is_some_and(|rest| rest.contains('@'));
+    if is_user || after.starts_with(is_name_char) {
+        return false;
+    }
+
+    let has_prefix = HOST_PREFIXES.iter().any(|prefix| before.ends_with(prefix));
+    let has_port = after
+        .strip_prefix([':', ' '])
+        .and_then(|rest| rest.split([' ', '/', ';', '|', ')']).next())
+        .is_some_and(|port| port.parse::<u16>().is_ok());
+    has_prefix || (has_port && !before.ends_with(is_name_char))
+}
+
+fn is_name_char(char: char) -> bool {
+    char.is_ascii_alphanumeric() || "-_.".contains(char)
 }
 
 /// Checks a spec's health check. Error texts are SwarmKit's where it has them.
@@ -82,17 +91,16 @@ pub(super) fn validate(check: &Healthcheck) -> Result<(), SpecError> {
             ));
         }
     }
-    match check
-        .test
-        .split_first()
-        .map(|(kind, rest)| (kind.as_str(), rest))
-    {
-        None | Some(("NONE", _)) => Ok(()),
-        Some(("CMD" | "CMD-SHELL", [])) => {
+
+    let Some((kind, command)) = check.test.split_first() else {
+        return Ok(());
+    };
+    match kind.as_str() {
+        "CMD" | "CMD-SHELL" if command.is_empty() => {
             invalid("ContainerSpec: Test in HealthConfig has no command")
         }
-        Some(("CMD" | "CMD-SHELL", _)) => Ok(()),
-        Some((kind, _)) => invalid(format!(
+        "CMD" | "CMD-SHELL" | "NONE" => Ok(()),
+        _ => invalid(format!(
             "ContainerSpec: Unknown healthcheck type '{kind}' (expected 'CMD')"
         )),
     }

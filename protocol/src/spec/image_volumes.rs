@@ -1,8 +1,8 @@
 //! The volumes that an image declares with `VOLUME`, and that the first replica of a service keeps from task to task.
 //!
-//! Compose hands such a volume from a container to its successor. Many images declare one without having data, so it
-//! makes no service wait for a lost node. As with Compose, a service that is removed and created again gets new ones,
-//! unless it names their [`Owner`].
+//! Compose passes such a volume from a container to its successor. Many images declare one without having data, so it
+//! does not make a service wait for a lost node. As with Compose, a service that is removed and created again gets new
+//! volumes, unless it names their [`Owner`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,7 +22,7 @@ pub const KEEP: &str = "keep";
 /// Label for the [`Owner`] of a service's volumes, if that is not the service itself.
 pub const DATA_OF: &str = table::DATA_OF.name;
 
-/// What stands before the service's identifier in the name of a kept volume.
+/// Precedes the service's identifier in the name of a kept volume.
 const INFIX: &str = ".image-";
 
 /// Upper bound on the readable part of a volume's name.
@@ -33,8 +33,8 @@ pub fn are_kept(labels: &BTreeMap<String, String>, slot: SlotName) -> bool {
     slot == SlotName::Replica(1) && labels.get(IMAGE_VOLUMES).is_some_and(|value| value == KEEP)
 }
 
-/// Returns a name for a service's volume at a target. The hash keeps apart what the readable part does not, such as
-/// `/a/b` and `/a-b`.
+/// Returns a name for a service's volume at a target. The hash distinguishes targets with the same readable part, such
+/// as `/a/b` and `/a-b`.
 pub fn name_for_target(service: &str, target: &str) -> String {
     let words = target
         .split(|char: char| !char.is_ascii_alphanumeric())
@@ -44,8 +44,8 @@ pub fn name_for_target(service: &str, target: &str) -> String {
     format!("{readable:.READABLE_CHARS_MAX$}-{hash}")
 }
 
-/// The service after which volumes without a name in the file are named. A service that was renamed, or that a rollback
-/// has created again, keeps its first owner in the label [`DATA_OF`], as `NAME` or `NAME/ID`.
+/// The service after which anonymous volumes are named. A service that was renamed, or that a rollback has recreated,
+/// keeps its first owner in the label [`DATA_OF`], as `NAME` or `NAME/ID`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Owner {
     /// Name of the service.

@@ -1,11 +1,11 @@
-//! A wrapper for objects in a spec that clients may leave out.
+//! A wrapper for objects in a spec that clients may omit.
 
 use std::ops::{Deref, DerefMut};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// An object that a client may leave out. If absent, it reads as its zero value, equals that value, and is left out of
-/// answers too.
+/// An object that a client may omit. If absent, it reads as its zero value, equals that value, and is omitted from
+/// responses too.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Maybe<T> {
     is_set: bool,
@@ -13,7 +13,7 @@ pub struct Maybe<T> {
 }
 
 impl<T: Default + PartialEq> Maybe<T> {
-    /// Returns true if the client left the object out and nothing was put into it since.
+    /// Returns true if the client omitted the object and it still has its zero value.
     pub fn is_absent(&self) -> bool {
         !self.is_set && self.value == T::default()
     }
@@ -58,7 +58,9 @@ impl<T: Serialize> Serialize for Maybe<T> {
 
 impl<'de, T: Default + Deserialize<'de>> Deserialize<'de> for Maybe<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Option::<T>::deserialize(deserializer)
-            .map(|value| value.map_or_else(Self::default, Self::from))
+        match Option::<T>::deserialize(deserializer)? {
+            Some(value) => Ok(Self::from(value)),
+            None => Ok(Self::default()),
+        }
     }
 }

@@ -107,6 +107,7 @@ impl Mode {
                 concurrent,
             };
         }
+
         let replicas = self
             .replicated
             .as_ref()

@@ -1,4 +1,4 @@
-//! Mounts of a container beside its root file system. Source: Docker Engine API v1.50, `Mount`.
+//! Mounts of a container other than its root file system. Source: Docker Engine API v1.50, `Mount`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +24,7 @@ pub const VOLUME_NAME_CHARS_MAX: usize = 255;
 /// Upper bound on the labels of one volume, and on the options of its driver.
 pub const VOLUME_LABELS_MAX: usize = 128;
 
-/// The end of a mount's source that stands for the standby copy of a volume. No volume has such a name.
+/// The suffix of a mount's source that selects the standby copy of a volume. No volume has such a name.
 pub const COPY_SUFFIX: &str = "@standby";
 
 /// One mount of a container.
@@ -196,11 +196,8 @@ impl Mount {
 
     /// Returns true for a volume that a plugin manages; only nodes with Docker's engine have plugins.
     pub fn needs_engine(&self) -> bool {
-        let driver = self
-            .volume_options
-            .as_ref()
-            .and_then(|options| options.driver_config.as_ref());
-        driver.is_some_and(|driver| !["", "local"].contains(&driver.name.as_str()))
+        self.volume_driver()
+            .is_some_and(|driver| !["", "local"].contains(&driver.name.as_str()))
     }
 
     /// Returns true for a bind mount whose source is created if the node lacks it.
@@ -217,19 +214,22 @@ impl Mount {
 
     /// Returns true for a named volume whose files are on the node itself, not on a server or with a plugin.
     pub fn is_local_volume(&self) -> bool {
-        let driver = self
-            .volume_options
-            .as_ref()
-            .and_then(|options| options.driver_config.as_ref());
-        let is_mount = driver.is_some_and(|driver| !driver.options.is_empty());
+        let is_mount = self
+            .volume_driver()
+            .is_some_and(|driver| !driver.options.is_empty());
         self.is_named_volume() && !is_mount && !self.needs_engine() && self.copy_of().is_none()
     }
 
     /// Returns the name of the volume whose standby copy this mounts.
     pub fn copy_of(&self) -> Option<&str> {
-        self.source
-            .strip_suffix(COPY_SUFFIX)
-            .filter(|_| self.kind == MountKind::Volume)
+        if self.kind != MountKind::Volume {
+            return None;
+        }
+        self.source.strip_suffix(COPY_SUFFIX)
+    }
+
+    fn volume_driver(&self) -> Option<&VolumeDriver> {
+        self.volume_options.as_ref()?.driver_config.as_ref()
     }
 }
 
@@ -258,6 +258,7 @@ pub(super) fn validate(mounts: &[Mount]) -> Result<(), SpecError> {
             mounts.len()
         ));
     }
+
     let mut targets = BTreeSet::new();
     for mount in mounts {
         validate_paths(mount)?;
@@ -280,6 +281,7 @@ fn validate_paths(mount: &Mount) -> Result<(), SpecError> {
         target,
         ..
     } = mount;
+
     for path in [source, target] {
         if path.len() > PATH_BYTES_MAX {
             return invalid(format!(
@@ -291,6 +293,7 @@ fn validate_paths(mount: &Mount) -> Result<(), SpecError> {
             return invalid("a mount's path has a NUL byte");
         }
     }
+
     match kind {
         MountKind::Unset => return invalid("invalid mount: its type must be provided"),
         MountKind::Npipe => return unsupported("mounts of type 'npipe' are"),
@@ -319,6 +322,7 @@ fn validate_paths(mount: &Mount) -> Result<(), SpecError> {
         }
         MountKind::Bind | MountKind::Volume | MountKind::Tmpfs => {}
     }
+
     if !target.starts_with('/') {
         return invalid(format!(
             "invalid mount target, must be an absolute path: {target}"
@@ -335,17 +339,23 @@ fn validate_paths(mount: &Mount) -> Result<(), SpecError> {
 
 /// Checks the path within a volume. Source: moby, `volume/mounts`.
 fn validate_subpath(subpath: &str, volume: &str) -> Result<(), SpecError> {
-    let refused = |text: &str| invalid(format!("invalid mount config for type \"volume\": {text}"));
     if !subpath.is_empty() && volume.is_empty() {
-        return refused("must not set Subpath when using anonymous volumes");
+        return invalid_volume_config("must not set Subpath when using anonymous volumes");
     }
+
     let is_within = subpath.len() <= PATH_BYTES_MAX
         && !subpath.contains('\0')
         && !subpath.split('/').any(|name| name == "..");
     if subpath.starts_with('/') || !is_within {
-        return refused("subpath must be a relative path within the volume");
+        return invalid_volume_config("subpath must be a relative path within the volume");
     }
     Ok(())
+}
+
+fn invalid_volume_config(reason: &str) -> Result<(), SpecError> {
+    invalid(format!(
+        "invalid mount config for type \"volume\": {reason}"
+    ))
 }
 
 /// Checks the name of a volume. Error texts are Docker's. Source: moby, `volume/names` and `volume/service`.
@@ -360,12 +370,12 @@ pub fn validate_volume_name(name: &str) -> Result<(), SpecError> {
             "volume name must be {VOLUME_NAME_CHARS_MAX} characters or fewer"
         ));
     }
+
     let has_valid_start = name.starts_with(|char: char| char.is_ascii_alphanumeric());
-    if !has_valid_start
-        || !name
-            .bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte))
-    {
+    let has_valid_chars = name
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
+    if !has_valid_start || !has_valid_chars {
         return invalid(format!(
             "create {name}: \"{name}\" includes invalid characters for a local volume name, only \
              \"[a-zA-Z0-9][a-zA-Z0-9_.-]\" are allowed. If you intended to pass a host directory, use absolute path"
@@ -378,23 +388,23 @@ impl Mount {
     /// Refuses settings that would have an effect in Docker but have none here. They are not written to JSON, so
     /// clients have to call this too.
     pub fn refuse_unsupported(&self) -> Result<(), SpecError> {
-        let bind = self.bind_options.clone().unwrap_or_default();
-        let parts = [
-            (self.image_options, "mounts of type 'image' are"),
-            (self.cluster_options, "mounts of type 'cluster' are"),
-            (
-                bind.read_only_non_recursive,
-                "a bind mount that is read-only in part is",
-            ),
-            (
-                bind.read_only_force_recursive,
-                "the bind option 'readonly' is",
-            ),
-        ];
-        parts
-            .into_iter()
-            .find(|(part, _)| part.is_set)
-            .map_or(Ok(()), |(_, what)| unsupported(what))
+        if self.image_options.is_set {
+            return unsupported("mounts of type 'image' are");
+        }
+        if self.cluster_options.is_set {
+            return unsupported("mounts of type 'cluster' are");
+        }
+
+        let Some(bind) = &self.bind_options else {
+            return Ok(());
+        };
+        if bind.read_only_non_recursive.is_set {
+            return unsupported("a bind mount that is read-only in part is");
+        }
+        if bind.read_only_force_recursive.is_set {
+            return unsupported("the bind option 'readonly' is");
+        }
+        Ok(())
     }
 }
 
@@ -419,32 +429,34 @@ fn validate_options(mount: &Mount) -> Result<(), SpecError> {
             ));
         }
     }
-    if let Some(VolumeOptions {
-        labels,
-        driver_config,
-        subpath,
-        ..
-    }) = &mount.volume_options
-    {
-        validate_subpath(subpath, &mount.source)?;
-        let options = driver_config
-            .as_ref()
-            .map_or(0, |driver| driver.options.len());
-        for (count, what) in [
-            (labels.len(), "labels of a volume"),
-            (options, "options of a volume's driver"),
-        ] {
-            if count > VOLUME_LABELS_MAX {
-                return invalid(format!(
-                    "{count} {what} exceed the limit of {VOLUME_LABELS_MAX}"
-                ));
-            }
+
+    if let Some(options) = &mount.volume_options {
+        validate_volume_options(options, &mount.source)?;
+    }
+    if let Some(options) = &mount.tmpfs_options {
+        options.validate()?;
+    }
+    Ok(())
+}
+
+fn validate_volume_options(options: &VolumeOptions, volume: &str) -> Result<(), SpecError> {
+    validate_subpath(&options.subpath, volume)?;
+
+    let driver_options = options
+        .driver_config
+        .as_ref()
+        .map_or(0, |driver| driver.options.len());
+    for (count, what) in [
+        (options.labels.len(), "labels of a volume"),
+        (driver_options, "options of a volume's driver"),
+    ] {
+        if count > VOLUME_LABELS_MAX {
+            return invalid(format!(
+                "{count} {what} exceed the limit of {VOLUME_LABELS_MAX}"
+            ));
         }
     }
-    mount
-        .tmpfs_options
-        .iter()
-        .try_for_each(TmpfsOptions::validate)
+    Ok(())
 }
 
 #[cfg(test)]

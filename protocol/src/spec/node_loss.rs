@@ -10,31 +10,31 @@ use crate::labels::table;
 /// Label for the policy when a node fails: [`RESCHEDULE`], [`WAIT`] or [`PROMOTE`].
 pub const ON_NODE_LOSS: &str = table::ON_NODE_LOSS.name;
 
-/// Label for the time to wait for a failed node before its tasks are started elsewhere, such as `30s`.
+/// Label for the grace period for a failed node before its tasks are started elsewhere, such as `30s`.
 pub const TIMEOUT_LABEL: &str = table::PATIENCE.name;
 
 /// Label for the node on which each update starts the service's tasks, by name or identifier, if it is eligible. Does
-/// not pin them to it: a task that is replaced later starts where its data are.
+/// not pin them to it: a task that is replaced later starts where its data is.
 pub const NODE: &str = table::NODE.name;
 
 /// Value of [`ON_NODE_LOSS`]: start the tasks on other nodes.
 pub const RESCHEDULE: &str = "reschedule";
 
-/// Value of [`ON_NODE_LOSS`]: start the tasks nowhere else until their node is back or was removed.
+/// Value of [`ON_NODE_LOSS`]: do not start the tasks elsewhere until their node is back or has been removed.
 pub const WAIT: &str = "wait";
 
 /// Value of [`ON_NODE_LOSS`]: start the tasks with the standby copy of their volumes.
 pub const PROMOTE: &str = "promote";
 
-/// Default time to wait for a failed node if its task has data there, for a service that is rescheduled. Longer than a
-/// switch or a daemon needs to restart, shorter than a machine needs to reboot.
+/// Default grace period for the failed node of a stateful task, in a service that is rescheduled. Longer than a switch
+/// or a daemon needs to restart, shorter than a machine needs to reboot.
 pub const TIMEOUT_WITH_DATA: Duration = Duration::from_secs(30);
 
 /// A service's policy for tasks whose node failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnNodeLoss {
-    /// Start them on other nodes after this time. `None` depends on whether they have data on the node: see
-    /// [`TIMEOUT_WITH_DATA`].
+    /// Start them on other nodes after this time. With `None`, the time depends on whether they have data on the node:
+    /// see [`TIMEOUT_WITH_DATA`].
     Reschedule(Option<Duration>),
     /// Wait for the node.
     Wait,
@@ -72,18 +72,15 @@ impl OnNodeLoss {
     pub fn timeout(self, keeps_data: bool) -> Option<Duration> {
         match self {
             Self::Reschedule(Some(timeout)) => Some(timeout),
-            Self::Reschedule(None) => Some(if keeps_data {
-                TIMEOUT_WITH_DATA
-            } else {
-                Duration::ZERO
-            }),
+            Self::Reschedule(None) if keeps_data => Some(TIMEOUT_WITH_DATA),
+            Self::WaitForData if keeps_data => None,
+            Self::Reschedule(None) | Self::WaitForData => Some(Duration::ZERO),
             Self::Wait | Self::Promote(_) => None,
-            Self::WaitForData => (!keeps_data).then_some(Duration::ZERO),
         }
     }
 }
 
-/// Returns true if the labels of a service have a policy, so that the cluster's rule does not apply to it.
+/// Returns true if the labels of a service set a policy, so that the cluster's default does not apply to it.
 pub fn has_policy(labels: &BTreeMap<String, String>) -> bool {
     labels.contains_key(ON_NODE_LOSS) || labels.contains_key(TIMEOUT_LABEL)
 }

@@ -29,7 +29,7 @@ pub struct Placement {
     pub preferences: Vec<Preference>,
 }
 
-/// An operating system and processor architecture; an empty field means any.
+/// An operating system and CPU architecture; an empty field means any.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Platform {
@@ -59,8 +59,8 @@ pub struct Spread {
 }
 
 /// The label of a placement preference. Nodes without the label form a group of their own, as if its value were empty.
-/// Other attributes have no effect, as in Docker's scheduler: they differ for each node, over which tasks are spread
-/// anyway.
+/// Other attributes have no effect, as in Docker's scheduler: they differ for each node, and tasks are spread over
+/// nodes anyway.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SpreadKey {
     /// A node label, `node.labels.NAME`.
@@ -88,11 +88,11 @@ impl Spread {
 impl Placement {
     /// Returns the labels over which tasks are spread, the outermost first.
     pub fn spread(&self) -> Vec<SpreadKey> {
-        let keys = self
-            .preferences
+        self.preferences
             .iter()
-            .filter_map(|preference| preference.spread.as_ref()?.key());
-        keys.take(PREFERENCES_MAX).collect()
+            .filter_map(|preference| preference.spread.as_ref()?.key())
+            .take(PREFERENCES_MAX)
+            .collect()
     }
 
     pub(super) fn validate(&self) -> Result<(), SpecError> {
@@ -100,6 +100,7 @@ impl Placement {
             text.parse::<Constraint>()
                 .map_err(|error| SpecError::Invalid(error.to_string()))?;
         }
+
         let count = self.preferences.len();
         if count > PREFERENCES_MAX {
             return invalid(format!(

@@ -61,15 +61,13 @@ impl Setting {
         }
     }
 
-    /// Returns the setting and port of a label: `None` for any other label, and no port if the port is malformed.
+    /// Returns the setting and port of a label; `None` for any other label. The port is `None` if it is malformed.
     fn from_label(label: &str) -> Option<(Self, Option<PublishedPort>)> {
         let (setting, port) = Self::ALL
             .into_iter()
-            .find_map(|one| Some((one, label.strip_prefix(one.prefix())?)))?;
-        Some((
-            setting,
-            read_port(port).filter(|port| setting.applies_to(port.transport)),
-        ))
+            .find_map(|setting| Some((setting, label.strip_prefix(setting.prefix())?)))?;
+        let port = read_port(port).filter(|port| setting.applies_to(port.transport));
+        Some((setting, port))
     }
 
     fn applies_to(self, transport: Transport) -> bool {
@@ -124,14 +122,9 @@ impl PortSettings {
 
     /// Returns the labels, names and values, that express these settings for `port`.
     pub fn labels(&self, port: PublishedPort) -> Vec<(String, String)> {
-        let value = |setting| match setting {
-            Setting::Proxy => self.proxy.map(|version| version.to_string()),
-            Setting::Address => self.address.map(|address| address.to_string()),
-            Setting::Connections => self.connections.map(|most| most.to_string()),
-        };
         Setting::ALL
             .into_iter()
-            .filter_map(|setting| Some((setting.label(port), value(setting)?)))
+            .filter_map(|setting| Some((setting.label(port), self.get(setting)?)))
             .collect()
     }
 
@@ -140,30 +133,32 @@ impl PortSettings {
         Setting::from_label(label)?.1
     }
 
+    /// Returns a setting as the value of its label.
+    fn get(&self, setting: Setting) -> Option<String> {
+        match setting {
+            Setting::Proxy => self.proxy.map(|version| version.to_string()),
+            Setting::Address => self.address.map(|address| address.to_string()),
+            Setting::Connections => self.connections.map(|limit| limit.to_string()),
+        }
+    }
+
     fn set(&mut self, setting: Setting, value: &str) -> Result<(), SpecError> {
         match setting {
             Setting::Proxy => self.proxy = Some(value.parse()?),
-            Setting::Address => {
-                self.address = Some(
-                    value
-                        .parse()
-                        .map_err(|_| invalid_value(value, "an IP address"))?,
-                )
-            }
+            Setting::Address => self.address = Some(parse_value(value, "an IP address")?),
             Setting::Connections => {
-                self.connections = Some(
-                    value
-                        .parse()
-                        .map_err(|_| invalid_value(value, "a number of connections, 1 or more"))?,
-                );
+                self.connections = Some(parse_value(value, "a number of connections, 1 or more")?);
             }
         }
         Ok(())
     }
 }
 
-fn invalid_value(value: &str, what: &str) -> SpecError {
-    SpecError::Invalid(format!("'{value}' is not {what}"))
+/// Parses the value of a label; `expected` describes valid values in the error.
+fn parse_value<T: FromStr>(value: &str, expected: &str) -> Result<T, SpecError> {
+    value
+        .parse()
+        .map_err(|_| SpecError::Invalid(format!("'{value}' is not {expected}")))
 }
 
 /// Refuses labels without effect, and two labels for the same setting of a port.
@@ -173,32 +168,43 @@ pub(super) fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
         let Some((setting, port)) = Setting::from_label(label) else {
             continue;
         };
-        let invalid = |reason: &str| Err(SpecError::Invalid(format!("label {label}: {reason}")));
         let Some(port) = port else {
-            return match setting.applies_to(Transport::Udp) {
-                true => invalid(
-                    "expected a published port, such as shoal.publish.80 or shoal.publish.53/udp",
-                ),
-                false => invalid(&format!(
-                    "expected a published TCP port, such as {}80",
-                    setting.prefix()
-                )),
-            };
+            return invalid_port(label, setting);
         };
+
         if let Err(SpecError::Invalid(reason)) = PortSettings::default().set(setting, value) {
-            return invalid(&reason);
+            return invalid_label(label, &reason);
         }
         if !seen.insert((setting, port)) {
-            return invalid("another label sets the same port");
+            return invalid_label(label, "another label sets the same port");
         }
-        let mut ports = spec.endpoint_spec.ports.iter();
-        if !ports.any(|one| one.published() == port && one.publish_mode == PublishMode::Ingress) {
-            return invalid(&format!(
-                "the service names no port {port} that is published on every node"
-            ));
+
+        let is_ingress_port = spec.endpoint_spec.ports.iter().any(|config| {
+            config.published() == port && config.publish_mode == PublishMode::Ingress
+        });
+        if !is_ingress_port {
+            let reason =
+                format!("the service names no port {port} that is published on every node");
+            return invalid_label(label, &reason);
         }
     }
     Ok(())
+}
+
+fn invalid_port(label: &str, setting: Setting) -> Result<(), SpecError> {
+    let reason = if setting.applies_to(Transport::Udp) {
+        "expected a published port, such as shoal.publish.80 or shoal.publish.53/udp"
+    } else {
+        &format!(
+            "expected a published TCP port, such as {}80",
+            setting.prefix()
+        )
+    };
+    invalid_label(label, reason)
+}
+
+fn invalid_label(label: &str, reason: &str) -> Result<(), SpecError> {
+    Err(SpecError::Invalid(format!("label {label}: {reason}")))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Transport protocols, and the modes of published ports and of service discovery.
 //!
 //! TCP and UDP ports are numbered independently, so a number may be free in one and taken in the other. Docker ignores
-//! the case of these words, and takes unknown ones for the default.
+//! the case of these words, and treats unknown ones as the default.
 
 use std::fmt;
 
@@ -41,14 +41,14 @@ pub enum PublishMode {
     Host,
 }
 
-/// The way in which clients inside the cluster find the tasks of a service.
+/// How clients inside the cluster discover the tasks of a service.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum EndpointMode {
-    /// Its DNS name gives one virtual address for all tasks.
+    /// Its DNS name resolves to one virtual address for all tasks.
     #[default]
     Vip,
-    /// Its DNS name gives the addresses of all tasks.
+    /// Its DNS name resolves to the addresses of all tasks.
     Dnsrr,
 }
 
@@ -106,6 +106,7 @@ impl<'de> Deserialize<'de> for PublishMode {
         if deserializer.is_human_readable() {
             return one_of(deserializer, &[("host", Self::Host)]);
         }
+
         match u32::deserialize(deserializer)? {
             0 => Ok(Self::Ingress),
             1 => Ok(Self::Host),
@@ -122,16 +123,16 @@ impl<'de> Deserialize<'de> for EndpointMode {
     }
 }
 
+/// Deserializes one of `words`, ignoring case. Any other word gives the default.
 fn one_of<'de, D: Deserializer<'de>, T: Copy + Default>(
     deserializer: D,
     words: &[(&str, T)],
 ) -> Result<T, D::Error> {
     let word = String::deserialize(deserializer)?;
-    Ok(words
+    let found = words
         .iter()
-        .find(|(known, _)| known.eq_ignore_ascii_case(&word))
-        .map(|(_, meant)| *meant)
-        .unwrap_or_default())
+        .find(|(known, _)| known.eq_ignore_ascii_case(&word));
+    Ok(found.map(|(_, value)| *value).unwrap_or_default())
 }
 
 impl PublishedPort {
@@ -167,7 +168,7 @@ impl PortConfig {
         }
     }
 
-    /// Returns the port that a task takes on its own node. `None` if every node publishes the port, and if the node
+    /// Returns the port that a task occupies on its own node. `None` if every node publishes the port, or if the node
     /// picks a free one itself.
     pub fn host_port(&self) -> Option<PublishedPort> {
         (self.publish_mode == PublishMode::Host && self.published_port != 0)

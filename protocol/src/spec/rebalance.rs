@@ -1,4 +1,4 @@
-//! The label by which a service asks to be spread again without a command.
+//! The label that enables automatic rebalancing of a service.
 
 use super::{ModeKind, ServiceSpec, SpecError};
 use crate::labels::table;
@@ -6,7 +6,7 @@ use crate::labels::table;
 /// Label whose value is [`AUTO`] or [`OFF`].
 pub const REBALANCE: &str = table::REBALANCE.name;
 
-/// Value of [`REBALANCE`]: tasks move to nodes that have been well for some minutes.
+/// Value of [`REBALANCE`]: tasks move to nodes that have been healthy for some minutes.
 pub const AUTO: &str = "auto";
 
 /// Value of [`REBALANCE`], and the default: tasks move only on request.
@@ -19,8 +19,8 @@ pub fn is_automatic(spec: &ServiceSpec) -> bool {
         .is_some_and(|value| value == AUTO)
 }
 
-/// Returns true if a write sets the label to a value that it did not have. Only such a write is refused for it, since
-/// versions before 0.3 stored any label.
+/// Returns true if a write adds or changes the label. Only such a write is refused because of it, since versions before
+/// 0.3 stored any label.
 pub fn is_changed(spec: &ServiceSpec, before: Option<&ServiceSpec>) -> bool {
     let value = spec.labels.get(REBALANCE);
     value.is_some() && value != before.and_then(|before| before.labels.get(REBALANCE))

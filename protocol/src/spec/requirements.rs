@@ -1,5 +1,5 @@
-//! The settings of a task that require a cluster level or Docker Engine. The daemon refuses by these rules, and clients
-//! apply them before they change anything.
+//! The settings of a task that require a cluster level or Docker Engine. The daemon enforces these rules, and clients
+//! check them before they change anything.
 
 use std::path::Path;
 
@@ -14,17 +14,16 @@ impl TaskTemplate {
 
     /// Names the first setting that the embedded driver lacks.
     pub fn engine_only_setting(&self) -> Option<String> {
-        match self
-            .log_driver
-            .as_ref()
-            .filter(|driver| driver.needs_engine())
+        if let Some(driver) = &self.log_driver
+            && driver.needs_engine()
         {
-            Some(driver) if driver.is_journald() => {
-                Some("a '-regex' option of the log driver 'journald'".to_owned())
+            if driver.is_journald() {
+                return Some("a '-regex' option of the log driver 'journald'".to_owned());
             }
-            Some(driver) => Some(format!("the log driver '{}'", driver.name)),
-            None => self.container_spec.engine_only_setting(),
+            return Some(format!("the log driver '{}'", driver.name));
         }
+
+        self.container_spec.engine_only_setting()
     }
 }
 
@@ -46,54 +45,54 @@ impl LogDriver {
 impl ContainerSpec {
     /// Names the first setting that requires [`crate::Level::EXTENDED_SETTINGS`].
     pub fn extended_setting(&self) -> Option<&'static str> {
-        let mut tmpfs = self
+        let has_tmpfs_options = self
             .mounts
             .iter()
-            .filter_map(|mount| mount.tmpfs_options.as_ref());
-        let settings = [
-            (self.privileged, "a privileged service"),
-            (!self.devices.is_empty(), "a service with devices"),
-            (
-                tmpfs.any(|tmpfs| !tmpfs.options.is_empty()),
-                "a tmpfs option other than size and mode",
-            ),
-        ];
-        settings
-            .into_iter()
-            .find_map(|(is_set, name)| is_set.then_some(name))
+            .filter_map(|mount| mount.tmpfs_options.as_ref())
+            .any(|tmpfs| !tmpfs.options.is_empty());
+
+        if self.privileged {
+            Some("a privileged service")
+        } else if !self.devices.is_empty() {
+            Some("a service with devices")
+        } else if has_tmpfs_options {
+            Some("a tmpfs option other than size and mode")
+        } else {
+            None
+        }
     }
 
     /// Names the first mount or device that the embedded driver cannot provide.
     pub fn engine_only_setting(&self) -> Option<String> {
-        match self
-            .devices
-            .iter()
-            .find(|device| !Path::new(&device.target()).starts_with("/dev"))
-        {
-            Some(device) => Some(format!("a device outside of /dev (at {})", device.target())),
-            None => self.mounts.iter().find_map(engine_only_mount),
+        for device in &self.devices {
+            let target = device.target();
+            if !Path::new(&target).starts_with("/dev") {
+                return Some(format!("a device outside of /dev (at {target})"));
+            }
         }
+
+        self.mounts.iter().find_map(engine_only_mount)
     }
 }
 
 fn engine_only_mount(mount: &Mount) -> Option<String> {
     let target = clean_path(&mount.target);
-    let propagation = mount
-        .bind_options
-        .as_ref()
-        .map(|options| options.propagation);
+    let is_shared = mount.bind_options.as_ref().is_some_and(|options| {
+        matches!(
+            options.propagation,
+            Propagation::Shared | Propagation::Rshared
+        )
+    });
+    let is_kernel_path = target == "/dev"
+        || (mount.kind != MountKind::Bind && Path::new(&target).starts_with("/sys"));
+
     if mount.needs_engine() {
         Some(format!("a volume driver other than 'local' (at {target})"))
-    } else if matches!(
-        propagation,
-        Some(Propagation::Shared | Propagation::Rshared)
-    ) {
+    } else if is_shared {
         Some(format!(
             "a bind mount with shared propagation (at {target})"
         ))
-    } else if target == "/dev"
-        || mount.kind != MountKind::Bind && Path::new(&target).starts_with("/sys")
-    {
+    } else if is_kernel_path {
         Some(format!("a {} mount at {target}", mount.kind.name()))
     } else {
         None

@@ -1,6 +1,6 @@
 //! The schedule of a job: its labels, and the times that they stand for.
 //!
-//! croner reads the expression. The zones are those that jiff bundles, so all managers of a version agree on them.
+//! croner parses the expression. The zones are those that jiff bundles, so all managers of a version agree on them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,10 +20,10 @@ pub const SCHEDULE: &str = table::SCHEDULE.name;
 /// Label with the IANA time zone of the expression; UTC if there is none.
 pub const ZONE: &str = table::SCHEDULE_ZONE.name;
 
-/// Label with the time after which a run is stopped and has failed; `0s` means never.
+/// Label with the time after which a run is stopped and counts as failed; `0s` means never.
 pub const TIMEOUT: &str = table::SCHEDULE_TIMEOUT.name;
 
-/// Label with the time by which a run may start late, as after an outage; `0s` means any.
+/// Label with the longest delay with which a run may still start, as after an outage; `0s` means no limit.
 pub const DEADLINE: &str = table::SCHEDULE_DEADLINE.name;
 
 /// All labels of a schedule.
@@ -32,20 +32,20 @@ pub const LABELS: [&str; 4] = [SCHEDULE, ZONE, TIMEOUT, DEADLINE];
 /// Environment variable that tells tasks the time for which their run was scheduled.
 pub const TIME_VARIABLE: &str = "SHOAL_SCHEDULED_TIME";
 
-/// Label of a job that runs when the healthy front doors change, instead of at fixed times.
+/// Label of a job that runs when the healthy ingress nodes change, instead of at fixed times.
 pub const ON: &str = table::ON.name;
 
-/// Environment variable that tells the tasks of such a job the front doors' addresses, separated by spaces.
+/// Environment variable with the ingress nodes' addresses for the tasks of such a job, separated by spaces.
 pub const FRONT_DOORS_VARIABLE: &str = "SHOAL_FRONT_DOORS";
 
-/// The time limit of such a job. It is short, as a run that hangs keeps the next change waiting.
+/// The default timeout of such a job. It is short, because a run that hangs delays the next change.
 const ON_TIMEOUT_DEFAULT: Duration = Duration::from_secs(300);
 
-/// Less than a day, so that a nightly run which hangs does not cost the next one.
+/// Less than a day, so that a nightly run that hangs does not cause the next one to be skipped.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(12 * 3600);
 const DEADLINE_DEFAULT: Duration = Duration::from_secs(6 * 3600);
 
-/// Lower bound on the deadline: a change of the lease holder must not cost a run.
+/// Lower bound on the deadline, so that no run is missed when the lease holder changes.
 const DEADLINE_MIN: Duration = Duration::from_secs(10);
 
 /// Upper bound on the bytes of an expression.
@@ -56,60 +56,55 @@ const SECOND_NANOS: u64 = 1_000_000_000;
 /// The times at which a job runs, and the limits of a run.
 #[derive(Debug, Clone)]
 pub struct Schedule {
-    /// `None` for a job that follows the front doors.
+    /// `None` for a job that follows the ingress nodes.
     cron: Option<Cron>,
     zone: TimeZone,
     /// Time after which a run is stopped; `None` means never.
     pub timeout: Option<Duration>,
-    /// Time by which a run may start late; `None` means any.
+    /// Longest delay with which a run may still start; `None` means no limit.
     pub deadline: Option<Duration>,
 }
 
 impl Schedule {
     /// Reads the schedule of a service; `None` if it has none.
     pub fn of(spec: &ServiceSpec) -> Result<Option<Self>, SpecError> {
-        if let Some((label, _)) =
-            labels_of(spec).find(|(label, _)| !LABELS.contains(&label.as_str()))
-        {
-            let remedy = match labels::suggest(label) {
-                Some(meant) => format!("did you mean {meant}?"),
-                None => format!("expected one of {}", LABELS.join(", ")),
-            };
-            return Err(invalid(
-                label,
-                &format!("this label is not known: {remedy}"),
-            ));
-        }
+        refuse_unknown_labels(spec)?;
         if table::ON.choice(&spec.labels)?.is_some() {
             return Self::on_front_doors(spec).map(Some);
         }
-        let Some(expression) = spec.labels.get(SCHEDULE) else {
-            let stray = labels_of(spec).next();
-            return stray.map_or(Ok(None), |(label, _)| {
-                Err(invalid(
-                    label,
-                    &format!("it has no effect without {SCHEDULE}"),
-                ))
-            });
-        };
+        if let Some(expression) = spec.labels.get(SCHEDULE) {
+            return Self::from_expression(spec, expression).map(Some);
+        }
+
+        match labels_of(spec).next() {
+            Some((label, _)) => Err(invalid(
+                label,
+                &format!("it has no effect without {SCHEDULE}"),
+            )),
+            None => Ok(None),
+        }
+    }
+
+    fn from_expression(spec: &ServiceSpec, expression: &str) -> Result<Self, SpecError> {
         if !spec.mode.is_job() {
             return Err(invalid(
                 SCHEDULE,
                 "only a job can have a schedule: use the mode replicated-job or global-job",
             ));
         }
+
         let schedule = Self {
             cron: Some(parse_expression(expression)?),
-            zone: spec
-                .labels
-                .get(ZONE)
-                .map_or(Ok(TimeZone::UTC), |name| parse_zone(name))?,
+            zone: match spec.labels.get(ZONE) {
+                Some(name) => parse_zone(name)?,
+                None => TimeZone::UTC,
+            },
             timeout: limit(&spec.labels, &table::SCHEDULE_TIMEOUT, TIMEOUT_DEFAULT)?,
             deadline: limit(&spec.labels, &table::SCHEDULE_DEADLINE, DEADLINE_DEFAULT)?,
         };
-        if schedule
-            .deadline
-            .is_some_and(|deadline| deadline < DEADLINE_MIN)
+
+        if let Some(deadline) = schedule.deadline
+            && deadline < DEADLINE_MIN
         {
             return Err(invalid(
                 DEADLINE,
@@ -122,7 +117,7 @@ impl Schedule {
                 &format!("no date matches '{expression}'"),
             ));
         }
-        Ok(Some(schedule))
+        Ok(schedule)
     }
 
     fn on_front_doors(spec: &ServiceSpec) -> Result<Self, SpecError> {
@@ -147,64 +142,76 @@ impl Schedule {
         })
     }
 
-    /// Returns true if the job has no times, and runs when the healthy front doors change.
+    /// Returns true if the job has no times, and runs when the healthy ingress nodes change.
     pub fn follows_front_doors(&self) -> bool {
         self.cron.is_none()
     }
 
-    /// Returns the first time that is later than `time`.
+    /// Returns the first scheduled time after `time`.
     pub fn next_after(&self, time: WallTime) -> Option<WallTime> {
-        wall_time(
-            &self
-                .cron
-                .as_ref()?
-                .find_next_occurrence(&self.zoned(time)?, false)
-                .ok()?,
-        )
-        .filter(|next| *next > time)
+        let cron = self.cron.as_ref()?;
+        let next = cron.find_next_occurrence(&self.zoned(time)?, false).ok()?;
+        wall_time(&next).filter(|next| *next > time)
     }
 
-    /// Returns the last time that is not later than `time`.
+    /// Returns the last scheduled time that is not after `time`.
     pub fn latest_until(&self, time: WallTime) -> Option<WallTime> {
-        wall_time(
-            &self
-                .cron
-                .as_ref()?
-                .find_previous_occurrence(&self.zoned(time)?, true)
-                .ok()?,
-        )
-        .filter(|last| *last <= time)
+        let cron = self.cron.as_ref()?;
+        let last = cron
+            .find_previous_occurrence(&self.zoned(time)?, true)
+            .ok()?;
+        wall_time(&last).filter(|last| *last <= time)
     }
 
     /// Formats a time in the schedule's zone, such as `2027-03-28 03:00:00 CEST`.
     pub fn format(&self, time: WallTime) -> String {
-        self.zoned(time).map_or_else(
-            || time.to_string(),
-            |zoned| zoned.strftime("%Y-%m-%d %H:%M:%S %Z").to_string(),
-        )
+        match self.zoned(time) {
+            Some(zoned) => zoned.strftime("%Y-%m-%d %H:%M:%S %Z").to_string(),
+            None => time.to_string(),
+        }
     }
 
     fn zoned(&self, time: WallTime) -> Option<ZonedDateTime> {
-        let timestamp = Timestamp::from_second(i64::try_from(time.0 / SECOND_NANOS).ok()?).ok()?;
+        let seconds = i64::try_from(time.0 / SECOND_NANOS).ok()?;
+        let timestamp = Timestamp::from_second(seconds).ok()?;
         Some(ZonedDateTime::new(timestamp, self.zone.clone()))
     }
 }
 
-/// Returns true if a write gives a service schedule labels that it did not have. Only such a write is refused for
+/// Returns true if a write adds or changes the schedule labels of a service. Only such a write is refused because of
 /// them, since versions before 0.3 stored any label.
 pub fn is_changed(spec: &ServiceSpec, before: Option<&ServiceSpec>) -> bool {
     let on = spec.labels.get(ON);
     if on.is_some() && on != before.and_then(|before| before.labels.get(ON)) {
         return true;
     }
-    labels_of(spec).next().is_some() && !labels_of(spec).eq(before.into_iter().flat_map(labels_of))
+
+    let labels_before = before.into_iter().flat_map(labels_of);
+    labels_of(spec).next().is_some() && !labels_of(spec).eq(labels_before)
 }
 
+/// Returns the label [`SCHEDULE`] and all labels below it, whether they are known or not.
 fn labels_of(spec: &ServiceSpec) -> impl Iterator<Item = (&String, &String)> {
-    let is_own = |rest: &str| rest.is_empty() || rest.starts_with('.');
-    spec.labels
-        .iter()
-        .filter(move |(label, _)| label.strip_prefix(SCHEDULE).is_some_and(is_own))
+    spec.labels.iter().filter(|(label, _)| {
+        let suffix = label.strip_prefix(SCHEDULE);
+        suffix.is_some_and(|suffix| suffix.is_empty() || suffix.starts_with('.'))
+    })
+}
+
+fn refuse_unknown_labels(spec: &ServiceSpec) -> Result<(), SpecError> {
+    let unknown = labels_of(spec).find(|(label, _)| !LABELS.contains(&label.as_str()));
+    let Some((label, _)) = unknown else {
+        return Ok(());
+    };
+
+    let remedy = match labels::suggest(label) {
+        Some(suggestion) => format!("did you mean {suggestion}?"),
+        None => format!("expected one of {}", LABELS.join(", ")),
+    };
+    Err(invalid(
+        label,
+        &format!("this label is not known: {remedy}"),
+    ))
 }
 
 fn parse_expression(text: &str) -> Result<Cron, SpecError> {
@@ -214,24 +221,25 @@ fn parse_expression(text: &str) -> Result<Cron, SpecError> {
             &format!("an expression has at most {EXPRESSION_BYTES_MAX} ASCII characters"),
         ));
     }
-    // With this rule `30 2,14 * * *` names fixed times, which summer time neither skips nor repeats.
-    let parser = CronParser::builder().fixed_time_rule(FixedTimeRule::NoWildcard);
-    parser
+
+    let parser = CronParser::builder()
+        // With this rule `30 2,14 * * *` names fixed times, which daylight saving time neither skips nor repeats.
+        .fixed_time_rule(FixedTimeRule::NoWildcard)
         .seconds(Seconds::Optional)
         .dom_and_dow(needs_both_days(text))
         .year(Year::Disallowed)
-        .build()
-        .parse(text)
-        .map_err(|error| {
-            let cause = error.to_string();
-            let cause = cause.trim_end_matches('.');
-            invalid(
-                SCHEDULE,
-                &format!(
-                    "'{text}' is not MINUTE HOUR DAY MONTH WEEKDAY, such as '30 2 * * *' ({cause})"
-                ),
-            )
-        })
+        .build();
+
+    parser.parse(text).map_err(|error| {
+        let cause = error.to_string();
+        let cause = cause.trim_end_matches('.');
+        invalid(
+            SCHEDULE,
+            &format!(
+                "'{text}' is not MINUTE HOUR DAY MONTH WEEKDAY, such as '30 2 * * *' ({cause})"
+            ),
+        )
+    })
 }
 
 /// Returns true if a date has to match both the day and the weekday. One is enough only if neither field begins with
@@ -254,6 +262,7 @@ fn parse_zone(name: &str) -> Result<TimeZone, SpecError> {
     })
 }
 
+/// Reads a time limit from a label, where zero means no limit.
 fn limit(
     labels: &BTreeMap<String, String>,
     label: &Label,

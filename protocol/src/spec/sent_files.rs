@@ -1,8 +1,8 @@
 //! The files of a Compose project that a client sends for a mount, as an archive that the task's node unpacks.
 //!
-//! The archive is a tar file in gzip's format, cut into secrets. So it is encrypted, reaches every node, and belongs to
-//! one version of the spec. The mount is a volume whose label names the archive, which uses only fields that Docker's
-//! clients keep. If the volume has no name, each task gets a copy of the files. Otherwise they are merged into it.
+//! The archive is a gzipped tar file, split into secrets. So it is encrypted, reaches every node, and belongs to one
+//! version of the spec. The mount is a volume whose label names the archive, which uses only fields that Docker's
+//! clients keep. If the volume is anonymous, each task gets a copy of the files. Otherwise they are merged into it.
 //!
 //! The archive of a directory has the entry `.`, and that of a file has only the file.
 
@@ -11,17 +11,17 @@ use super::Mount;
 /// Label of a volume in a mount, and of the secrets, with the name of their archive.
 pub const LABEL: &str = "shoal.stack.files";
 
-/// Upper bound on a compressed archive. Each manager keeps it in memory, beside the one for a rollback.
+/// Upper bound on a compressed archive. Each manager keeps it in memory, along with the one for a rollback.
 pub const ARCHIVE_BYTES_MAX: usize = 16 << 20;
 
 /// Upper bound on the files, directories and links in an archive.
 pub const ENTRIES_MAX: usize = 10_000;
 
-/// Upper bound on the size of its files together.
+/// Upper bound on the total size of its files.
 pub const UNPACKED_BYTES_MAX: u64 = 256 << 20;
 
-/// The mode of an entry that is only a mount point. It is created if it is missing, and otherwise left as it is, with
-/// all that is below it.
+/// The mode of an entry that is only a mount point. It is created if it is missing; otherwise it and its contents are
+/// left unchanged.
 pub const MOUNT_POINT_MODE: u32 = 0;
 
 /// The targets of an archive's secrets are below this. No container has these files.

@@ -11,10 +11,10 @@ use crate::labels::table;
 /// Label for the interval between two copies, such as `1m`.
 pub const STANDBY: &str = table::STANDBY.name;
 
-/// Label for the longest time for which a round may freeze the writers, such as `3s`.
+/// Label for the longest time for which a replication cycle may freeze the writers, such as `3s`.
 pub const MAX_PAUSE: &str = table::STANDBY_MAX_PAUSE.name;
 
-/// Label for the bytes that a round may send each second, such as `5m`.
+/// Label for the bytes per second that a replication cycle may send, such as `5m`.
 pub const MAX_RATE: &str = table::STANDBY_MAX_RATE.name;
 
 /// Environment variable that tells a task the time of the oldest copy that it mounts, in RFC 3339 format.
@@ -22,20 +22,20 @@ pub const TIME_VARIABLE: &str = "SHOAL_STANDBY_TIME";
 
 const MAX_PAUSE_DEFAULT: Duration = Duration::from_secs(1);
 
-/// About a quarter of a gigabit link, in bytes a second.
+/// About a quarter of a gigabit link, in bytes per second.
 const MAX_RATE_DEFAULT: u64 = 32 << 20;
 
-/// Time for a round itself, before its copy counts as late.
+/// Time allowed for a replication cycle itself, before its copy counts as late.
 const ROUND_ALLOWANCE: Duration = Duration::from_secs(30);
 
 /// How a standby copy is kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StandbyPolicy {
-    /// Time from the start of one round to the next.
+    /// Time from the start of one replication cycle to the next.
     pub interval: Duration,
     /// Upper bound on the time for which writers are frozen.
     pub max_pause: Duration,
-    /// Upper bound on the bytes sent each second.
+    /// Upper bound on the bytes sent per second.
     pub max_rate: u64,
 }
 
@@ -45,6 +45,7 @@ impl StandbyPolicy {
         let Some(interval) = table::STANDBY.duration(labels)? else {
             return Ok(None);
         };
+
         let max_pause = table::STANDBY_MAX_PAUSE.duration(labels)?;
         let max_rate = table::STANDBY_MAX_RATE.rate(labels)?;
         Ok(Some(Self {
@@ -54,7 +55,7 @@ impl StandbyPolicy {
         }))
     }
 
-    /// Returns the age from which a copy is late. One round may fail before that.
+    /// Returns the age from which a copy is late. One replication cycle may fail before that.
     pub fn late_after(self) -> Duration {
         self.interval * 2 + ROUND_ALLOWANCE
     }
@@ -80,6 +81,7 @@ impl StandbyPolicy {
     }
 }
 
+/// Returns the lowest limit that differs from the default, or else the default.
 fn lowest_chosen<T: Ord>(limits: [T; 2], default: T) -> T {
     let chosen = limits.into_iter().filter(|limit| *limit != default).min();
     chosen.unwrap_or(default)
@@ -88,9 +90,8 @@ fn lowest_chosen<T: Ord>(limits: [T; 2], default: T) -> T {
 impl ServiceSpec {
     /// Returns the service's standby policy. Invalid labels, which an earlier version accepted, count as absent.
     pub fn standby(&self) -> Option<StandbyPolicy> {
-        StandbyPolicy::from_labels(&self.labels)
-            .ok()?
-            .filter(|_| self.check_standby().is_ok())
+        let policy = StandbyPolicy::from_labels(&self.labels).ok()??;
+        self.check_standby().is_ok().then_some(policy)
     }
 
     /// Returns the names of the volumes whose standby copies the service mounts.
@@ -114,6 +115,7 @@ impl ServiceSpec {
         if copies.iter().any(|name| name.contains("{{")) {
             return invalid("the name of a standby copy cannot be a template");
         }
+
         let on_node_loss = OnNodeLoss::from_labels(&self.labels)?;
         if StandbyPolicy::from_labels(&self.labels)?.is_none() {
             return match on_node_loss {
@@ -124,6 +126,7 @@ impl ServiceSpec {
                 OnNodeLoss::Reschedule(_) | OnNodeLoss::Wait | OnNodeLoss::WaitForData => Ok(()),
             };
         }
+
         let volumes = self
             .task_template
             .container_spec
@@ -131,6 +134,7 @@ impl ServiceSpec {
             .iter()
             .filter(|mount| mount.is_local_volume())
             .count();
+
         let reason = if volumes == 0 {
             "the service has no named volume on a node's disk; bind mounts are not copied"
         } else if volumes != self.common_mounts().count() {

@@ -81,30 +81,21 @@ pub fn expand(
     context: &TaskContext,
 ) -> Result<ContainerSpec, SpecError> {
     let mut expanded = container.clone();
-    let mut expander = Expander {
-        data: None,
-        context,
-        texts: 0,
-        bytes: 0,
-    };
+    let mut expander = Expander::new(context);
+
     for variable in &mut expanded.env {
-        let Some((name, value)) = variable.split_once('=') else {
-            continue;
-        };
-        if let Some(value) = expander.expand(value, || {
-            format!("expanding env failed: expanding env {variable:?}")
-        })? {
-            *variable = format!("{name}={value}");
-        }
+        expander.expand_variable(variable)?;
     }
     for mount in &mut expanded.mounts {
-        expander.mount(mount)?;
+        expander.expand_mount(mount)?;
     }
-    if let Some(hostname) = expander.expand(&container.hostname, || {
+    let hostname = expander.expand(&container.hostname, || {
         "expanding hostname failed".to_owned()
-    })? {
+    })?;
+    if let Some(hostname) = hostname {
         expanded.hostname = hostname;
     }
+
     mount::validate(&expanded.mounts)?;
     file::validate(&expanded)?;
     Ok(expanded)
@@ -121,12 +112,7 @@ pub fn volume_names(mounts: &[Mount], context: &TaskContext) -> BTreeSet<String>
 
 /// Returns a mount with the templates in its source expanded; `None` if that fails.
 pub fn expand_source(mount: &Mount, context: &TaskContext) -> Option<Mount> {
-    let mut expander = Expander {
-        data: None,
-        context,
-        texts: 0,
-        bytes: 0,
-    };
+    let mut expander = Expander::new(context);
     let expanded = expander.expand(&mount.source, String::new).ok()?;
     Some(Mount {
         source: expanded.unwrap_or_else(|| mount.source.clone()),
@@ -136,11 +122,9 @@ pub fn expand_source(mount: &Mount, context: &TaskContext) -> Option<Mount> {
 
 /// Checks the templates of a service by expanding them with placeholders.
 pub(super) fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
-    expand(
-        &spec.task_template.container_spec,
-        &TaskContext::placeholder(spec),
-    )
-    .map(drop)
+    let context = TaskContext::placeholder(spec);
+    expand(&spec.task_template.container_spec, &context)?;
+    Ok(())
 }
 
 /// The expansion of one container's templates.
@@ -148,31 +132,42 @@ struct Expander<'a> {
     /// The context as JSON; built when the first template is found.
     data: Option<Value>,
     context: &'a TaskContext,
-    texts: usize,
+    templates: usize,
     bytes: usize,
 }
 
-impl Expander<'_> {
-    /// Returns the expanded text; `None` if it is no template. `what` returns the start of an error's text.
+impl<'a> Expander<'a> {
+    fn new(context: &'a TaskContext) -> Self {
+        Self {
+            data: None,
+            context,
+            templates: 0,
+            bytes: 0,
+        }
+    }
+
+    /// Returns the expanded text; `None` if it is not a template.
     fn expand(
         &mut self,
         text: &str,
-        what: impl Fn() -> String,
+        error_prefix: impl Fn() -> String,
     ) -> Result<Option<String>, SpecError> {
         if !text.contains("{{") {
             return Ok(None);
         }
-        self.texts += 1;
-        if self.texts > TEMPLATES_MAX {
+
+        self.templates += 1;
+        if self.templates > TEMPLATES_MAX {
             return invalid(format!(
                 "more than {TEMPLATES_MAX} templates in one container are not supported"
             ));
         }
+
         let data = self.data.get_or_insert_with(|| self.context.data());
-        let unknown = |name: &str, _: &str| Err(format!("function {name:?} not defined"));
         let expanded = Template::parse_as(Dialect::Spec, text)
-            .and_then(|template| template.expand(data, &unknown))
-            .map_err(|error| SpecError::Invalid(format!("{}: {error}", what())))?;
+            .and_then(|template| template.expand(data, &undefined_function))
+            .map_err(|error| SpecError::Invalid(format!("{}: {error}", error_prefix())))?;
+
         self.bytes += expanded.len();
         if self.bytes > EXPANDED_BYTES_MAX {
             return invalid(format!(
@@ -182,29 +177,51 @@ impl Expander<'_> {
         Ok(Some(expanded))
     }
 
-    fn mount(&mut self, mount: &mut Mount) -> Result<(), SpecError> {
+    /// Expands the value of `NAME=VALUE`.
+    fn expand_variable(&mut self, variable: &mut String) -> Result<(), SpecError> {
+        let Some((name, value)) = variable.split_once('=') else {
+            return Ok(());
+        };
+
+        let expanded = self.expand(value, || {
+            format!("expanding env failed: expanding env {variable:?}")
+        })?;
+        if let Some(value) = expanded {
+            *variable = format!("{name}={value}");
+        }
+        Ok(())
+    }
+
+    fn expand_mount(&mut self, mount: &mut Mount) -> Result<(), SpecError> {
         for (name, path) in [("source", &mut mount.source), ("target", &mut mount.target)] {
-            let what = || format!("expanding mounts failed: expanding mount {name} {path:?}");
-            if let Some(expanded) = self.expand(path, what)? {
+            let expanded = self.expand(path, || {
+                format!("expanding mounts failed: expanding mount {name} {path:?}")
+            })?;
+            if let Some(expanded) = expanded {
                 *path = expanded;
             }
         }
-        let labels = mount
-            .volume_options
-            .iter_mut()
-            .flat_map(|options| options.labels.iter_mut());
-        for (name, value) in labels {
-            let what = || {
+
+        let Some(options) = &mut mount.volume_options else {
+            return Ok(());
+        };
+        for (name, value) in &mut options.labels {
+            let expanded = self.expand(value, || {
                 format!(
                     "expanding mounts failed: expanding volume labels: expanding map entry {name:?}={value:?}"
                 )
-            };
-            if let Some(expanded) = self.expand(value, what)? {
+            })?;
+            if let Some(expanded) = expanded {
                 *value = expanded;
             }
         }
         Ok(())
     }
+}
+
+/// Refuses every call. Only the data of secrets and configs can use `env`, `secret` and `config`.
+fn undefined_function(name: &str, _argument: &str) -> Result<String, String> {
+    Err(format!("function {name:?} not defined"))
 }
 
 /// The values that the data of a secret or config can use.
@@ -220,39 +237,43 @@ pub struct PayloadContext<'a> {
     pub configs: &'a [(&'a str, &'a [u8])],
 }
 
+impl PayloadContext<'_> {
+    /// Evaluates the template function `env`, `secret` or `config`.
+    fn call(&self, function: &str, argument: &str) -> Result<String, String> {
+        let files = match function {
+            "env" => return Ok(self.variable(argument).unwrap_or_default().to_owned()),
+            "secret" => self.secrets,
+            _ => self.configs,
+        };
+
+        let Some((_, content)) = files.iter().find(|(target, _)| *target == argument) else {
+            return Err(format!("{function} target {argument} not found"));
+        };
+        std::str::from_utf8(content)
+            .map(str::to_owned)
+            .map_err(|_| format!("{function} target {argument} is not a text"))
+    }
+
+    fn variable(&self, wanted: &str) -> Option<&str> {
+        self.env
+            .iter()
+            .filter_map(|variable| variable.split_once('='))
+            .find(|(name, _)| *name == wanted)
+            .map(|(_, value)| value)
+    }
+}
+
 /// Expands the data of a secret or config that is a template.
 pub fn expand_payload(content: &[u8], context: PayloadContext<'_>) -> Result<String, SpecError> {
     let template = parse_payload(content)?;
-    let read = |name: &str, argument: &str| {
-        let files = match name {
-            "env" => {
-                let mut variables = context
-                    .env
-                    .iter()
-                    .filter_map(|variable| variable.split_once('='));
-                let value = variables
-                    .find(|(name, _)| *name == argument)
-                    .map(|(_, value)| value);
-                return Ok(value.unwrap_or_default().to_owned());
-            }
-            "secret" => context.secrets,
-            _ => context.configs,
-        };
-        let found = files
-            .iter()
-            .find(|(target, _)| *target == argument)
-            .map(|(_, content)| *content);
-        let found = found.ok_or_else(|| format!("{name} target {argument} not found"))?;
-        std::str::from_utf8(found)
-            .map(str::to_owned)
-            .map_err(|_| format!("{name} target {argument} is not a text"))
-    };
     template
-        .expand(&context.task.data(), &read)
+        .expand(&context.task.data(), &|function, argument| {
+            context.call(function, argument)
+        })
         .map_err(expansion_error)
 }
 
-/// Checks that the data of a secret or config are a valid template.
+/// Checks that the data of a secret or config is a valid template.
 pub fn check_payload(content: &[u8]) -> Result<(), SpecError> {
     parse_payload(content).map(drop)
 }

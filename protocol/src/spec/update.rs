@@ -64,7 +64,7 @@ impl UpdateConfig {
         }
     }
 
-    /// Returns true if so many failed tasks are more than a service with so many replicas tolerates.
+    /// Returns true if `failures` exceeds the tolerated ratio for a service with this many replicas.
     pub fn is_exceeded_by(&self, failures: usize, replicas: usize) -> bool {
         self.failure_action != FailureAction::Continue
             && failures as f64 > self.max_failure_ratio * replicas as f64
@@ -79,6 +79,14 @@ impl UpdateConfig {
                 self.monitor
             },
             ..self.clone()
+        }
+    }
+
+    /// Returns a spec's policy with defaults filled in, or Swarm's default if the spec has none.
+    pub(super) fn effective(policy: Option<&Self>) -> Self {
+        match policy {
+            Some(policy) => policy.with_defaults(),
+            None => Self::swarm_default(),
         }
     }
 }

@@ -56,7 +56,7 @@ impl ServiceSpec {
 
 impl NodeSpec {
     /// Parses a spec from a user. It replaces the whole spec, so role and availability are required: a client that
-    /// leaves them out did not ask to change them. Source of the error texts: moby, `convert/node.go`.
+    /// omits them did not ask to change them. Source of the error texts: moby, `convert/node.go`.
     pub fn parse(json: &str) -> Result<Self, SpecError> {
         #[derive(Default, Deserialize)]
         #[serde(default, rename_all = "PascalCase")]
@@ -64,6 +64,7 @@ impl NodeSpec {
             role: String,
             availability: String,
         }
+
         let RequiredFields { role, availability } = read(json, SPEC_BYTES_MAX)?;
         for (field, word, words) in [
             ("Role", role, &["worker", "manager"][..]),
@@ -73,6 +74,7 @@ impl NodeSpec {
                 return invalid(format!("invalid {field}: {word:?}"));
             }
         }
+
         Self::read(json)
     }
 
@@ -102,47 +104,62 @@ impl TaskTemplate {
 /// Checks the values of a service's spec.
 pub fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
     validate_name(&spec.name)?;
-    super::port_labels::validate(spec)?;
-    OnNodeLoss::from_labels(&spec.labels)?;
-    super::volume_sharing::validate(spec)?;
-    crate::labels::table::IMAGE_VOLUMES.choice(&spec.labels)?;
-    crate::labels::table::DISCOVERY.choice(&spec.labels)?;
-    super::guard::validate(spec)?;
+    validate_labels(spec)?;
+
     refuse_unsupported(&spec.task_template)?;
     let container = &spec.task_template.container_spec;
-    if container.image.trim().is_empty() {
-        return invalid("ContainerSpec: image reference must be provided");
-    }
-    if Reference::parse(&container.image).is_none() {
-        return invalid(format!(
-            "ContainerSpec: \"{}\" is not a valid repository/tag",
-            container.image
-        ));
-    }
+    validate_image(&container.image)?;
     templates::validate(spec)?;
     if let Some(check) = &container.healthcheck {
         health::validate(check)?;
     }
     container::validate(container)?;
-    let resources = &spec.task_template.resources;
-    for (nano_cpus, memory_bytes) in [
-        (resources.limits.nano_cpus, resources.limits.memory_bytes),
-        (
-            resources.reservations.nano_cpus,
-            resources.reservations.memory_bytes,
-        ),
-    ] {
-        validate_resources(nano_cpus, memory_bytes)?;
-    }
-    generic::validate(&resources.reservations.generic_resources)?;
+
+    let limits = &spec.task_template.resources.limits;
+    let reservations = &spec.task_template.resources.reservations;
+    validate_resources(limits.nano_cpus, limits.memory_bytes)?;
+    validate_resources(reservations.nano_cpus, reservations.memory_bytes)?;
+    generic::validate(&reservations.generic_resources)?;
     spec.task_template.placement.validate()?;
+
     validate_mode(spec)?;
+    validate_networks(spec)?;
+    validate_policies(spec)?;
+    validate_endpoint(spec)
+}
+
+fn validate_labels(spec: &ServiceSpec) -> Result<(), SpecError> {
+    super::port_labels::validate(spec)?;
+    OnNodeLoss::from_labels(&spec.labels)?;
+    super::volume_sharing::validate(spec)?;
+    crate::labels::table::IMAGE_VOLUMES.choice(&spec.labels)?;
+    crate::labels::table::DISCOVERY.choice(&spec.labels)?;
+    super::guard::validate(spec)
+}
+
+fn validate_image(image: &str) -> Result<(), SpecError> {
+    if image.trim().is_empty() {
+        return invalid("ContainerSpec: image reference must be provided");
+    }
+    if Reference::parse(image).is_none() {
+        return invalid(format!(
+            "ContainerSpec: \"{image}\" is not a valid repository/tag"
+        ));
+    }
+    Ok(())
+}
+
+fn validate_networks(spec: &ServiceSpec) -> Result<(), SpecError> {
     let networks = spec.networks().len();
     if networks > NETWORKS_MAX {
         return invalid(format!(
             "{networks} networks exceed the limit of {NETWORKS_MAX}"
         ));
     }
+    Ok(())
+}
+
+fn validate_policies(spec: &ServiceSpec) -> Result<(), SpecError> {
     if let Some(policy) = &spec.update_config {
         validate_update(policy, "update")?;
     }
@@ -152,16 +169,20 @@ pub fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
             return invalid("unrecognized rollback failure action rollback");
         }
     }
-    validate_endpoint(spec)
+    Ok(())
 }
 
 /// Checks the values of a container that belongs to no service.
 pub fn validate_standalone(spec: &ContainerSpec, limits: &Limits) -> Result<(), SpecError> {
-    spec.healthcheck.iter().try_for_each(health::validate)?;
+    if let Some(check) = &spec.healthcheck {
+        health::validate(check)?;
+    }
+
     mount::validate(&spec.mounts)?;
     if spec.mounts.iter().any(|mount| mount.copy_of().is_some()) {
         return invalid("only the tasks of services can mount a standby copy: use 'shoal run'");
     }
+
     container::validate(spec)?;
     validate_resources(limits.nano_cpus, limits.memory_bytes)
 }
@@ -174,32 +195,33 @@ fn refuse_unsupported(template: &TaskTemplate) -> Result<(), SpecError> {
             return unsupported("task runtimes other than 'container' are");
         }
     }
+
     let parts = [
         (template.plugin_spec, "plugin services are"),
         (template.network_attachment_spec, "network attachments are"),
         (template.resources.swap_bytes, "swap limits are"),
         (template.resources.memory_swappiness, "memory swappiness is"),
     ];
-    parts
-        .into_iter()
-        .find(|(part, _)| part.is_set)
-        .map_or(Ok(()), |(_, what)| unsupported(what))
+    for (part, what) in parts {
+        if part.is_set {
+            return unsupported(what);
+        }
+    }
+    Ok(())
 }
 
 /// Checks that a name is a DNS label. Underscores are allowed, as in SwarmKit, because stacks name their services
 /// `stack_service`.
 pub(crate) fn validate_name(name: &str) -> Result<(), SpecError> {
-    let is_alphanumeric =
-        |char: Option<char>| char.is_some_and(|char| char.is_ascii_alphanumeric());
+    let has_valid_ends = name.starts_with(|char: char| char.is_ascii_alphanumeric())
+        && name.ends_with(|char: char| char.is_ascii_alphanumeric());
     let has_valid_chars = name
         .chars()
         .all(|char| char.is_ascii_alphanumeric() || char == '-' || char == '_');
-    if !has_valid_chars
-        || !is_alphanumeric(name.chars().next())
-        || !is_alphanumeric(name.chars().next_back())
-    {
+    if !has_valid_chars || !has_valid_ends {
         return invalid("name must be valid as a DNS name component");
     }
+
     if name.len() > NAME_CHARS_MAX {
         return invalid(format!("name must be {NAME_CHARS_MAX} characters or fewer"));
     }
@@ -229,6 +251,7 @@ fn validate_mode(spec: &ServiceSpec) -> Result<(), SpecError> {
     if spec.mode.is_job() && spec.rollback_config.is_some() {
         return invalid("Jobs may not have a rollback config");
     }
+
     match spec.mode.kind() {
         ModeKind::Replicated { replicas } if replicas > REPLICAS_MAX => invalid(format!(
             "{replicas} replicas exceed the limit of {REPLICAS_MAX}"
@@ -270,6 +293,7 @@ fn validate_endpoint(spec: &ServiceSpec) -> Result<(), SpecError> {
         if port.target_port == 0 {
             return invalid("EndpointSpec: target port must be provided");
         }
+
         if endpoint.mode == EndpointMode::Dnsrr && port.publish_mode == PublishMode::Ingress {
             return invalid(
                 "EndpointSpec: port published with ingress mode can't be used with dnsrr mode",

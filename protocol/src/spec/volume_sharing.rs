@@ -27,16 +27,16 @@ pub const PER_REPLICA: &str = "per-replica";
 pub struct ForeignVolume {
     /// Name of the volume.
     pub volume: String,
-    /// The service that has it already.
+    /// The service that already writes to it.
     pub service: String,
     /// The stack of that service.
     pub stack: String,
 }
 
 /// Checks that a service of a stack does not begin to write to a volume of another stack. `deployed` are the services
-/// of the cluster, and `may_meet` tells whether one of them could run on the same node.
+/// of the cluster, and `may_meet` reports whether one of them could run on the same node.
 ///
-/// A volume that the service's stack writes to already stays allowed, and so does one that is declared external.
+/// A volume that the service's stack already writes to is allowed, and so is one that is declared external.
 pub fn check_ownership(
     spec: &ServiceSpec,
     deployed: &[&ServiceSpec],
@@ -121,8 +121,11 @@ impl ServiceSpec {
     pub fn split_volumes(&self) -> BTreeSet<&str> {
         let is_split = label_value(&self.labels).is_none()
             && self.tasks_at_once().is_some_and(|tasks| tasks > 1);
+        if !is_split {
+            return BTreeSet::new();
+        }
+
         self.common_mounts()
-            .filter(|_| is_split)
             .map(|mount| mount.source.as_str())
             .collect()
     }

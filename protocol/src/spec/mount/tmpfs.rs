@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::spec::error::{SpecError, invalid};
 use crate::spec::is_zero;
 
-/// The options without a value. Of two opposite ones the later counts.
+/// The options without a value. Of two opposite ones, the later wins.
 const FLAGS: [&str; 17] = [
     "exec",
     "noexec",
@@ -48,12 +48,15 @@ pub struct TmpfsOptions {
 impl TmpfsOptions {
     /// Returns all settings as options of mount(8), such as `size=1024` and `exec`.
     pub fn mount_options(&self) -> Vec<String> {
-        let mode = (self.mode > 0).then(|| format!("mode={:o}", self.mode));
-        let size = (self.size_bytes > 0).then(|| format!("size={}", self.size_bytes));
-        mode.into_iter()
-            .chain(size)
-            .chain(self.options.iter().map(|option| option.join("=")))
-            .collect()
+        let mut options = Vec::new();
+        if self.mode > 0 {
+            options.push(format!("mode={:o}", self.mode));
+        }
+        if self.size_bytes > 0 {
+            options.push(format!("size={}", self.size_bytes));
+        }
+        options.extend(self.options.iter().map(|option| option.join("=")));
+        options
     }
 
     pub(super) fn validate(&self) -> Result<(), SpecError> {
@@ -63,30 +66,25 @@ impl TmpfsOptions {
         if i64::try_from(self.size_bytes).is_err() {
             return invalid(format!("invalid tmpfs size {}", self.size_bytes));
         }
+
         if self.options.len() > OPTIONS_MAX {
             return invalid(format!(
                 "{} tmpfs options exceed the limit of {OPTIONS_MAX}",
                 self.options.len()
             ));
         }
-        let Some(option) = self.options.iter().find(|option| !is_valid(option)) else {
-            return Ok(());
-        };
-        invalid(format!(
-            "invalid tmpfs option {:?}: use a flag such as exec or noatime, or a number for uid, gid, size, nr_blocks \
-             or nr_inodes",
-            option.join("=")
-        ))
+        if let Some(option) = self.options.iter().find(|option| !is_valid(option)) {
+            return invalid(format!(
+                "invalid tmpfs option {:?}: use a flag such as exec or noatime, or a number for uid, gid, size, \
+                 nr_blocks or nr_inodes",
+                option.join("=")
+            ));
+        }
+        Ok(())
     }
 }
 
 fn is_valid(option: &[String]) -> bool {
-    let is_number = |text: &str, units: &str| {
-        let digits = text
-            .strip_suffix(|unit| units.contains(unit))
-            .unwrap_or(text);
-        !digits.starts_with('+') && digits.parse::<u64>().is_ok()
-    };
     match option.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         [flag] => FLAGS.contains(&flag),
         ["uid" | "gid", id] => id.parse::<u32>().is_ok(),
@@ -94,6 +92,14 @@ fn is_valid(option: &[String]) -> bool {
         ["size", size] => is_number(size, "kKmMgG%"),
         _ => false,
     }
+}
+
+/// Returns true for a number that is optionally followed by one of the characters in `units`.
+fn is_number(text: &str, units: &str) -> bool {
+    let digits = text
+        .strip_suffix(|unit| units.contains(unit))
+        .unwrap_or(text);
+    !digits.starts_with('+') && digits.parse::<u64>().is_ok()
 }
 
 #[cfg(test)]

@@ -72,7 +72,7 @@ pub enum Value {
     TaskReport(TaskReport),
     /// A secret, config or network, for [`Key::Object`].
     Object(Object),
-    /// Requests carried out, for [`Key::Requests`].
+    /// Executed requests, for [`Key::Requests`].
     Requests(RequestLog),
     /// The last recovery, for [`Key::Lineage`].
     Lineage(Lineage),
@@ -127,6 +127,7 @@ impl Value {
         if schema != SCHEMA {
             return Err(ValueError::Schema(schema));
         }
+
         let value = match key {
             Key::Cluster => Self::Cluster(codec::decode(body)?),
             Key::Voters => Self::Voters(codec::decode(body)?),
@@ -158,45 +159,40 @@ impl Value {
             } => Self::Provisional(codec::decode_lenient(body)?),
             Key::Other { tag, .. } => return Err(ValueError::Kind(*tag)),
         };
+
         value.check(key)?;
         Ok(value)
     }
 
     /// Checks the rules that the types do not express, for values from other nodes.
     pub fn check(&self, key: &Key) -> Result<(), ValueError> {
-        let rule = |holds: bool, broken| {
-            if holds {
-                Ok(())
-            } else {
-                Err(ValueError::Invalid(broken))
-            }
-        };
-        rule(
+        ensure(
             self.matches_key(key),
             "value does not match the kind of its key",
         )?;
+
         match (self, key) {
-            (Self::Voters(voters), _) => rule(voters.is_valid(), "voter set is invalid"),
-            (Self::Cluster(cluster), _) => rule(
+            (Self::Voters(voters), _) => ensure(voters.is_valid(), "voter set is invalid"),
+            (Self::Cluster(cluster), _) => ensure(
                 cluster.former_roots.len() <= FORMER_ROOTS_MAX,
                 "cluster has too many former roots",
             ),
             (Self::Claim(claim), Key::Claim(lease)) => {
-                rule(claim.lease == *lease, "claim is for another lease")
+                ensure(claim.lease == *lease, "claim is for another lease")
             }
             (Self::Slot(slot), _) => {
-                rule(
+                ensure(
                     slot.tasks.len() <= SLOT_TASKS_MAX,
                     "slot has too many tasks",
                 )?;
                 let tasks: BTreeSet<_> = slot.tasks.iter().map(|task| task.id).collect();
-                rule(tasks.len() == slot.tasks.len(), "slot names a task twice")
+                ensure(tasks.len() == slot.tasks.len(), "slot names a task twice")
             }
-            (Self::Provisional(report), _) => rule(
+            (Self::Provisional(report), _) => ensure(
                 report.is_valid(),
                 "report of provisional tasks exceeds a limit",
             ),
-            (Self::Template(json), Key::Other { part, .. }) => rule(
+            (Self::Template(json), Key::Other { part, .. }) => ensure(
                 TemplateRef::hash_of(json) == *part,
                 "template does not match the hash in its key",
             ),
@@ -205,38 +201,32 @@ impl Value {
     }
 
     fn matches_key(&self, key: &Key) -> bool {
-        matches!(
-            (self, key),
-            (Self::Cluster(_), Key::Cluster)
-                | (Self::Voters(_), Key::Voters)
-                | (Self::Claim(_), Key::Claim(_))
-                | (Self::Node(_), Key::Node(_))
-                | (Self::Service(_), Key::Service(_))
-                | (Self::Progress(_), Key::Progress(_))
-                | (Self::Slot(_), Key::Slot(..))
-                | (Self::NodeStatus(_), Key::NodeStatus(_))
-                | (Self::TaskReport(_), Key::TaskStatus(..))
-                | (Self::Object(_), Key::Object(..))
-                | (Self::Requests(_), Key::Requests(_))
-                | (Self::Lineage(_), Key::Lineage)
-                | (Self::Shares(_), Key::Shares(_))
-                | (Self::Demand(_), Key::Demand(_))
-                | (Self::Alerts(_), &Key::ALERTS)
-                | (Self::Level(_), &Key::LEVEL)
-                | (
-                    Self::Volume(_),
-                    Key::Other {
-                        tag: VOLUME_TAG,
-                        ..
-                    }
-                )
-        ) || matches!(self, Self::Template(_)) && key.template_of().is_some()
-            || matches!(self, Self::Provisional(_)) && key.provisional_of().is_some()
-            || matches!(self, Self::Tls(record) if record.key() == *key)
+        match self {
+            Self::Cluster(_) => matches!(key, Key::Cluster),
+            Self::Voters(_) => matches!(key, Key::Voters),
+            Self::Claim(_) => matches!(key, Key::Claim(_)),
+            Self::Node(_) => matches!(key, Key::Node(_)),
+            Self::Service(_) => matches!(key, Key::Service(_)),
+            Self::Progress(_) => matches!(key, Key::Progress(_)),
+            Self::Slot(_) => matches!(key, Key::Slot(..)),
+            Self::NodeStatus(_) => matches!(key, Key::NodeStatus(_)),
+            Self::TaskReport(_) => matches!(key, Key::TaskStatus(..)),
+            Self::Object(_) => matches!(key, Key::Object(..)),
+            Self::Requests(_) => matches!(key, Key::Requests(_)),
+            Self::Lineage(_) => matches!(key, Key::Lineage),
+            Self::Shares(_) => matches!(key, Key::Shares(_)),
+            Self::Demand(_) => matches!(key, Key::Demand(_)),
+            Self::Alerts(_) => *key == Key::ALERTS,
+            Self::Level(_) => *key == Key::LEVEL,
+            Self::Volume(_) => matches!(key, Key::Other { tag, .. } if *tag == VOLUME_TAG),
+            Self::Template(_) => key.template_of().is_some(),
+            Self::Provisional(_) => key.provisional_of().is_some(),
+            Self::Tls(record) => record.key() == *key,
+        }
     }
 
-    /// Encodes the value as the body of a record. Fields that were added after version 0.1 are left out while they are
-    /// zero, because that version refuses them.
+    /// Encodes the value as the body of a record. Fields that were added after version 0.1 are omitted while they are
+    /// zero, because that version rejects them.
     pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
         match self {
             Self::Cluster(value) => {
@@ -267,6 +257,14 @@ impl Value {
     }
 }
 
+fn ensure(condition: bool, violation: &'static str) -> Result<(), ValueError> {
+    if condition {
+        Ok(())
+    } else {
+        Err(ValueError::Invalid(violation))
+    }
+}
+
 /// The holder of a lease, as the holder announced it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claim {
@@ -289,10 +287,10 @@ pub struct NodeObject {
     pub spec: String,
 }
 
-/// A service: the spec that its user wrote, and the data that belong to it.
+/// A service: the spec that its user wrote, and the data that belongs to it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceObject {
-    /// Index of the last write to the service, which an update has to name in `?version=`.
+    /// Index of the last write to the service, which an update must pass in `?version=`.
     pub index: u64,
     /// Time of creation.
     pub created: WallTime,
@@ -320,12 +318,12 @@ pub struct ServiceObject {
     pub runs: Option<Runs>,
     /// The last rebalancing since the spec was written.
     pub rebalance: Option<Rebalance>,
-    /// The addresses for the last run of a job that follows the front doors. Empty below [`Level::FRONT_DOORS`].
+    /// The addresses for the last run of a job that follows the ingress nodes. Empty below [`Level::FRONT_DOORS`].
     pub front_doors: Vec<IpAddr>,
 }
 
 impl ServiceObject {
-    /// Returns the index of the write that began the last update. Tasks that were created since run the present spec.
+    /// Returns the index of the write that began the last update. Tasks that were created since run the current spec.
     pub fn update_index(&self) -> u64 {
         self.update.unwrap_or(self.index)
     }
@@ -354,19 +352,19 @@ impl ServiceObject {
     }
 }
 
-/// The requests of one node that were carried out. A request that is sent again gets its first answer.
+/// The executed requests of one node. A request that is sent again gets its original response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestLog {
     /// Incarnation of the node's daemon that sent the requests.
     pub incarnation: u64,
-    /// The node no longer waits for answers to requests below this number.
+    /// The node no longer waits for responses to requests below this number.
     pub waits_from: u64,
-    /// Answers, by number of the request.
+    /// Responses, by request number.
     pub done: BTreeMap<u64, Written>,
 }
 
 impl RequestLog {
-    /// Returns the log with one more request, without answers that the node no longer waits for.
+    /// Returns the log with one more request, without the responses that the node no longer waits for.
     pub fn next(log: Option<&Self>, request: RequestNumber, written: &Written) -> Self {
         let RequestNumber {
             incarnation,
@@ -378,8 +376,10 @@ impl RequestLog {
             Some(log) => (log.waits_from.max(waits_from), log.done.clone()),
             None => (waits_from, BTreeMap::new()),
         };
+
         done.insert(number, written.clone());
         done.retain(|number, _| *number >= waits_from);
+
         Self {
             incarnation,
             waits_from,
@@ -387,14 +387,15 @@ impl RequestLog {
         }
     }
 
-    /// Returns the answer that a request got; `None` if it was not carried out.
+    /// Returns the response to a request; `None` if it was not executed.
     pub fn answer(&self, request: &RequestNumber) -> Option<&Written> {
-        self.done
-            .get(&request.number)
-            .filter(|_| request.incarnation == self.incarnation)
+        if request.incarnation != self.incarnation {
+            return None;
+        }
+        self.done.get(&request.number)
     }
 
-    /// Returns true if the node no longer waits for a request, which must then not be carried out.
+    /// Returns true if the node no longer waits for a request, which must then not be executed.
     pub fn is_abandoned(&self, request: &RequestNumber) -> bool {
         (request.incarnation, request.number) < (self.incarnation, self.waits_from)
     }
@@ -409,9 +410,9 @@ pub struct Progress {
     pub state: UpdateState,
     /// Time when the update began.
     pub started: WallTime,
-    /// Time when the update ended; `None` while it goes on.
+    /// Time when the update ended; `None` while it is in progress.
     pub completed: Option<WallTime>,
-    /// Description of the state for people.
+    /// Human-readable description of the state.
     pub message: String,
 }
 
@@ -427,7 +428,7 @@ pub enum UpdateState {
     /// All tasks run the new spec.
     Completed,
     /// The update failed or a user asked for a rollback. Tasks are being replaced, or will be once the previous spec is
-    /// in force.
+    /// restored.
     RollbackStarted,
     /// The rollback stopped after a failure and waits for an operator.
     RollbackPaused,
@@ -440,10 +441,10 @@ pub enum UpdateState {
 pub struct Slot {
     /// Tasks, the newest first. Those with a desired state up to running are current: one, two during a start-first
     /// update, or three if the newer one is lost. The others are history: at most
-    /// [`crate::settings::ClusterSettings::task_history`] that have ended, and some that are still ending.
+    /// [`crate::settings::ClusterSettings::task_history`] that have ended, and some that are still shutting down.
     pub tasks: Vec<SlotTask>,
-    /// The node on which the slot's last task kept data ([`TaskReport::keeps_data`]). Reports are lost with their node,
-    /// this is not. `None` below [`Level::REMEMBERED_DATA`].
+    /// The node on which the slot's last task kept data ([`TaskReport::keeps_data`]). Unlike reports, this survives the
+    /// loss of that node. `None` below [`Level::REMEMBERED_DATA`].
     pub home: Option<NodeId>,
 }
 
@@ -483,7 +484,7 @@ pub struct SlotTask {
     /// The last state that the node had reported when the managers ended the task because the node failed; `None`
     /// otherwise.
     pub last_seen: Option<TaskState>,
-    /// Generic resources of the node that the task got.
+    /// Generic resources of the node that were assigned to the task.
     pub generic: GenericResources,
 }
 
@@ -498,7 +499,7 @@ pub struct TaskReport {
     pub state: TaskState,
     /// Time when the task entered this state.
     pub since: WallTime,
-    /// Description of the state for people.
+    /// Human-readable description of the state.
     pub message: String,
     /// Description of a failure; empty if there was none.
     pub error: String,
@@ -506,7 +507,7 @@ pub struct TaskReport {
     pub container_id: String,
     /// Process ID of the container's first process on the node; 0 if none runs.
     pub pid: u32,
-    /// Exit code of the container; `None` until it has ended.
+    /// Exit code of the container; `None` until it has exited.
     pub exit_code: Option<i32>,
     /// Address of the container on its node, which the node's own ingress uses.
     pub address: Option<IpAddr>,
@@ -515,9 +516,9 @@ pub struct TaskReport {
     /// True if the task writes to a directory of its node that outlives it. On another node it would start without its
     /// data.
     pub keeps_data: bool,
-    /// The writable volumes of the container that its spec does not name, by their path in it: the name of one that is
-    /// kept for the image, or an empty text for one that ends with the task. `None` until the container has run, and
-    /// below [`Level::MOUNTED_DATA`].
+    /// The writable volumes of the container that its spec does not name, by their path in the container. The value is
+    /// the name of a volume that is kept for the image, or empty for one that is removed with the task. `None` until
+    /// the container has run, and below [`Level::MOUNTED_DATA`].
     pub unnamed_volumes: Option<UnnamedVolumes>,
 }
 

@@ -1,4 +1,5 @@
-//! What the cluster's webhook has been told, so that the next holder of the catalog lease does not tell it again.
+//! The alerts that were sent to the cluster's webhook, so that the next holder of the catalog lease does not repeat
+//! them.
 
 use std::collections::BTreeMap;
 
@@ -7,11 +8,11 @@ use serde::{Deserialize, Serialize};
 /// The alerts that were sent and are not resolved yet.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Alerts {
-    /// Name of the secret with the webhook that got them.
+    /// Name of the secret with the webhook that received them.
     pub webhook: Option<String>,
     /// The message of each alert, by the key of its problem.
     pub firing: BTreeMap<String, String>,
-    /// The reason why the webhook does not take the message that is due.
+    /// The reason why the webhook does not accept the pending message.
     pub webhook_error: Option<String>,
     /// The reason why the last heartbeat failed.
     pub heartbeat_error: Option<String>,

@@ -11,7 +11,7 @@ use crate::settings::{ClusterSettings, SettingsError};
 use crate::spec::cluster::ClusterSpec;
 use crate::spec::node_loss::WAIT;
 use crate::time::WallTime;
-use crate::token::{Role, RoleGrant};
+use crate::token::Role;
 
 /// Upper bound on the former roots that are remembered. A node whose certificate comes from an older one needs a join
 /// token to return.
@@ -19,12 +19,13 @@ pub const FORMER_ROOTS_MAX: usize = 8;
 
 /// Upper bound in bytes on the settings that are only kept to be shown, labels included.
 const SHOWN_BYTES_MAX: usize = 8 * 1024;
+
 /// The settings and keys of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterObject {
     /// Identifier of the cluster.
     pub id: ClusterId,
-    /// Index of the last write to the cluster's record, which an update has to name in `?version=`.
+    /// Index of the last write to the cluster's record, which an update must pass in `?version=`.
     pub index: u64,
     /// Time when the cluster was created.
     pub created: WallTime,
@@ -65,7 +66,7 @@ impl ClusterObject {
         }
     }
 
-    /// Returns true if a task with data on a lost node waits for it, unless its service has a policy.
+    /// Returns true if a stateful task on a lost node waits for that node, unless its service has a policy.
     pub fn waits_for_data(&self) -> bool {
         self.shown().on_node_loss == WAIT
     }
@@ -84,13 +85,14 @@ impl ClusterObject {
             WAIT.clone_into(&mut spec.on_node_loss);
         }
         spec.provisional_tasks.get_or_insert(true);
+
         Self {
             shown: crate::spec::encoding::to_json(&spec),
             ..self
         }
     }
 
-    /// Returns the record of a new cluster, whose founder created the managers' key.
+    /// Returns the record of a new cluster. `founder` is the node that bootstraps it and created the managers' key.
     pub fn first(
         id: ClusterId,
         founder: NodeId,
@@ -127,10 +129,11 @@ impl ClusterObject {
     /// the node reports it.
     pub fn is_key_known_to(&self, node: NodeId, status: Option<&NodeStatus>) -> bool {
         let is_sealed = self.keys.get(&node).is_some_and(|key| !key.is_empty());
-        let is_current_manager = |granted: RoleGrant| {
-            granted.role == Role::Manager && granted.key_generation == self.key_generation
-        };
-        is_sealed || status.is_some_and(|status| is_current_manager(status.granted))
+        let is_current_manager = status.is_some_and(|status| {
+            status.granted.role == Role::Manager
+                && status.granted.key_generation == self.key_generation
+        });
+        is_sealed || is_current_manager
     }
 
     /// Returns the number of the unlock key that managers have to encrypt their keys with; `None` if they are not to be
@@ -139,7 +142,7 @@ impl ClusterObject {
         self.settings.auto_lock.then_some(self.lock)
     }
 
-    /// Returns the next key generation, with the present root among the former ones. The caller fills in the new root
+    /// Returns the next key generation, with the current root among the former ones. The caller fills in the new root
     /// and secrets.
     pub fn next_key_generation(&self) -> Self {
         let roots = std::iter::once(&self.root_pem).chain(&self.former_roots);

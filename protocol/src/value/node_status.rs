@@ -31,7 +31,7 @@ pub struct NodeStatus {
     pub nano_cpus: u64,
     /// Memory of the node in bytes.
     pub memory_bytes: u64,
-    /// Engine labels, which the daemon got at its start.
+    /// Engine labels, which the daemon was started with.
     pub engine_labels: BTreeMap<String, String>,
     /// Driver that runs the containers, such as `docker 20.10.24` or `embedded`.
     pub engine: String,
@@ -39,7 +39,7 @@ pub struct NodeStatus {
     pub version: String,
     /// Published ports that the node could not open, with the reason.
     pub port_errors: BTreeMap<u16, String>,
-    /// Version of the voter set under which the node is ready to vote; 0 if it is no voter or not ready yet.
+    /// Version of the voter set under which the node is ready to vote; 0 if it is not a voter or not ready yet.
     pub votes: SetVersion,
     /// True if the node announced a restart; its tasks are kept for 30 s.
     pub restarting: bool,
@@ -49,7 +49,7 @@ pub struct NodeStatus {
     pub generic: GenericResources,
     /// Named volumes of the node, at most [`VOLUMES_MAX`], because tasks are placed where their volumes are. The value
     /// is the node that a volume is being moved to, this node itself while the volume is copied for a backup, and
-    /// `None` if nothing waits for its tasks to end.
+    /// `None` if nothing waits for its tasks to exit.
     pub volumes: BTreeMap<String, Option<NodeId>>,
     /// The ranges of addresses that the machine's interfaces and routes use, at most [`RANGES_MAX`]: a network with the
     /// same addresses would hide other machines from containers.
@@ -65,26 +65,26 @@ pub struct NodeStatus {
     pub path_obstacles: Obstacles,
     /// What the node knows about the failover of volumes. Empty below [`crate::Level::CHECKED_STANDBY`].
     pub volume_checks: VolumeChecks,
-    /// The tasks from which this front door keeps getting no response, each with the cause, at most
+    /// The tasks from which this ingress node repeatedly gets no response, each with the cause, at most
     /// [`FAILING_TASKS_MAX`]. Empty below [`crate::Level::FRONT_DOORS`].
     pub failing_tasks: BTreeMap<TaskId, String>,
     /// The volumes whose standby copies do not fit on this node's disk. Empty below [`crate::Level::MOUNTED_DATA`].
     pub oversized_copies: BTreeSet<String>,
-    /// The reason why the node cannot work. `None` if it can, and below [`crate::Level::FITNESS`].
+    /// The reason why the node is unfit. `None` if it is fit, and below [`crate::Level::FITNESS`].
     pub impairment: Option<Impairment>,
-    /// What this front door has found out about the new tasks of guarded updates, at most [`VERDICTS_MAX`]. Empty below
+    /// This ingress node's verdicts on the new tasks of guarded updates, at most [`VERDICTS_MAX`]. Empty below
     /// [`crate::Level::GUARDED_UPDATES`].
     pub verdicts: BTreeMap<TaskId, Verdict>,
 }
 
-/// A front door's verdict on a new task. Of two that differ, the greater counts.
+/// An ingress node's verdict on a new task. Of two that differ, the greater wins.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Verdict {
-    /// The task has not responded well yet, for this reason.
+    /// The task has not given a healthy response yet, for this reason.
     Waiting(String),
     /// It responds no worse than the old version.
     Passed,
-    /// It keeps responding worse, in this way.
+    /// It keeps responding worse than the old version; the string describes how.
     Failed(String),
 }
 
@@ -93,7 +93,7 @@ pub enum Verdict {
 pub struct Impairment {
     /// The kind of condition.
     pub kind: ImpairmentKind,
-    /// True if it concerns the disk with the node's volumes.
+    /// True if it affects the disk with the node's volumes.
     pub affects_volumes: bool,
     /// True if the disk with the node's store hangs or fails, so that the node cannot vote.
     pub blocks_store: bool,
@@ -110,9 +110,9 @@ pub enum ImpairmentKind {
     DiskFailed,
     /// A disk has no free space.
     DiskFull,
-    /// The container runtime does not respond, or can start no container.
+    /// The container runtime does not respond, or cannot start any container.
     Runtime,
-    /// The machine shuts down.
+    /// The machine is shutting down.
     ShuttingDown,
 }
 
@@ -123,10 +123,10 @@ impl ImpairmentKind {
     }
 }
 
-/// Upper bound on the failing tasks that a front door reports. Further ones are left out.
+/// Upper bound on the failing tasks that an ingress node reports. Further ones are left out.
 pub const FAILING_TASKS_MAX: usize = 32;
 
-/// Upper bound on the verdicts that a front door reports. Those on the oldest tasks that have passed are left out.
+/// Upper bound on the verdicts that an ingress node reports. Those on the oldest tasks that have passed are left out.
 pub const VERDICTS_MAX: usize = 256;
 
 /// Upper bound on the lineages that a node reports as stray. The oldest are left out, since the cluster soon starts a
@@ -136,7 +136,7 @@ pub const STRAYS_MAX: usize = 8;
 /// Upper bound on the ranges of addresses that a node reports. Further ones are left out.
 pub const RANGES_MAX: usize = 64;
 
-/// Upper bound on the volumes that a node reports, the first by name. A record has room for this many even with the
+/// Upper bound on the volumes that a node reports, the first by name. This many fit into a record even with the
 /// longest names.
 pub const VOLUMES_MAX: usize = 512;
 

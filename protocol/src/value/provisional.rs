@@ -1,4 +1,4 @@
-//! What a node runs on its own authority while it has no quorum.
+//! The tasks that a node runs on its own authority while it has no quorum.
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -25,12 +25,12 @@ pub struct ProvisionalTasks {
 }
 
 /// A task that no lease holder has written into a slot. It runs the template of the task that it replaces, so a node
-/// cannot make one up.
+/// cannot invent a template.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProvisionalTask {
     /// Identifier of its service.
     pub service: ServiceId,
-    /// The slot in which it stands in.
+    /// The slot that it fills temporarily.
     pub slot: SlotName,
     /// The task of that slot which has ended, or whose node is lost.
     pub replaces: TaskId,
@@ -40,7 +40,7 @@ pub struct ProvisionalTask {
     pub desired: TaskState,
     /// Time of creation.
     pub created: WallTime,
-    /// Generic resources of the node that the task got.
+    /// Generic resources of the node that were assigned to the task.
     pub generic: GenericResources,
 }
 
@@ -66,19 +66,23 @@ impl ProvisionalTask {
 impl ProvisionalTasks {
     /// Returns true if the report is within its limits, and has only the desired states that a node gives its tasks.
     pub(super) fn is_valid(&self) -> bool {
+        if self.tasks.len() > PROVISIONAL_TASKS_MAX {
+            return false;
+        }
+
         let mut places: Vec<_> = self.tasks.iter().map(ProvisionalTask::place).collect();
         places.sort_unstable();
-        let is_known = |task: &ProvisionalTask| {
+        let is_within_slot_limit = places
+            .chunk_by(PartialEq::eq)
+            .all(|same| same.len() <= PROVISIONAL_PER_SLOT_MAX);
+
+        let has_valid_states = self.tasks.iter().all(|task| {
             matches!(
                 task.desired,
                 TaskState::Running | TaskState::Shutdown | TaskState::Remove
             )
-        };
-        places.len() <= PROVISIONAL_TASKS_MAX
-            && places
-                .chunk_by(PartialEq::eq)
-                .all(|same| same.len() <= PROVISIONAL_PER_SLOT_MAX)
-            && self.tasks.iter().all(is_known)
+        });
+        is_within_slot_limit && has_valid_states
     }
 }
 

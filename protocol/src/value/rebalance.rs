@@ -1,4 +1,4 @@
-//! The progress of spreading a service's tasks again, as a part of the service's record.
+//! The progress of rebalancing a service's tasks, as a part of the service's record.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,7 +12,7 @@ pub struct Rebalance {
     pub is_requested: bool,
     /// Number of tasks that have moved.
     pub moved: u64,
-    /// The present step.
+    /// The current step.
     pub state: RebalanceState,
 }
 
@@ -43,7 +43,7 @@ pub struct TaskMove {
 }
 
 impl Rebalance {
-    /// Returns a rebalancing that begins.
+    /// Returns a rebalancing that has not moved a task yet.
     pub fn new(is_requested: bool) -> Self {
         Self {
             is_requested,

@@ -8,7 +8,7 @@ use crate::time::WallTime;
 /// What a scheduled job has done, and when it is due.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Runs {
-    /// No time up to this one starts a run any more. `None` until the voters have agreed on the time for a new
+    /// Scheduled times up to this one no longer start a run. `None` until the voters have agreed on the time for a new
     /// schedule.
     pub handled_until: Option<WallTime>,
     /// The next time of the schedule.
@@ -21,9 +21,9 @@ pub struct Runs {
     pub last_failure: Option<RunFailure>,
     /// True from a failure until a run succeeds.
     pub is_failing: bool,
-    /// Number of times that were skipped because a run was in progress.
+    /// Number of runs that were skipped because another was in progress.
     pub skipped: u64,
-    /// The last occasion on which `handled_until` lay far in the future and was given up.
+    /// The last time that `handled_until` was far in the future and was reset.
     pub rewind: Option<Rewind>,
 }
 
@@ -38,7 +38,7 @@ pub struct Run {
     pub started: Option<WallTime>,
     /// False once the run has succeeded or failed.
     pub is_active: bool,
-    /// True if a time was skipped because of this run.
+    /// True if a later run was skipped because of this one.
     pub has_overrun: bool,
 }
 
@@ -47,23 +47,23 @@ pub struct Run {
 pub struct RunFailure {
     /// Same as [`Run::time`].
     pub time: WallTime,
-    /// The cause, for people.
+    /// Human-readable description of the cause.
     pub reason: String,
-    /// The task to blame. It stays in its slot's history, and so its node keeps its log.
+    /// The task that caused the failure. It stays in its slot's history, so its node keeps its log.
     pub task: Option<TaskId>,
 }
 
-/// A step of the voters' clocks into the past.
+/// A backward jump of the voters' clocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rewind {
     /// The time up to which the schedule had been handled.
     pub from: WallTime,
-    /// The time from which it went on.
+    /// The time from which the schedule continued.
     pub to: WallTime,
 }
 
 impl Run {
-    /// Returns a run that begins.
+    /// Returns a new, active run.
     pub fn new(index: u64, time: WallTime) -> Self {
         Self {
             index,
@@ -85,9 +85,10 @@ impl Runs {
 impl super::ServiceObject {
     /// Returns the index that the tasks of a job's last run have; 0 for a scheduled job that has not run yet.
     pub fn run_index(&self) -> u64 {
-        self.runs
-            .as_ref()
-            .map_or(self.index, |runs| runs.last.map_or(0, |run| run.index))
+        match &self.runs {
+            Some(runs) => runs.last.map_or(0, |run| run.index),
+            None => self.index,
+        }
     }
 
     /// Returns true if this record is not older than a task with that index.

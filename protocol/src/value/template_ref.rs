@@ -21,11 +21,8 @@ const DIGITS: usize = 32;
 impl TemplateRef {
     /// Returns the hash of a template: 128 bits of SHA-256 over its JSON.
     pub fn hash_of(json: &str) -> u128 {
-        u128::from_le_bytes(
-            Sha256::digest(json)[..16]
-                .try_into()
-                .expect("SHA-256 has 32 bytes"),
-        )
+        let hash = Sha256::digest(json);
+        u128::from_le_bytes(hash[..16].try_into().expect("SHA-256 has 32 bytes"))
     }
 
     /// Returns the JSON of an inline template.
@@ -54,13 +51,11 @@ impl Default for TemplateRef {
 
 impl From<String> for TemplateRef {
     fn from(text: String) -> Self {
-        let is_name = text.len() == DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let hash = if is_name {
-            u128::from_str_radix(&text, 16).ok()
-        } else {
-            None
-        };
-        hash.map_or(Self::Inline(text), Self::Hash)
+        let is_hash = text.len() == DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        if is_hash && let Ok(hash) = u128::from_str_radix(&text, 16) {
+            return Self::Hash(hash);
+        }
+        Self::Inline(text)
     }
 }
 

@@ -1,8 +1,8 @@
 //! IP address management (IPAM) records: which node and which service has which addresses of a network.
 //!
-//! A node has *shares* of a network: blocks of addresses that only this node gives to its containers. So a task that is
-//! replaced on its node needs no write by a manager, and a packet finds its node by the block that its destination is
-//! in.
+//! A node has *shares* of a network: blocks of addresses that only this node assigns to its containers. Replacing a
+//! task on its node therefore needs no write by a manager, and packets are routed to a node by the block of their
+//! destination.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -70,7 +70,7 @@ pub struct Shares {
 }
 
 impl Shares {
-    /// Returns the shares of a node; none if it has no entry.
+    /// Returns the shares of a node; empty if it has no entry.
     pub fn of_node(&self, node: NodeId) -> &[Share] {
         self.nodes.get(&node).map_or(&[], Vec::as_slice)
     }
@@ -95,10 +95,10 @@ pub struct Demand {
 pub struct NetworkDemand {
     /// Number of addresses needed, including those in use.
     pub addresses: u32,
-    /// Shares that the node gives back. It uses none of them as long as [`Key::Shares`](crate::Key::Shares) has the
-    /// stamp `seen`, so only a write that directly follows that stamp may take them.
+    /// Shares that the node releases. It uses none of them as long as [`Key::Shares`](crate::Key::Shares) has the
+    /// stamp `seen`, so only a write that directly follows that stamp may reclaim them.
     pub returned: Vec<Share>,
-    /// Stamp of [`Key::Shares`](crate::Key::Shares) for which `returned` holds.
+    /// Stamp of [`Key::Shares`](crate::Key::Shares) for which `returned` is valid.
     pub seen: Stamp,
     /// The names of the running standalone containers, by address. The first name is that of the container itself.
     pub standalone: BTreeMap<Ipv4Addr, Vec<String>>,

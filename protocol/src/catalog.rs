@@ -67,10 +67,10 @@ pub struct HistoryReport {
     pub pending: Option<Proposal>,
 }
 
-/// Identifies a request permanently, so that it is carried out once even if it is sent several times.
+/// Uniquely identifies a request, so that it is executed only once even if it is sent several times.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RequestNumber {
-    /// Number of times that the daemon that took the request has started.
+    /// Number of times that the daemon that accepted the request has started.
     pub incarnation: u64,
     /// Number of the request in that incarnation, from 1.
     pub number: u64,

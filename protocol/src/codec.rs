@@ -1,4 +1,4 @@
-//! The wire codec: the only module that names bincode.
+//! The wire codec: the only module that depends on bincode.
 //!
 //! Every frame begins with [`VERSION`]. Decoding is limited in size and never panics. bincode is unmaintained
 //! (RUSTSEC-2025-0141); replacing it changes this module alone.
@@ -74,11 +74,12 @@ pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
     if frame.len() > FRAME_BYTES_MAX {
         return Err(CodecError::TooLarge { bytes: frame.len() });
     }
+
     Ok(frame)
 }
 
-/// Encodes a value and cuts off its last `bytes`, which belong to fields that older versions do not know. These fields
-/// have to be zero. Versions that refuse trailing bytes can then read the frame.
+/// Encodes a value and truncates its last `bytes`, which belong to fields that older versions do not know. These fields
+/// must be zero. Versions that reject trailing bytes can then read the frame.
 pub fn encode_truncated<T: Serialize>(bytes: usize, value: &T) -> Result<Vec<u8>, CodecError> {
     let mut frame = encode(value)?;
     let cut = frame.split_off(frame.len().saturating_sub(bytes));
@@ -103,7 +104,7 @@ pub fn decode_lenient<T: DeserializeOwned>(frame: &[u8]) -> Result<T, CodecError
     decode_with_trailing(frame).map(|(value, _)| value)
 }
 
-/// Decodes a value. Returns the size of the fields that a later version added as well.
+/// Decodes a value, and returns it with the size of the fields that a later version added.
 fn decode_with_trailing<T: DeserializeOwned>(frame: &[u8]) -> Result<(T, usize), CodecError> {
     if frame.len() > FRAME_BYTES_MAX {
         return Err(CodecError::TooLarge { bytes: frame.len() });
@@ -112,6 +113,7 @@ fn decode_with_trailing<T: DeserializeOwned>(frame: &[u8]) -> Result<(T, usize),
     if version != VERSION {
         return Err(CodecError::Version { theirs: version });
     }
+
     let frame = Frame::new(body);
     match frame.read(config()) {
         Ok(value) => Ok((value, frame.trailing_bytes())),

@@ -1,4 +1,5 @@
-//! The key sequence that detaches from a program without ending it. Source: moby/term, `ToBytes` and `NewEscapeProxy`.
+//! The key sequence that detaches from a process without stopping it. Source: moby/term, `ToBytes` and
+//! `NewEscapeProxy`.
 
 use std::str::FromStr;
 
@@ -13,7 +14,7 @@ impl Default for DetachKeys {
     }
 }
 
-/// A text is not a sequence of keys.
+/// Error for a string that is not a sequence of keys.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("expected keys such as 'ctrl-p,ctrl-q' or 'ctrl-a,d'")]
 pub struct DetachKeysError;
@@ -22,21 +23,20 @@ impl FromStr for DetachKeys {
     type Err = DetachKeysError;
 
     fn from_str(text: &str) -> Result<Self, DetachKeysError> {
-        let key = |key: &str| match key.as_bytes() {
-            [char] => Some(*char),
-            // Control characters are the 32 codes that start with that of '@'.
-            [
-                b'c',
-                b't',
-                b'r',
-                b'l',
-                b'-',
-                char @ (b'@' | b'a'..=b'z' | b'['..=b'_'),
-            ] => Some(char & 0x1f),
-            _ => None,
-        };
-        let keys: Option<Vec<u8>> = text.split(',').map(key).collect();
+        let keys: Option<Vec<u8>> = text.split(',').map(parse_key).collect();
         keys.map(Self).ok_or(DetachKeysError)
+    }
+}
+
+/// Parses a single character, or a control character such as `ctrl-p`.
+fn parse_key(key: &str) -> Option<u8> {
+    if let [char] = key.as_bytes() {
+        return Some(*char);
+    }
+    match key.strip_prefix("ctrl-")?.as_bytes() {
+        // Control characters correspond to the 32 codes from '@' on.
+        [char @ (b'@' | b'a'..=b'z' | b'['..=b'_')] => Some(char & 0x1f),
+        _ => None,
     }
 }
 
@@ -44,7 +44,7 @@ impl FromStr for DetachKeys {
 #[derive(Debug)]
 pub struct DetachDetector {
     keys: Vec<u8>,
-    /// Number of keys of the sequence that were typed last. They are held back until the next key.
+    /// Length of the prefix of the sequence that was just typed. These keys are held back until the next one.
     matched: usize,
 }
 
@@ -66,12 +66,14 @@ impl DetachDetector {
             while !self.keys.starts_with(&held) {
                 passed.push(held.remove(0));
             }
+
             self.matched = held.len();
             if self.matched == self.keys.len() {
                 self.matched = 0;
                 return (passed, true);
             }
         }
+
         (passed, false)
     }
 }

@@ -1,9 +1,9 @@
 //! The multicast datagram with which a node announces itself on its local link. It has 36 bytes.
 //!
-//! A datagram tells where one node listens and nothing else. Its tag is a digest over its content and the identifier of
-//! the cluster, which the datagram does not contain: without that identifier one can neither forge a datagram nor tell
-//! which clusters are on a link. This keeps out noise, not attackers: an announcement only decides which node is
-//! dialled, and the handshake of the connection proves that node's identity.
+//! A datagram only states where one node listens. Its tag is a digest over its content and the cluster's ID, which the
+//! datagram does not contain: without that ID one can neither forge a datagram nor tell which clusters are on a link.
+//! This keeps out noise, not attackers: an announcement only decides which node is dialled, and the handshake of the
+//! connection proves that node's identity.
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -69,13 +69,16 @@ impl Announcement {
         if bytes.len() > DATAGRAM_BYTES_MAX {
             return Err(AnnouncementError::TooLarge { bytes: bytes.len() });
         }
+
         let Datagram { node, port, tag } = codec::decode_lenient(bytes)?;
         let announcement = Self { node, port };
-        match announcement.tag(cluster) == tag {
-            false => Err(AnnouncementError::Foreign),
-            true if port == 0 => Err(AnnouncementError::NoPort),
-            true => Ok(announcement),
+        if announcement.tag(cluster) != tag {
+            return Err(AnnouncementError::Foreign);
         }
+        if port == 0 {
+            return Err(AnnouncementError::NoPort);
+        }
+        Ok(announcement)
     }
 
     fn tag(&self, cluster: ClusterId) -> [u8; TAG_BYTES] {

@@ -1,6 +1,7 @@
-//! Addresses of a daemon's API, as flags of the daemon and its clients name them. Source: Docker's `-H`.
+//! Addresses of a daemon's API, as given in the flags of the daemon and its clients. Source: Docker's `-H`.
 
 use std::fmt;
+use std::net::Ipv6Addr;
 use std::path::PathBuf;
 use std::str::FromStr;
 
@@ -25,11 +26,11 @@ pub enum Endpoint {
 pub struct TcpEndpoint {
     /// Name or address of the host; an IPv6 address has no brackets.
     pub host: String,
-    /// The port; `None` if none was named.
+    /// The port; `None` if none was given.
     pub port: Option<u16>,
 }
 
-/// Why a text is not the address of a daemon's API.
+/// Why a string is not the address of a daemon's API.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EndpointError {
     /// A socket's path is relative.
@@ -53,7 +54,7 @@ pub enum EndpointError {
 }
 
 impl TcpEndpoint {
-    /// Returns the port, or Docker's default for connections with or without TLS if none was named.
+    /// Returns the port, or Docker's default for connections with or without TLS if none was given.
     pub fn port(&self, with_tls: bool) -> u16 {
         self.port
             .unwrap_or(if with_tls { PORT_TLS } else { PORT_PLAIN })
@@ -72,11 +73,14 @@ impl fmt::Display for Endpoint {
 impl fmt::Display for TcpEndpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.host.contains(':') {
-            write!(f, "[{}]", self.host)
+            write!(f, "[{}]", self.host)?;
         } else {
-            f.write_str(&self.host)
-        }?;
-        self.port.map_or(Ok(()), |port| write!(f, ":{port}"))
+            f.write_str(&self.host)?;
+        }
+        if let Some(port) = self.port {
+            write!(f, ":{port}")?;
+        }
+        Ok(())
     }
 }
 
@@ -102,38 +106,41 @@ impl FromStr for TcpEndpoint {
     type Err = EndpointError;
 
     fn from_str(text: &str) -> Result<Self, EndpointError> {
-        let expected = || EndpointError::HostOrPort;
         let text = text.strip_suffix('/').unwrap_or(text);
-        let (host, port) = match text.strip_prefix('[') {
-            Some(rest) => {
-                let (host, rest) = rest.split_once(']').ok_or_else(expected)?;
-                host.parse::<std::net::Ipv6Addr>().map_err(|_| expected())?;
-                (
-                    host,
-                    if rest.is_empty() {
-                        None
-                    } else {
-                        Some(rest.strip_prefix(':').ok_or_else(expected)?)
-                    },
-                )
-            }
-            None => text
-                .split_once(':')
-                .map_or((text, None), |(host, port)| (host, Some(port))),
-        };
-        let is_plain = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
-        if !text.starts_with('[') && !host.chars().all(is_plain) {
-            return Err(expected());
-        }
+        let (host, port) = split_host_port(text).ok_or(EndpointError::HostOrPort)?;
+
         let port = port
-            .map(|port| port.parse::<u16>().map_err(|_| expected()))
-            .transpose()?;
+            .map(str::parse::<u16>)
+            .transpose()
+            .map_err(|_| EndpointError::HostOrPort)?;
         let host = if host.is_empty() { HOST_DEFAULT } else { host };
         Ok(Self {
             host: host.to_owned(),
             port,
         })
     }
+}
+
+/// Splits `HOST[:PORT]` or `[IPV6][:PORT]`. Returns `None` if the host is malformed; the port is not checked.
+fn split_host_port(text: &str) -> Option<(&str, Option<&str>)> {
+    if let Some(rest) = text.strip_prefix('[') {
+        let (host, rest) = rest.split_once(']')?;
+        host.parse::<Ipv6Addr>().ok()?;
+        if rest.is_empty() {
+            return Some((host, None));
+        }
+        let port = rest.strip_prefix(':')?;
+        return Some((host, Some(port)));
+    }
+
+    let (host, port) = match text.split_once(':') {
+        Some((host, port)) => (host, Some(port)),
+        None => (text, None),
+    };
+    let is_valid = host
+        .chars()
+        .all(|char| char.is_ascii_alphanumeric() || "-._".contains(char));
+    is_valid.then_some((host, port))
 }
 
 #[cfg(test)]

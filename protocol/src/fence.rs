@@ -1,4 +1,4 @@
-//! The lease that a primary needs to run the writers of a volume whose copy is promoted without an operator.
+//! The lease that a primary needs to run the writers of a volume with automatic failover.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,12 +16,12 @@ pub struct Claim {
     pub fence: Fence,
 }
 
-/// What a node that grants a lease knows of the primaries before.
+/// What a node that grants a lease knows about earlier primaries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Predecessor {
-    /// One may still rely on a grant of this node.
+    /// An earlier primary may still rely on a grant of this node.
     MayWrite,
-    /// All that this node granted to others has run out.
+    /// All grants of this node to other nodes have expired.
     Expired,
     /// This node was the primary itself, and no longer has the volume.
     Stopped,

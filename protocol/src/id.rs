@@ -11,20 +11,21 @@ pub const ID_CHARS: usize = 25;
 
 const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
 
-/// Error for a text that is not an identifier.
+/// Error for a string that is not an identifier.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("'{text}' is not an ID: expected {ID_CHARS} characters of 0-9 and a-z")]
 pub struct InvalidId {
-    /// The refused text, cut to 64 characters.
+    /// The rejected string, truncated to 64 characters.
     pub text: String,
 }
 
-/// Number of digits that are calculated with 64 bits at once. Lists of tasks spend much of their time here, and
-/// divisions of 128 bits are slow.
+/// Number of digits that are computed at once with 64-bit arithmetic. Listing tasks spends much of its time here, and
+/// 128-bit division is slow.
 const CHUNK_CHARS: usize = 12;
 
 fn encode(mut value: u128) -> [u8; ID_CHARS] {
     const CHUNK: u128 = 36u128.pow(CHUNK_CHARS as u32);
+
     let mut text = [b'0'; ID_CHARS];
     for chunk in text.rchunks_mut(CHUNK_CHARS) {
         let mut rest = (value % CHUNK) as u64;
@@ -37,24 +38,21 @@ fn encode(mut value: u128) -> [u8; ID_CHARS] {
     text
 }
 
-fn decode(text: &str) -> Result<u128, InvalidId> {
-    let invalid = || InvalidId {
-        text: text.chars().take(64).collect(),
-    };
+fn decode(text: &str) -> Option<u128> {
     if text.len() != ID_CHARS {
-        return Err(invalid());
+        return None;
     }
-    text.bytes().try_fold(0u128, |value, byte| {
+
+    let mut value = 0u128;
+    for byte in text.bytes() {
         let digit = match byte {
             b'0'..=b'9' => byte - b'0',
             b'a'..=b'z' => byte - b'a' + 10,
-            _ => return Err(invalid()),
+            _ => return None,
         };
-        value
-            .checked_mul(36)
-            .and_then(|value| value.checked_add(u128::from(digit)))
-            .ok_or_else(invalid)
-    })
+        value = value.checked_mul(36)?.checked_add(u128::from(digit))?;
+    }
+    Some(value)
 }
 
 macro_rules! id_types {
@@ -79,7 +77,7 @@ macro_rules! id_types {
         impl FromStr for $name {
             type Err = InvalidId;
             fn from_str(text: &str) -> Result<Self, InvalidId> {
-                decode(text).map(Self)
+                decode(text).map(Self).ok_or_else(|| InvalidId { text: text.chars().take(64).collect() })
             }
         }
 

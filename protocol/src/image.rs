@@ -1,8 +1,8 @@
-//! References to images, read by Docker's rules. Source: Docker, distribution reference.
+//! Image references, parsed by Docker's rules. Source: Docker, distribution reference.
 
 use std::fmt;
 
-/// Length limit of a reference; longer texts are refused.
+/// Length limit of a reference; longer ones are refused.
 const REFERENCE_CHARS_MAX: usize = 512;
 
 /// Length limit of a tag.
@@ -15,8 +15,8 @@ pub const HUB: &str = "docker.io";
 /// Source: moby, `daemon/containerd/image_exporter.go`.
 pub const UNPACK_ERROR: &str = "Error unpacking image";
 
-/// Returns true if an image's digests do not tell whether it came from a registry. With containerd's image store, Docker
-/// Engine gives every image its own ID as a digest. Other stores give digests only to pulled and pushed images.
+/// Returns true if an image's digests do not show whether it came from a registry. With containerd's image store,
+/// Docker Engine gives every image its own ID as a digest. Other stores give digests only to pulled and pushed images.
 pub fn is_origin_unknown(id: &str, digests: &[String]) -> bool {
     !digests.is_empty() && digests.iter().all(|digest| digest.ends_with(id))
 }
@@ -40,47 +40,31 @@ impl Reference {
         if text.len() > REFERENCE_CHARS_MAX {
             return None;
         }
+
         let (rest, digest) = match text.split_once('@') {
-            Some((rest, digest)) => (rest, Some(digest.to_owned())),
+            Some((rest, digest)) => (rest, Some(digest)),
             None => (text, None),
         };
-        // A colon before the last slash belongs to a registry's port.
-        let name_start = rest.rfind('/').map_or(0, |at| at + 1);
-        let (name, tag) = match rest[name_start..].split_once(':') {
-            Some((last, tag)) => (
-                format!("{}{last}", &rest[..name_start]),
-                Some(tag.to_owned()),
-            ),
-            None => (rest.to_owned(), None),
-        };
-        let name = name
-            .strip_prefix("docker.io/")
-            .or(name.strip_prefix("index.docker.io/"))
-            .unwrap_or(&name);
-        let short = name
-            .strip_prefix("library/")
-            .filter(|rest| !rest.contains('/'));
-        let name = short.unwrap_or(name).to_owned();
-        let (host, path) = split_host(&name);
-        // Docker takes a name of 64 hexadecimal digits for an image ID.
-        let is_id = name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let good = host.is_none_or(is_host)
-            && path.split('/').all(is_path_part)
-            && tag.as_deref().is_none_or(is_tag)
-            && !is_id;
-        (good && digest.as_deref().is_none_or(is_digest)).then_some(Self { name, tag, digest })
+        let (name, tag) = split_tag(rest);
+        let name = familiar_name(name);
+
+        if !is_name(name) || !tag.is_none_or(is_tag) || !digest.is_none_or(is_digest) {
+            return None;
+        }
+        Some(Self {
+            name: name.to_owned(),
+            tag: tag.map(str::to_owned),
+            digest: digest.map(str::to_owned),
+        })
     }
 
     /// Returns `name:tag`, with `latest` if there is no tag; `None` if the reference has a digest and no tag.
     pub fn tagged(&self) -> Option<String> {
-        match (&self.tag, &self.digest) {
-            (None, Some(_)) => None,
-            (tag, _) => Some(format!(
-                "{}:{}",
-                self.name,
-                tag.as_deref().unwrap_or("latest")
-            )),
+        if self.tag.is_none() && self.digest.is_some() {
+            return None;
         }
+        let tag = self.tag.as_deref().unwrap_or("latest");
+        Some(format!("{}:{tag}", self.name))
     }
 
     /// Returns the same reference with the tag `latest` if it has neither tag nor digest.
@@ -102,7 +86,7 @@ impl Reference {
         format!("{}:{BUILT_TAG_PREFIX}{id:.BUILT_TAG_DIGITS$}", self.name)
     }
 
-    /// Returns the registry as `HOST` or `HOST:PORT`; [`HUB`] if none is named.
+    /// Returns the registry as `HOST` or `HOST:PORT`; [`HUB`] if the reference has none.
     pub fn registry(&self) -> &str {
         split_host(&self.name).0.unwrap_or(HUB)
     }
@@ -167,19 +151,55 @@ pub fn is_digest(text: &str) -> bool {
     digits.len() == 64 && digits.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
+/// Splits `NAME[:TAG]`. A colon before the last slash belongs to a registry's port.
+fn split_tag(text: &str) -> (&str, Option<&str>) {
+    let last_start = text.rfind('/').map_or(0, |slash| slash + 1);
+    match text[last_start..].split_once(':') {
+        Some((last, tag)) => (&text[..last_start + last.len()], Some(tag)),
+        None => (text, None),
+    }
+}
+
+/// Strips Docker Hub's host from a name, and `library/` from that of an official image.
+fn familiar_name(name: &str) -> &str {
+    let name = name
+        .strip_prefix("docker.io/")
+        .or(name.strip_prefix("index.docker.io/"))
+        .unwrap_or(name);
+    match name.strip_prefix("library/") {
+        Some(short) if !short.contains('/') => short,
+        Some(_) | None => name,
+    }
+}
+
+fn is_name(name: &str) -> bool {
+    let (host, path) = split_host(name);
+    // Docker treats a name of 64 hexadecimal digits as an image ID.
+    let is_id = name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
+    host.is_none_or(is_host) && path.split('/').all(is_path_part) && !is_id
+}
+
 /// Returns true for lower-case letters and digits, in groups separated by a dot, one or two underscores, or dashes.
 fn is_path_part(part: &str) -> bool {
-    let is_word = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
-    let is_separator =
-        |text: &str| matches!(text, "" | "." | "_" | "__") || text.bytes().all(|byte| byte == b'-');
-    part.starts_with(is_word) && part.ends_with(is_word) && part.split(is_word).all(is_separator)
+    part.starts_with(is_lower_alphanumeric)
+        && part.ends_with(is_lower_alphanumeric)
+        && part.split(is_lower_alphanumeric).all(is_path_separator)
+}
+
+fn is_lower_alphanumeric(char: char) -> bool {
+    char.is_ascii_lowercase() || char.is_ascii_digit()
+}
+
+fn is_path_separator(text: &str) -> bool {
+    matches!(text, "" | "." | "_" | "__") || text.bytes().all(|byte| byte == b'-')
 }
 
 fn is_tag(tag: &str) -> bool {
-    let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
     tag.len() <= TAG_CHARS_MAX
-        && tag.starts_with(is_word)
-        && tag.chars().all(|c| is_word(c) || c == '.' || c == '-')
+        && tag.starts_with(|char: char| char.is_ascii_alphanumeric() || char == '_')
+        && tag
+            .chars()
+            .all(|char| char.is_ascii_alphanumeric() || "_.-".contains(char))
 }
 
 /// Splits a name into the registry's host, if it has one, and the rest. A first part without a dot or a colon is a user
@@ -195,27 +215,29 @@ fn split_host(name: &str) -> (Option<&str>, &str) {
 
 /// Returns true for `NAME`, `NAME:PORT`, `[IPV6]` or `[IPV6]:PORT`.
 fn is_host(host: &str) -> bool {
-    let (name, port) = match host.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-        Some((address, rest)) if address.parse::<std::net::Ipv6Addr>().is_ok() => {
-            match rest.strip_prefix(':') {
-                Some(port) => ("v6", Some(port)),
-                None if rest.is_empty() => ("v6", None),
-                None => return false,
-            }
-        }
-        _ => host
-            .split_once(':')
-            .map_or((host, None), |(name, port)| (name, Some(port))),
-    };
-    let is_label = |label: &str| {
-        let is_inner = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
-        !label.is_empty()
-            && label.bytes().all(is_inner)
-            && !label.starts_with('-')
-            && !label.ends_with('-')
-    };
-    name.split('.').all(is_label)
-        && port.is_none_or(|port| port.parse::<u16>().is_ok_and(|port| port > 0))
+    if let Some((address, rest)) = host.strip_prefix('[').and_then(|rest| rest.split_once(']'))
+        && address.parse::<std::net::Ipv6Addr>().is_ok()
+    {
+        return rest.is_empty() || rest.strip_prefix(':').is_some_and(is_port);
+    }
+
+    match host.split_once(':') {
+        Some((name, port)) => name.split('.').all(is_dns_label) && is_port(port),
+        None => host.split('.').all(is_dns_label),
+    }
+}
+
+fn is_dns_label(label: &str) -> bool {
+    !label.is_empty()
+        && label
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+        && !label.starts_with('-')
+        && !label.ends_with('-')
+}
+
+fn is_port(text: &str) -> bool {
+    text.parse::<u16>().is_ok_and(|port| port > 0)
 }
 
 #[cfg(test)]

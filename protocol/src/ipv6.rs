@@ -20,13 +20,13 @@ pub struct Ipv6Subnet {
     prefix: u8,
 }
 
-/// Error for a text that is not a block of IPv6 addresses.
+/// Error for a string that is not a block of IPv6 addresses.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("'{0}' is not a block of IPv6 addresses such as fd00:1::/64")]
 pub struct InvalidIpv6Subnet(String);
 
 impl Ipv6Subnet {
-    /// The longest network prefix that leaves room for an IPv4 address.
+    /// The longest network prefix that leaves space for an IPv4 address.
     pub const PREFIX_MAX: u8 = 96;
 
     /// Returns the default block of a network: a /64 of unique local addresses, derived from its identifier. Source:
@@ -36,6 +36,7 @@ impl Ipv6Subnet {
             .chain_update(b"shoal IPv6 subnet")
             .chain_update(network.0.to_le_bytes())
             .finalize();
+
         let mut octets = [0; 16];
         octets[0] = 0xfd;
         octets[1..8].copy_from_slice(&hash[..7]);
@@ -60,18 +61,18 @@ impl Ipv6Subnet {
         address.to_bits() & mask(self.prefix) == self.address.to_bits()
     }
 
-    /// Returns the IPv6 address in the block that belongs to an IPv4 address.
+    /// Maps an IPv4 address to its IPv6 address in the block.
     pub fn ipv6_of(self, address: Ipv4Addr) -> Ipv6Addr {
         Ipv6Addr::from_bits(self.address.to_bits() | u128::from(address.to_bits()))
     }
 
-    /// Returns the IPv4 address that an IPv6 address belongs to; `None` if it does not belong to any.
+    /// Maps an IPv6 address back to its IPv4 address; `None` if it has none.
     pub fn ipv4_of(self, address: Ipv6Addr) -> Option<Ipv4Addr> {
         let ipv4 = Ipv4Addr::from_bits(address.to_bits() as u32); // the last 32 bits
         (self.ipv6_of(ipv4) == address).then_some(ipv4)
     }
 
-    /// Returns the part of the block that belongs to a block of IPv4 addresses.
+    /// Maps a block of IPv4 addresses to the corresponding part of this block.
     pub fn map_subnet(self, subnet: Subnet) -> Self {
         Self {
             address: self.ipv6_of(subnet.host(0)),
@@ -88,23 +89,20 @@ impl fmt::Display for Ipv6Subnet {
 
 impl FromStr for Ipv6Subnet {
     type Err = InvalidIpv6Subnet;
+
     fn from_str(text: &str) -> Result<Self, InvalidIpv6Subnet> {
-        let invalid = || InvalidIpv6Subnet(text.chars().take(64).collect());
-        let (address, prefix) = text.split_once('/').ok_or_else(invalid)?;
-        let address: Ipv6Addr = address.parse().map_err(|_| invalid())?;
-        let prefix = prefix
-            .parse()
-            .ok()
-            .filter(|prefix| *prefix <= 128)
-            .ok_or_else(invalid)?;
-        // As with IPv4, bits set after the prefix are more likely a mistake than intended.
-        let subnet = Self { address, prefix };
-        if address.to_bits() & mask(prefix) == address.to_bits() {
-            Ok(subnet)
-        } else {
-            Err(invalid())
-        }
+        parse_cidr(text).ok_or_else(|| InvalidIpv6Subnet(text.chars().take(64).collect()))
     }
+}
+
+fn parse_cidr(text: &str) -> Option<Ipv6Subnet> {
+    let (address, prefix) = text.split_once('/')?;
+    let address: Ipv6Addr = address.parse().ok()?;
+    let prefix = prefix.parse().ok().filter(|prefix| *prefix <= 128)?;
+
+    // As with IPv4, bits set after the prefix are more likely a mistake than intended.
+    let is_aligned = address.to_bits() & mask(prefix) == address.to_bits();
+    is_aligned.then_some(Ipv6Subnet { address, prefix })
 }
 
 impl TryFrom<String> for Ipv6Subnet {

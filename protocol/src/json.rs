@@ -17,7 +17,7 @@ mod zero_values;
 
 pub use zero_values::ZeroValues;
 
-/// Error of reading JSON as a type: the path of the field and the reason.
+/// Error of deserializing JSON: the path of the field and the reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JsonError {
     path: String,
@@ -74,21 +74,21 @@ pub fn read_value<T: DeserializeOwned>(value: Value) -> Result<T, JsonError> {
 
 /// Removes a field from an object and returns it, ignoring the case of its name; `None` if it is absent or `null`.
 pub fn take(object: &mut Map<String, Value>, name: &str) -> Option<Value> {
-    let same = |other: &&String| other.eq_ignore_ascii_case(name);
-    let found = if object.contains_key(name) {
-        Some(name.to_owned())
+    let key = if object.contains_key(name) {
+        name.to_owned()
     } else {
-        object.keys().find(same).cloned()
+        let key = object.keys().find(|key| key.eq_ignore_ascii_case(name))?;
+        key.clone()
     };
-    object.remove(&found?).filter(|value| !value.is_null())
+    object.remove(&key).filter(|value| !value.is_null())
 }
 
-/// Returns the API's word for a variant of an enum; an empty text if it does not serialize to a text.
+/// Returns the API's name for a variant of an enum; empty if the variant does not serialize to a string.
 pub fn variant_name<T: Serialize>(value: &T) -> String {
-    serde_json::to_value(value)
-        .ok()
-        .and_then(|word| word.as_str().map(str::to_owned))
-        .unwrap_or_default()
+    match serde_json::to_value(value) {
+        Ok(Value::String(name)) => name,
+        Ok(_) | Err(_) => String::new(),
+    }
 }
 
 /// Returns true if a value is Go's zero value, or an object that only holds such values.
@@ -180,10 +180,10 @@ impl<'de> Deserializer<'de> for GoDeserializer {
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, JsonError> {
         match self.0 {
-            Value::Null => visitor.visit_map(MapDeserializer::new(std::iter::empty::<(
-                String,
-                GoDeserializer,
-            )>())),
+            Value::Null => {
+                let entries = std::iter::empty::<(String, GoDeserializer)>();
+                visitor.visit_map(MapDeserializer::new(entries))
+            }
             Value::Object(entries) => {
                 let entries = entries
                     .into_iter()
@@ -203,10 +203,11 @@ impl<'de> Deserializer<'de> for GoDeserializer {
         let members = match self.0 {
             Value::Null => Map::new(),
             Value::Object(members) => members,
-            // Serde would take the array's items for the fields in their order.
+            // Serde would read the array's items as the fields, in order.
             Value::Array(_) => return Err(JsonError::invalid_type(Unexpected::Seq, &visitor)),
             other => return Ok(other.deserialize_struct(name, fields, visitor)?),
         };
+
         visitor.visit_map(Fields {
             known: match_fields(members, fields).into_iter(),
             next: None,
@@ -224,6 +225,7 @@ impl<'de> Deserializer<'de> for GoDeserializer {
             Value::String(word) => word,
             other => return Ok(other.deserialize_enum(name, variants, visitor)?),
         };
+
         let known = variants
             .iter()
             .find(|variant| variant.eq_ignore_ascii_case(&word));
@@ -235,7 +237,7 @@ impl<'de> Deserializer<'de> for GoDeserializer {
     }
 }
 
-/// Returns the members that are fields, under the names of the fields. A `null` member is dropped. If two names match
+/// Returns the members that match a field, each under the field's name. A `null` member is dropped. If two names match
 /// one field, the exact one wins.
 fn match_fields(
     members: Map<String, Value>,
@@ -249,12 +251,14 @@ fn match_fields(
         else {
             continue;
         };
+
         match known.iter_mut().find(|(other, _)| other == field) {
             None => known.push((field, value)),
-            Some(place) if *field == name => place.1 = value,
+            Some((_, earlier)) if *field == name => *earlier = value,
             Some(_) => {}
         }
     }
+
     known
 }
 
@@ -331,7 +335,7 @@ impl<'de> VariantAccess<'de> for UnitVariant {
     }
 }
 
-/// A part of Docker's API that shoal does not support. Only keeps whether the client set it.
+/// A part of Docker's API that shoal does not support. Only records whether the client set it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Unsupported {
     /// True if the client sent something other than a zero value; the request is then refused.

@@ -1,8 +1,8 @@
 //! shoal's own labels, which carry the settings that Docker's API has no field for.
 //!
-//! [`table`] has a row for each. This module reads values by these rows, finds labels that are misspelt or in the wrong
-//! place, and tells which level a write needs. What a setting means together with the rest of a spec is decided by the
-//! module of its feature.
+//! [`table`] has a row for each. This module parses values by these rows, finds labels that are misspelt or in the
+//! wrong place, and determines which level a write needs. The module of each feature decides what a setting means
+//! together with the rest of a spec.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -16,11 +16,11 @@ pub mod table;
 #[cfg(test)]
 mod tests;
 
-/// Start of the name of each label. Labels with another start belong to the user.
+/// Prefix of the name of each label. Labels with another prefix belong to the user.
 const PREFIX: &str = "shoal.";
 /// The part of a row's name that stands for a port.
 const PORT: &str = "PORT";
-/// Upper bound on the edits between a misspelt name and the one that is suggested.
+/// Upper bound on the edit distance between a misspelt name and the suggested one.
 const TYPOS_MAX: usize = 2;
 /// Upper bound on the warnings about one service.
 const WARNINGS_MAX: usize = 8;
@@ -34,9 +34,9 @@ pub struct Label {
     pub name: &'static str,
     /// The object on which it has an effect.
     pub place: Place,
-    /// The values that it takes.
+    /// The values that it accepts.
     pub value: ValueType,
-    /// The feature that it turns on, if the first level lacks that.
+    /// The feature that it enables, if the first level lacks that feature.
     pub feature: Option<Feature>,
     /// The flag of `shoal service update` that sets it to the flag's value.
     pub flag: Option<&'static str>,
@@ -61,31 +61,31 @@ pub enum Place {
     File,
 }
 
-/// The values that a label takes.
+/// The values that a label accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ValueType {
     /// Any duration in Go's notation.
     Duration,
-    /// A duration from the first bound to the second, both as users write them.
+    /// A duration between these inclusive bounds, both in the notation of users.
     DurationBetween(&'static str, &'static str),
-    /// Bytes a second, at least this many, as users write them.
+    /// Bytes per second with this minimum, in the notation of users.
     RateFrom(&'static str),
     /// One of these words.
     Choice(&'static [&'static str]),
-    /// A text of this description, which the module of the feature parses.
+    /// A string with this description, which the module of the feature parses.
     Text(&'static str),
     /// shoal sets the label itself.
     Internal,
 }
 
-/// A feature that a cluster has from a level on.
+/// A feature that requires a cluster level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Feature {
-    /// Its name in a refusal.
+    /// Its name in error messages.
     pub name: &'static str,
     /// The level that it needs.
     pub level: Level,
-    /// The only value of the label that asks for it; `None` if all do.
+    /// The only value of the label that enables it; `None` if all do.
     pub only_for: Option<&'static str>,
 }
 
@@ -98,11 +98,11 @@ pub fn find(name: &str) -> Option<&'static Label> {
 /// Returns the label that an unknown name was probably meant to be.
 pub fn suggest(name: &str) -> Option<String> {
     let (pattern, port) = without_port(&name.to_ascii_lowercase());
-    let settable = table::ALL
+
+    let (_, closest) = table::ALL
         .iter()
-        .filter(|label| label.value != ValueType::Internal);
-    let (_, closest) = settable
-        // The difference in length is a lower bound, and spares the comparison of a long name.
+        .filter(|label| label.value != ValueType::Internal)
+        // The difference in length is a lower bound on the distance, and avoids comparing a long name.
         .filter(|label| label.name.len().abs_diff(pattern.len()) <= TYPOS_MAX)
         .map(|label| (strsim::osa_distance(&pattern, label.name), label.name))
         .filter(|(typos, _)| *typos <= TYPOS_MAX)
@@ -110,7 +110,7 @@ pub fn suggest(name: &str) -> Option<String> {
     Some(closest.replace(PORT, port.as_deref().unwrap_or(PORT)))
 }
 
-/// Returns a name with `PORT` in the place of its port, and that port.
+/// Returns the name with its port replaced by `PORT`, and that port.
 fn without_port(name: &str) -> (String, Option<String>) {
     let mut parts: Vec<&str> = name.splitn(4, '.').collect();
     let port = parts
@@ -120,8 +120,8 @@ fn without_port(name: &str) -> (String, Option<String>) {
     (parts.join("."), port)
 }
 
-/// Returns the features that a write asks for by labels which the service did not have with these values. Only such a
-/// write is refused below their level, since older versions stored any label.
+/// Returns the features that a write enables through new or changed labels. Only such a write is refused below their
+/// level, since older versions stored any label.
 pub fn new_features(spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Vec<Feature> {
     let mut features = Vec::new();
     for (name, value) in &spec.labels {
@@ -137,23 +137,25 @@ pub fn new_features(spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Vec<Fea
     features
 }
 
-/// Returns a warning for each label of a service that looks like one of shoal's and has no effect. Those that the
-/// service had `before` are left out. They are not refused, because any label is valid for Docker.
+/// Returns a warning for each label of a service that looks like one of shoal's but has no effect, except for those
+/// that the service had `before`. They are not refused, because any label is valid for Docker.
 pub fn warnings(spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Vec<String> {
     let mut warnings = Vec::new();
     for place in [Place::Service, Place::Container] {
-        let is_new = |name: &&String| {
-            before.is_none_or(|before| !labels_at(before, place).contains_key(*name))
-        };
-        // A Compose file's `labels` reach both places, and count as the service's.
-        let is_own = |name: &&String| place == Place::Service || !spec.labels.contains_key(*name);
-        for name in labels_at(spec, place).keys().filter(is_new).filter(is_own) {
-            warnings.extend(
-                without_effect(name, place)
-                    .map(|reason| format!("service {}: label {name} {reason}", spec.name)),
-            );
+        for name in labels_at(spec, place).keys() {
+            let is_old = before.is_some_and(|before| labels_at(before, place).contains_key(name));
+            // A Compose file's `labels` are set in both places, and count as the service's.
+            let is_duplicate = place != Place::Service && spec.labels.contains_key(name);
+            if is_old || is_duplicate {
+                continue;
+            }
+
+            if let Some(reason) = why_ineffective(name, place) {
+                warnings.push(format!("service {}: label {name} {reason}", spec.name));
+            }
         }
     }
+
     warnings.truncate(WARNINGS_MAX);
     warnings
 }
@@ -166,33 +168,36 @@ fn labels_at(spec: &ServiceSpec, place: Place) -> &Labels {
     }
 }
 
-/// Says why a label has no effect at a place; `None` if it has one, or is the user's own.
-fn without_effect(name: &str, place: Place) -> Option<String> {
-    match find(name) {
-        Some(label) if label.place == place || label.value == ValueType::Internal => None,
-        Some(label) => Some(format!(
+/// Explains why a label has no effect at a place; `None` if it has one, or is the user's own.
+fn why_ineffective(name: &str, place: Place) -> Option<String> {
+    if let Some(label) = find(name) {
+        if label.place == place || label.value == ValueType::Internal {
+            return None;
+        }
+        return Some(format!(
             "has no effect on a {place}; set it on the {}",
             label.place
+        ));
+    }
+
+    match suggest(name) {
+        Some(suggestion) => Some(format!(
+            "is not known and has no effect; did you mean {suggestion}?"
         )),
-        None => match suggest(name) {
-            Some(meant) => Some(format!(
-                "is not known and has no effect; did you mean {meant}?"
-            )),
-            None => name.starts_with(PREFIX).then(|| {
-                "is not known and has no effect; docs/labels.md lists shoal's labels".to_owned()
-            }),
-        },
+        None if name.starts_with(PREFIX) => {
+            Some("is not known and has no effect; docs/labels.md lists shoal's labels".to_owned())
+        }
+        None => None,
     }
 }
 
 impl Label {
     /// Reads a duration within the bounds of the row; `None` if the label is not set.
     pub fn duration(&self, labels: &Labels) -> Result<Option<Duration>, SpecError> {
-        let nanos = |text: &str| text.parse().ok().map(|Nanos(nanos)| nanos);
         self.read(labels, |text| {
-            let value = nanos(text)?;
+            let value = parse_nanos(text)?;
             if let ValueType::DurationBetween(min, max) = self.value
-                && !(nanos(min)?..=nanos(max)?).contains(&value)
+                && !(parse_nanos(min)?..=parse_nanos(max)?).contains(&value)
             {
                 return None;
             }
@@ -200,13 +205,12 @@ impl Label {
         })
     }
 
-    /// Reads bytes a second within the bound of the row; `None` if the label is not set.
+    /// Reads a rate in bytes per second within the bound of the row; `None` if the label is not set.
     pub fn rate(&self, labels: &Labels) -> Result<Option<u64>, SpecError> {
-        let bytes = |text: &str| text.parse().ok().map(|Bytes(bytes)| bytes);
         self.read(labels, |text| {
-            let value = bytes(text)?;
+            let value = parse_bytes(text)?;
             if let ValueType::RateFrom(min) = self.value
-                && value < bytes(min)?
+                && value < parse_bytes(min)?
             {
                 return None;
             }
@@ -244,19 +248,21 @@ impl Label {
         SpecError::Invalid(format!("label {}: {reason}", self.name))
     }
 
-    /// Says how to give a service this label: by its flag, but not in a stack, whose next deployment would undo that.
+    /// Describes how to set this label on a service: by its flag, except in a stack, whose next deployment would undo
+    /// that.
     pub fn setting(&self, value: &str, spec: &ServiceSpec) -> String {
         let name = self.name;
+        if spec.labels.contains_key(LABEL_STACK) {
+            return format!("the label {name}={value} in the stack's file");
+        }
+
         match self.flag {
-            _ if spec.labels.contains_key(LABEL_STACK) => {
-                format!("the label {name}={value} in the stack's file")
-            }
             Some(flag) => format!("{flag} {value}"),
             None => format!("--label-add {name}={value}"),
         }
     }
 
-    /// Says the same as [`Self::setting`], with the whole command, for a message that no command has caused.
+    /// Like [`Self::setting`], but with the whole command, for a message that is not the response to a command.
     pub fn advice(&self, value: &str, spec: &ServiceSpec) -> String {
         let setting = self.setting(value, spec);
         if spec.labels.contains_key(LABEL_STACK) {
@@ -265,6 +271,14 @@ impl Label {
             format!("'shoal service update {setting}'")
         }
     }
+}
+
+fn parse_nanos(text: &str) -> Option<u64> {
+    text.parse().ok().map(|Nanos(nanos)| nanos)
+}
+
+fn parse_bytes(text: &str) -> Option<u64> {
+    text.parse().ok().map(|Bytes(bytes)| bytes)
 }
 
 impl Display for Place {

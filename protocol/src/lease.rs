@@ -46,7 +46,7 @@ impl LeaseId {
         u64::from_be_bytes(hash[..8].try_into().expect("SHA-256 has 32 bytes"))
     }
 
-    /// Returns true if the lease exists. A received name may be out of range.
+    /// Returns true if the lease exists. An ID from another node may be out of range.
     pub fn is_valid(self) -> bool {
         self.0 <= SHARDS
     }
@@ -129,16 +129,18 @@ impl VoterSet {
 
     /// Returns true if the set can have been decided. Received sets may contain anything.
     pub fn is_valid(&self) -> bool {
-        let list_is_valid =
-            |list: &[NodeId]| list.len() <= VOTERS_MAX && list.is_sorted_by(|a, b| a < b);
         let has_previous = !self.previous.is_empty();
         let change = self.version as u64;
         (1..u64::MAX).contains(&change)
             && !self.members.is_empty()
-            && list_is_valid(&self.members)
-            && list_is_valid(&self.previous)
+            && is_valid_member_list(&self.members)
+            && is_valid_member_list(&self.previous)
             && has_previous == (change > 1)
     }
+}
+
+fn is_valid_member_list(members: &[NodeId]) -> bool {
+    members.len() <= VOTERS_MAX && members.is_sorted_by(|a, b| a < b)
 }
 
 fn majority(members: &[NodeId]) -> usize {
@@ -150,7 +152,7 @@ fn majority(members: &[NodeId]) -> usize {
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
 pub struct Ballot {
-    /// Number of the attempt; a node that tries again raises it.
+    /// Number of the attempt; a node increases it when it retries.
     pub round: u64,
     /// The node that makes the attempt.
     pub node: NodeId,
@@ -167,7 +169,7 @@ pub struct Grant {
     pub holder: NodeId,
     /// Incarnation of the holder.
     pub incarnation: u64,
-    /// Milliseconds for which the lease may still be used; 0 if it has ended.
+    /// Milliseconds for which the lease may still be used; 0 if it has expired.
     pub remaining_ms: u64,
 }
 
@@ -180,10 +182,10 @@ pub struct LeaseRequest {
     pub epoch: u64,
 }
 
-/// The return of one lease.
+/// The release of one lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Release {
-    /// The returned lease.
+    /// The released lease.
     pub lease: LeaseId,
     /// Epoch under which the lease was granted or requested.
     pub epoch: u64,
@@ -191,7 +193,7 @@ pub struct Release {
     pub used: bool,
 }
 
-/// A voter's answer to one [`LeaseRequest`].
+/// A voter's response to one [`LeaseRequest`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Answer {
     /// The lease is granted. Its duration counts from before the candidate sent its request.
@@ -204,7 +206,7 @@ pub enum Answer {
         epoch: u64,
         /// The node that this epoch was granted to.
         holder: NodeId,
-        /// Milliseconds until that grant ends unless it is renewed; 0 if only the requested epoch was too low.
+        /// Milliseconds until that grant expires unless it is renewed; 0 if only the requested epoch was too low.
         remaining_ms: u64,
     },
 }
@@ -212,7 +214,7 @@ pub enum Answer {
 /// A lease that is free at a voter, or that will soon be free unless its holder renews it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ExpiringLease {
-    /// The lease that ends.
+    /// The expiring lease.
     pub lease: LeaseId,
     /// The highest epoch that the voter has granted; 0 if none.
     pub epoch: u64,
@@ -223,12 +225,12 @@ pub struct ExpiringLease {
 /// Messages between candidates and voters. All leases travel in one message per peer and tick.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeaseMessage {
-    /// Requests leases and returns others. With neither, it only asks whether the voter answers and which leases are
-    /// free.
+    /// Requests leases and releases others. With neither, it only checks whether the voter responds and which leases
+    /// are free.
     Request {
         /// Version of the voter set under which the sender counts majorities.
         voters: SetVersion,
-        /// Number of the request. Repeated in the answer; an answer to an unknown round is ignored.
+        /// Number of the request, echoed in the response. A response to an unknown round is ignored.
         round: u64,
         /// Incarnation of the sender. Leases granted to an earlier incarnation do not belong to it.
         incarnation: u64,
@@ -237,7 +239,7 @@ pub enum LeaseMessage {
         /// Leases that the sender no longer uses.
         releases: Vec<Release>,
     },
-    /// A voter's answers to one request. Answers that have to wait for the voter's disk follow in another message of
+    /// A voter's responses to one request. Those that have to wait for the voter's disk follow in another message of
     /// the same round.
     Answers {
         /// Version of the voter set under which the voter grants.
@@ -247,20 +249,20 @@ pub enum LeaseMessage {
         /// False while the voter still collects the grants of the previous voters. It then grants nothing, and
         /// `answers` is empty.
         ready: bool,
-        /// At most one answer for each requested lease.
+        /// At most one response for each requested lease.
         answers: Vec<Answer>,
         /// Every lease that is free or whose renewal is overdue.
         ending: Vec<ExpiringLease>,
     },
-    /// Tells the receiver that the sender has just returned a lease, so that the receiver can take it.
+    /// Tells the receiver that the sender has just released a lease, so that the receiver can acquire it.
     Handover {
-        /// The returned lease.
+        /// The released lease.
         lease: LeaseId,
         /// The epoch that ended.
         epoch: u64,
     },
     /// Tells the receiver the sender's voter set. Sent if the receiver named another set, or one under which the sender
-    /// no longer grants because it accepted a successor. A receiver that knows a newer set answers with
+    /// no longer grants because it accepted a successor. A receiver that knows a newer set responds with
     /// [`LeaseMessage::Decided`].
     StaleVoters {
         /// The newest set that the sender knows to be decided.
@@ -299,7 +301,7 @@ pub enum LeaseMessage {
         /// Ballot of the accepted proposal.
         ballot: Ballot,
     },
-    /// The voter has promised a higher ballot. The receiver tries again with one above it.
+    /// The voter has promised a higher ballot. The receiver retries with one above it.
     Outbid {
         /// Version of the set to replace.
         version: SetVersion,

@@ -29,7 +29,7 @@ impl Level {
     /// The level of version 0.1, at which a cluster works unless it has a record of another one.
     pub const FIRST: Level = Level(2);
 
-    /// The level of this version, the highest at which it works.
+    /// The level of this version, the highest that it supports.
     pub const CURRENT: Level = Level(6);
 
     /// From this level on, nodes prepare a task's successor while the task still runs (desired state
@@ -47,7 +47,7 @@ impl Level {
     /// From this level on, the tasks of a service share the record of their template ([`crate::value::TemplateRef`]).
     pub const TEMPLATES: Level = Level(3);
 
-    /// From this level on, a worker can do without links to most other workers
+    /// From this level on, a worker needs no links to most other workers
     /// ([`crate::message::PeerMessage::Follow`]), and a new holder sends no slots
     /// ([`crate::message::PeerMessage::Inherited`]).
     pub const STAR: Level = Level(3);
@@ -67,7 +67,7 @@ impl Level {
     /// From this level on, the default heartbeat can be chosen ([`crate::spec::cluster::Dispatcher::is_chosen`]).
     pub const CHOSEN_HEARTBEAT: Level = Level(4);
 
-    /// From this level on, a cluster can wait for nodes with data
+    /// From this level on, a cluster can wait for the nodes of stateful tasks
     /// ([`crate::spec::cluster::ClusterSpec::on_node_loss`]), and tasks that share a volume start on one node
     /// ([`crate::spec::volume_sharing`]).
     pub const DATA_RULES: Level = Level(4);
@@ -81,7 +81,7 @@ impl Level {
     /// From this level on, a job can have a schedule ([`crate::value::Runs`]).
     pub const SCHEDULES: Level = Level(4);
 
-    /// From this level on, a service's tasks can be spread again ([`crate::value::Rebalance`]).
+    /// From this level on, a service's tasks can be rebalanced ([`crate::value::Rebalance`]).
     pub const REBALANCING: Level = Level(4);
 
     /// From this level on, a cluster can report its problems to a webhook ([`crate::value::Alerts`]).
@@ -98,11 +98,11 @@ impl Level {
     /// From this level on, labels declare HTTP routes ([`crate::http`]), whose certificates are in the catalog.
     pub const HTTP_ROUTES: Level = Level(4);
 
-    /// From this level on, the cluster remembers where the data of services are: see [`crate::volume::VolumeRecord`]
+    /// From this level on, the cluster remembers where the data of services is: see [`crate::volume::VolumeRecord`]
     /// and [`crate::value::Slot::home`].
     pub const REMEMBERED_DATA: Level = Level(5);
 
-    /// From this level on, a primary holds a lease ([`crate::fence`]), a standby reports whether it could take over
+    /// From this level on, a primary holds a lease ([`crate::fence`]), a standby reports whether it could be promoted
     /// ([`crate::volume::VolumeCheck`]), and the volumes of a stack are copied together.
     pub const CHECKED_STANDBY: Level = Level(5);
 
@@ -113,8 +113,9 @@ impl Level {
     /// From this level on, nodes unpack the files of a mount from an archive ([`crate::spec::sent_files`]).
     pub const SENT_FILES: Level = Level(5);
 
-    /// From this level on, a job can follow the front doors, routes have affinity, a canonical name, prefix stripping and
-    /// HTTPS to containers, and front doors report failing tasks. Nodes of this level multiplex the tunnels of routes.
+    /// From this level on, a job can follow the ingress nodes, routes have affinity, a canonical name, prefix stripping
+    /// and HTTPS to containers, and ingress nodes report failing tasks. Nodes of this level multiplex the tunnels of
+    /// routes.
     pub const FRONT_DOORS: Level = Level(5);
 
     /// From this level on, tasks report the volumes that their spec does not name
@@ -122,11 +123,11 @@ impl Level {
     /// them, and a standby without disk space is replaced.
     pub const MOUNTED_DATA: Level = Level(6);
 
-    /// From this level on, a node reports that it cannot work ([`crate::value::NodeStatus::impairment`]).
+    /// From this level on, a node reports that it is unfit ([`crate::value::NodeStatus::impairment`]).
     pub const FITNESS: Level = Level(6);
 
-    /// From this level on, updates can be guarded ([`crate::spec::guard`]), and front doors report their verdicts on new
-    /// tasks ([`crate::value::NodeStatus::verdicts`]).
+    /// From this level on, updates can be guarded ([`crate::spec::guard`]), and ingress nodes report their verdicts on
+    /// new tasks ([`crate::value::NodeStatus::verdicts`]).
     pub const GUARDED_UPDATES: Level = Level(6);
 
     /// Refuses `feature` if this level is below `needed`, the level that introduced it.

@@ -10,8 +10,8 @@ use crate::time::WallTime;
 /// Upper bound on former lineages that are remembered.
 const FORMER_LINEAGES_MAX: usize = 64;
 
-/// A recovery of the cluster from one manager's state after a majority of its voters was lost for good. Distinguishes
-/// the writes before and after it, so that a node that was away does not mix them.
+/// A recovery of the cluster from one manager's state after a majority of its voters was permanently lost.
+/// Distinguishes the writes before and after it, so that a node that was offline does not mix them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lineage {
     /// Time of the recovery in milliseconds since 1970 in the upper 44 bits, random bits in the lower 20. The greatest
@@ -21,14 +21,14 @@ pub struct Lineage {
     pub since: WallTime,
     /// The manager whose state was kept.
     pub from: NodeId,
-    /// Earlier lineages, oldest first, each with the index of the last write that was taken over from it. Index 0 marks
+    /// Earlier lineages, oldest first, each with the index of the last write that was inherited from it. Index 0 marks
     /// a stray lineage: a recovery that was made although a majority was still alive. That majority continued in this
-    /// lineage and took over none of the stray one's writes.
+    /// lineage and inherited none of the stray one's writes.
     pub former: Vec<(u64, u64)>,
 }
 
 impl Lineage {
-    /// Returns the lineage after `last` (`None` before the first recovery) that takes over all writes up to `index`.
+    /// Returns the lineage after `last` (`None` before the first recovery) that inherits all writes up to `index`.
     /// `latest` is the time by the clock that is furthest ahead.
     pub fn after(
         last: Option<&Self>,
@@ -37,10 +37,14 @@ impl Lineage {
         (now, latest): (WallTime, WallTime),
         random: u64,
     ) -> Self {
-        let (id, former) = last.map_or((0, Vec::new()), |last| (last.id, last.former.clone()));
-        let milliseconds = (latest.0 / 1_000_000).max((id >> 20) + 1);
+        let (id, mut former) = match last {
+            Some(last) => (last.id, last.former.clone()),
+            None => (0, Vec::new()),
+        };
         // A manager that has just joined may be recovered before it has any write.
-        let former = former.into_iter().chain([(id, index.max(1))]).collect();
+        former.push((id, index.max(1)));
+
+        let milliseconds = (latest.0 / 1_000_000).max((id >> 20) + 1);
         Self {
             id: milliseconds << 20 | random & 0xf_ffff,
             since: now,
@@ -60,8 +64,8 @@ impl Lineage {
     }
 
     fn truncated(mut self) -> Self {
-        self.former
-            .drain(..self.former.len().saturating_sub(FORMER_LINEAGES_MAX));
+        let excess = self.former.len().saturating_sub(FORMER_LINEAGES_MAX);
+        self.former.drain(..excess);
         self
     }
 
@@ -86,19 +90,23 @@ impl Lineage {
     /// Returns the index of the last write that this lineage has in common with another one, where `None` is the state
     /// before the first recovery; 0 if they have none in common.
     pub fn last_common_index(&self, other: Option<&Self>) -> u64 {
-        let (id, former) = other.map_or((0, [].as_slice()), |other| {
-            (other.id, other.former.as_slice())
-        });
-        let taken = self.former.iter().rev().filter(|(_, index)| *index > 0);
-        let mut common = taken.filter_map(|&(common, index)| {
-            let theirs = former
+        let (other_id, other_former) = match other {
+            Some(other) => (other.id, other.former.as_slice()),
+            None => (0, [].as_slice()),
+        };
+
+        for &(ancestor, index) in self.former.iter().rev().filter(|(_, index)| *index > 0) {
+            let shared = other_former
                 .iter()
-                .find(|(former, index)| *former == common && *index > 0);
-            theirs
-                .map(|(_, theirs)| index.min(*theirs))
-                .or_else(|| (common == id).then_some(index))
-        });
-        common.next().unwrap_or(0)
+                .find(|(id, other_index)| *id == ancestor && *other_index > 0);
+            if let Some(&(_, other_index)) = shared {
+                return index.min(other_index);
+            }
+            if ancestor == other_id {
+                return index;
+            }
+        }
+        0
     }
 }
 

@@ -35,14 +35,14 @@ impl Key {
 /// A message between two nodes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum PeerMessage {
-    /// Checks that the receiver is alive; answered at once.
+    /// Checks that the receiver is alive. The receiver responds immediately.
     Ping {
-        /// Root digest of the sender's replicated state, by which both nodes notice a difference.
+        /// Root digest of the sender's replicated state, by which both nodes detect a difference.
         digest: u128,
         /// The sender's wall clock, which the receiver compares with its own; 0 from versions that do not send it.
         clock: WallTime,
     },
-    /// The answer to a ping.
+    /// The response to a ping.
     Pong {
         /// Root digest of the sender's replicated state.
         digest: u128,
@@ -57,11 +57,11 @@ pub enum PeerMessage {
     Sync(SyncMessage),
     /// The holder of the catalog lease asks a voter to store a proposal.
     Append(Append),
-    /// The voter's answer to that.
+    /// The voter's response to [`PeerMessage::Append`].
     Appended(Appended),
     /// A manager forwards a write to the holder of the catalog lease.
     Write {
-        /// The manager that took the write from a user: the sender, or a manager that cannot reach the holder and
+        /// The manager that accepted the write from a user: the sender, or a manager that cannot reach the holder and
         /// sent the write through the sender.
         node: NodeId,
         /// Request ID; the same for each retry.
@@ -71,21 +71,21 @@ pub enum PeerMessage {
         /// The requested write.
         write: Write,
     },
-    /// The holder's answer to a forwarded write.
+    /// The holder's response to a forwarded write.
     WriteReply {
-        /// The manager that took the write. Another node that gets this answer passes it on to that manager.
+        /// The manager that accepted the write. Any other node that receives this response forwards it to that manager.
         node: NodeId,
         /// Request ID as it was sent. It includes the incarnation, because a restarted manager counts from 1 again.
         request: RequestNumber,
-        /// Epoch that the request named. An answer for an earlier epoch says nothing about a retry that was sent since.
+        /// Epoch in the request. A response for an earlier epoch says nothing about a retry that was sent since.
         epoch: u64,
         /// `None` if this node did nothing because it does not hold the lease under that epoch; the manager then has to
         /// ask another node.
         result: Option<Result<Written, WriteError>>,
     },
-    /// Asks the receiver to dial a suspected node on a new connection and to tell whether it answers.
+    /// Asks the receiver to dial a suspected node on a new connection and to report whether it responds.
     Probe {
-        /// Number of the request, repeated in the answer.
+        /// Number of the request, echoed in the response.
         request: u64,
         /// The suspected node.
         target: NodeId,
@@ -96,7 +96,7 @@ pub enum PeerMessage {
         request: u64,
         /// The suspected node.
         target: NodeId,
-        /// True if the node answered on a new connection.
+        /// True if the node responded on a new connection.
         alive: bool,
     },
     /// The holder of a lease wants to delete these tombstones and asks whether the receiver has them on disk.
@@ -128,17 +128,17 @@ pub enum PeerMessage {
     /// Asks how much of the catalog's history the receiver has. Sent by a new holder of the catalog lease to the voters
     /// that granted it, and by a new voter to the voters that were replaced.
     ReportRequest {
-        /// Number of the request, repeated in the answer.
+        /// Number of the request, echoed in the response.
         round: u64,
     },
-    /// The answer to [`PeerMessage::ReportRequest`].
+    /// The response to [`PeerMessage::ReportRequest`].
     Reported {
         /// Number of the request.
         round: u64,
         /// The sender's last applied write and its pending proposal.
         report: HistoryReport,
     },
-    /// Tells a node of a large cluster that another one, which the sender watches closely, has fallen silent.
+    /// Tells a node of a large cluster that another one, which the sender monitors closely, has stopped responding.
     Silent {
         /// The suspected node.
         node: NodeId,
@@ -149,7 +149,7 @@ pub enum PeerMessage {
         /// Number of the last [`PeerMessage::Absent`] of that manager; 0 if none has arrived.
         seen: u64,
     },
-    /// Tells such a worker which members are not alive. It replaces the previous list.
+    /// Tells a spoke which members are not alive. It replaces the previous list.
     Absent {
         /// Number of the list.
         number: u64,
@@ -176,21 +176,21 @@ pub enum PeerMessage {
 pub enum Absence {
     /// No message has arrived from it yet.
     Unknown,
-    /// It is silent, but not confirmed as failed.
+    /// It does not respond, but is not confirmed as failed.
     Suspect,
     /// It has failed.
     Failed,
     /// It announced a restart.
     Restarting,
-    /// It announced that it leaves the cluster.
+    /// It announced that it is leaving the cluster.
     Left,
     /// Its version has no common protocol with the manager's.
     Incompatible,
 }
 
 impl PeerMessage {
-    /// Encodes the message for a node that reads this level. [`PeerMessage::level`] tells if it can read the message at
-    /// all.
+    /// Encodes the message for a node of this level. [`PeerMessage::level`] reports whether that node can read the
+    /// message at all.
     pub fn encode(&self, level: Level) -> Result<Vec<u8>, CodecError> {
         match self {
             // Version 0.1 refuses fields that it does not know.
@@ -207,25 +207,15 @@ impl PeerMessage {
 
     /// Returns the lowest level at which a version can read the message.
     pub fn level(&self) -> Level {
-        fn highest<'a>(keys: impl Iterator<Item = &'a Key>) -> Level {
-            keys.map(Key::level).max().unwrap_or(Level::FIRST)
-        }
-        let of_records = |records: &[Record]| {
-            records
-                .iter()
-                .map(Record::level)
-                .max()
-                .unwrap_or(Level::FIRST)
-        };
         match self {
             Self::Delta(records)
             | Self::Decided { records, .. }
-            | Self::Sync(SyncMessage::Records(records)) => of_records(records),
+            | Self::Sync(SyncMessage::Records(records)) => level_of_records(records),
             Self::Sync(SyncMessage::Exchange { records, wanted }) => {
-                of_records(records).max(highest(wanted.iter()))
+                level_of_records(records).max(level_of_keys(wanted.iter()))
             }
             Self::Sync(SyncMessage::Summary { records, .. }) => {
-                highest(records.iter().map(|record| &record.key))
+                level_of_keys(records.iter().map(|record| &record.key))
             }
             Self::Append(Append { proposal, .. }) => proposal.level(),
             Self::Reported { report, .. } => report
@@ -233,7 +223,7 @@ impl PeerMessage {
                 .as_ref()
                 .map_or(Level::FIRST, Proposal::level),
             Self::Tombstones { asked: keys } | Self::TombstonesHeld { held: keys } => {
-                highest(keys.iter().map(|(key, _)| key))
+                level_of_keys(keys.iter().map(|(key, _)| key))
             }
             Self::Write {
                 write: Write::UpdateVolumes { .. },
@@ -268,6 +258,15 @@ impl PeerMessage {
     }
 }
 
+fn level_of_records(records: &[Record]) -> Level {
+    let levels = records.iter().map(Record::level);
+    levels.max().unwrap_or(Level::FIRST)
+}
+
+fn level_of_keys<'a>(keys: impl Iterator<Item = &'a Key>) -> Level {
+    keys.map(Key::level).max().unwrap_or(Level::FIRST)
+}
+
 /// A proposed write that a voter is asked to store.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Append {
@@ -277,10 +276,10 @@ pub struct Append {
     pub proposal: Proposal,
 }
 
-/// A voter's answer to [`Append`].
+/// A voter's response to [`Append`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Appended {
-    /// The version of the voter set under which the voter answers.
+    /// The version of the voter set under which the voter responds.
     pub voters: SetVersion,
     /// Ballot of the proposal.
     pub ballot: Ballot,
@@ -302,8 +301,8 @@ pub enum AppendError {
     Storage(String),
 }
 
-/// Messages of anti-entropy. At most four of them make two replicated states equal, as far as frames have room; the
-/// rest follows a second later.
+/// Messages of anti-entropy. At most four of them make two replicated states equal, as far as the differences fit into
+/// frames; the rest follows a second later.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum SyncMessage {
     /// The digest of each of the sender's buckets, [`BUCKETS`] in all.
@@ -337,7 +336,7 @@ pub struct Summary {
     pub key: Key,
     /// Stamp of the record.
     pub stamp: Stamp,
-    /// Hash of the whole record, shortened to 64 bits.
+    /// Hash of the whole record, truncated to 64 bits.
     pub hash: u64,
 }
 

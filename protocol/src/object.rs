@@ -70,7 +70,7 @@ impl Kind {
 pub struct Object {
     /// The metadata of the object.
     pub head: ObjectHead,
-    /// A secret's data, encrypted with the managers' key; a config's data in plain; a network's encoded
+    /// A secret's data, encrypted with the managers' key; a config's data in plaintext; a network's encoded
     /// [`network::NetworkState`].
     #[serde(with = "serde_bytes")]
     pub data: Vec<u8>,
@@ -89,7 +89,7 @@ pub struct Sealed {
 /// The metadata of an object.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObjectHead {
-    /// Index of the last write to the object, which an update has to name in `?version=`.
+    /// Index of the last write to the object, which an update must pass in `?version=`.
     pub index: u64,
     /// Time of creation.
     pub created: WallTime,
@@ -114,7 +114,7 @@ pub struct FileSpec {
     /// An external store for the secret; not supported.
     #[serde(skip_serializing)]
     pub driver: Unsupported,
-    /// Driver that expands the data as a template; `None` if they are no template.
+    /// Driver that expands the data as a template; `None` if the data is not a template.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub templating: Option<Templating>,
 }
@@ -123,7 +123,7 @@ pub struct FileSpec {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct Templating {
-    /// [`TEMPLATE_DRIVER`]; empty if the data are no template.
+    /// [`TEMPLATE_DRIVER`]; empty if the data is not a template.
     pub name: String,
     /// Options of the driver; not supported.
     #[serde(skip_serializing)]
@@ -137,6 +137,7 @@ impl FileSpec {
     /// Parses a spec from a user. Refuses malformed, invalid and unsupported ones; the error texts follow SwarmKit's.
     pub fn parse(kind: Kind, json: &str) -> Result<Self, SpecError> {
         let spec = Self::read(json)?;
+
         if spec.driver.is_set {
             return unsupported(&format!("drivers of {}s are", kind.name()));
         }
@@ -148,16 +149,14 @@ impl FileSpec {
                 return unsupported("options of the template driver are");
             }
         }
+
         if spec.name.is_empty() {
             return invalid("name must be provided");
         }
-        let is_inner = |char: char| char.is_ascii_alphanumeric() || "-_.".contains(char);
-        let is_outer = |char: Option<char>| char.is_some_and(|char| char.is_ascii_alphanumeric());
-        let mut chars = spec.name.chars();
-        let has_valid_ends = is_outer(chars.clone().next()) && is_outer(chars.next_back());
-        if spec.name.len() > NAME_CHARS_MAX || !has_valid_ends || !spec.name.chars().all(is_inner) {
+        if !is_valid_name(&spec.name) {
             return invalid(
-                "invalid name, only 64 [a-zA-Z0-9-_.] characters allowed, and the start and end character must be [a-zA-Z0-9]",
+                "invalid name, only 64 [a-zA-Z0-9-_.] characters allowed, and the start and end character must be \
+                 [a-zA-Z0-9]",
             );
         }
         Ok(spec)
@@ -173,7 +172,7 @@ impl FileSpec {
         encoding::to_json(self)
     }
 
-    /// Returns true if the data are a template, which each task's node expands.
+    /// Returns true if the data is a template, which each task's node expands.
     pub fn is_template(&self) -> bool {
         self.templating
             .as_ref()
@@ -181,13 +180,22 @@ impl FileSpec {
     }
 }
 
+fn is_valid_name(name: &str) -> bool {
+    name.len() <= NAME_CHARS_MAX
+        && name.starts_with(|char: char| char.is_ascii_alphanumeric())
+        && name.ends_with(|char: char| char.is_ascii_alphanumeric())
+        && name
+            .chars()
+            .all(|char| char.is_ascii_alphanumeric() || "-_.".contains(char))
+}
+
 /// Checks the size of a secret's or config's data in bytes.
 pub fn check_data(kind: Kind, bytes: usize) -> Result<(), SpecError> {
     if bytes == 0 || bytes >= DATA_BYTES_LIMIT {
         let kind = kind.name();
-        let text =
-            format!("{kind} data must be larger than 0 and less than {DATA_BYTES_LIMIT} bytes");
-        return Err(SpecError::Invalid(text));
+        return invalid(format!(
+            "{kind} data must be larger than 0 and less than {DATA_BYTES_LIMIT} bytes"
+        ));
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What nodes tell each other to let their kernels carry the packets of overlay networks.
+//! The messages that nodes exchange to let their kernels carry the packets of overlay networks.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -30,8 +30,8 @@ impl PathKind {
         }
     }
 
-    /// Returns the address at which a node's router answers probes on this kind of path. It is from the reserved block
-    /// 240.0.0.0/4 (RFC 1112), and has 26 bits of the node's ID.
+    /// Returns the address at which a node's router responds to probes on this kind of path. It is from the reserved
+    /// block 240.0.0.0/4 (RFC 1112), and has 26 bits of the node's ID.
     pub fn router_address(self, node: NodeId) -> Ipv4Addr {
         let block = match self {
             Self::WireGuard => 240,
@@ -71,14 +71,11 @@ impl PathKey {
 
     /// Derives the MAC address that one sender has to use from this key, the secret of a VXLAN device.
     pub fn mac_for(self, sender: NodeId) -> [u8; 6] {
-        Self(
-            Sha256::new()
-                .chain_update(self.0)
-                .chain_update(sender.0.to_be_bytes())
-                .finalize()
-                .into(),
-        )
-        .mac()
+        let hash = Sha256::new()
+            .chain_update(self.0)
+            .chain_update(sender.0.to_be_bytes())
+            .finalize();
+        Self(hash.into()).mac()
     }
 }
 
@@ -100,10 +97,10 @@ pub struct Offer {
     pub mtu: Option<u16>,
 }
 
-/// A message about paths. It travels on the stream of packets, so the link proves its sender. It may be lost.
+/// A message about paths. It travels on the stream of packets, so the link authenticates its sender. It may be lost.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Signal {
-    /// Replaces the sender's earlier offer, and asks for an answer.
+    /// Replaces the sender's earlier offer, and asks for a [`Signal::Answer`].
     Offer(Offer),
     /// Replaces the sender's earlier offer, and confirms the receiver's.
     Answer(Offer),
@@ -116,17 +113,17 @@ pub enum Signal {
 pub enum Obstacle {
     /// The kernel has no such devices.
     Unsupported,
-    /// Another program has this UDP port.
+    /// Another process uses this UDP port.
     PortInUse(u16),
     /// The device could not be set up for another reason, which is in the node's log.
     Failed,
-    /// No probe to this UDP port is answered.
+    /// Probes to this UDP port get no response.
     Blocked(u16),
-    /// Small probes are answered, but none of this many bytes.
+    /// Small probes get a response, but those of this many bytes do not.
     TooLarge(u16),
 }
 
-/// What keeps a node from using paths, each with the first peer that it concerns; `None` if it concerns all.
+/// The obstacles to a node's paths, each with the first peer that it affects; `None` if it affects all.
 pub type Obstacles = BTreeMap<(PathKind, Obstacle), Option<NodeId>>;
 
 #[cfg(test)]

@@ -65,7 +65,7 @@ pub enum Key {
     TaskStatus(NodeId, TaskId),
     /// A secret, config or network ([`crate::object::Object`]).
     Object(Kind, ObjectId),
-    /// The requests of a node that were carried out ([`crate::value::RequestLog`]).
+    /// The requests of a node that were executed ([`crate::value::RequestLog`]).
     Requests(NodeId),
     /// The last recovery of the cluster ([`crate::lineage::Lineage`]); absent before the first.
     Lineage,
@@ -73,11 +73,11 @@ pub enum Key {
     Shares(ObjectId),
     /// The addresses that a node needs in each network ([`crate::address::Demand`]).
     Demand(NodeId),
-    /// A record of any kind that was added later: `tag` tells which. Versions that do not know the kind can still merge
-    /// the record and pass it on. No version below level 3 can read such a key.
+    /// A record of any kind that was added later, identified by `tag`. Versions that do not know the kind can still
+    /// merge and forward the record. No version below level 3 can read such a key.
     Other {
-        /// The kind. From [`STATUS_TAGS`] on it is a status of the node `about`, below that a part of the catalog,
-        /// except task templates ([`Key::template`]).
+        /// The kind. From [`STATUS_TAGS`] on, the record is a status of the node `about`. Below that it is part of
+        /// the catalog, except for task templates ([`Key::template`]).
         tag: u8,
         /// Identifies the subject; 0 if there is only one.
         about: u128,
@@ -142,7 +142,7 @@ impl Key {
         }
     }
 
-    /// Returns the node whose provisional tasks the record has; `None` for keys of other kinds.
+    /// Returns the node whose provisional tasks the record lists; `None` for keys of other kinds.
     pub fn provisional_of(&self) -> Option<NodeId> {
         self.status_of()
             .filter(|node| *self == Self::provisional(*node))
@@ -177,7 +177,7 @@ impl Key {
         }
     }
 
-    /// Returns true if tombstones of this key may be deleted. Those of nodes are bans and stay.
+    /// Returns true if tombstones of this key may be deleted. Those of nodes are bans, and are kept.
     pub fn is_collectable(&self) -> bool {
         match self {
             Self::Service(_)
@@ -247,9 +247,13 @@ impl Record {
     /// Returns the lowest level that a node needs to store this record. The record of the cluster level needs the level
     /// that it names.
     pub fn level(&self) -> Level {
-        let named = self.body.as_deref().filter(|_| self.key == Key::LEVEL);
-        let named = named.and_then(|body| crate::codec::decode::<Level>(body).ok());
-        named.unwrap_or(Level::FIRST).max(self.key.level())
+        let named = match &self.body {
+            Some(body) if self.key == Key::LEVEL => {
+                crate::codec::decode::<Level>(body).unwrap_or(Level::FIRST)
+            }
+            Some(_) | None => Level::FIRST,
+        };
+        named.max(self.key.level())
     }
 
     /// Returns true for a tombstone that every listed node has on disk.
@@ -263,29 +267,29 @@ impl Record {
     /// records.
     pub fn hash(&self) -> u128 {
         let mut hash = Sha256::new();
-        let mut part = |bytes: &[u8]| {
-            hash.update((bytes.len() as u64).to_le_bytes());
-            hash.update(bytes);
-        };
-        part(&self.key.canonical());
-        part(&self.stamp.lineage.to_le_bytes());
-        part(&self.stamp.epoch.to_le_bytes());
-        part(&self.stamp.seq.to_le_bytes());
-        part(&self.author.0.to_le_bytes());
-        part(&self.schema.to_le_bytes());
+        hash_field(&mut hash, &self.key.canonical());
+        hash_field(&mut hash, &self.stamp.lineage.to_le_bytes());
+        hash_field(&mut hash, &self.stamp.epoch.to_le_bytes());
+        hash_field(&mut hash, &self.stamp.seq.to_le_bytes());
+        hash_field(&mut hash, &self.author.0.to_le_bytes());
+        hash_field(&mut hash, &self.schema.to_le_bytes());
         match &self.body {
-            None => part(b"removed"),
+            None => hash_field(&mut hash, b"removed"),
             Some(body) => {
-                part(b"value");
-                part(body);
+                hash_field(&mut hash, b"value");
+                hash_field(&mut hash, body);
             }
         }
-        u128::from_le_bytes(
-            hash.finalize()[..16]
-                .try_into()
-                .expect("SHA-256 has 32 bytes"),
-        )
+
+        let digest = hash.finalize();
+        u128::from_le_bytes(digest[..16].try_into().expect("SHA-256 has 32 bytes"))
     }
+}
+
+/// Adds a length-prefixed field to a hash.
+fn hash_field(hash: &mut Sha256, bytes: &[u8]) {
+    hash.update((bytes.len() as u64).to_le_bytes());
+    hash.update(bytes);
 }
 
 impl Key {
@@ -347,8 +351,8 @@ mod optional_bytes {
     pub fn deserialize<'de, D: Deserializer<'de>>(
         deserializer: D,
     ) -> Result<Option<Vec<u8>>, D::Error> {
-        Ok(Option::<serde_bytes::ByteBuf>::deserialize(deserializer)?
-            .map(serde_bytes::ByteBuf::into_vec))
+        let body = Option::<serde_bytes::ByteBuf>::deserialize(deserializer)?;
+        Ok(body.map(serde_bytes::ByteBuf::into_vec))
     }
 }
 

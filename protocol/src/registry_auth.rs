@@ -10,7 +10,7 @@ use crate::image::HUB;
 /// Upper bound on the length of the header `X-Registry-Auth`; a longer one is refused.
 pub const HEADER_CHARS_MAX: usize = 16 * 1024;
 
-/// Credentials for one registry; an empty text means that a field is absent. Source: Docker Engine API v1.50,
+/// Credentials for one registry; an empty string means that a field is absent. Source: Docker Engine API v1.50,
 /// `AuthConfig`.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, ZeroizeOnDrop)]
 pub struct RegistryAuth {
@@ -46,7 +46,7 @@ impl RegistryAuth {
             .all(|text| text.is_empty())
     }
 
-    /// Returns the registry that the credentials name, as image references do; [`HUB`] if they name none.
+    /// Returns the registry of the credentials, in the form of image references; [`HUB`] if they specify none.
     pub fn registry(&self) -> &str {
         if self.serveraddress.is_empty() {
             HUB
@@ -55,9 +55,9 @@ impl RegistryAuth {
         }
     }
 
-    /// Returns true if the credentials may be sent to this registry, named as in image references. This keeps them from
-    /// another registry if a service's image is changed to one from there. Credentials that name no registry may be
-    /// sent to any.
+    /// Returns true if the credentials may be sent to this registry, given in the form of image references. This keeps
+    /// them from leaking when a service's image is changed to one from another registry. Credentials that specify no
+    /// registry may be sent to any.
     pub fn is_for(&self, registry: &str) -> bool {
         self.serveraddress.is_empty()
             || canonical_host(&self.serveraddress).eq_ignore_ascii_case(canonical_host(registry))
@@ -82,7 +82,7 @@ fn canonical_host(address: &str) -> &str {
 }
 
 impl fmt::Debug for RegistryAuth {
-    /// Leaves out everything that is secret.
+    /// Omits all secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RegistryAuth")
             .field("serveraddress", &self.serveraddress)

@@ -23,8 +23,8 @@ pub const CERTIFICATE_MIN: Duration = Duration::from_secs(3600);
 /// The longest validity of a certificate: half that of a root certificate.
 pub const CERTIFICATE_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
 
-/// The pool of a new cluster whose founder names none. Private networks of clouds begin at the other end of 10.0.0.0/8,
-/// and a machine has no route by which their other subnets could be avoided.
+/// The default pool of a new cluster. Private networks of clouds begin at the other end of 10.0.0.0/8, and a machine
+/// has no route from which their other subnets could be detected and avoided.
 const NEW_CLUSTER_POOL: (Ipv4Addr, u8) = (Ipv4Addr::new(10, 248, 0, 0), 13);
 
 /// Upper bound on the address pools of a cluster.
@@ -77,7 +77,7 @@ impl ClusterSettings {
         }
     }
 
-    /// Gives a new cluster its pool, unless its founder has named one or asks for larger networks than usual.
+    /// Gives a new cluster the default pool, unless the user specified one or asked for larger networks than usual.
     pub fn choose_pool(&mut self) {
         if self.pools.is_empty() && self.pool_prefix >= POOL_PREFIX {
             self.pools = vec![Subnet::new(NEW_CLUSTER_POOL.0, NEW_CLUSTER_POOL.1)];
@@ -116,12 +116,13 @@ impl ClusterSettings {
         if !(1..=POOL_PREFIX_MAX).contains(&self.pool_prefix) {
             return Err(SettingsError::SubnetSize(self.pool_prefix));
         }
+
         let pools = self.pools();
-        for (at, pool) in pools.iter().enumerate() {
+        for (index, pool) in pools.iter().enumerate() {
             if pool.prefix() > self.pool_prefix {
                 return Err(SettingsError::PoolTooSmall(*pool, self.pool_prefix));
             }
-            if let Some(other) = pools[..at].iter().find(|other| other.overlaps(*pool)) {
+            if let Some(other) = pools[..index].iter().find(|other| other.overlaps(*pool)) {
                 return Err(SettingsError::PoolsOverlap(*other, *pool));
             }
         }
@@ -135,7 +136,7 @@ pub enum SettingsError {
     /// A slot would keep too many past tasks.
     #[error("a task history of {0} is larger than the limit of {TASK_HISTORY_MAX}")]
     TaskHistory(u64),
-    /// Certificates would expire too soon. The words are SwarmKit's.
+    /// Certificates would expire too soon. The message is SwarmKit's.
     #[error("minimum certificate expiry time is: 1h0m0s")]
     CertificateTooShort,
     /// Certificates would be valid for too long.
@@ -153,7 +154,7 @@ pub enum SettingsError {
     /// Two pools share addresses.
     #[error("address pools overlap: {0} and {1}")]
     PoolsOverlap(Subnet, Subnet),
-    /// The settings are too large: their bytes, and the limit.
+    /// The settings are too large. The fields are their size and the limit, in bytes.
     #[error("settings of {0} bytes are larger than the limit of {1}")]
     TooLarge(usize, usize),
 }

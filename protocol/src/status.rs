@@ -1,8 +1,8 @@
 //! The health of the cluster, as the daemon writes it and clients read it. Source: shoal's own API,
 //! `GET /shoal/status`.
 //!
-//! A client may be older or newer than the daemon. So any field may be missing, and a state is a text, which a client
-//! can show without knowing it.
+//! A client may be older or newer than the daemon. So any field may be missing, and states are strings, which a client
+//! can show without knowing them.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +17,7 @@ pub struct StatusReport {
     pub cluster: String,
     /// The ID of this node.
     pub node: String,
-    /// True if a majority of the voters answers.
+    /// True if a majority of the voters responds.
     pub quorum: bool,
     /// The managers whose grants count for leases.
     pub voters: Vec<String>,
@@ -27,7 +27,7 @@ pub struct StatusReport {
     pub leases: Vec<LeaseReport>,
     /// All members of the cluster.
     pub nodes: Vec<NodeReport>,
-    /// True if all nodes that answer have the same replicated state, as far as they reported it.
+    /// True if all responding nodes have the same replicated state, as far as they reported it.
     pub agree: bool,
     /// Problems of the cluster; empty if it is healthy.
     pub warnings: Vec<String>,
@@ -35,10 +35,10 @@ pub struct StatusReport {
     /// Empty before version 0.4.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<Problem>,
-    /// Features that this node's setup lacks, which is no fault.
+    /// Features that this node's setup lacks. These are not faults.
     pub notes: Vec<String>,
     /// Services that lack tasks. These are problems of their users, not of the cluster.
-    /// `None` if the daemon does not tell, as version 0.1.
+    /// `None` if the daemon does not report them, as in version 0.1.
     pub services: Option<Vec<UnderReplicatedService>>,
     /// The HTTP routes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -57,42 +57,41 @@ impl StatusReport {
         self.quorum && self.agree && self.warnings.is_empty()
     }
 
-    /// Returns the names of the voters that do not answer.
+    /// Returns the names of the voters that do not respond.
     pub fn unreachable_voters(&self) -> Vec<&str> {
-        let silent = self.voters.iter().filter_map(|voter| {
-            let node = self.nodes.iter().find(|node| node.id == *voter);
-            node.map_or(Some(voter.as_str()), |node| {
-                (node.state != "ready").then_some(node.hostname.as_str())
-            })
-        });
-        silent.collect()
+        let mut names = Vec::new();
+        for voter in &self.voters {
+            match self.nodes.iter().find(|node| node.id == *voter) {
+                Some(node) if node.state == "ready" => {}
+                Some(node) => names.push(node.hostname.as_str()),
+                None => names.push(voter.as_str()),
+            }
+        }
+        names
     }
 
     /// Lists the leases that a node holds: the catalog lease by name, and the number of shards.
     pub fn held_by(&self, node: &str) -> String {
-        let held = || self.leases.iter().filter(|lease| lease.holder == node);
-        let shards = held()
+        let held = self.leases.iter().filter(|lease| lease.holder == node);
+        let has_catalog = held.clone().any(|lease| lease.lease == "catalog");
+        let shards = held
             .filter(|lease| lease.lease.starts_with("shard"))
             .count();
-        let catalog = if held().any(|lease| lease.lease == "catalog") {
-            "catalog"
-        } else {
-            ""
-        };
-        let shards = match shards {
-            0 => return catalog.to_owned(),
-            1 => "1 shard".to_owned(),
-            shards => format!("{shards} shards"),
-        };
-        if catalog.is_empty() {
-            shards
-        } else {
-            format!("{catalog}, {shards}")
+
+        let mut parts = Vec::new();
+        if has_catalog {
+            parts.push("catalog".to_owned());
         }
+        match shards {
+            0 => {}
+            1 => parts.push("1 shard".to_owned()),
+            _ => parts.push(format!("{shards} shards")),
+        }
+        parts.join(", ")
     }
 }
 
-/// A condition that an operator has to mend.
+/// A condition that an operator has to fix.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct Problem {
@@ -147,22 +146,22 @@ pub struct NodeReport {
     pub state: String,
     /// Hexadecimal digest of the node's replicated state, as it last reported; empty if it never did.
     pub digest: String,
-    /// The answering node's link to the node; `None` if there is none, as for the answering node itself.
+    /// The responding node's link to the node; `None` if there is none, as for the responding node itself.
     pub link: Option<LinkReport>,
-    /// Added by `shoal status` from `GET /shoal/disks`, for the nodes that tell.
+    /// Added by `shoal status` from `GET /shoal/disks`, for the nodes that report it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk: Option<DiskSpace>,
 }
 
-/// The connection between the answering node and another one.
+/// The connection between the responding node and another one.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct LinkReport {
-    /// Address at the other end. If that node dialled, the port is one that its system chose.
+    /// Address at the other end. If that node dialled, the port is an ephemeral one.
     pub address: String,
-    /// Milliseconds in which the last ping was answered; `None` if none was yet.
+    /// Round-trip time of the last ping in milliseconds; `None` until the first response.
     pub round_trip_ms: Option<f64>,
-    /// Milliseconds for which the node may be silent before unanswered probes make it fail.
+    /// Grace period in milliseconds for which the node may be unresponsive before failed probes mark it as down.
     /// `None` before version 0.3.
     pub patience_ms: Option<u64>,
 }

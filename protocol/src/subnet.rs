@@ -14,7 +14,7 @@ pub struct Subnet {
     prefix: u8,
 }
 
-/// Error for a text that is not a block of IPv4 addresses.
+/// Error for a string that is not a block of IPv4 addresses.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("'{0}' is not a block of IPv4 addresses such as 10.212.0.0/16")]
 pub struct InvalidSubnet(String);
@@ -64,23 +64,20 @@ impl fmt::Display for Subnet {
 
 impl FromStr for Subnet {
     type Err = InvalidSubnet;
+
     fn from_str(text: &str) -> Result<Self, InvalidSubnet> {
-        let invalid = || InvalidSubnet(text.chars().take(64).collect());
-        let (address, prefix) = text.split_once('/').ok_or_else(invalid)?;
-        let address: Ipv4Addr = address.parse().map_err(|_| invalid())?;
-        let prefix = prefix
-            .parse()
-            .ok()
-            .filter(|prefix| *prefix <= 32)
-            .ok_or_else(invalid)?;
-        let subnet = Self::new(address, prefix);
-        // Bits set after the prefix are more likely a mistake than intended.
-        if subnet.address == address {
-            Ok(subnet)
-        } else {
-            Err(invalid())
-        }
+        parse_cidr(text).ok_or_else(|| InvalidSubnet(text.chars().take(64).collect()))
     }
+}
+
+fn parse_cidr(text: &str) -> Option<Subnet> {
+    let (address, prefix) = text.split_once('/')?;
+    let address: Ipv4Addr = address.parse().ok()?;
+    let prefix = prefix.parse().ok().filter(|prefix| *prefix <= 32)?;
+
+    // Bits set after the prefix are more likely a mistake than intended.
+    let subnet = Subnet::new(address, prefix);
+    (subnet.address == address).then_some(subnet)
 }
 
 impl TryFrom<String> for Subnet {

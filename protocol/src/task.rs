@@ -30,11 +30,11 @@ pub enum TaskState {
     Starting,
     /// The container runs.
     Running,
-    /// The container ended by itself with exit code 0.
+    /// The container exited on its own with exit code 0.
     Complete,
     /// The task was stopped on request.
     Shutdown,
-    /// The container ended with an error.
+    /// The container exited with an error.
     Failed,
     /// The node refused the task or failed to prepare it.
     Rejected,
@@ -105,7 +105,7 @@ impl FromStr for TaskState {
     }
 }
 
-/// Error for a text that is not the name of a task state.
+/// Error for a string that is not the name of a task state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("'{0}' is not a task state")]
 pub struct UnknownTaskState(pub String);

@@ -8,7 +8,7 @@ use std::io;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{cause}: save the file with the encoding UTF-8")]
 pub struct EncodingError {
-    /// Line of the first wrong byte, counted from one; 0 if it is not known.
+    /// Line of the first invalid byte, counted from one; 0 if it is not known.
     pub line: usize,
     cause: &'static str,
 }
@@ -28,11 +28,11 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, EncodingError> {
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
         _ => utf8(bytes),
     }?;
-    Ok(if text.contains('\n') {
-        text
-    } else {
-        Cow::Owned(text.replace('\r', "\n"))
-    })
+
+    if text.contains('\n') {
+        return Ok(text);
+    }
+    Ok(Cow::Owned(text.replace('\r', "\n")))
 }
 
 fn utf8(bytes: &[u8]) -> Result<Cow<'_, str>, EncodingError> {
@@ -42,18 +42,18 @@ fn utf8(bytes: &[u8]) -> Result<Cow<'_, str>, EncodingError> {
             cause: "the text has zero bytes, as UTF-16 does",
         });
     }
-    std::str::from_utf8(bytes)
-        .map(Cow::Borrowed)
-        .map_err(|error| {
-            let line = 1 + bytes[..error.valid_up_to()]
-                .iter()
-                .filter(|byte| **byte == b'\n')
-                .count();
-            EncodingError {
-                line,
+
+    match std::str::from_utf8(bytes) {
+        Ok(text) => Ok(Cow::Borrowed(text)),
+        Err(error) => {
+            let valid = &bytes[..error.valid_up_to()];
+            let line_feeds = valid.iter().filter(|byte| **byte == b'\n').count();
+            Err(EncodingError {
+                line: 1 + line_feeds,
                 cause: "the text is not UTF-8",
-            }
-        })
+            })
+        }
+    }
 }
 
 fn utf16(bytes: &[u8], join: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, EncodingError> {

@@ -24,67 +24,57 @@ impl Time {
 impl Add<Duration> for Time {
     type Output = Time;
     fn add(self, duration: Duration) -> Time {
-        Time(
-            self.0
-                .saturating_add(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)),
-        )
+        let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        Time(self.0.saturating_add(millis))
     }
 }
 
 impl Sub<Duration> for Time {
     type Output = Time;
     fn sub(self, duration: Duration) -> Time {
-        Time(
-            self.0
-                .saturating_sub(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)),
-        )
+        let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        Time(self.0.saturating_sub(millis))
     }
 }
 
-/// A wall-clock time in nanoseconds since 1970, UTC. For people and schedules: no lease depends on it.
+/// A wall-clock time in nanoseconds since 1970, UTC. For display and schedules: no lease depends on it.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
 pub struct WallTime(pub u64);
 
 impl WallTime {
-    /// Parses a time in RFC 3339 format. Returns `None` also before 1970, as for the zero time of Docker, and
+    /// Parses a time in RFC 3339 format. Also returns `None` for times before 1970, such as Docker's zero time, and
     /// after 2554.
     pub fn parse(text: &str) -> Option<Self> {
         u64::try_from(parse_rfc3339(text)?).ok().map(Self)
     }
 
-    /// Parses a date of HTTP, such as `Wed, 21 Oct 2015 07:28:00 GMT`.
+    /// Parses an HTTP date, such as `Wed, 21 Oct 2015 07:28:00 GMT`.
     pub fn parse_http(text: &str) -> Option<Self> {
-        u64::try_from(
-            OffsetDateTime::parse(text, &Rfc2822)
-                .ok()?
-                .unix_timestamp_nanos(),
-        )
-        .ok()
-        .map(Self)
+        let time = OffsetDateTime::parse(text, &Rfc2822).ok()?;
+        u64::try_from(time.unix_timestamp_nanos()).ok().map(Self)
     }
 
     /// Parses a time as Docker's client does: RFC 3339, in which everything after the date is optional, or seconds
     /// since 1970. A time without a zone is in UTC. Source: moby, `GetTimestamp`.
     pub fn parse_loosely(text: &str) -> Option<Self> {
         let (seconds, fraction) = text.split_once('.').unwrap_or((text, "0"));
-        if let (Ok(seconds), Some(Ok(nanos))) = (
-            seconds.parse::<u64>(),
-            format!("{fraction:0<9}").get(..9).map(str::parse),
-        ) {
+        let fraction = format!("{fraction:0<9}");
+        if let Ok(seconds) = seconds.parse::<u64>()
+            && let Some(Ok(nanos)) = fraction.get(..9).map(str::parse)
+        {
             return seconds
                 .checked_mul(1_000_000_000)?
                 .checked_add(nanos)
                 .map(Self);
         }
+
         let (date, rest) = text.split_at_checked("2006-01-02".len())?;
         let (clock, zone) = rest.split_at(rest.find(['Z', '+', '-']).unwrap_or(rest.len()));
         let missing = "T00:00:00".get(clock.len()..).unwrap_or_default();
-        Self::parse(&format!(
-            "{date}{clock}{missing}{}",
-            if zone.is_empty() { "Z" } else { zone }
-        ))
+        let zone = if zone.is_empty() { "Z" } else { zone };
+        Self::parse(&format!("{date}{clock}{missing}{zone}"))
     }
 
     /// Returns the time since `earlier`, or zero if it lies in the future.
@@ -97,10 +87,8 @@ impl Add<Duration> for WallTime {
     type Output = WallTime;
 
     fn add(self, duration: Duration) -> WallTime {
-        WallTime(
-            self.0
-                .saturating_add(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)),
-        )
+        let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
+        WallTime(self.0.saturating_add(nanos))
     }
 }
 
@@ -119,7 +107,7 @@ pub fn parse_rfc3339(text: &str) -> Option<i128> {
         .map(OffsetDateTime::unix_timestamp_nanos)
 }
 
-/// Formats seconds since 1970 as Docker's client does in the UTC zone. Returns an empty text for years of more than
+/// Formats seconds since 1970 as Docker's client does in the UTC zone. Returns an empty string for years of more than
 /// four digits.
 pub fn utc(secs: i64) -> String {
     OffsetDateTime::from_unix_timestamp(secs)
@@ -136,11 +124,12 @@ fn date_and_clock(time: OffsetDateTime, separator: char) -> String {
     )
 }
 
-/// Returns a duration in the words of Docker's client. Source: docker/go-units, `HumanDuration`.
+/// Formats a duration as Docker's client does. Source: docker/go-units, `HumanDuration`.
 pub fn human_duration(nanos: i128) -> String {
     let secs = nanos.max(0) / 1_000_000_000;
     let minutes = secs / 60;
     let hours = (secs + 1800) / 3600;
+
     match (secs, minutes, hours) {
         (0, ..) => "Less than a second".to_owned(),
         (1, ..) => "1 second".to_owned(),
@@ -156,12 +145,12 @@ pub fn human_duration(nanos: i128) -> String {
     }
 }
 
-/// The present time on both clocks, read once per event by the runtime.
+/// The current time on both clocks, read once per event by the runtime.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Now {
     /// Monotonic time, for decisions.
     pub time: Time,
-    /// Wall-clock time, for records that people see.
+    /// Wall-clock time, for records that users see.
     pub wall: WallTime,
 }
 

@@ -61,7 +61,7 @@ pub struct Certificate {
     pub chain: String,
     /// The private key in PEM format.
     pub key: Sealed,
-    /// Name of the issuer, for people.
+    /// Display name of the issuer.
     pub issuer_name: String,
     /// Start of the validity.
     pub not_before: WallTime,
@@ -76,7 +76,7 @@ pub struct Site {
     pub host: String,
     /// The source of its certificates.
     pub issuer: Issuer,
-    /// The newest certificate. Only another one replaces it.
+    /// The newest certificate. It is kept until another one replaces it.
     pub certificate: Option<Certificate>,
     /// Time from which a new certificate is wanted; 0 without one, and after a user asked for one.
     pub renew_at: WallTime,
@@ -88,7 +88,7 @@ pub struct Site {
     pub issued: Vec<WallTime>,
     /// The failures since the last certificate.
     pub backoff: Backoff,
-    /// Since when and why the name fails to lead to a front door.
+    /// Since when and why the name does not route to an ingress node.
     pub unreachable: Option<(WallTime, String)>,
     /// Chain of a certificate to revoke once it is replaced.
     pub revoke: Option<String>,
@@ -105,16 +105,16 @@ pub struct Order {
     pub is_counted: bool,
 }
 
-/// Consecutive failures, and the pause after them.
+/// Consecutive failures, and the backoff after them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backoff {
     /// Number of failures.
     pub failures: u32,
-    /// End of the pause that the cluster chose. It ends early if the cause is gone.
+    /// End of the backoff that the cluster chose. It ends early if the cause is gone.
     pub until: WallTime,
-    /// End of the pause that the CA asked for. It never ends early.
+    /// End of the backoff that the CA asked for. It never ends early.
     pub retry_after: WallTime,
-    /// The last failure, for people; empty if there was none.
+    /// Description of the last failure; empty if there was none.
     pub error: String,
 }
 
@@ -127,7 +127,7 @@ pub struct Account {
     pub registration: Option<Registration>,
     /// Times of recent registrations, each stored before the request.
     pub registered: Vec<WallTime>,
-    /// The failures that concern all names.
+    /// The failures that affect all names.
     pub backoff: Backoff,
     /// Why the directory could not be read; empty if it could.
     pub unreachable: String,
@@ -140,7 +140,7 @@ pub struct Registration {
     pub url: String,
     /// The account's private key in PKCS #8.
     pub key: Sealed,
-    /// Thumbprint of its public key, with which front doors answer challenges (RFC 8555, 8.1).
+    /// Thumbprint of its public key, with which ingress nodes respond to challenges (RFC 8555, 8.1).
     pub thumbprint: String,
     /// Contact address that the CA was given.
     pub email: String,
@@ -148,13 +148,10 @@ pub struct Registration {
     pub eab_id: String,
 }
 
-/// Returns 128 bits of the SHA-256 of a text.
+/// Returns the first 128 bits of the SHA-256 of a string.
 pub fn digest(text: &str) -> u128 {
-    u128::from_le_bytes(
-        Sha256::digest(text)[..16]
-            .try_into()
-            .expect("SHA-256 has 32 bytes"),
-    )
+    let hash = Sha256::digest(text);
+    u128::from_le_bytes(hash[..16].try_into().expect("SHA-256 has 32 bytes"))
 }
 
 const fn key(about: u128, part: u128) -> Key {
@@ -191,23 +188,29 @@ impl TlsRecord {
     pub fn sealed(&self) -> impl Iterator<Item = &Sealed> {
         let keys = match self {
             Self::Root(root) => [Some(&root.key), None],
-            Self::Account(account) => [account.registration.as_ref().map(|it| &it.key), None],
+            Self::Account(account) => {
+                let registration = account.registration.as_ref();
+                [registration.map(|registration| &registration.key), None]
+            }
             Self::Site(site) => [
-                site.certificate.as_ref().map(|it| &it.key),
-                site.order.as_ref().map(|it| &it.key),
+                site.certificate.as_ref().map(|cert| &cert.key),
+                site.order.as_ref().map(|order| &order.key),
             ],
         };
         keys.into_iter().flatten()
     }
 
-    /// Returns the private keys in the record, to seal them again.
+    /// Returns the private keys in the record, so that they can be re-encrypted.
     pub fn sealed_mut(&mut self) -> impl Iterator<Item = &mut Sealed> {
         let keys = match self {
             Self::Root(root) => [Some(&mut root.key), None],
-            Self::Account(account) => [account.registration.as_mut().map(|it| &mut it.key), None],
+            Self::Account(account) => {
+                let registration = account.registration.as_mut();
+                [registration.map(|registration| &mut registration.key), None]
+            }
             Self::Site(site) => [
-                site.certificate.as_mut().map(|it| &mut it.key),
-                site.order.as_mut().map(|it| &mut it.key),
+                site.certificate.as_mut().map(|cert| &mut cert.key),
+                site.order.as_mut().map(|order| &mut order.key),
             ],
         };
         keys.into_iter().flatten()
@@ -232,7 +235,7 @@ impl Certificate {
         self.not_after.since(self.not_before)
     }
 
-    /// Returns when it is renewed unless its CA suggests a time: after two thirds of its lifetime.
+    /// Returns when renewal is due unless the CA suggests a time: after two thirds of the lifetime.
     pub fn due_at(&self) -> WallTime {
         self.not_before + self.lifetime() / 3 * 2
     }

@@ -74,7 +74,7 @@ pub struct JoinToken {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinSecret(String);
 
-/// Error for a text that is not a join token.
+/// Error for a string that is not a join token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "not a join token: expected {PREFIX}<{DIGEST_CHARS} characters>-<{SECRET_CHARS} characters> of 0-9 and a-z"
@@ -89,13 +89,13 @@ impl JoinSecret {
 
     /// Compares two secrets in constant time.
     pub fn matches(&self, other: &JoinSecret) -> bool {
-        self.0.len() == other.0.len()
-            && self
-                .0
-                .bytes()
-                .zip(other.0.bytes())
-                .fold(0, |difference, (a, b)| difference | (a ^ b))
-                == 0
+        if self.0.len() != other.0.len() {
+            return false;
+        }
+
+        let pairs = self.0.bytes().zip(other.0.bytes());
+        let difference = pairs.fold(0, |difference, (a, b)| difference | (a ^ b));
+        difference == 0
     }
 }
 
@@ -143,30 +143,33 @@ impl FromStr for JoinToken {
 
     fn from_str(text: &str) -> Result<Self, InvalidToken> {
         // Chat and mail programs insert line breaks and invisible characters into long words.
-        let is_added = |char: char| {
-            char.is_whitespace()
-                || matches!(
-                    char,
-                    '\u{ad}' | '\u{200b}'..='\u{200d}' | '\u{2060}' | '\u{feff}'
-                )
-        };
-        let text = text.replace(is_added, "");
+        let text = text.replace(is_invisible, "");
         let (digest, secret) = text
             .strip_prefix(PREFIX)
             .and_then(|rest| rest.split_once('-'))
             .ok_or(InvalidToken)?;
-        if secret.len() != SECRET_CHARS
-            || !secret
-                .bytes()
-                .all(|byte| byte.is_ascii_digit() || byte.is_ascii_lowercase())
-        {
+
+        let is_base36 = secret
+            .bytes()
+            .all(|byte| byte.is_ascii_digit() || byte.is_ascii_lowercase());
+        if secret.len() != SECRET_CHARS || !is_base36 {
             return Err(InvalidToken);
         }
+
         Ok(Self {
             root_digest: from_base36(digest)?,
             secret: JoinSecret(secret.to_owned()),
         })
     }
+}
+
+/// Returns true for white space, soft hyphens and zero-width characters.
+fn is_invisible(char: char) -> bool {
+    char.is_whitespace()
+        || matches!(
+            char,
+            '\u{ad}' | '\u{200b}'..='\u{200d}' | '\u{2060}' | '\u{feff}'
+        )
 }
 
 /// Encodes big-endian bytes in base 36, padded with zeros to `chars` digits.
@@ -180,6 +183,7 @@ fn to_base36(bytes: &[u8], chars: usize) -> String {
             carry /= 36;
         }
     }
+
     digits
         .into_iter()
         .map(|digit| char::from_digit(u32::from(digit), 36).expect("below 36"))
@@ -190,6 +194,7 @@ fn from_base36(text: &str) -> Result<[u8; 32], InvalidToken> {
     if text.len() != DIGEST_CHARS {
         return Err(InvalidToken);
     }
+
     let mut bytes = [0u8; 32];
     for char in text.bytes() {
         let mut carry = match char {
@@ -197,6 +202,7 @@ fn from_base36(text: &str) -> Result<[u8; 32], InvalidToken> {
             b'a'..=b'z' => u32::from(char - b'a') + 10,
             _ => return Err(InvalidToken),
         };
+
         for byte in bytes.iter_mut().rev() {
             carry += u32::from(*byte) * 36;
             *byte = (carry % 256) as u8;

@@ -6,7 +6,7 @@ use std::str::FromStr;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Nanos(pub u64);
 
-/// A size in bytes, parsed from texts such as `64m` or `1.5g`.
+/// A size in bytes, parsed from strings such as `64m` or `1.5g`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Bytes(pub u64);
 
@@ -14,16 +14,16 @@ pub struct Bytes(pub u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NanoCpus(pub u64);
 
-/// Why a text is not a quantity.
+/// Why a string is not a quantity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum UnitError {
-    /// The text is no duration, or too long a one.
+    /// The string is not a duration, or the duration is too long.
     #[error("expected a duration such as 10s, 1m30s or 500ms")]
     Duration,
-    /// The text is no size, or too large a one.
+    /// The string is not a size, or the size is too large.
     #[error("expected a size such as 512m or 1.5g")]
     Size,
-    /// The text is no number of cores.
+    /// The string is not a number of cores.
     #[error("expected a number of cores such as 0.5 or 2")]
     Cpus,
     /// The number of cores has more than nine decimals.
@@ -47,36 +47,41 @@ impl FromStr for Nanos {
 
     /// Parses a duration. Source: Go, `time.ParseDuration`; negative durations are refused.
     fn from_str(text: &str) -> Result<Self, UnitError> {
-        let invalid = UnitError::Duration;
         if text == "0" {
             return Ok(Self(0));
         }
+        if text.is_empty() {
+            return Err(UnitError::Duration);
+        }
+
         let mut rest = text;
         let mut total = 0u64;
-        if rest.is_empty() {
-            return Err(invalid);
-        }
         while !rest.is_empty() {
-            let digits = rest
-                .find(|char: char| !char.is_ascii_digit() && char != '.')
-                .ok_or(invalid)?;
-            let (value, tail) = rest.split_at(digits);
-            let unit_end = tail
-                .find(|char: char| char.is_ascii_digit() || char == '.')
-                .unwrap_or(tail.len());
-            let (unit, tail) = tail.split_at(unit_end);
-            let (_, unit_nanos) = DURATION_UNITS
-                .into_iter()
-                .find(|(name, _)| *name == unit)
-                .ok_or(invalid)?;
-            let nanos = scale(value, unit_nanos).ok_or(invalid)?;
-            total = total.checked_add(nanos).ok_or(invalid)?;
+            let (nanos, tail) = parse_duration_term(rest).ok_or(UnitError::Duration)?;
+            total = total.checked_add(nanos).ok_or(UnitError::Duration)?;
             rest = tail;
         }
-        i64::try_from(total)
-            .map(|_| Self(total))
-            .map_err(|_| invalid)
+
+        if i64::try_from(total).is_err() {
+            return Err(UnitError::Duration);
+        }
+        Ok(Self(total))
     }
+}
+
+/// Parses the first number and unit of a duration. Returns their nanoseconds and the rest of the text.
+fn parse_duration_term(text: &str) -> Option<(u64, &str)> {
+    let number_end = text.find(|char| !is_number_char(char))?;
+    let (number, tail) = text.split_at(number_end);
+    let unit_end = tail.find(is_number_char).unwrap_or(tail.len());
+    let (unit, tail) = tail.split_at(unit_end);
+
+    let (_, unit_nanos) = DURATION_UNITS.into_iter().find(|(name, _)| *name == unit)?;
+    Some((scale(number, unit_nanos)?, tail))
+}
+
+fn is_number_char(char: char) -> bool {
+    char.is_ascii_digit() || char == '.'
 }
 
 impl FromStr for Bytes {
@@ -84,12 +89,12 @@ impl FromStr for Bytes {
 
     /// Parses a size; units are powers of 1024. Source: docker/go-units, `RAMInBytes`.
     fn from_str(text: &str) -> Result<Self, UnitError> {
-        let invalid = UnitError::Size;
         let lower = text.trim().to_ascii_lowercase();
-        let digits = lower
-            .find(|char: char| !char.is_ascii_digit() && char != '.')
+        let number_end = lower
+            .find(|char| !is_number_char(char))
             .unwrap_or(lower.len());
-        let (value, unit) = lower.split_at(digits);
+        let (number, unit) = lower.split_at(number_end);
+
         let power = match unit.trim().trim_end_matches('b').trim_end_matches('i') {
             "" => 0,
             "k" => 1,
@@ -97,12 +102,14 @@ impl FromStr for Bytes {
             "g" => 3,
             "t" => 4,
             "p" => 5,
-            _ => return Err(invalid),
+            _ => return Err(UnitError::Size),
         };
-        let bytes = scale(value, 1024u64.pow(power)).ok_or(invalid)?;
-        i64::try_from(bytes)
-            .map(|_| Self(bytes))
-            .map_err(|_| invalid)
+
+        let bytes = scale(number, 1024u64.pow(power)).ok_or(UnitError::Size)?;
+        if i64::try_from(bytes).is_err() {
+            return Err(UnitError::Size);
+        }
+        Ok(Self(bytes))
     }
 }
 
@@ -125,11 +132,13 @@ fn scale(value: &str, unit: u64) -> Option<u64> {
     if whole.is_empty() && fraction.is_empty() || fraction.contains('.') {
         return None;
     }
+
     let mut total = if whole.is_empty() {
         0
     } else {
         u128::from(parse_digits(whole)?) * u128::from(unit)
     };
+
     let fraction = &fraction[..fraction.len().min(18)];
     if !fraction.is_empty() {
         let divisor = 10u128.pow(u32::try_from(fraction.len()).ok()?);
@@ -139,10 +148,10 @@ fn scale(value: &str, unit: u64) -> Option<u64> {
 }
 
 fn parse_digits(text: &str) -> Option<u64> {
-    text.bytes()
-        .all(|byte| byte.is_ascii_digit())
-        .then(|| text.parse().ok())
-        .flatten()
+    if !text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    text.parse().ok()
 }
 
 /// Formats nanoseconds in Go's notation. Source: Go, `time.Duration.String`.
@@ -155,6 +164,7 @@ pub fn go_duration(nanos: u64) -> String {
             return format!("{}{unit}", decimal(nanos, size));
         }
     }
+
     let minutes = nanos / 60_000_000_000;
     let rest = nanos % 60_000_000_000;
     let seconds = decimal(rest, 1_000_000_000);
@@ -165,6 +175,7 @@ pub fn go_duration(nanos: u64) -> String {
     }
 }
 
+/// Formats `value / unit` without trailing zeros. `unit` is a power of ten.
 fn decimal(value: u64, unit: u64) -> String {
     if value.is_multiple_of(unit) {
         return (value / unit).to_string();

@@ -13,7 +13,7 @@ use crate::time::WallTime;
 /// The tag of [`Key::Other`] for a [`VolumeRecord`].
 pub const VOLUME_TAG: u8 = 4;
 
-/// Upper bound on the volumes of a cluster that have a standby. A node's status has room for a report on each.
+/// Upper bound on the volumes of a cluster that have a standby. A report on each fits into a node's status.
 pub const STANDBY_VOLUMES_MAX: usize = 256;
 
 /// Upper bound on [`VolumeReport::error`] in bytes.
@@ -22,7 +22,7 @@ pub const ERROR_BYTES_MAX: usize = 400;
 /// Label of a volume that was set aside. Its value is the former name.
 pub const LABEL_SET_ASIDE: &str = "shoal.set-aside";
 
-/// What stands between the former name of a volume that was set aside and its number, as in `db.aside-1`.
+/// Separates the former name of a volume that was set aside from its number, as in `db.aside-1`.
 pub const SET_ASIDE_INFIX: &str = ".aside-";
 
 /// Returns the former name of a volume if its name is that of one that was set aside.
@@ -45,12 +45,12 @@ impl Key {
     }
 }
 
-/// Tells a volume from others of the same name.
+/// Distinguishes a volume from others of the same name.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     /// Chosen at random, and shared by all copies of the data.
     pub id: u64,
-    /// Starts at 1, and rises each time that the data are promoted or moved.
+    /// Starts at 1, and increases each time that the data is promoted or moved.
     pub generation: u64,
 }
 
@@ -65,7 +65,7 @@ impl Identity {
     }
 }
 
-/// Says which volume of a name is the data, and which node keeps its copy.
+/// Records which of the volumes with one name holds the data, and which node keeps its copy.
 ///
 /// Below [`crate::Level::REMEMBERED_DATA`] only volumes with a standby have one, and the fields from `services` on are
 /// zero.
@@ -81,13 +81,14 @@ pub struct VolumeRecord {
     pub standby: Option<NodeId>,
     /// The former primary if this generation began with a promotion.
     pub promoted_from: Option<NodeId>,
-    /// The nodes that had another volume of this name while the data were available. Those are no restored backups.
+    /// The nodes that had another volume of this name while the data was available. Those volumes are not restored
+    /// backups.
     pub namesakes: BTreeSet<NodeId>,
     /// Names of the services that write to the volume, or did before they were removed.
     pub services: BTreeSet<String>,
     /// Host name of the primary, for messages after its removal.
     pub hostname: String,
-    /// The node to which the primary last reported to be moving the volume.
+    /// The destination of the last move that the primary reported.
     pub destination: Option<NodeId>,
     /// The volume of the primary that a user chose as the data, until it has the name and the identity of this record.
     pub chosen: Option<String>,
@@ -104,9 +105,9 @@ pub struct VolumeRecord {
 pub struct Promoted {
     /// The time at which it was decided.
     pub at: WallTime,
-    /// What became the data and what was lost, for `status` and the webhook.
+    /// Which copy or volume was promoted and what was lost, for `status` and the webhook.
     pub summary: String,
-    /// True if a user has agreed to go on with a damaged copy.
+    /// True if a user has agreed to continue with a damaged copy.
     pub accepts_damage: bool,
     /// `None` once the promotion is final.
     pub probation: Option<Probation>,
@@ -189,7 +190,7 @@ pub struct VolumeChange {
     pub to: Option<VolumeRecord>,
 }
 
-/// Encodes changes as level 4 does. Their records are inside of a message, where no field can be appended.
+/// Encodes changes as level 4 does. Their records are nested in a message, where no field can be appended.
 pub(crate) mod level_4 {
     use std::collections::BTreeSet;
 
@@ -237,7 +238,16 @@ pub(crate) mod level_4 {
         }
     }
 
-    /// Returns true if this encoding loses nothing of a change.
+    impl From<Change> for VolumeChange {
+        fn from(change: Change) -> Self {
+            Self {
+                from: change.from.map(VolumeRecord::from),
+                to: change.to.map(VolumeRecord::from),
+            }
+        }
+    }
+
+    /// Returns true if a change can be encoded without loss.
     pub(crate) fn can_encode(change: &VolumeChange) -> bool {
         let mut records = change.from.iter().chain(&change.to);
         records.all(|record| VolumeRecord::from(Record::from(record)) == *record)
@@ -257,23 +267,19 @@ pub(crate) mod level_4 {
         deserializer: D,
     ) -> Result<Vec<VolumeChange>, D::Error> {
         let changes = Vec::<Change>::deserialize(deserializer)?;
-        let widen = |change: Change| VolumeChange {
-            from: change.from.map(VolumeRecord::from),
-            to: change.to.map(VolumeRecord::from),
-        };
-        Ok(changes.into_iter().map(widen).collect())
+        Ok(changes.into_iter().map(VolumeChange::from).collect())
     }
 }
 
 /// A node's reports, by the name of the volume.
 pub type VolumeReports = BTreeMap<String, VolumeReport>;
 
-/// What a node has of a volume with an identity.
+/// A node's report on a volume that has an identity.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeReport {
     /// The identity of the node's volume of this name; `None` if there is no such volume, or it has no identity.
     pub identity: Option<Identity>,
-    /// The node's standby copy; `None` unless it has a whole one.
+    /// The node's standby copy; `None` unless it has a complete one.
     pub copy: Option<StandbyCopy>,
     /// The reason why the node's last attempt to copy, promote or set aside the volume failed; empty if it did not.
     pub error: String,
@@ -289,7 +295,7 @@ pub struct Fence {
     pub witness: NodeId,
     /// Time for which a grant lasts.
     pub term: Duration,
-    /// The time at which these terms were set. It tells them from equal ones of an earlier time.
+    /// The time at which these terms were set. It distinguishes them from equal terms that were set earlier.
     pub since: WallTime,
 }
 
@@ -304,11 +310,11 @@ pub struct VolumeCheck {
     pub obstacle: String,
     /// True if the machine got its copy in an earlier cluster.
     pub is_inherited: bool,
-    /// On a new primary: its answer to [`Probation::recalled`].
+    /// On a new primary: its response to [`Probation::recalled`].
     pub recall: Option<Recall>,
 }
 
-/// Tells whether a promotion can be undone without loss.
+/// Reports whether a promotion can be undone without loss.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recall {
     /// The time in [`Probation::recalled`].
@@ -317,17 +323,17 @@ pub struct Recall {
     pub is_written: bool,
 }
 
-/// A whole, consistent copy of a volume.
+/// A complete, consistent copy of a volume.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StandbyCopy {
     /// The volume from which it was taken.
     pub identity: Identity,
-    /// Random identifier of its round. Copies of one round show their volumes at one moment.
+    /// Random identifier of its replication cycle. Copies of one cycle show their volumes at the same moment.
     pub round: u64,
-    /// The copy has all that was written before this time, by the standby's clock.
+    /// The copy contains all writes before this time, by the standby's clock.
     pub taken: WallTime,
-    /// Milliseconds for which the round froze the writers.
+    /// Milliseconds for which the cycle froze the writers.
     pub pause_ms: u64,
-    /// Compressed bytes that the round sent for this volume.
+    /// Compressed bytes that the cycle sent for this volume.
     pub sent_bytes: u64,
 }

@@ -42,17 +42,11 @@ pub fn split(text: &str, dialect: Dialect) -> Result<Vec<String>, SplitError> {
 /// Splits a text as [`split`] does, and reports comments and operators.
 pub fn parse(text: &str, dialect: Dialect) -> Result<CommandLine, SplitError> {
     let is_compose = dialect == Dialect::Compose;
-    let starts_comment = |index: usize| {
-        let stands_alone = text[index + 1..]
-            .chars()
-            .next()
-            .is_none_or(char::is_whitespace);
-        let starts_line = text[..index].trim_end_matches([' ', '\t']).ends_with('\n');
-        dialect == Dialect::Stack || is_compose && (stands_alone || starts_line)
-    };
     let mut line = CommandLine::default();
     let mut word = None::<String>;
+    // The character that ends the current quote or command substitution.
     let mut closing = None::<char>;
+
     let mut chars = text.char_indices();
     while let Some((index, char)) = chars.next() {
         match (closing, char) {
@@ -66,14 +60,16 @@ pub fn parse(text: &str, dialect: Dialect) -> Result<CommandLine, SplitError> {
                 });
             }
             (Some(_), _) => {
-                closing.take_if(|closing| *closing == char);
+                if closing == Some(char) {
+                    closing = None;
+                }
                 word.get_or_insert_default().push(char);
             }
             (None, '\'' | '"') => {
                 closing = Some(char);
                 word.get_or_insert_default();
             }
-            (None, '#') if word.is_none() && starts_comment(index) => {
+            (None, '#') if word.is_none() && starts_comment(text, index, dialect) => {
                 line.has_comment = true;
                 chars.find(|(_, char)| *char == '\n');
             }
@@ -92,11 +88,26 @@ pub fn parse(text: &str, dialect: Dialect) -> Result<CommandLine, SplitError> {
             }
         }
     }
+
     if closing.is_some() {
         return Err(SplitError::OpenQuote);
     }
     line.words.extend(word);
     Ok(line)
+}
+
+/// Returns true if the `#` at `index`, which is at the start of a word, begins a comment.
+fn starts_comment(text: &str, index: usize, dialect: Dialect) -> bool {
+    match dialect {
+        Dialect::Flag => false,
+        Dialect::Stack => true,
+        Dialect::Compose => {
+            let next = text[index + 1..].chars().next();
+            let stands_alone = next.is_none_or(char::is_whitespace);
+            let starts_line = text[..index].trim_end_matches([' ', '\t']).ends_with('\n');
+            stands_alone || starts_line
+        }
+    }
 }
 
 #[cfg(test)]

@@ -42,7 +42,7 @@ pub enum Write {
         /// Change of the registry credentials; ignored in a rollback.
         credentials: CredentialsChange,
     },
-    /// Replaces a service's credentials by the same ones, encrypted with a later key generation.
+    /// Re-encrypts a service's credentials with a later key generation.
     ResealCredentials {
         /// Identifier of the service.
         id: ServiceId,
@@ -110,7 +110,7 @@ pub enum Write {
         /// Key generation that encrypted a secret's data; 0 for other kinds.
         key_generation: u64,
     },
-    /// Replaces a secret's data by the same data, encrypted with a later key generation.
+    /// Re-encrypts a secret's data with a later key generation.
     ResealSecret {
         /// Identifier of the secret.
         id: ObjectId,
@@ -146,7 +146,7 @@ pub enum Write {
     },
     /// Stores or removes certificates and ACME accounts. Versions below level 4 do not know this request.
     UpdateTls {
-        /// The changes, of which all or none are made.
+        /// The changes, which are applied atomically.
         changes: Vec<TlsChange>,
     },
     /// The form of [`Write::UpdateVolumes`] that level 4 reads: see [`Write::update_volumes`].
@@ -178,21 +178,21 @@ pub enum Write {
         /// The next step.
         after: Box<Rebalance>,
     },
-    /// Stores what the webhook has been told. Needs [`Level::ALERTS`].
+    /// Records the alerts that were sent to the webhook. Needs [`Level::ALERTS`].
     RecordAlerts {
         /// The whole new record.
         alerts: Alerts,
     },
-    /// Changes the records of volumes, all or none. Needs [`Level::REMEMBERED_DATA`].
+    /// Changes the records of volumes atomically. Needs [`Level::REMEMBERED_DATA`].
     UpdateVolumes {
         /// The changes, each with the record that it replaces.
         changes: Vec<VolumeChange>,
     },
-    /// Starts a run of a job that follows the front doors, unless one is in progress. Needs [`Level::FRONT_DOORS`].
+    /// Starts a run of a job that follows the ingress nodes, unless one is in progress. Needs [`Level::FRONT_DOORS`].
     RunForFrontDoors {
         /// Identifier of the job.
         id: ServiceId,
-        /// The public addresses of the healthy front doors.
+        /// The public addresses of the healthy ingress nodes.
         addresses: Vec<std::net::IpAddr>,
     },
 }
@@ -202,7 +202,7 @@ pub enum Write {
 pub enum CredentialsChange {
     /// Keeps the current credentials.
     Keep,
-    /// Takes the credentials of the previous spec.
+    /// Uses the credentials of the previous spec.
     Previous,
     /// Sets new credentials; `None` removes them.
     Set(Option<Sealed>),
@@ -273,8 +273,6 @@ impl Write {
 
     /// Returns the size of the user's data in bytes, for the limit on waiting writes.
     pub fn bytes(&self) -> usize {
-        let sealed =
-            |sealed: &Option<Sealed>| sealed.as_ref().map_or(0, |sealed| sealed.data.len());
         match self {
             Self::CreateService {
                 spec, credentials, ..
@@ -283,12 +281,12 @@ impl Write {
                 spec,
                 credentials: CredentialsChange::Set(credentials),
                 ..
-            } => spec.len() + sealed(credentials),
+            } => spec.len() + sealed_bytes(credentials.as_ref()),
             Self::ResealCredentials {
                 credentials,
                 previous,
                 ..
-            } => sealed(credentials) + sealed(previous),
+            } => sealed_bytes(credentials.as_ref()) + sealed_bytes(previous.as_ref()),
             Self::UpdateService {
                 spec,
                 credentials: CredentialsChange::Keep | CredentialsChange::Previous,
@@ -302,17 +300,7 @@ impl Write {
             Self::UpdateTls { changes } => {
                 crate::codec::encode(changes).map_or(0, |bytes| bytes.len())
             }
-            Self::UpdateCluster { cluster } => {
-                let roots = cluster
-                    .former_roots
-                    .iter()
-                    .chain([&cluster.root_pem])
-                    .map(String::len);
-                cluster.sealed.len()
-                    + cluster.shown.len()
-                    + roots.sum::<usize>()
-                    + cluster.keys.values().map(Vec::len).sum::<usize>()
-            }
+            Self::UpdateCluster { cluster } => cluster_bytes(cluster),
             Self::RemoveService { .. }
             | Self::AdmitNode { .. }
             | Self::DrainForShutdown { .. }
@@ -327,4 +315,14 @@ impl Write {
             | Self::RaiseLevel { .. } => 0,
         }
     }
+}
+
+fn sealed_bytes(sealed: Option<&Sealed>) -> usize {
+    sealed.map_or(0, |sealed| sealed.data.len())
+}
+
+fn cluster_bytes(cluster: &ClusterObject) -> usize {
+    let former_roots: usize = cluster.former_roots.iter().map(String::len).sum();
+    let keys: usize = cluster.keys.values().map(Vec::len).sum();
+    cluster.sealed.len() + cluster.shown.len() + cluster.root_pem.len() + former_roots + keys
 }

@@ -72,14 +72,15 @@ struct FrameReader<'f, 'a>(&'f Frame<'a>);
 
 impl Reader for FrameReader<'_, '_> {
     fn read(&mut self, bytes: &mut [u8]) -> Result<(), DecodeError> {
-        let left = self.0.remaining.get();
-        let Some((now, later)) = left.split_at_checked(bytes.len()) else {
+        let remaining = self.0.remaining.get();
+        let Some((head, tail)) = remaining.split_at_checked(bytes.len()) else {
             return Err(DecodeError::UnexpectedEnd {
-                additional: bytes.len() - left.len(),
+                additional: bytes.len() - remaining.len(),
             });
         };
-        bytes.copy_from_slice(now);
-        self.0.remaining.set(later);
+
+        bytes.copy_from_slice(head);
+        self.0.remaining.set(tail);
         Ok(())
     }
 
@@ -88,9 +89,9 @@ impl Reader for FrameReader<'_, '_> {
     }
 
     fn consume(&mut self, count: usize) {
-        self.0
-            .remaining
-            .set(self.0.remaining.get().get(count..).unwrap_or_default());
+        let remaining = self.0.remaining.get();
+        let tail = remaining.get(count..).unwrap_or_default();
+        self.0.remaining.set(tail);
     }
 }
 
@@ -197,12 +198,14 @@ impl<'de, C: Config> SeqAccess<'de> for Fields<'_, '_, '_, C> {
         if self.next == self.count {
             return Ok(None);
         }
+
         let Outermost { frame, decoder } = &mut self.outermost;
         // No version writes a type without its first field.
         if self.next > 0 && (frame.is_padded.get() || frame.remaining.get().is_empty()) {
             frame.is_padded.set(true);
             frame.remaining.set(&ZERO_PADDING);
         }
+
         self.next += 1;
         seed.deserialize(decoder.as_deserializer()).map(Some)
     }

@@ -1,7 +1,7 @@
-//! Zero values of the fields that an answer leaves out.
+//! Zero values of the fields that a response omits.
 //!
-//! The API leaves out fields with zero values. Clients in Go know the types and fill these fields in; templates here
-//! have to do the same. The fields of a type are found by deserializing it from nothing and recording what it asks for.
+//! The API omits fields with zero values. Go clients know the types and fill these fields in; templates here must do
+//! the same. The fields of a type are found by deserializing it without input and recording what it asks for.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +27,7 @@ pub struct ZeroValues {
 }
 
 impl ZeroValues {
-    /// Returns the fields of a type. If the type cannot be read from nothing, some fields are missing.
+    /// Returns the fields of a type. If the type cannot be deserialized from zero values, some fields are missing.
     pub fn of_type<T: DeserializeOwned>() -> Self {
         let mut zeros = Self::default();
         let read = T::deserialize(Probe {
@@ -46,14 +46,15 @@ impl ZeroValues {
         if self.maps.contains(parent) {
             return Some(Value::Null);
         }
-        let by_name = || self.fields.iter().find(|((_, field), _)| *field == name);
-        self.fields
+
+        let (_, zero) = self
+            .fields
             .get_key_value(&(parent, name))
-            .or_else(by_name)
-            .map(|(_, zero)| zero.clone())
+            .or_else(|| self.fields.iter().find(|((_, field), _)| *field == name))?;
+        Some(zero.clone())
     }
 
-    /// Returns the names of all fields, each after the name of the field that holds its object.
+    /// Returns the names of all fields as `(parent, name)`, where `parent` is the field that holds the object.
     pub fn names(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
         self.fields.keys().copied()
     }
@@ -157,9 +158,8 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         visitor: V,
     ) -> Result<V::Value, JsonError> {
         *self.zero = Value::from("");
-        visitor.visit_enum(VariantName(
-            variants.first().copied().unwrap_or_default().to_owned(),
-        ))
+        let first = variants.first().copied().unwrap_or_default();
+        visitor.visit_enum(VariantName(first.to_owned()))
     }
 
     forward_to_deserialize_any! {
@@ -177,13 +177,14 @@ impl<'de> SeqAccess<'de> for OneItem<'_> {
         &mut self,
         seed: T,
     ) -> Result<Option<T::Value>, JsonError> {
-        let item = self.0.take().map(|list| {
-            seed.deserialize(Probe {
-                zero: &mut Value::Null,
-                ..list
-            })
-        });
-        item.transpose()
+        let Some(list) = self.0.take() else {
+            return Ok(None);
+        };
+        let item = seed.deserialize(Probe {
+            zero: &mut Value::Null,
+            ..list
+        })?;
+        Ok(Some(item))
     }
 }
 

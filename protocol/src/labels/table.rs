@@ -1,4 +1,4 @@
-//! The table of shoal's labels. `docs/labels.md` shows it, and a test keeps that page and the sources true to it.
+//! The table of shoal's labels. `docs/labels.md` shows it, and a test keeps that page and the sources in sync with it.
 //!
 //! A new label is a row of [`ALL`]. If code reads it through its row, the row also gets a constant.
 

@@ -45,7 +45,7 @@ const LOCAL_NAME_BYTES_MAX: usize = 253;
 /// The smallest MTU that IPv6 allows. Source: RFC 8200.
 const IPV6_MTU_MIN: u16 = 1280;
 
-/// The longest prefix of an address block that leaves room for a gateway and a task.
+/// The longest prefix of an address block that leaves space for a gateway and a task.
 const PREFIX_MAX: u8 = 30;
 
 /// A network's spec, reduced to the parts that the cluster acts on.
@@ -123,9 +123,9 @@ pub struct NetworkRequest {
     /// Ignored, because names are always unique here.
     #[serde(skip_serializing)]
     pub check_duplicate: bool,
-    /// `overlay`; an empty text means `bridge`, a network of a single machine.
+    /// `overlay`; an empty string means `bridge`, a network of a single machine.
     pub driver: String,
-    /// `swarm` or `local`; an empty text means the scope of the driver.
+    /// `swarm` or `local`; an empty string means the scope of the driver.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub scope: String,
     /// False asks for a network without IPv4, which is refused; `None` means true.
@@ -172,7 +172,7 @@ pub struct ConfigFrom {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct Ipam {
-    /// `default` or an empty text, which mean the same.
+    /// `default` or an empty string, which mean the same.
     pub driver: String,
     /// Options of the IPAM driver; not supported.
     pub options: Option<BTreeMap<String, String>>,
@@ -210,13 +210,13 @@ impl NetworkRequest {
 
     /// Returns the IPv6 block of the network with this identifier; `None` if the network has no IPv6.
     pub fn ipv6(&self, id: ObjectId) -> Option<Ipv6Subnet> {
-        let named = self
-            .ipam
-            .config
-            .iter()
-            .find_map(|config| config.subnet.parse().ok());
-        self.enable_ipv6
-            .then(|| named.unwrap_or_else(|| Ipv6Subnet::default_for(id)))
+        if !self.enable_ipv6 {
+            return None;
+        }
+
+        let configs = &self.ipam.config;
+        let chosen = configs.iter().find_map(|config| config.subnet.parse().ok());
+        Some(chosen.unwrap_or_else(|| Ipv6Subnet::default_for(id)))
     }
 
     /// Returns the MTU that the user chose, in bytes.
@@ -242,6 +242,7 @@ impl NetworkSpec {
     /// Parses a request from a user. Refuses malformed, invalid and unsupported ones.
     pub fn parse(json: &str) -> Result<Self, SpecError> {
         let request = NetworkRequest::read(json)?;
+
         if !["", "swarm"].contains(&request.scope.as_str()) {
             return unsupported(&format!("networks of the scope '{}' are", request.scope));
         }
@@ -255,12 +256,13 @@ impl NetworkSpec {
                 "networks of the cluster cannot have the driver '{driver}': use --driver overlay"
             ));
         }
+
         validate_name(&request.name)?;
         check_encryption(&request)?;
         Self::from_request(request)
     }
 
-    /// Checks a request for a network of one node. As with Docker, its name may be nearly any text.
+    /// Checks a request for a network of one node. As with Docker, its name may be nearly any string.
     pub fn local(request: &NetworkRequest) -> Result<Self, SpecError> {
         if !["", "bridge"].contains(&request.driver.as_str()) {
             return unsupported(&format!(
@@ -268,6 +270,7 @@ impl NetworkSpec {
                 request.driver
             ));
         }
+
         if request.name.trim().is_empty() || request.name.len() > LOCAL_NAME_BYTES_MAX {
             return invalid(format!(
                 "a network's name must have 1 to {LOCAL_NAME_BYTES_MAX} bytes"
@@ -282,23 +285,21 @@ impl NetworkSpec {
                 request.name
             ));
         }
+
         Self::from_request(request.clone())
     }
 
     fn from_request(request: NetworkRequest) -> Result<Self, SpecError> {
-        let has_config = !request.config_from.network.is_empty() || request.config_only;
-        for (is_given, what) in [
-            (request.ingress, "additional ingress networks are"),
-            (
-                request.enable_ipv4 == Some(false),
-                "networks without IPv4 are",
-            ),
-            (has_config, "configuration-only networks are"),
-        ] {
-            if is_given {
-                return unsupported(what);
-            }
+        if request.ingress {
+            return unsupported("additional ingress networks are");
         }
+        if request.enable_ipv4 == Some(false) {
+            return unsupported("networks without IPv4 are");
+        }
+        if !request.config_from.network.is_empty() || request.config_only {
+            return unsupported("configuration-only networks are");
+        }
+
         check_ipv6(&request)?;
         if request.name == "default" || NodeNetwork::named(&request.name).is_some() {
             return invalid(format!(
@@ -306,6 +307,7 @@ impl NetworkSpec {
                 request.name
             ));
         }
+
         let NetworkRequest {
             name,
             labels,
@@ -340,51 +342,53 @@ fn check_encryption(request: &NetworkRequest) -> Result<(), SpecError> {
 /// Checks the settings for IPv6. They are not kept in the spec, because [`NetworkRequest::ipv6`] reads them from the
 /// request.
 fn check_ipv6(request: &NetworkRequest) -> Result<(), SpecError> {
-    if let Some(mtu) = request
-        .mtu()
-        .filter(|mtu| request.enable_ipv6 && *mtu < IPV6_MTU_MIN)
+    if let Some(mtu) = request.mtu()
+        && request.enable_ipv6
+        && mtu < IPV6_MTU_MIN
     {
         return invalid(format!(
             "IPv6 needs an MTU of at least {IPV6_MTU_MIN} bytes: {MTU_OPTION} is {mtu}"
         ));
     }
+
     let mut configs = request.ipam.config.iter().filter(|config| is_ipv6(config));
-    let Some(IpamConfig {
-        subnet,
-        ip_range,
-        gateway,
-        auxiliary_addresses,
-    }) = configs.next()
-    else {
+    let Some(config) = configs.next() else {
         return Ok(());
     };
     if !request.enable_ipv6 {
+        let subnet = &config.subnet;
         return invalid(format!(
             "subnet {subnet} is for a network with IPv6: use --ipv6 (EnableIPv6)"
         ));
     }
-    for (is_given, what) in [
-        (
-            configs.next().is_some(),
-            "several IPv6 subnets in a network are",
-        ),
-        (!ip_range.is_empty(), "the IPRange of an IPv6 subnet is"),
-        (
-            auxiliary_addresses.is_set,
-            "AuxiliaryAddresses of a subnet is",
-        ),
-    ] {
-        if is_given {
-            return unsupported(what);
-        }
+    if configs.next().is_some() {
+        return unsupported("several IPv6 subnets in a network are");
     }
+
+    check_ipv6_block(config)
+}
+
+fn check_ipv6_block(config: &IpamConfig) -> Result<(), SpecError> {
+    let IpamConfig {
+        subnet,
+        ip_range,
+        gateway,
+        auxiliary_addresses,
+    } = config;
+    if !ip_range.is_empty() {
+        return unsupported("the IPRange of an IPv6 subnet is");
+    }
+    if auxiliary_addresses.is_set {
+        return unsupported("AuxiliaryAddresses of a subnet is");
+    }
+
     let block: Ipv6Subnet = subnet
         .parse()
         .map_err(|error| SpecError::Invalid(format!("invalid subnet: {error}")))?;
     if block.prefix() > Ipv6Subnet::PREFIX_MAX {
-        let most = Ipv6Subnet::PREFIX_MAX;
+        let max = Ipv6Subnet::PREFIX_MAX;
         return invalid(format!(
-            "invalid subnet: {block} is too small, an IPv6 subnet has a prefix of {most} at most"
+            "invalid subnet: {block} is too small, an IPv6 subnet has a prefix of {max} at most"
         ));
     }
     // Lower addresses have special meanings; higher ones are link-local or multicast.
@@ -393,6 +397,7 @@ fn check_ipv6(request: &NetworkRequest) -> Result<(), SpecError> {
             "invalid subnet: {block} has no addresses for containers"
         ));
     }
+
     if !gateway.is_empty() && !gateway.parse().is_ok_and(|gateway| block.contains(gateway)) {
         return invalid(format!("no matching subnet for gateway {gateway}"));
     }
@@ -410,13 +415,12 @@ fn read_ipam(ipam: &Ipam) -> Result<Vec<Block>, SpecError> {
             ipam.driver
         ));
     }
-    if ipam
-        .options
-        .as_ref()
-        .is_some_and(|options| !options.is_empty())
+    if let Some(options) = &ipam.options
+        && !options.is_empty()
     {
         return unsupported("options of the IPAM driver are");
     }
+
     let blocks: Vec<Block> = ipam
         .config
         .iter()
@@ -429,6 +433,7 @@ fn read_ipam(ipam: &Ipam) -> Result<Vec<Block>, SpecError> {
             blocks.len()
         ));
     }
+
     for (number, block) in blocks.iter().enumerate() {
         if blocks[..number]
             .iter()
@@ -450,27 +455,28 @@ fn read_block(config: &IpamConfig) -> Result<Block, SpecError> {
     if auxiliary_addresses.is_set {
         return unsupported("AuxiliaryAddresses of a subnet is");
     }
-    let block = |what: &str, text: &str| {
-        text.parse::<Subnet>()
-            .map_err(|error| SpecError::Invalid(format!("invalid {what}: {error}")))
-    };
     if subnet.is_empty() {
         return invalid("every ip-range or gateway must have a corresponding subnet");
     }
-    let subnet = block("subnet", subnet)?;
+
+    let subnet = parse_subnet("subnet", subnet)?;
     if subnet.prefix() > PREFIX_MAX {
         return invalid(format!(
             "invalid subnet: {subnet} has no room for a gateway and a task"
         ));
     }
+
     let range = if range.is_empty() {
         None
     } else {
-        Some(block("ip-range", range)?)
+        Some(parse_subnet("ip-range", range)?)
     };
-    if let Some(range) = range.filter(|range| !range.is_within(subnet)) {
+    if let Some(range) = range
+        && !range.is_within(subnet)
+    {
         return invalid(format!("no matching subnet for range {range}"));
     }
+
     let gateway = match gateway.as_str() {
         "" => subnet.host(1),
         text => text.parse().map_err(|_| {
@@ -480,11 +486,18 @@ fn read_block(config: &IpamConfig) -> Result<Block, SpecError> {
     if !subnet.contains(gateway) {
         return invalid(format!("no matching subnet for gateway {gateway}"));
     }
+
     Ok(Block {
         subnet,
         range,
         gateway,
     })
+}
+
+/// Parses a subnet; `field` is its name in the error.
+fn parse_subnet(field: &str, text: &str) -> Result<Subnet, SpecError> {
+    text.parse()
+        .map_err(|error| SpecError::Invalid(format!("invalid {field}: {error}")))
 }
 
 #[cfg(test)]

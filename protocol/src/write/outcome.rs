@@ -26,7 +26,7 @@ pub enum WriteError {
     /// The object was changed after the caller read it.
     #[error("update out of sequence")]
     OutOfSequence,
-    /// The request is valid but conflicts with the present state.
+    /// The request is valid but conflicts with the current state.
     #[error("{0}")]
     Precondition(String),
     /// No majority of the voters is reachable. The write may still take effect.
@@ -47,7 +47,7 @@ pub enum WriteError {
     /// This node is not a member of a cluster.
     #[error("this node is in no cluster")]
     NoCluster,
-    /// The daemon is shutting down. This never goes to another node.
+    /// The daemon is shutting down. This error is never sent to another node.
     #[error("the daemon is shutting down")]
     #[serde(skip)]
     ShuttingDown,
@@ -55,7 +55,7 @@ pub enum WriteError {
 
 impl WriteError {
     /// Refuses a request as invalid. Only the text of the cause is kept, because this error travels between nodes in
-    /// a released format that has no room for more.
+    /// a released format that cannot carry more.
     pub fn invalid(cause: impl std::error::Error) -> Self {
         Self::Invalid(cause.to_string())
     }

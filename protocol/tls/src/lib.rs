@@ -41,6 +41,7 @@ pub fn find_error<'a>(mut error: &'a (dyn Error + 'static)) -> Option<&'a rustls
         if let Some(found) = error.downcast_ref::<rustls::Error>() {
             return Some(found);
         }
+
         // An I/O error's `source` skips the error that it wraps.
         let inner = error
             .downcast_ref::<io::Error>()

@@ -28,7 +28,7 @@ pub enum CodecError {
     #[error("frame is empty")]
     Empty,
     /// The sender uses another version of the protocol.
-    #[error("frame has version {theirs}, this node speaks {VERSION}")]
+    #[error("frame has version {theirs}, but this node uses version {VERSION}")]
     Version {
         /// The version byte that was received.
         theirs: u8,

@@ -42,7 +42,7 @@ pub enum AnnouncementError {
     #[error("announcement belongs to another cluster or is forged")]
     Foreign,
     /// The announcement names port 0, on which no node can listen.
-    #[error("announcement names no port")]
+    #[error("announcement has port 0")]
     NoPort,
 }
 

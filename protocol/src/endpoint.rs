@@ -49,7 +49,7 @@ pub enum EndpointError {
     #[error("expected unix://PATH or tcp://HOST[:PORT]")]
     UnknownScheme,
     /// What follows `tcp://` is malformed.
-    #[error("expected tcp://HOST[:PORT], an IPv6 address in brackets")]
+    #[error("expected tcp://HOST[:PORT], with an IPv6 address in brackets")]
     HostOrPort,
 }
 

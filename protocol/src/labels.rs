@@ -300,7 +300,7 @@ impl Display for ValueType {
         match self {
             Self::Duration => f.write_str("a duration such as 10s, 1m30s or 500ms"),
             Self::DurationBetween(min, max) => write!(f, "a duration from {min} to {max}"),
-            Self::RateFrom(min) => write!(f, "bytes a second from {min}, such as 5m"),
+            Self::RateFrom(min) => write!(f, "at least {min} bytes per second, such as 5m"),
             Self::Choice([others @ .., last]) if !others.is_empty() => {
                 write!(f, "{} or {last}", others.join(", "))
             }

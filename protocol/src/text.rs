@@ -39,7 +39,7 @@ fn utf8(bytes: &[u8]) -> Result<Cow<'_, str>, EncodingError> {
     if bytes.contains(&0) {
         return Err(EncodingError {
             line: 0,
-            cause: "the text has zero bytes, as UTF-16 does",
+            cause: "the text contains NUL bytes, as UTF-16 does",
         });
     }
 
@@ -64,7 +64,7 @@ fn utf16(bytes: &[u8], join: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, Encodin
         Ok(text) if rest.is_empty() => Ok(Cow::Owned(text)),
         _ => Err(EncodingError {
             line: 0,
-            cause: "the text is damaged UTF-16",
+            cause: "the text is invalid UTF-16",
         }),
     }
 }
@@ -95,7 +95,7 @@ mod tests {
         assert_eq!(decode(b"A=1\r2\n").unwrap(), "A=1\r2\n");
         for (bytes, line, want) in [
             (&little[2..], 0, "as UTF-16 does"),
-            (&little[..7], 0, "damaged UTF-16"),
+            (&little[..7], 0, "invalid UTF-16"),
             (
                 b"a: b\nc: caf\xe9\n",
                 2,

@@ -186,7 +186,7 @@ impl Value {
                     "slot has too many tasks",
                 )?;
                 let tasks: BTreeSet<_> = slot.tasks.iter().map(|task| task.id).collect();
-                ensure(tasks.len() == slot.tasks.len(), "slot names a task twice")
+                ensure(tasks.len() == slot.tasks.len(), "slot lists a task twice")
             }
             (Self::Provisional(report), _) => ensure(
                 report.is_valid(),

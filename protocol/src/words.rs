@@ -30,7 +30,7 @@ pub enum SplitError {
     #[error("the command ends with a backslash")]
     TrailingBackslash,
     /// The text ends within quotes.
-    #[error("a quote of the command is not closed")]
+    #[error("the command has an unclosed quote")]
     OpenQuote,
 }
 

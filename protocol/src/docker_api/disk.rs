@@ -40,7 +40,8 @@ impl DiskSpace {
         }
 
         Some(format!(
-            "the disk of {owner} is nearly full: {} of {} are free; make room there, or move a volume away",
+            "the disk of {owner} is nearly full: {} of {} are free; free up disk space, or move a volume to \
+             another node",
             human_size(self.free_bytes),
             human_size(self.total_bytes)
         ))

@@ -19,7 +19,7 @@ pub enum Stream {
 
 /// The bytes are not a multiplexed stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("not a stream of output")]
+#[error("not a multiplexed output stream")]
 pub struct Malformed;
 
 /// Returns one frame whose payload is the concatenation of `parts`.

@@ -91,7 +91,7 @@ pub struct RouteLabelError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RouteError {
     /// The text is not a port in its one accepted spelling.
-    #[error("'{0}' is not a port: expected the container's, from 1 to 65535")]
+    #[error("'{0}' is not a port: expected a container port from 1 to 65535")]
     Port(String),
     /// The text is not `HOST[/PATH]`.
     #[error("'{}' is not a route: {remedy}", .text.escape_debug())]
@@ -102,11 +102,11 @@ pub enum RouteError {
         remedy: &'static str,
     },
     /// A port has options, but no names.
-    #[error("port {0} has no names; add {PREFIX}{0}=NAME")]
+    #[error("port {0} has no host names; add {PREFIX}{0}=NAME")]
     NoNames(u16),
     /// A wildcard needs another source of certificates.
     #[error(
-        "ACME over HTTP cannot prove the wildcard {host}; set {PREFIX}{port}.tls to secret:NAME or internal"
+        "ACME over HTTP cannot validate the wildcard {host}; set {PREFIX}{port}.tls to secret:NAME or internal"
     )]
     WildcardWithAcme {
         /// The name with the wildcard.
@@ -115,7 +115,7 @@ pub enum RouteError {
         port: u16,
     },
     /// Two routes have this host and path.
-    #[error("{0} is named twice; remove one")]
+    #[error("{0} is listed twice; remove one")]
     Duplicate(String),
     /// No option has this name.
     #[error(
@@ -229,7 +229,7 @@ pub fn parse_name(text: &str) -> Result<(String, String), RouteError> {
     } else if !is_host_name(&host) {
         "expected a host name such as example.com or *.example.com, and commas between names"
     } else if ends_with_number(&host) {
-        "use a host name, or publish a port to be reached by address"
+        "use a host name, or publish a port to reach the service by IP address"
     } else if !is_path_prefix(path) {
         "expected a path prefix such as /api/v1, of letters, digits and -._~@+"
     } else {
@@ -398,8 +398,8 @@ mod tests {
     #[test]
     fn a_malformed_label_is_refused_with_its_remedy() {
         for (labels, remedy) in [
-            ("web=a.com", "expected the container's"),
-            ("080=a.com", "expected the container's"),
+            ("web=a.com", "expected a container port"),
+            ("080=a.com", "expected a container port"),
             ("80=", "expected a host name"),
             ("80=a.com b.com", "commas between names"),
             ("80=a.*.com", "expected a host name"),
@@ -409,7 +409,7 @@ mod tests {
             ("80=a.com/api/*", "expected a path prefix"),
             ("80=a.com/../b", "expected a path prefix"),
             ("80=*.a.com", "secret:NAME or internal"),
-            ("80=a.com;81=A.com/", "named twice"),
+            ("80=a.com;81=A.com/", "listed twice"),
             ("80.tls=off", "add shoal.http.80=NAME"),
             ("80=a.com;80.tls=true", "expected auto"),
             ("80=a.com;80.ssl=off", "expected tls"),

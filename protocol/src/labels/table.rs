@@ -18,7 +18,7 @@ pub const ON_NODE_LOSS: Label = service(
 pub const PATIENCE: Label = service(
     "shoal.patience",
     Duration,
-    "time for which its tasks wait for a lost node",
+    "the grace period for which its tasks wait for a lost node",
 )
 .with_flag("--patience");
 
@@ -50,7 +50,7 @@ pub const IMAGE_VOLUMES: Label = service(
 /// See [`crate::spec::data`].
 pub const REPLACES: Label = service(
     "shoal.replaces",
-    Text("service names with commas between them"),
+    Text("comma-separated service names"),
     "the services that [never write to its data at the same time](databases.md#one-writer-at-a-time)",
 );
 
@@ -69,7 +69,7 @@ pub const DATA_OF: Label = internal(
 pub const DISCOVERY: Label = service(
     "shoal.discovery",
     Choice(&["compose", "swarm"]),
-    "whether its [names behave as with Compose](stacks.md#service-discovery)",
+    "whether [service discovery behaves as with Compose](stacks.md#service-discovery)",
 );
 
 /// See [`crate::spec::guard`].
@@ -87,21 +87,21 @@ pub const UPDATE: Label = service(
 pub const UPDATE_START_TIMEOUT: Label = service(
     "shoal.update.start-timeout",
     DurationBetween("1m", "24h"),
-    "time in which a task of a guarded update has to listen, and then to respond; 90s by default",
+    "timeout for a new task of a guarded update to listen, and then again to respond; 90s by default",
 );
 
 /// See [`crate::spec::guard`].
 pub const IMPLIED_ORDER: Label = internal(
     "shoal.stack.implied-order",
     Place::Service,
-    "its file does not ask for `start-first`, so a task stops first where its successor does not fit",
+    "its file does not ask for `start-first`, so a task is stopped first if its successor does not fit",
 );
 
 /// See [`crate::spec::standby`].
 pub const STANDBY: Label = service(
     "shoal.standby",
     DurationBetween("1s", "168h"),
-    "time between two updates of a [standby copy](standby.md) of its volumes",
+    "interval between replication cycles of a [standby copy](standby.md) of its volumes",
 )
 .with_flag("--standby")
 .needing(STANDBYS);
@@ -110,7 +110,7 @@ pub const STANDBY: Label = service(
 pub const STANDBY_MAX_PAUSE: Label = service(
     "shoal.standby.max-pause",
     DurationBetween("1ms", "1m"),
-    "longest time for which such an update freezes the writers",
+    "longest time for which a replication cycle freezes the writers",
 )
 .needing(STANDBYS);
 
@@ -118,7 +118,7 @@ pub const STANDBY_MAX_PAUSE: Label = service(
 pub const STANDBY_MAX_RATE: Label = service(
     "shoal.standby.max-rate",
     RateFrom("64k"),
-    "highest rate at which such an update sends",
+    "bandwidth limit of a replication cycle",
 )
 .needing(STANDBYS);
 
@@ -135,7 +135,7 @@ pub const SCHEDULE: Label = service(
 pub const SCHEDULE_ZONE: Label = service(
     "shoal.schedule.zone",
     Text("an IANA time zone"),
-    "the zone of these times",
+    "the time zone of the schedule",
 )
 .with_flag("--schedule-zone")
 .needing(SCHEDULES);
@@ -162,10 +162,10 @@ pub const SCHEDULE_DEADLINE: Label = service(
 pub const ON: Label = service(
     "shoal.on",
     Choice(&["front-doors"]),
-    "runs a job whenever [the healthy front doors change](https.md#keep-dns-up-to-date)",
+    "runs a job whenever [the healthy ingress nodes change](https.md#keep-dns-up-to-date)",
 )
 .needing(feature(
-    "a job that follows the front doors",
+    "a job that follows the ingress nodes",
     Level::FRONT_DOORS,
 ));
 
@@ -173,7 +173,7 @@ pub const ON: Label = service(
 pub const REBALANCE: Label = service(
     "shoal.rebalance",
     Choice(&["auto", "off"]),
-    "whether its replicas are [spread again](operations.md#rebalance-replicas) without a command",
+    "whether its replicas are [rebalanced](operations.md#rebalance-replicas) automatically",
 )
 .needing(feature("rebalancing", Level::REBALANCING));
 
@@ -210,7 +210,7 @@ pub const ALL: &[Label] = &[
     REBALANCE,
     service(
         "shoal.http.PORT",
-        Text("host names with commas between them"),
+        Text("comma-separated host names"),
         "the [routes](https.md#routes) to that port of its containers",
     )
     .needing(ROUTES),
@@ -223,7 +223,7 @@ pub const ALL: &[Label] = &[
     service(
         "shoal.http.PORT.protocol",
         Choice(&["http", "h2c", "https"]),
-        "what the containers speak",
+        "the protocol that the containers use",
     )
     .needing(Feature {
         only_for: Some("https"),
@@ -232,7 +232,7 @@ pub const ALL: &[Label] = &[
     service(
         "shoal.http.PORT.timeout",
         Duration,
-        "time for which a container may be silent before it responds",
+        "timeout for a container's response",
     )
     .needing(ROUTES),
     service(
@@ -244,13 +244,13 @@ pub const ALL: &[Label] = &[
     service(
         "shoal.http.PORT.sticky",
         Choice(&["cookie", "off"]),
-        "whether a browser stays with one task",
+        "whether a cookie pins each browser to one task",
     )
     .needing(feature("affinity", Level::FRONT_DOORS)),
     service(
         "shoal.http.PORT.canonical",
         Text("a host name"),
-        "the name to which the others redirect",
+        "the host name to which the others redirect",
     )
     .needing(feature("a canonical name", Level::FRONT_DOORS)),
     service(
@@ -271,14 +271,14 @@ pub const ALL: &[Label] = &[
     ),
     service(
         "shoal.connections.PORT",
-        Text("a number from 1"),
-        "most connections that each node forwards at once",
+        Text("a number, at least 1"),
+        "maximum number of concurrent connections that each node forwards",
     ),
     row(
         "shoal.stdin-once",
         Place::Container,
         Choice(&["true"]),
-        "closes its input when the first attached client closes its own",
+        "closes its stdin when the first attached client closes its own",
     ),
     row(
         "shoal.await-client",
@@ -295,8 +295,8 @@ pub const ALL: &[Label] = &[
     row(
         "shoal.public-address",
         Place::Node,
-        Text("IP addresses with commas between them"),
-        "[where visitors reach it](https.md#keep-dns-up-to-date)",
+        Text("comma-separated IP addresses"),
+        "[the addresses at which visitors reach it](https.md#keep-dns-up-to-date)",
     ),
     row(
         "shoal.encryption",
@@ -320,7 +320,7 @@ pub const ALL: &[Label] = &[
     internal(
         "shoal.task.outside",
         Place::Container,
-        "the address by which it reaches the outside",
+        "its address for outbound traffic",
     ),
     internal(
         "shoal.drained",
@@ -347,7 +347,7 @@ pub const ALL: &[Label] = &[
     internal(
         "shoal.stack.source",
         Place::File,
-        "the path in a Compose file that it stands for; volumes have it too",
+        "the path in a Compose file that it represents; volumes have it too",
     ),
     internal(
         "shoal.stack.files",
@@ -377,7 +377,7 @@ pub const ALL: &[Label] = &[
     internal(
         "shoal.stack.result",
         Place::File,
-        "how the command of that entry has ended",
+        "the result of the command of that entry",
     ),
     internal(
         "shoal.stack.revision",

@@ -388,7 +388,7 @@ fn check_ipv6_block(config: &IpamConfig) -> Result<(), SpecError> {
     if block.prefix() > Ipv6Subnet::PREFIX_MAX {
         let max = Ipv6Subnet::PREFIX_MAX;
         return invalid(format!(
-            "invalid subnet: {block} is too small, an IPv6 subnet has a prefix of {max} at most"
+            "invalid subnet: {block} is too small; use a prefix length of at most {max}"
         ));
     }
     // Lower addresses have special meanings; higher ones are link-local or multicast.
@@ -462,7 +462,7 @@ fn read_block(config: &IpamConfig) -> Result<Block, SpecError> {
     let subnet = parse_subnet("subnet", subnet)?;
     if subnet.prefix() > PREFIX_MAX {
         return invalid(format!(
-            "invalid subnet: {subnet} has no room for a gateway and a task"
+            "invalid subnet: {subnet} is too small for a gateway and a task"
         ));
     }
 
@@ -599,7 +599,7 @@ mod tests {
             ),
             (
                 r#","IPAM":{"Config":[{"Subnet":"10.0.0.0/31"}]}"#,
-                "invalid subnet: 10.0.0.0/31 has no room for a gateway and a task",
+                "invalid subnet: 10.0.0.0/31 is too small for a gateway and a task",
             ),
             (
                 r#","IPAM":{"Config":[{"Subnet":"10.5.0.0/24","Gateway":"10.6.0.1"}]}"#,
@@ -677,7 +677,7 @@ mod tests {
             (
                 r#"{"Subnet":"fd00::/112"}"#,
                 invalid(
-                    "invalid subnet: fd00::/112 is too small, an IPv6 subnet has a prefix of 96 at most",
+                    "invalid subnet: fd00::/112 is too small; use a prefix length of at most 96",
                 ),
             ),
             (

@@ -176,15 +176,14 @@ pub(super) fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
             return invalid_label(label, &reason);
         }
         if !seen.insert((setting, port)) {
-            return invalid_label(label, "another label sets the same port");
+            return invalid_label(label, "another label has the same setting for this port");
         }
 
         let is_ingress_port = spec.endpoint_spec.ports.iter().any(|config| {
             config.published() == port && config.publish_mode == PublishMode::Ingress
         });
         if !is_ingress_port {
-            let reason =
-                format!("the service names no port {port} that is published on every node");
+            let reason = format!("the service does not publish port {port} in ingress mode");
             return invalid_label(label, &reason);
         }
     }
@@ -276,9 +275,15 @@ mod tests {
                 &[("shoal.publish.80", "::1"), ("shoal.publish.80/tcp", "::1")],
                 Some("another label"),
             ),
-            (&[("shoal.proxy.81", "v1")], Some("no port 81/tcp")),
-            (&[("shoal.publish.53", "::1")], Some("no port 53/tcp")),
-            (&[("shoal.publish.90", "::1")], Some("no port 90/tcp")),
+            (&[("shoal.proxy.81", "v1")], Some("not publish port 81/tcp")),
+            (
+                &[("shoal.publish.53", "::1")],
+                Some("not publish port 53/tcp"),
+            ),
+            (
+                &[("shoal.publish.90", "::1")],
+                Some("not publish port 90/tcp"),
+            ),
             (
                 &[("shoal.proxy.53/udp", "v2")],
                 Some("expected a published TCP port, such as shoal.proxy.80"),

@@ -124,7 +124,7 @@ impl Schedule {
         if !spec.mode.is_job() {
             return Err(invalid(
                 ON,
-                "only a job can have it: use the mode replicated-job",
+                "only a job can have this label: use the mode replicated-job",
             ));
         }
         if let Some((label, _)) = labels_of(spec).find(|(label, _)| *label != TIMEOUT) {

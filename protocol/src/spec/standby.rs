@@ -183,7 +183,12 @@ mod tests {
                 "db",
                 "from 1ms to 1m",
             ),
-            (json!({STANDBY: "1m", MAX_RATE: "0"}), 1, "db", "from 64k"),
+            (
+                json!({STANDBY: "1m", MAX_RATE: "0"}),
+                1,
+                "db",
+                "at least 64k",
+            ),
             (json!({STANDBY: "1m"}), 1, "", "no named volume"),
             (json!({STANDBY: "1m"}), 1, "db-{{.Task.Slot}}", "template"),
             (json!({STANDBY: "1m"}), 2, "db", "separate volumes"),

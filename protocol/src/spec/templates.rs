@@ -251,7 +251,7 @@ impl PayloadContext<'_> {
         };
         std::str::from_utf8(content)
             .map(str::to_owned)
-            .map_err(|_| format!("{function} target {argument} is not a text"))
+            .map_err(|_| format!("{function} target {argument} is not valid UTF-8"))
     }
 
     fn variable(&self, wanted: &str) -> Option<&str> {
@@ -280,7 +280,7 @@ pub fn check_payload(content: &[u8]) -> Result<(), SpecError> {
 
 fn parse_payload(content: &[u8]) -> Result<Template, SpecError> {
     let Ok(text) = std::str::from_utf8(content) else {
-        return invalid("a template must be a text in UTF-8");
+        return invalid("a template must be valid UTF-8");
     };
     Template::parse_as(Dialect::Payload, text).map_err(expansion_error)
 }
@@ -505,7 +505,10 @@ mod tests {
                 r#"{{config "no"}}"#,
                 "error calling config: config target no not found",
             ),
-            (r#"{{secret "/bin"}}"#, "secret target /bin is not a text"),
+            (
+                r#"{{secret "/bin"}}"#,
+                "secret target /bin is not valid UTF-8",
+            ),
             ("{{secret}}", "wrong number of args: want 1 got 0"),
             ("{{json .}}", "function \"json\" not defined"),
         ] {

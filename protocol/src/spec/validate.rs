@@ -262,9 +262,7 @@ fn validate_mode(spec: &ServiceSpec) -> Result<(), SpecError> {
         ModeKind::ReplicatedJob {
             completions: 1..,
             concurrent: 0,
-        } => invalid(
-            "a job whose tasks may not run never completes: MaxConcurrent must be at least 1",
-        ),
+        } => invalid("MaxConcurrent must be at least 1, or the job would never complete"),
         ModeKind::Replicated { .. }
         | ModeKind::Global
         | ModeKind::ReplicatedJob { .. }

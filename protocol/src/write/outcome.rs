@@ -45,7 +45,7 @@ pub enum WriteError {
     #[error("too many writes are waiting; try again")]
     Busy,
     /// This node is not a member of a cluster.
-    #[error("this node is in no cluster")]
+    #[error("this node is not in a cluster")]
     NoCluster,
     /// The daemon is shutting down. This error is never sent to another node.
     #[error("the daemon is shutting down")]

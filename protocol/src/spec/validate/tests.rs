@@ -77,7 +77,7 @@ fn jobs_that_make_no_sense_are_refused() {
         ),
         (
             r#"{"Mode":{"Replicated":null,"ReplicatedJob":{"TotalCompletions":1,"MaxConcurrent":0}}}"#,
-            "a job whose tasks may not run never completes: MaxConcurrent must be at least 1",
+            "MaxConcurrent must be at least 1, or the job would never complete",
         ),
         (
             r#"{"Mode":{"Replicated":null,"GlobalJob":{}},"UpdateConfig":{}}"#,

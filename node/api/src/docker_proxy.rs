@@ -13,14 +13,14 @@ use std::{fmt, io};
 
 use axum::body::Body;
 use axum::extract::Request;
-use axum::http::{HeaderValue, Method, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::response::Response;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
 use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::client::conn::http1::{Connection, SendRequest};
 use hyper_util::rt::TokioIo;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde_json::Value;
 use shoal_control::quota::Limits;
 use shoal_semaphore::{FairSemaphore, Permit};
@@ -53,8 +53,9 @@ const MUTATION_TIMEOUT: Duration = Duration::from_secs(60);
 const RESPONSE_BYTES_MAX: usize = 4 << 20;
 /// Upper bound on the bytes of a container listing that the node rewrites for a user.
 const LIST_BYTES_MAX: usize = 64 << 20;
-/// Timeout for the engine's `/_ping`, and the time for which its response is cached.
+/// Timeout for the engine's `/_ping`.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for which the result of a ping is cached.
 const PING_CACHE_TTL: Duration = Duration::from_secs(10);
 
 /// The address of an engine: `unix://PATH`, `tcp://HOST:PORT` or `http://HOST:PORT`.
@@ -100,12 +101,34 @@ pub(super) struct EngineVersion {
     pub(super) builder: String,
 }
 
+impl EngineVersion {
+    /// Reads the headers of a response to `/_ping`; `None` if they have no API version.
+    fn from_headers(headers: &HeaderMap) -> Option<Self> {
+        Some(Self {
+            version: header_text(headers, "api-version")?,
+            builder: header_text(headers, "builder-version").unwrap_or_default(),
+        })
+    }
+}
+
+fn header_text(headers: &HeaderMap, name: &str) -> Option<String> {
+    let text = headers.get(name)?.to_str().ok()?;
+    Some(text.to_owned())
+}
+
 /// The client that forwards requests to a Docker Engine.
 pub struct DockerProxy {
     address: Address,
     permits: FairSemaphore<QuotaKey>,
-    /// The last reported version, and the time of the last ping.
-    version: Mutex<(Option<EngineVersion>, Option<Instant>)>,
+    version_cache: Mutex<VersionCache>,
+}
+
+#[derive(Default)]
+struct VersionCache {
+    /// The version that the engine last reported.
+    version: Option<EngineVersion>,
+    /// Time of the last ping, successful or not.
+    last_ping: Option<Instant>,
 }
 
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -119,7 +142,7 @@ impl DockerProxy {
         Self {
             address,
             permits: FairSemaphore::new(REQUEST_LIMITS),
-            version: Mutex::default(),
+            version_cache: Mutex::default(),
         }
     }
 
@@ -149,22 +172,25 @@ impl DockerProxy {
                 *request.uri_mut() = uri.map_err(|_| ApiError::invalid("the path is malformed"))?;
             }
         }
+
         self.send(request).await
     }
 
     async fn send(&self, mut request: Request) -> Result<Response, ApiError> {
-        let permit = self
-            .permits
-            .try_acquire(Caller::from_extensions(request.extensions()).quota_key());
-        let permit = permit.ok_or_else(|| {
+        let quota_key = Caller::from_extensions(request.extensions()).quota_key();
+        let permit = self.permits.try_acquire(quota_key).ok_or_else(|| {
             ApiError::unavailable("too many requests to the Docker Engine; try again")
         })?;
+
         let client = PendingUpgrade::from_request(&mut request);
         let request = upstream_request(request)?;
         let (mut sender, connection) = self.connect().await?;
         let connection = spawn_connection(connection);
-        let sent = sender.send_request(request).await;
-        let mut response = sent.map_err(|error| self.connection_error(&error))?;
+        let mut response = sender
+            .send_request(request)
+            .await
+            .map_err(|error| self.connection_error(&error))?;
+
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             let Some(client) = client else {
                 return Err(ApiError::new(
@@ -175,6 +201,7 @@ impl DockerProxy {
             client.splice(&mut response, (permit, connection));
             return Ok(response.map(|_| Body::empty()));
         }
+
         remove_hop_by_hop(response.headers_mut());
         Ok(response.map(|body| {
             Body::new(GuardedBody {
@@ -187,36 +214,25 @@ impl DockerProxy {
 
     /// Sends a `GET` whose response is a long stream, and returns the response as soon as it begins.
     pub(super) async fn stream(&self, path: &str) -> Result<Response, ApiError> {
-        let call = async {
-            let response = self.forward(empty_request(Method::GET, path)?).await?;
-            if response.status().is_success() {
-                Ok(response)
-            } else {
-                Err(self.read_error(response).await)
-            }
-        };
-        self.with_timeout(QUERY_TIMEOUT, call).await
+        let request = empty_request(Method::GET, path)?;
+        self.with_timeout(QUERY_TIMEOUT, self.forward_checked(request))
+            .await
     }
 
     /// Sends a `GET` and reads the whole response as JSON.
     pub(super) async fn get_json(&self, path: &str) -> Result<Value, ApiError> {
-        self.with_timeout(QUERY_TIMEOUT, async {
-            self.forward_for_json(empty_request(Method::GET, path)?)
-                .await
-        })
-        .await
+        let request = empty_request(Method::GET, path)?;
+        self.with_timeout(QUERY_TIMEOUT, self.forward_for_json(request))
+            .await
     }
 
     /// Forwards a request and reads the whole response as JSON.
     pub(super) async fn forward_for_json(&self, request: Request) -> Result<Value, ApiError> {
-        let response = self.forward(request).await?;
-        if !response.status().is_success() {
-            return Err(self.read_error(response).await);
-        }
+        let response = self.forward_checked(request).await?;
         self.read_json(response).await
     }
 
-    /// Sends a request that changes something, with a JSON body.
+    /// Sends a mutating request with a JSON body.
     pub(super) async fn send_json(
         &self,
         method: Method,
@@ -229,15 +245,19 @@ impl DockerProxy {
             HeaderValue::from_static("application/json"),
         );
         *request.body_mut() = Body::from(body.to_string());
-        let call = async {
-            let response = self.forward(request).await?;
-            if response.status().is_success() {
-                Ok(())
-            } else {
-                Err(self.read_error(response).await)
-            }
-        };
-        self.with_timeout(MUTATION_TIMEOUT, call).await
+
+        self.with_timeout(MUTATION_TIMEOUT, self.forward_checked(request))
+            .await?;
+        Ok(())
+    }
+
+    /// Forwards a request, and turns an unsuccessful response into an error.
+    async fn forward_checked(&self, request: Request) -> Result<Response, ApiError> {
+        let response = self.forward(request).await?;
+        if !response.status().is_success() {
+            return Err(self.read_error(response).await);
+        }
+        Ok(response)
     }
 
     /// Reads the body of a response that is meant for a user.
@@ -246,10 +266,11 @@ impl DockerProxy {
     }
 
     async fn read_limited(&self, body: Body, bytes_max: usize) -> Result<Bytes, ApiError> {
-        let body = Limited::new(body, bytes_max).collect().await;
-        Ok(body
-            .map_err(|error| self.connection_error(&error))?
-            .to_bytes())
+        let collected = Limited::new(body, bytes_max)
+            .collect()
+            .await
+            .map_err(|error| self.connection_error(&error))?;
+        Ok(collected.to_bytes())
     }
 
     async fn read_json(&self, response: Response) -> Result<Value, ApiError> {
@@ -267,36 +288,36 @@ impl DockerProxy {
         }
     }
 
-    /// Returns the engine's version, at most [`PING_CACHE_TTL`] old; `None` if it never answered.
+    /// Returns the engine's version, at most [`PING_CACHE_TTL`] old; `None` if it has never responded.
     pub(super) async fn version(&self) -> Option<EngineVersion> {
-        let last_ping = self.version_cache().1;
+        let last_ping = self.version_cache.lock().last_ping;
         if last_ping.is_some_and(|last_ping| last_ping.elapsed() < PING_CACHE_TTL) {
             return self.cached_version();
         }
-        let ping = async { self.send(empty_request(Method::HEAD, "/_ping")?).await };
-        let reported = self
-            .with_timeout(PING_TIMEOUT, ping)
-            .await
-            .ok()
-            .and_then(|response| {
-                let text = |name| Some(response.headers().get(name)?.to_str().ok()?.to_owned());
-                Some(EngineVersion {
-                    version: text("api-version")?,
-                    builder: text("builder-version").unwrap_or_default(),
-                })
-            });
-        let mut cache = self.version_cache();
-        cache.1 = Some(Instant::now());
-        // An engine that is restarting will most likely speak the same version as before.
+
+        let reported = self.ping().await;
+
+        let mut cache = self.version_cache.lock();
+        cache.last_ping = Some(Instant::now());
+        // Keep the old version if the ping failed: a restarting engine will most likely come back with the same one.
         if reported.is_some() {
-            cache.0 = reported;
+            cache.version = reported;
         }
-        cache.0.clone()
+        cache.version.clone()
+    }
+
+    async fn ping(&self) -> Option<EngineVersion> {
+        let request = empty_request(Method::HEAD, "/_ping").ok()?;
+        let response = self
+            .with_timeout(PING_TIMEOUT, self.send(request))
+            .await
+            .ok()?;
+        EngineVersion::from_headers(response.headers())
     }
 
     /// Returns the cached result of [`Self::version`] without asking the engine.
     pub(super) fn cached_version(&self) -> Option<EngineVersion> {
-        self.version_cache().0.clone()
+        self.version_cache.lock().version.clone()
     }
 
     /// Returns the number of requests in progress at the engine.
@@ -305,29 +326,27 @@ impl DockerProxy {
         self.permits.used()
     }
 
-    fn version_cache(&self) -> MutexGuard<'_, (Option<EngineVersion>, Option<Instant>)> {
-        self.version.lock()
-    }
-
     async fn connect(&self) -> Result<(SendRequest<Body>, Connection<Io, Body>), ApiError> {
-        let connect = async {
-            let stream: Box<dyn Stream> = match &self.address {
-                Address::Unix(path) => Box::new(UnixStream::connect(path).await?),
-                Address::Tcp(host) => Box::new(TcpStream::connect(host).await?),
-            };
-            Ok::<_, io::Error>(stream)
-        };
-        let stream = tokio::time::timeout(CONNECT_TIMEOUT, connect).await;
-        let stream = stream.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        let stream = tokio::time::timeout(CONNECT_TIMEOUT, self.dial())
+            .await
+            .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         let stream = stream.map_err(|error| {
             ApiError::unavailable(format!(
                 "the Docker Engine at {} does not answer: {error}",
                 self.address
             ))
         })?;
+
         hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
             .map_err(|error| self.connection_error(&error))
+    }
+
+    async fn dial(&self) -> io::Result<Box<dyn Stream>> {
+        match &self.address {
+            Address::Unix(path) => Ok(Box::new(UnixStream::connect(path).await?)),
+            Address::Tcp(host) => Ok(Box::new(TcpStream::connect(host).await?)),
+        }
     }
 
     async fn with_timeout<T>(
@@ -356,17 +375,17 @@ impl DockerProxy {
 /// Runs a connection until the returned handle is dropped.
 fn spawn_connection(connection: Connection<Io, Body>) -> AbortOnDropHandle<()> {
     AbortOnDropHandle::new(tokio::spawn(async move {
-        // A failure shows in the response, or on the upgraded connection.
+        // A failure surfaces in the response, or on the upgraded connection.
         let _ = connection.with_upgrades().await;
     }))
 }
 
 fn empty_request(method: Method, path: &str) -> Result<Request, ApiError> {
-    let request = Request::builder()
+    Request::builder()
         .method(method)
         .uri(path)
-        .body(Body::empty());
-    request.map_err(|error| ApiError::internal(error.to_string()))
+        .body(Body::empty())
+        .map_err(|error| ApiError::internal(error.to_string()))
 }
 
 /// A response's body together with its connection and permit, which are held until it is read.

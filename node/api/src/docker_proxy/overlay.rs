@@ -14,6 +14,7 @@ use axum::http::{Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
+use shoal_control::overlay::Attachment;
 use shoal_network::resolv_conf::ResolvConf;
 use shoal_protocol::docker_api::NetworkContainer;
 use shoal_protocol::object::network::NetworkRequest;
@@ -67,20 +68,22 @@ fn is_inspection(subpath: &str) -> bool {
 }
 
 impl Api {
-    /// Replaces a container's default host name (its task's short ID) in the URI by the container ID. Programs look up
-    /// their own container by host name, because with Docker Swarm that is the container's short ID.
+    /// Replaces a container's default host name (its task's short ID) in the URI with the container ID. Applications
+    /// look up their own container by host name, because with Docker Swarm that is the container's short ID.
     async fn resolve_hostname_in_uri(&self, name: &str, uri: &Uri) -> Option<Uri> {
         let (snapshot, view) = self.task(name).await.ok()?;
-        let report = view
-            .report
-            .filter(|_| view.task.id.short() == name && view.task.node == Some(snapshot.me))?;
-        let id = Some(report.container_id).filter(|id| !id.is_empty())?;
+        if view.task.id.short() != name || view.task.node != Some(snapshot.me) {
+            return None;
+        }
+        let id = view.report?.container_id;
+        if id.is_empty() {
+            return None;
+        }
+
+        let by_hostname = format!("/containers/{name}/");
+        let by_id = format!("/containers/{id}/");
         uri.to_string()
-            .replacen(
-                &format!("/containers/{name}/"),
-                &format!("/containers/{id}/"),
-                1,
-            )
+            .replacen(&by_hostname, &by_id, 1)
             .parse()
             .ok()
     }
@@ -95,33 +98,30 @@ impl Api {
         if names.is_empty() {
             return engine.forward(request).await;
         }
+
         *request.uri_mut() = names.engine_uri(request.uri());
         let (mut parts, body) = engine.forward(request).await?.into_parts();
         let body = engine.read_body(body).await?;
-        let translated = if parts.status.is_success() {
-            names.translate_response(&body)
-        } else {
-            None
-        };
-        if translated.is_some() {
+
+        if parts.status.is_success()
+            && let Some(translated) = names.translate_response(&body)
+        {
             parts.headers.remove(header::CONTENT_LENGTH);
+            return Ok(Response::from_parts(parts, Body::from(translated)));
         }
-        Ok(Response::from_parts(
-            parts,
-            translated.map_or_else(|| body.into(), Body::from),
-        ))
+        Ok(Response::from_parts(parts, Body::from(body)))
     }
 
     async fn engine_names(&self) -> NetworkNames {
-        let selection = SnapshotQuery {
+        let query = SnapshotQuery {
             objects: Some((Kind::Network, Selector::All)),
             ..SnapshotQuery::default()
         };
-        // A node that is locked or in no cluster has no such networks.
-        self.backend.snapshot(selection).await.map_or_else(
-            |_| NetworkNames::default(),
-            |snapshot| NetworkNames::new(&snapshot.objects),
-        )
+        match self.backend.snapshot(query).await {
+            Ok(snapshot) => NetworkNames::new(&snapshot.objects),
+            // A node that is locked or in no cluster has no such networks.
+            Err(_) => NetworkNames::default(),
+        }
     }
 
     /// `POST /containers/create`.
@@ -132,69 +132,71 @@ impl Api {
     ) -> Result<Response, ApiError> {
         let (mut parts, body) = request.into_parts();
         let body = read_body(body).await?;
+
+        // A malformed request, or one without a network of the cluster, is forwarded unchanged.
+        let Some(create_body) = CreateBody::parse(&body) else {
+            return engine
+                .forward(Request::from_parts(parts, body.into()))
+                .await;
+        };
+        let overlays = self.requested_overlays(engine, &create_body).await?;
+        if overlays.is_empty() {
+            return engine
+                .forward(Request::from_parts(parts, body.into()))
+                .await;
+        }
+
+        let network_ids = overlays.values().map(|network| network.id).collect();
+        let reserved = self.backend.reserve_addresses(network_ids).await?;
+
+        let attachments = attachments_by_name(&overlays, &reserved);
+        let host_dns = ResolvConf::from_host_upstream();
+        let body = create_body.connect(&attachments, reserved.node, host_dns);
+        parts.headers.remove(header::CONTENT_LENGTH);
+        let request = Request::from_parts(parts, Body::from(body.to_string()));
+
+        let result = self.create_with_egress(engine, request, &reserved).await;
+        self.roll_back_on_error(&reserved, result).await
+    }
+
+    /// Returns the cluster's networks that a new container asks for, by the names that its request uses. Fails if it
+    /// cannot attach to one of them.
+    async fn requested_overlays(
+        &self,
+        engine: &DockerProxy,
+        create_body: &CreateBody,
+    ) -> Result<BTreeMap<String, ObjectView>, ApiError> {
         let mut overlays = BTreeMap::new();
-        let create_body = CreateBody::parse(&body);
-        for name in create_body.iter().flat_map(CreateBody::networks) {
+        for name in create_body.networks() {
             if let Some(network) = self.find_overlay_network(engine, name).await {
-                check_attachable(
-                    &network,
-                    create_body
-                        .as_ref()
-                        .and_then(|create_body| create_body.endpoint(name)),
-                )?;
+                check_attachable(&network, create_body.endpoint(name))?;
                 overlays.insert(name.to_owned(), network);
             }
         }
-        let Some(create_body) = create_body.filter(|_| !overlays.is_empty()) else {
-            return engine
-                .forward(Request::from_parts(parts, Body::from(body)))
-                .await;
-        };
-        let reserved = self
-            .backend
-            .reserve_addresses(overlays.values().map(|network| network.id).collect())
-            .await?;
-        let attachment = |network: &ObjectView| {
-            reserved
-                .attachments
-                .iter()
-                .find(|(attachment, _)| attachment.network == network.id)
-        };
-        let attachments: BTreeMap<_, _> = overlays
-            .iter()
-            .filter_map(|(name, network)| Some((name.clone(), attachment(network)?.clone())))
-            .collect();
-        let body = create_body
-            .connect(
-                &attachments,
-                reserved.node,
-                ResolvConf::from_host_upstream(),
-            )
-            .to_string();
-        parts.headers.remove(header::CONTENT_LENGTH);
-        let created = async {
-            let created = engine
-                .forward_for_json(Request::from_parts(parts, Body::from(body)))
-                .await?;
-            let id = created["Id"].as_str();
-            let id = id.ok_or_else(|| {
-                ApiError::internal("the Docker Engine created a container without an identifier")
-            })?;
-            if let Err(error) = self.connect_egress_bridge(engine, id, &reserved).await {
-                // Otherwise the container's name would be taken at the next attempt. If the removal fails as well, the
-                // first error is more useful.
-                let _ = engine
-                    .send_json(
-                        Method::DELETE,
-                        &format!("/containers/{id}?v=1"),
-                        &Value::Null,
-                    )
-                    .await;
-                return Err(error);
-            }
-            Ok((StatusCode::CREATED, Json(created)).into_response())
-        };
-        self.roll_back_on_error(&reserved, created.await).await
+        Ok(overlays)
+    }
+
+    /// Creates a container from a translated request, and connects it to the engine's bridge if it needs that.
+    async fn create_with_egress(
+        &self,
+        engine: &DockerProxy,
+        request: Request,
+        reserved: &AddressReservation,
+    ) -> Result<Response, ApiError> {
+        let created = engine.forward_for_json(request).await?;
+        let id = created["Id"].as_str().ok_or_else(|| {
+            ApiError::internal("the Docker Engine created a container without an identifier")
+        })?;
+
+        if let Err(error) = self.connect_egress_bridge(engine, id, reserved).await {
+            // Remove the container, or its name would be taken at the next attempt. If that fails as well, the first
+            // error is more useful.
+            tracing::debug!(container = %id, %error, "failed to connect a new container to the bridge; removing it");
+            let path = format!("/containers/{id}?v=1");
+            let _ = engine.send_json(Method::DELETE, &path, &Value::Null).await;
+            return Err(error);
+        }
+        Ok((StatusCode::CREATED, Json(created)).into_response())
     }
 
     /// Connects a container to a network of the cluster, as `POST /networks/{id}/connect` does.
@@ -208,6 +210,7 @@ impl Api {
         let endpoint = json::take(&mut request, "EndpointConfig").unwrap_or_default();
         check_attachable(network, Some(&endpoint))?;
         let container = take_container_name(&mut request)?;
+
         // Fails for an unknown container before an address is reserved.
         engine
             .get_json(&format!("/containers/{container}/json"))
@@ -216,17 +219,13 @@ impl Api {
             .backend
             .reserve_addresses(BTreeSet::from([network.id]))
             .await?;
+
         let connected = async {
             for (attachment, engine_name) in &reserved.attachments {
                 let endpoint = with_reserved_address(endpoint.clone(), attachment, reserved.node);
                 let request = json!({"Container": container, "EndpointConfig": endpoint});
-                engine
-                    .send_json(
-                        Method::POST,
-                        &format!("/networks/{engine_name}/connect"),
-                        &request,
-                    )
-                    .await?;
+                let path = format!("/networks/{engine_name}/connect");
+                engine.send_json(Method::POST, &path, &request).await?;
             }
             self.connect_egress_bridge(engine, &container, &reserved)
                 .await?;
@@ -244,6 +243,7 @@ impl Api {
     ) -> Result<Response, ApiError> {
         let mut request = read_object(&body)?;
         let container = take_container_name(&mut request)?;
+
         let inspected = engine
             .get_json(&format!("/containers/{container}/json"))
             .await?;
@@ -256,19 +256,15 @@ impl Api {
                 "container {id} is not connected to network {name}"
             )));
         };
+
         let force = json::take(&mut request, "Force").unwrap_or_default();
         let request = json!({"Container": container, "Force": force});
-        engine
-            .send_json(
-                Method::POST,
-                &format!("/networks/{engine_name}/disconnect"),
-                &request,
-            )
-            .await?;
+        let path = format!("/networks/{engine_name}/disconnect");
+        engine.send_json(Method::POST, &path, &request).await?;
         Ok(StatusCode::OK.into_response())
     }
 
-    /// Connects a container to the engine's bridge if it is in networks of the cluster alone: its outgoing traffic and
+    /// Connects a container to the engine's bridge if all its networks belong to the cluster: its outgoing traffic and
     /// its published ports need the bridge. Does nothing if all the networks are internal.
     async fn connect_egress_bridge(
         &self,
@@ -280,25 +276,23 @@ impl Api {
             .get_json(&format!("/containers/{container}/json"))
             .await?;
         let names = self.engine_names().await;
+
         let mut networks = inspected["NetworkSettings"]["Networks"]
             .as_object()
             .into_iter()
             .flat_map(Map::keys);
-        if reserved
+        let has_engine_network = networks.any(|name| !names.contains(name));
+        let is_internal = reserved
             .attachments
             .iter()
-            .all(|(attachment, _)| attachment.is_internal)
-            || !networks.all(|name| names.contains(name))
-        {
+            .all(|(attachment, _)| attachment.is_internal);
+        if is_internal || has_engine_network {
             return Ok(());
         }
-        engine
-            .send_json(
-                Method::POST,
-                &format!("/networks/{BRIDGE}/connect"),
-                &json!({"Container": container}),
-            )
-            .await
+
+        let path = format!("/networks/{BRIDGE}/connect");
+        let request = json!({"Container": container});
+        engine.send_json(Method::POST, &path, &request).await
     }
 
     /// Releases the reserved addresses if the request failed, and puts the users' names for networks into the error.
@@ -310,6 +304,8 @@ impl Api {
         let Err(mut error) = result else {
             return result;
         };
+
+        tracing::debug!(reservation = %reserved.id, "failed to attach a container; releasing its addresses");
         self.backend.release_addresses(reserved.id).await;
         for (attachment, engine_name) in &reserved.attachments {
             error.message = error.message.replace(engine_name, &attachment.name);
@@ -327,16 +323,17 @@ impl Api {
             return None;
         }
         let network = self.object(Kind::Network, name).await.ok()?;
-        // The name matches a name or the prefix of an identifier, so it is safe in a path.
-        let engine_network = engine.get_json(&format!("/networks/{name}")).await.ok();
-        engine_network
-            .is_none_or(|engine_network| {
-                engine_network["Name"] != name && engine_network["Id"] != name
-            })
-            .then_some(network)
+
+        // `name` has matched a network's name or ID prefix, so it is safe in a path.
+        if let Ok(engine_network) = engine.get_json(&format!("/networks/{name}")).await
+            && (engine_network["Name"] == name || engine_network["Id"] == name)
+        {
+            return None;
+        }
+        Some(network)
     }
 
-    /// Returns the engine's containers in a network of the cluster, by identifier.
+    /// Returns the engine's containers in a network of the cluster, by ID.
     pub(crate) async fn engine_containers_in(
         &self,
         engine: &DockerProxy,
@@ -352,6 +349,24 @@ impl Api {
     }
 }
 
+/// Pairs each name in `overlays` with its network's reserved attachment and the engine's name for the network.
+fn attachments_by_name(
+    overlays: &BTreeMap<String, ObjectView>,
+    reserved: &AddressReservation,
+) -> BTreeMap<String, (Attachment, String)> {
+    let mut attachments = BTreeMap::new();
+    for (name, network) in overlays {
+        let found = reserved
+            .attachments
+            .iter()
+            .find(|(attachment, _)| attachment.network == network.id);
+        if let Some(found) = found {
+            attachments.insert(name.clone(), found.clone());
+        }
+    }
+    attachments
+}
+
 /// Fails if the network is not attachable, or if the request has a static address. Uses Docker's message where there is
 /// one.
 pub(crate) fn check_attachable(
@@ -363,10 +378,12 @@ pub(crate) fn check_attachable(
         return Err(ApiError::new(
             StatusCode::FORBIDDEN,
             format!(
-                "Could not attach to network {name}: rpc error: code = PermissionDenied desc = network {name} not manually attachable"
+                "Could not attach to network {name}: rpc error: code = PermissionDenied desc = network {name} not \
+                 manually attachable"
             ),
         ));
     }
+
     if endpoint.is_some_and(has_static_address) {
         return Err(ApiError::unsupported(&format!(
             "choosing a container's address in the cluster's network {name}"
@@ -376,15 +393,13 @@ pub(crate) fn check_attachable(
 }
 
 async fn read_body(body: Body) -> Result<Bytes, ApiError> {
-    let read =
-        tokio::time::timeout(BODY_TIMEOUT, axum::body::to_bytes(body, CREATE_BYTES_MAX)).await;
-    let seconds = BODY_TIMEOUT.as_secs();
-    let timed_out = |_| {
+    let read = axum::body::to_bytes(body, CREATE_BYTES_MAX);
+    let Ok(result) = tokio::time::timeout(BODY_TIMEOUT, read).await else {
+        let seconds = BODY_TIMEOUT.as_secs();
         let text = format!("the request's body did not arrive within {seconds} s");
-        ApiError::new(StatusCode::REQUEST_TIMEOUT, text)
+        return Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, text));
     };
-    read.map_err(timed_out)?
-        .map_err(|error| ApiError::invalid(format!("failed to read the request's body: {error}")))
+    result.map_err(|error| ApiError::invalid(format!("failed to read the request's body: {error}")))
 }
 
 fn read_object(body: &[u8]) -> Result<Map<String, Value>, ApiError> {
@@ -398,13 +413,19 @@ fn take_container_name(request: &mut Map<String, Value>) -> Result<String, ApiEr
     let name = json::take(request, "Container")
         .and_then(|name| name.as_str().map(str::to_owned))
         .unwrap_or_default();
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'.' | b'-');
-    // Source: Docker, the allowed names of containers.
-    if name.bytes().all(is_plain) && name.starts_with(|first: char| first.is_ascii_alphanumeric()) {
-        return Ok(name);
+    if !is_valid_container_name(&name) {
+        return Err(ApiError::new(
+            StatusCode::NOT_FOUND,
+            format!("No such container: {name}"),
+        ));
     }
-    Err(ApiError::new(
-        StatusCode::NOT_FOUND,
-        format!("No such container: {name}"),
-    ))
+    Ok(name)
+}
+
+/// Source: Docker, the allowed names of containers.
+fn is_valid_container_name(name: &str) -> bool {
+    name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && name
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'.' | b'-'))
 }

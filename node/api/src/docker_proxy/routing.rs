@@ -1,14 +1,14 @@
 //! Routes a request to this daemon's handlers or to the Docker Engine, by an allowlist of paths. Pure.
 //!
-//! The engine gets only listed paths, and only if every parser reads them in the same way: an engine that takes
-//! `/containers/../swarm/init` for `/swarm/init` must not get that path.
+//! The engine gets only listed paths, and only if every parser reads them in the same way: an engine that normalizes
+//! `/containers/../swarm/init` to `/swarm/init` must not get that path.
 
 use axum::http::Method;
 use percent_encoding::percent_decode_str;
 
 use crate::ApiError;
 
-/// First segments of the paths that the engine answers. All other paths belong to the cluster, even if the engine knows
+/// First segments of the paths that the engine serves. All other paths belong to the cluster, even if the engine knows
 /// them.
 const ENGINE_PREFIXES: [&str; 12] = [
     "auth",
@@ -25,56 +25,64 @@ const ENGINE_PREFIXES: [&str; 12] = [
     "volumes",
 ];
 
-/// The part of the system that answers a request.
+/// The methods that are forwarded to the engine.
+const ENGINE_METHODS: [Method; 5] = [
+    Method::GET,
+    Method::HEAD,
+    Method::POST,
+    Method::PUT,
+    Method::DELETE,
+];
+
+/// The part of the system that serves a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Target {
-    /// This node answers, from the replicated state and its own status.
+    /// This node, from the replicated state and its own status.
     Cluster,
-    /// The Docker Engine answers.
+    /// The Docker Engine.
     Engine,
-    /// This node answers for the cluster's objects and asks the engine for the rest: networks.
+    /// This node for the cluster's objects, and the engine for the rest. Applies to networks.
     Both,
 }
 
 /// Returns the target of a request; `path` has no version. Fails for an ambiguous engine path.
 pub fn target(method: &Method, path: &str) -> Result<Target, ApiError> {
-    let rest = path.strip_prefix('/').unwrap_or_default();
-    let first = rest.split('/').next().unwrap_or_default();
-    let methods = [
-        Method::GET,
-        Method::HEAD,
-        Method::POST,
-        Method::PUT,
-        Method::DELETE,
-    ];
-    let target = match first {
-        _ if !methods.contains(method) => Target::Cluster,
+    if !ENGINE_METHODS.contains(method) {
+        return Ok(Target::Cluster);
+    }
+
+    let relative = path.strip_prefix('/').unwrap_or_default();
+    let target = match relative.split('/').next().unwrap_or_default() {
         "networks" => Target::Both,
         first if ENGINE_PREFIXES.contains(&first) => Target::Engine,
-        _ => Target::Cluster,
+        _ => return Ok(Target::Cluster),
     };
-    if target == Target::Cluster {
-        return Ok(target);
+
+    if is_ambiguous(relative) {
+        return Err(ApiError::invalid(format!("the path {path} is ambiguous")));
     }
-    let plain = percent_decoded(rest).is_some_and(|decoded| {
-        let parts = || decoded.split(|byte| matches!(byte, b'/' | b'\\'));
-        parts().all(|part| !matches!(part, b"" | b"." | b".."))
-            && !decoded.iter().any(u8::is_ascii_control)
-    });
-    if plain {
-        Ok(target)
-    } else {
-        Err(ApiError::invalid(format!("the path {path} is ambiguous")))
-    }
+    Ok(target)
 }
 
-/// Decodes `%XX`; `None` if a per cent sign is not followed by two hexadecimal digits.
+/// Returns true if a relative path has a malformed escape, an empty or dot segment, or a control character.
+fn is_ambiguous(path: &str) -> bool {
+    let Some(decoded) = percent_decoded(path) else {
+        return true;
+    };
+    let mut segments = decoded.split(|byte| matches!(byte, b'/' | b'\\'));
+    segments.any(|segment| matches!(segment, b"" | b"." | b".."))
+        || decoded.iter().any(u8::is_ascii_control)
+}
+
+/// Decodes `%XX`; `None` if a percent sign is not followed by two hexadecimal digits.
 fn percent_decoded(text: &str) -> Option<Vec<u8>> {
-    let is_escape = |after: &str| after.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
-    text.split('%')
-        .skip(1)
-        .all(is_escape)
-        .then(|| percent_decode_str(text).collect())
+    for escape in text.split('%').skip(1) {
+        let digits = escape.bytes().take(2).filter(u8::is_ascii_hexdigit);
+        if digits.count() != 2 {
+            return None;
+        }
+    }
+    Some(percent_decode_str(text).collect())
 }
 
 #[cfg(test)]

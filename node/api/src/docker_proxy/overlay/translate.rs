@@ -22,21 +22,19 @@ use crate::snapshot::ObjectView;
 /// The engine's network through which containers reach other hosts.
 pub(super) const BRIDGE: &str = "bridge";
 
-/// The cluster's networks by the engine's names for them.
+/// The names and IDs of the cluster's networks, keyed by the engine's names for them.
 #[derive(Debug, Default)]
 pub(super) struct NetworkNames(BTreeMap<String, (String, ObjectId)>);
 
 impl NetworkNames {
     pub(super) fn new(networks: &[ObjectView]) -> Self {
-        let named = |network: &ObjectView| {
-            let name_and_id = (network.head.name.clone(), network.id);
-            names_in_engine(network)
-                .into_iter()
-                .flatten()
-                .map(|name| (name, name_and_id.clone()))
-                .collect::<Vec<_>>()
-        };
-        Self(networks.iter().flat_map(named).collect())
+        let mut names = BTreeMap::new();
+        for network in networks {
+            for engine_name in names_in_engine(network).into_iter().flatten() {
+                names.insert(engine_name, (network.head.name.clone(), network.id));
+            }
+        }
+        Self(names)
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -52,35 +50,40 @@ impl NetworkNames {
     pub(super) fn engine_uri(&self, uri: &Uri) -> Uri {
         with_filter(uri, "network", |values| {
             for value in std::mem::take(values) {
-                let is_match = |(name, id): &(String, ObjectId)| {
-                    *name == value || id.to_string().starts_with(&value)
-                };
-                let matched: Vec<String> = self
-                    .0
-                    .iter()
-                    .filter(|(_, network)| is_match(network))
-                    .map(|(engine, _)| engine.clone())
-                    .collect();
-                values.extend(if matched.is_empty() {
-                    BTreeSet::from([value])
+                let matched = self.engine_names_matching(&value);
+                if matched.is_empty() {
+                    values.insert(value);
                 } else {
-                    matched.into_iter().collect()
-                });
+                    values.extend(matched);
+                }
             }
         })
+    }
+
+    /// Returns the engine's names for the networks that have `value` as their name or as a prefix of their ID.
+    fn engine_names_matching(&self, value: &str) -> Vec<String> {
+        self.0
+            .iter()
+            .filter(|(_, (name, id))| name == value || id.to_string().starts_with(value))
+            .map(|(engine_name, _)| engine_name.clone())
+            .collect()
     }
 
     /// Returns the engine's response about one or more containers with the users' names for networks; `None` if there
     /// is nothing to change.
     pub(super) fn translate_response(&self, response: &[u8]) -> Option<String> {
-        let text = str::from_utf8(response)
-            .ok()
-            .filter(|text| text.contains(NETWORK_NAME_PREFIX))?;
+        let text = str::from_utf8(response).ok()?;
+        if !text.contains(NETWORK_NAME_PREFIX) {
+            return None;
+        }
+
         let mut translated: Value = serde_json::from_str(text).ok()?;
         match &mut translated {
-            Value::Array(containers) => containers
-                .iter_mut()
-                .for_each(|container| self.translate_container(container)),
+            Value::Array(containers) => {
+                for container in containers {
+                    self.translate_container(container);
+                }
+            }
             container => self.translate_container(container),
         }
         Some(translated.to_string())
@@ -89,12 +92,14 @@ impl NetworkNames {
     /// Translates one container. Leaves out the bridge that was added for outgoing traffic, which Docker does not show
     /// either.
     fn translate_container(&self, container: &mut Value) {
-        let mode = container.pointer_mut("/HostConfig/NetworkMode");
-        let matched = mode.and_then(|mode| Some((self.0.get(mode.as_str()?)?.0.clone(), mode)));
-        let is_in_cluster = matched.is_some();
-        if let Some((name, mode)) = matched {
-            *mode = name.into();
+        let mut is_in_cluster = false;
+        if let Some(Value::String(mode)) = container.pointer_mut("/HostConfig/NetworkMode")
+            && let Some((name, _)) = self.0.get(mode)
+        {
+            *mode = name.clone();
+            is_in_cluster = true;
         }
+
         let Some(Value::Object(networks)) = container.pointer_mut("/NetworkSettings/Networks")
         else {
             return;
@@ -106,7 +111,9 @@ impl NetworkNames {
                     networks.insert(name.clone(), settings);
                 }
                 None if is_in_cluster && engine_name == BRIDGE => {}
-                None => drop(networks.insert(engine_name, settings)),
+                None => {
+                    networks.insert(engine_name, settings);
+                }
             }
         }
     }
@@ -120,57 +127,55 @@ pub(super) fn names_in_engine(network: &ObjectView) -> Option<[String; 2]> {
     Some(engine_names(network.id, &network.head.name, block.subnet))
 }
 
-/// Returns a URI with changed values of one filter. Returns it unchanged if the filters are malformed, so that the
-/// engine refuses them.
+/// Returns `uri` with `change` applied to the values of one filter. Returns it unchanged if the filters are malformed,
+/// so that the engine rejects them.
 pub(crate) fn with_filter(uri: &Uri, key: &str, change: impl FnOnce(&mut BTreeSet<String>)) -> Uri {
-    let Ok(Query(query)) = Query::<FilterQuery>::try_from_uri(uri) else {
+    let Some(mut filters) = parse_filters(uri) else {
         return uri.clone();
     };
-    let text = query
-        .filters
-        .filter(|text| !text.is_empty())
-        .unwrap_or_else(|| "{}".to_owned());
-    let Ok(Some(filters)) = serde_json::from_str::<Option<BTreeMap<String, FilterValues>>>(&text)
-    else {
-        return uri.clone();
-    };
-    let mut filters: BTreeMap<String, BTreeSet<String>> = filters
-        .into_iter()
-        .map(|(key, values)| (key, values.into()))
-        .collect();
+
     let values = filters.entry(key.to_owned()).or_default();
     let before = values.clone();
     change(values);
     if *values == before {
         return uri.clone();
     }
-    let to_map = |values: BTreeSet<String>| {
-        values
-            .into_iter()
-            .map(|value| (value, true))
-            .collect::<BTreeMap<_, _>>()
-    };
-    let filters: BTreeMap<_, _> = filters
-        .into_iter()
-        .map(|(key, values)| (key, to_map(values)))
-        .collect();
-    let others = uri
+
+    let filters = format!("filters={}", encode_filters(filters));
+    let mut parameters: Vec<&str> = uri
         .query()
         .unwrap_or_default()
         .split('&')
-        .filter(|pair| !pair.starts_with("filters="));
-    let others: Vec<&str> = others.filter(|pair| !pair.is_empty()).collect();
-    let query = [
-        others.join("&"),
-        format!(
-            "filters={}",
-            utf8_percent_encode(&json!(filters).to_string(), NON_ALPHANUMERIC)
-        ),
-    ]
-    .join("&");
-    format!("{}?{}", uri.path(), query.trim_start_matches('&'))
+        .filter(|pair| !pair.is_empty() && !pair.starts_with("filters="))
+        .collect();
+    parameters.push(&filters);
+    format!("{}?{}", uri.path(), parameters.join("&"))
         .parse()
         .unwrap_or_else(|_| uri.clone())
+}
+
+/// Returns the values of each filter in a URI; `None` if the filters are malformed.
+fn parse_filters(uri: &Uri) -> Option<BTreeMap<String, BTreeSet<String>>> {
+    let Query(query) = Query::<FilterQuery>::try_from_uri(uri).ok()?;
+    let text = match query.filters.as_deref() {
+        None | Some("") => "{}",
+        Some(text) => text,
+    };
+    let filters: BTreeMap<String, FilterValues> = serde_json::from_str(text).ok()?;
+    let sets = filters
+        .into_iter()
+        .map(|(key, values)| (key, values.into()));
+    Some(sets.collect())
+}
+
+/// Returns the filters as percent-encoded JSON, with their values in the form of [`FilterValues::Map`].
+fn encode_filters(filters: BTreeMap<String, BTreeSet<String>>) -> String {
+    let mut maps = BTreeMap::new();
+    for (key, values) in filters {
+        let map: BTreeMap<_, _> = values.into_iter().map(|value| (value, true)).collect();
+        maps.insert(key, map);
+    }
+    utf8_percent_encode(&json!(maps).to_string(), NON_ALPHANUMERIC).to_string()
 }
 
 #[derive(Deserialize)]
@@ -199,7 +204,7 @@ impl From<FilterValues> for BTreeSet<String> {
     }
 }
 
-/// The body of a request to create a container, with its parts about networks taken out.
+/// The body of a request to create a container, with its network settings split out.
 #[derive(Debug)]
 pub(super) struct CreateBody {
     body: Map<String, Value>,
@@ -218,6 +223,7 @@ impl CreateBody {
         let mode = if mode.is_null() { "" } else { mode.as_str()? }.to_owned();
         let mut networking = take_object(&mut body, "NetworkingConfig")?;
         let endpoints = take_object(&mut networking, "EndpointsConfig")?;
+
         Some(Self {
             body,
             host,
@@ -242,8 +248,8 @@ impl CreateBody {
         self.endpoints.get(name)
     }
 
-    /// Connects the container to the cluster's networks at the reserved addresses. `attachments` has them by the names
-    /// that the request uses. `machine` has the machine's DNS settings. Returns the body for the engine.
+    /// Returns the body for the engine, which connects the container to the cluster's networks at the reserved
+    /// addresses. `attachments` is keyed by the network names in the request. `machine` has the host's DNS settings.
     pub(super) fn connect(
         mut self,
         attachments: &BTreeMap<String, (Attachment, String)>,
@@ -257,38 +263,12 @@ impl CreateBody {
                 with_reserved_address(endpoint, attachment, node),
             );
         }
-        // The engine forwards queries for unknown names to the first DNS server, which is the node. The node forwards
-        // them to the container's own servers.
-        let user_dns = json::take(&mut self.host, "Dns")
-            .and_then(|user_dns| user_dns.as_array().cloned())
-            .unwrap_or_default();
-        let gateway = attachments
-            .values()
-            .next()
-            .map(|(attachment, _)| json!(attachment.gateway));
-        self.host.insert(
-            "Dns".to_owned(),
-            gateway.into_iter().chain(user_dns).collect(),
-        );
-        let user_dns = Dns {
-            search: self.take_strings("DnsSearch"),
-            options: self.take_strings("DnsOptions"),
-            ..Dns::default()
+        self.set_dns(attachments, machine);
+
+        let mode = match attachments.get(&self.mode) {
+            Some((_, engine_name)) => engine_name.clone(),
+            None => self.mode,
         };
-        let dns = machine.prefer_services_in_docker(
-            &user_dns,
-            attachments
-                .values()
-                .map(|(attachment, _)| &*attachment.name),
-        );
-        for (name, texts) in [("DnsSearch", dns.search), ("DnsOptions", dns.options)] {
-            if !texts.is_empty() {
-                self.host.insert(name.to_owned(), texts.into());
-            }
-        }
-        let mode = attachments
-            .get(&self.mode)
-            .map_or(self.mode, |(_, engine_name)| engine_name.clone());
         self.host.insert("NetworkMode".to_owned(), mode.into());
         self.networking
             .insert("EndpointsConfig".to_owned(), self.endpoints.into());
@@ -298,24 +278,57 @@ impl CreateBody {
         self.body.into()
     }
 
+    /// Rewrites the DNS settings in `HostConfig`, so that the container resolves the names of services.
+    fn set_dns(
+        &mut self,
+        attachments: &BTreeMap<String, (Attachment, String)>,
+        machine: ResolvConf,
+    ) {
+        // The engine forwards queries for unknown names to the first DNS server, which is the node. The node forwards
+        // them to the container's own servers.
+        let mut servers = Vec::new();
+        if let Some((attachment, _)) = attachments.values().next() {
+            servers.push(json!(attachment.gateway));
+        }
+        if let Some(Value::Array(user_servers)) = json::take(&mut self.host, "Dns") {
+            servers.extend(user_servers);
+        }
+        self.host.insert("Dns".to_owned(), servers.into());
+
+        let user_dns = Dns {
+            search: self.take_strings("DnsSearch"),
+            options: self.take_strings("DnsOptions"),
+            ..Dns::default()
+        };
+        let networks = attachments
+            .values()
+            .map(|(attachment, _)| &*attachment.name);
+        let dns = machine.prefer_services_in_docker(&user_dns, networks);
+        for (name, values) in [("DnsSearch", dns.search), ("DnsOptions", dns.options)] {
+            if !values.is_empty() {
+                self.host.insert(name.to_owned(), values.into());
+            }
+        }
+    }
+
     /// Removes a list of strings from `HostConfig`. A malformed one stays there, for the engine to report.
     fn take_strings(&mut self, name: &str) -> Vec<String> {
         let Some(value) = json::take(&mut self.host, name) else {
             return Vec::new();
         };
-        serde_json::from_value::<Option<Vec<String>>>(value.clone()).map_or_else(
-            |_| {
+        match serde_json::from_value::<Option<Vec<String>>>(value.clone()) {
+            Ok(strings) => strings.unwrap_or_default(),
+            Err(_) => {
                 self.host.insert(name.to_owned(), value);
                 Vec::new()
-            },
-            Option::unwrap_or_default,
-        )
+            }
+        }
     }
 }
 
-/// Removes a member that is an object; returns an empty one if it is missing, and `None` if it has another type.
-fn take_object(of: &mut Map<String, Value>, name: &str) -> Option<Map<String, Value>> {
-    match json::take(of, name) {
+/// Removes a field that is an object; returns an empty one if it is missing, and `None` if it has another type.
+fn take_object(parent: &mut Map<String, Value>, name: &str) -> Option<Map<String, Value>> {
+    match json::take(parent, name) {
         None => Some(Map::new()),
         Some(Value::Object(object)) => Some(object),
         Some(_) => None,
@@ -326,9 +339,10 @@ fn take_object(of: &mut Map<String, Value>, name: &str) -> Option<Map<String, Va
 pub(super) fn has_static_address(endpoint: &Value) -> bool {
     let mut endpoint = endpoint.as_object().cloned().unwrap_or_default();
     let mut addresses = take_object(&mut endpoint, "IPAMConfig").unwrap_or_default();
-    let mut is_chosen =
-        |name| json::take(&mut addresses, name).is_some_and(|address| !json::is_zero(&address));
-    is_chosen("IPv4Address") || is_chosen("IPv6Address")
+    ["IPv4Address", "IPv6Address"]
+        .into_iter()
+        .filter_map(|name| json::take(&mut addresses, name))
+        .any(|address| !json::is_zero(&address))
 }
 
 /// Returns a connection's settings with the reserved address and the ID of the node that reserved it.
@@ -342,7 +356,9 @@ pub(super) fn with_reserved_address(
     } else {
         Map::new()
     };
+
     let mut addresses = take_object(&mut endpoint, "IPAMConfig").unwrap_or_default();
+    // `take` ignores case, so it also removes the spellings that `insert` would not overwrite.
     json::take(&mut addresses, "IPv4Address");
     json::take(&mut addresses, "IPv6Address");
     addresses.insert("IPv4Address".to_owned(), json!(attachment.address));
@@ -352,8 +368,10 @@ pub(super) fn with_reserved_address(
             json!(ipv6.ipv6_of(attachment.address)),
         );
     }
+
     let mut options = take_object(&mut endpoint, "DriverOpts").unwrap_or_default();
     options.insert(LABEL_NODE.to_owned(), node.to_string().into());
+
     endpoint.insert("IPAMConfig".to_owned(), addresses.into());
     endpoint.insert("DriverOpts".to_owned(), options.into());
     endpoint.into()

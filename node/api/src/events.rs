@@ -3,7 +3,7 @@
 //! Cluster events are derived from this node's copy of the replicated state: every node reports them, each when it
 //! learns of the change. Container events come from the local Docker Engine or, without one, from the node itself.
 //!
-//! An event of the cluster is the difference between two states of an object.
+//! A cluster event is the difference between two states of an object.
 
 use std::io;
 use std::sync::Arc;
@@ -70,15 +70,19 @@ impl EventsOptions {
         }
     }
 
-    /// Returns true if a past event belongs to the response. Without `since` and `until`, none does.
-    fn includes_past(&self, event: &Event) -> bool {
-        let has_range = self.since.is_some() || self.until.is_some();
-        let in_time = self.since.is_none_or(|since| event.time >= since)
-            && self.until.is_none_or(|until| event.time <= until);
-        has_range && in_time && event.matches(&self.filters)
+    /// Returns true if the request has `since` or `until`. Otherwise it gets no past events.
+    fn has_range(&self) -> bool {
+        self.since.is_some() || self.until.is_some()
     }
 
-    /// Returns true if the filters allow events that concern this node alone.
+    /// Returns true if a past event belongs in the response.
+    fn includes_past(&self, event: &Event) -> bool {
+        let is_in_range = self.since.is_none_or(|since| event.time >= since)
+            && self.until.is_none_or(|until| event.time <= until);
+        self.has_range() && is_in_range && event.matches(&self.filters)
+    }
+
+    /// Returns true if the filters allow events of local scope.
     fn may_be_local(&self) -> bool {
         self.filters
             .any("scope", |scope| scope == Scope::Local.name())
@@ -103,19 +107,19 @@ impl Api {
         id: &str,
         (key, value): (&str, &str),
     ) {
-        // An engine has events of its own for these.
-        if self.backend.engine().is_none() {
-            let id = id.to_owned();
-            let attributes = [(key.to_owned(), value.to_owned())].into();
-            self.backend.events().publish(Event {
-                kind,
-                action,
-                id,
-                attributes,
-                scope: Scope::Local,
-                time: self.backend.now(),
-            });
+        // An engine emits its own events for these.
+        if self.backend.engine().is_some() {
+            return;
         }
+
+        self.backend.events().publish(Event {
+            kind,
+            action,
+            id: id.to_owned(),
+            attributes: [(key.to_owned(), value.to_owned())].into(),
+            scope: Scope::Local,
+            time: self.backend.now(),
+        });
     }
 }
 
@@ -134,56 +138,56 @@ pub(super) async fn subscribe(
     let subscription = api.backend.events().subscribe();
     // Events up to this moment are taken from the history, later ones from the live streams.
     let now = api.backend.now();
-    let history: Vec<(WallTime, Bytes)> = subscription
+    let engine_events = match api.backend.engine() {
+        Some(engine) if options.may_be_local() => {
+            Some(EngineEvents::new(engine, options.raw_filters.clone()))
+        }
+        Some(_) | None => None,
+    };
+
+    let mut past: Vec<(WallTime, Bytes)> = subscription
         .history
         .iter()
         .filter(|event| options.includes_past(event))
         .map(|event| (event.time, event.to_json_line().into()))
         .collect();
-    let engine = api.backend.engine().filter(|_| options.may_be_local());
-    let engine_events = engine.map(|engine| EngineEvents::new(engine, options.raw_filters.clone()));
-    let has_range = options.since.is_some() || options.until.is_some();
-    let mut past = history;
-    if let (Some(engine_events), true) = (&engine_events, has_range) {
-        past.extend(
-            engine_events
-                .past(options.since, options.until.unwrap_or(now).min(now))
-                .await?,
-        );
+    if let Some(engine_events) = &engine_events
+        && options.has_range()
+    {
+        let until = options.until.unwrap_or(now).min(now);
+        past.extend(engine_events.past(options.since, until).await?);
         past.sort_by_key(|(time, _)| *time);
     }
     let past = stream::iter(past).map(|(_, line)| Line::Next(line));
     if options.until.is_some_and(|until| until <= now) {
         return Ok(stream_response(past.boxed()));
     }
+
     let from_daemon = live(subscription.receiver, options.clone());
-    let lines = match engine_events {
+    let mut lines = match engine_events {
         Some(engine_events) => {
             let from_engine = engine_events.follow(now).await?.map(Line::Next);
             past.chain(stream::select(from_daemon, from_engine)).boxed()
         }
         None => past.chain(from_daemon).boxed(),
     };
-    Ok(stream_response(match options.until {
-        Some(until) => {
-            let left = Duration::from_nanos(until.0.saturating_sub(now.0));
-            lines.take_until(tokio::time::sleep(left)).boxed()
-        }
-        None => lines,
-    }))
+
+    if let Some(until) = options.until {
+        let remaining = Duration::from_nanos(until.0.saturating_sub(now.0));
+        lines = lines.take_until(tokio::time::sleep(remaining)).boxed();
+    }
+    Ok(stream_response(lines))
 }
 
-/// Streams this node's events as they happen, until the client is too slow.
+/// Streams this node's events as they happen. Ends if the client falls too far behind.
 fn live(events: Receiver<Arc<Event>>, options: EventsOptions) -> impl futures::Stream<Item = Line> {
     stream::unfold((Some(events), options), |(events, options)| async move {
         let mut events = events?;
         loop {
             match events.recv().await {
                 Ok(event) if event.matches(&options.filters) => {
-                    return Some((
-                        Line::Next(event.to_json_line().into()),
-                        (Some(events), options),
-                    ));
+                    let line = Line::Next(event.to_json_line().into());
+                    return Some((line, (Some(events), options)));
                 }
                 Ok(_) => {}
                 Err(RecvError::Closed) => return None,
@@ -198,42 +202,34 @@ fn live(events: Receiver<Arc<Event>>, options: EventsOptions) -> impl futures::S
 
 /// Returns the last line for a client that was too slow, which tells it that events are missing.
 fn overflow(missed: u64) -> String {
+    let error =
+        format!("this reader was too slow: {missed} events were dropped, and the stream ends here");
     let attributes = [
         ("name".to_owned(), "shoal".to_owned()),
-        (
-            "error".to_owned(),
-            format!(
-                "this reader was too slow: {missed} events were dropped, and the stream ends here"
-            ),
-        ),
+        ("error".to_owned(), error),
     ];
-    let time = WallTime::default();
-    let kind = "daemon";
-    let action = "overflow";
-    let id = String::new();
-    let scope = Scope::Local;
-    Event {
-        kind,
-        action,
-        id,
+
+    let event = Event {
+        kind: "daemon",
+        action: "overflow",
+        id: String::new(),
         attributes: attributes.into(),
-        scope,
-        time,
-    }
-    .to_json_line()
+        scope: Scope::Local,
+        time: WallTime::default(),
+    };
+    event.to_json_line()
 }
 
 fn stream_response(lines: BoxStream<'static, Line>) -> Response {
-    let bytes = lines.scan(false, |ended, line| {
-        let line = if *ended { None } else { Some(line) };
-        std::future::ready(line.map(|line| match line {
-            Line::Next(bytes) => bytes,
-            Line::Last(bytes) => {
-                *ended = true;
-                bytes
-            }
-        }))
+    let bytes = lines.scan(false, |has_ended, line| {
+        if *has_ended {
+            return std::future::ready(None);
+        }
+        *has_ended = matches!(line, Line::Last(_));
+        let (Line::Next(bytes) | Line::Last(bytes)) = line;
+        std::future::ready(Some(bytes))
     });
+
     let json = [(
         header::CONTENT_TYPE,
         HeaderValue::from_static("application/json"),

@@ -12,7 +12,7 @@ use super::message::Event;
 pub const HISTORY_MAX: usize = 1024;
 /// Upper bound on the bytes of all events in the history; the oldest are dropped.
 const HISTORY_BYTES_MAX: usize = 4 << 20;
-/// Upper bound on events that wait for one subscriber. A slower subscriber gets an error and is dropped.
+/// Upper bound on events queued for one subscriber. A slower subscriber gets an error and is dropped.
 const LAG_MAX: usize = 1024;
 
 /// The events of this node. Publishing never waits for a subscriber.
@@ -57,6 +57,7 @@ impl EventBus {
             };
             history.bytes -= oldest.bytes();
         }
+
         // Sent while the lock is held, so that a new subscriber neither misses the event nor gets it twice. Having no
         // subscriber is not an error.
         let _ = self.subscribers.send(event);

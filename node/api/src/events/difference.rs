@@ -46,7 +46,7 @@ pub struct ObjectState {
 
 /// Returns the event for the change of an object, if it changed.
 ///
-/// Writes from before `started`, when this node began to watch, give no event: the node only learns of them now.
+/// Writes from before `started`, when this node began to watch, yield no event: the node is only catching up on them.
 pub fn object_event(
     kind: Kind,
     id: &str,
@@ -55,33 +55,31 @@ pub fn object_event(
     started: WallTime,
     now: WallTime,
 ) -> Option<Event> {
-    let event = |action, facts: &ObjectState, changes: BTreeMap<String, String>, time| {
-        let mut attributes = changes;
-        attributes.insert("name".to_owned(), facts.name.clone());
-        Some(Event {
-            kind: kind.name(),
-            action,
-            id: id.to_owned(),
-            attributes,
-            scope: Scope::Swarm,
-            time,
-        })
-    };
-    match (before, after) {
-        (None, None) => None,
-        (None, Some(after)) if after.created < started => None,
-        (None, Some(after)) => event("create", after, BTreeMap::new(), after.created),
-        (Some(before), None) => event("remove", before, BTreeMap::new(), now),
+    let (action, state, mut attributes, time) = match (before, after) {
+        (None, None) => return None,
+        (None, Some(after)) if after.created < started => return None,
+        (None, Some(after)) => ("create", after, BTreeMap::new(), after.created),
+        (Some(before), None) => ("remove", before, BTreeMap::new(), now),
         (Some(before), Some(after)) => {
             let changes = changes(before, after);
-            let is_written = before.index != after.index && after.updated >= started;
-            match (is_written, changes.is_empty()) {
-                (true, _) => event("update", after, changes, after.updated),
-                (false, false) => event("update", after, changes, now),
-                (false, true) => None,
+            let was_written = before.index != after.index && after.updated >= started;
+            if !was_written && changes.is_empty() {
+                return None;
             }
+            let time = if was_written { after.updated } else { now };
+            ("update", after, changes, time)
         }
-    }
+    };
+
+    attributes.insert("name".to_owned(), state.name.clone());
+    Some(Event {
+        kind: kind.name(),
+        action,
+        id: id.to_owned(),
+        attributes,
+        scope: Scope::Swarm,
+        time,
+    })
 }
 
 /// Returns `<name>.new` and `<name>.old` of the values that changed. Values that disappeared are not reported, as
@@ -101,14 +99,14 @@ fn changes(before: &ObjectState, after: &ObjectState) -> BTreeMap<String, String
     changes
 }
 
-/// The stages of a container's life.
+/// The stages of a container's lifecycle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
     /// The container exists and has not started.
     Created,
-    /// The container's program runs.
+    /// The container's process is running.
     Running,
-    /// The container has ended, with this exit code if its program ever ran.
+    /// The container has stopped, with this exit code if its process ever ran.
     Ended(Option<i32>),
 }
 
@@ -125,44 +123,50 @@ pub struct Container {
     pub since: WallTime,
 }
 
-/// Returns the events for the change of a container, in order. A container that already runs when it is first seen
-/// gives none.
+impl Container {
+    fn event(&self, action: &'static str, time: WallTime, exit_code: Option<i32>) -> Event {
+        let mut attributes = BTreeMap::clone(&self.attributes);
+        if let Some(code) = exit_code {
+            attributes.insert("exitCode".to_owned(), code.to_string());
+        }
+
+        Event {
+            kind: "container",
+            action,
+            id: self.id.clone(),
+            attributes,
+            scope: Scope::Local,
+            time,
+        }
+    }
+}
+
+/// Returns the events for the change of a container, in order. A container that is already running when it is first
+/// seen yields none.
 pub fn container_events(
     before: Option<&Container>,
     after: Option<&Container>,
     now: WallTime,
 ) -> Vec<Event> {
-    let event = |action, container: &Container, time, code: Option<i32>| {
-        let mut attributes = BTreeMap::clone(&container.attributes);
-        attributes.extend(code.map(|code| ("exitCode".to_owned(), code.to_string())));
-        Event {
-            kind: "container",
-            action,
-            id: container.id.clone(),
-            attributes,
-            scope: Scope::Local,
-            time,
-        }
-    };
     match (before, after) {
         (None, None) => Vec::new(),
         (None, Some(after)) if after.phase > Phase::Created => Vec::new(),
-        (None, Some(after)) => vec![event("create", after, after.since, None)],
+        (None, Some(after)) => vec![after.event("create", after.since, None)],
         // The node no longer reports this container. It was removed at an unknown earlier time, so there is no event
         // for that.
         (Some(before), None) if before.phase == Phase::Running => {
-            vec![event("die", before, now, None)]
+            vec![before.event("die", now, None)]
         }
         (Some(_), None) => Vec::new(),
         (Some(before), Some(after)) => match (before.phase, after.phase) {
-            (Phase::Created, Phase::Running) => vec![event("start", after, after.since, None)],
+            (Phase::Created, Phase::Running) => vec![after.event("start", after.since, None)],
             (Phase::Created, Phase::Ended(Some(code))) => {
                 vec![
-                    event("start", after, after.since, None),
-                    event("die", after, after.since, Some(code)),
+                    after.event("start", after.since, None),
+                    after.event("die", after.since, Some(code)),
                 ]
             }
-            (Phase::Running, Phase::Ended(code)) => vec![event("die", after, after.since, code)],
+            (Phase::Running, Phase::Ended(code)) => vec![after.event("die", after.since, code)],
             (Phase::Created, Phase::Created | Phase::Ended(None))
             | (Phase::Running | Phase::Ended(_), Phase::Created | Phase::Running)
             | (Phase::Ended(_), Phase::Ended(_)) => Vec::new(),

@@ -38,7 +38,7 @@ struct Timestamp {
     time: u64,
 }
 
-fn time(line: &[u8]) -> WallTime {
+fn event_time(line: &[u8]) -> WallTime {
     WallTime(serde_json::from_slice::<Timestamp>(line).map_or(0, |stamp| stamp.time))
 }
 
@@ -54,21 +54,27 @@ impl EngineEvents {
         until: WallTime,
     ) -> Result<Vec<(WallTime, Bytes)>, ApiError> {
         let mut lines = self.request_events(since, Some(until)).await?;
+
         let mut past = Vec::new();
         let mut bytes = 0;
         let collect = async {
             while let Some(line) = lines.next().await {
                 bytes += line.len();
                 if bytes > PAST_BYTES_MAX {
+                    tracing::debug!(
+                        count = past.len(),
+                        "too many past events from the engine; omitting the rest"
+                    );
                     break;
                 }
-                past.push((time(&line), line));
+                past.push((event_time(&line), line));
             }
         };
-        let collected = tokio::time::timeout(PAST_TIMEOUT, collect).await;
-        collected.map_err(|_| {
-            ApiError::unavailable("the Docker Engine did not send its past events in time")
-        })?;
+        tokio::time::timeout(PAST_TIMEOUT, collect)
+            .await
+            .map_err(|_| {
+                ApiError::unavailable("the Docker Engine did not send its past events in time")
+            })?;
         Ok(past)
     }
 
@@ -77,44 +83,18 @@ impl EngineEvents {
         self,
         moment: WallTime,
     ) -> Result<BoxStream<'static, Bytes>, ApiError> {
-        struct State {
-            source: EngineEvents,
-            lines: Option<BoxStream<'static, Bytes>>,
-            last: WallTime,
-        }
-        let lines = Some(self.request_events(Some(after(moment)), None).await?);
-        let state = State {
+        let lines = self.request_events(Some(after(moment)), None).await?;
+        let follower = Follower {
             source: self,
-            lines,
+            lines: Some(lines),
             last: moment,
         };
-        let all = stream::unfold(state, |mut state| async move {
-            loop {
-                match &mut state.lines {
-                    Some(lines) => match lines.next().await {
-                        Some(line) => {
-                            state.last = state.last.max(time(&line));
-                            return Some((line, state));
-                        }
-                        None => state.lines = None,
-                    },
-                    None => {
-                        tokio::time::sleep(RECONNECT_DELAY).await;
-                        match state
-                            .source
-                            .request_events(Some(after(state.last)), None)
-                            .await
-                        {
-                            Ok(lines) => state.lines = Some(lines),
-                            Err(error) => {
-                                tracing::debug!(%error, "failed to read engine events; retrying")
-                            }
-                        }
-                    }
-                }
-            }
+
+        let events = stream::unfold(follower, |mut follower| async move {
+            let line = follower.next().await;
+            Some((line, follower))
         });
-        Ok(all.boxed())
+        Ok(events.boxed())
     }
 
     async fn request_events(
@@ -122,26 +102,65 @@ impl EngineEvents {
         since: Option<WallTime>,
         until: Option<WallTime>,
     ) -> Result<BoxStream<'static, Bytes>, ApiError> {
-        let moment = |name: &str, moment: Option<WallTime>| {
-            moment
-                .map(|at| {
-                    format!(
-                        "{name}={}.{:09}&",
-                        at.0 / 1_000_000_000,
-                        at.0 % 1_000_000_000
-                    )
-                })
-                .unwrap_or_default()
-        };
         let filters = utf8_percent_encode(&self.filters, NON_ALPHANUMERIC);
         let path = format!(
             "/events?{}{}filters={filters}",
-            moment("since", since),
-            moment("until", until)
+            time_parameter("since", since),
+            time_parameter("until", until)
         );
+
         let response = self.engine.stream(&path).await?;
         Ok(lines(response.into_body().into_data_stream()))
     }
+}
+
+/// The state of [`EngineEvents::follow`].
+struct Follower {
+    source: EngineEvents,
+    /// `None` while disconnected.
+    lines: Option<BoxStream<'static, Bytes>>,
+    /// The time after which a new connection resumes.
+    last: WallTime,
+}
+
+impl Follower {
+    /// Returns the next event, reconnecting as often as necessary.
+    async fn next(&mut self) -> Bytes {
+        loop {
+            let Some(lines) = &mut self.lines else {
+                self.reconnect().await;
+                continue;
+            };
+            match lines.next().await {
+                Some(line) => {
+                    self.last = self.last.max(event_time(&line));
+                    return line;
+                }
+                None => self.lines = None,
+            }
+        }
+    }
+
+    async fn reconnect(&mut self) {
+        tokio::time::sleep(RECONNECT_DELAY).await;
+        let since = after(self.last);
+        match self.source.request_events(Some(since), None).await {
+            Ok(lines) => self.lines = Some(lines),
+            Err(error) => tracing::debug!(%error, "failed to read engine events; retrying"),
+        }
+    }
+}
+
+/// Formats a time as a query parameter with a trailing `&`; empty for `None`.
+fn time_parameter(name: &str, time: Option<WallTime>) -> String {
+    let Some(WallTime(nanos)) = time else {
+        return String::new();
+    };
+    format!(
+        "{name}={}.{:09}&",
+        nanos / 1_000_000_000,
+        nanos % 1_000_000_000
+    )
 }
 
 fn after(moment: WallTime) -> WallTime {
@@ -155,6 +174,7 @@ fn lines(body: BodyDataStream) -> BoxStream<'static, Bytes> {
             if let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
                 return Some((buffer.split_to(end + 1).freeze(), (body, buffer)));
             }
+
             match body.next().await {
                 Some(Ok(bytes)) if buffer.len() + bytes.len() <= LINE_BYTES_MAX => buffer.extend_from_slice(&bytes),
                 Some(Ok(_)) => {

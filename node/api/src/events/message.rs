@@ -54,6 +54,7 @@ impl Event {
             "time": self.time.0 / 1_000_000_000,
             "timeNano": self.time.0,
         });
+
         if matches!(self.kind, "container" | "image") {
             // Clients of old API versions read these fields.
             event["status"] = json!(self.action);
@@ -62,6 +63,7 @@ impl Event {
         if self.kind == "container" {
             event["from"] = json!(self.attributes.get("image"));
         }
+
         format!("{event}\n")
     }
 
@@ -76,30 +78,34 @@ impl Event {
 
     /// Returns true if the event matches the filters. Source: Docker Engine, `daemon/events/filter.go`.
     pub(crate) fn matches(&self, filters: &Filters) -> bool {
-        let name = self.attributes.get("name").map_or("", String::as_str);
         filters.any("type", |kind| kind == self.kind)
             && filters.any("event", |action| {
                 action == self.action || self.action.split(':').next() == Some(action)
             })
             && filters.any("scope", |scope| scope == self.scope.name())
-            && OBJECTS.iter().all(|kind| {
-                filters.any(kind, |wanted| {
-                    *kind == self.kind && (self.id.starts_with(wanted) || name.starts_with(wanted))
-                })
-            })
+            && OBJECTS
+                .iter()
+                .all(|kind| filters.any(kind, |wanted| self.matches_object(kind, wanted)))
             && filters.any("image", |wanted| self.matches_image(wanted))
             && filters.labels("label", &self.attributes)
     }
 
+    /// Returns true for an event of an object of this kind whose ID or name starts with `prefix`.
+    fn matches_object(&self, kind: &str, prefix: &str) -> bool {
+        let name = self.attributes.get("name").map_or("", String::as_str);
+        kind == self.kind && (self.id.starts_with(prefix) || name.starts_with(prefix))
+    }
+
     /// Returns true for an event of this image, or of a container of it. A name without a tag means all tags.
     fn matches_image(&self, wanted: &str) -> bool {
-        let name = self.attributes.get(if self.kind == "image" {
+        let key = if self.kind == "image" {
             "name"
         } else {
             "image"
-        });
-        name.into_iter()
-            .chain([&self.id])
+        };
+        [self.attributes.get(key), Some(&self.id)]
+            .into_iter()
+            .flatten()
             .any(|candidate| candidate == wanted || repository_name(candidate) == wanted)
     }
 }
@@ -109,9 +115,11 @@ pub fn repository_name(reference: &str) -> &str {
     let name = reference
         .split_once('@')
         .map_or(reference, |(name, _)| name);
-    name.rsplit_once(':')
-        .filter(|(_, tag)| !tag.contains('/'))
-        .map_or(name, |(name, _)| name)
+    match name.rsplit_once(':') {
+        // A colon before a slash belongs to the registry's port.
+        Some((repository, tag)) if !tag.contains('/') => repository,
+        Some(_) | None => name,
+    }
 }
 
 /// Filter keys that select objects of this kind by name or ID.

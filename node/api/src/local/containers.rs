@@ -56,44 +56,52 @@ pub(super) fn routes() -> Router<Api> {
 }
 
 /// Finds a container by its full ID, its full name, its task's short ID or an unambiguous prefix of its ID, in this
-/// order. The task's short ID is the default host name, by which programs look up their own container.
+/// order. The task's short ID is the default host name, by which applications look up their own container.
 pub(crate) fn find(
     mut containers: Vec<ContainerInfo>,
     name_or_id: &str,
 ) -> Result<ContainerInfo, ApiError> {
-    let name = name_or_id.strip_prefix('/').unwrap_or(name_or_id);
-    let exact = containers
-        .iter()
-        .position(|container| container.id == name_or_id);
-    let named = exact.or_else(|| {
-        containers
-            .iter()
-            .position(|container| container.plan.name == name)
-    });
-    let named = named.or_else(|| {
-        containers
-            .iter()
-            .position(|container| container.plan.task.short() == name_or_id)
-    });
-    let mut by_prefix = containers
-        .iter()
-        .enumerate()
-        .filter(|(_, found)| !name_or_id.is_empty() && found.id.starts_with(name_or_id));
-    let index = match (named, by_prefix.next(), by_prefix.next()) {
-        (Some(index), ..) | (None, Some((index, _)), None) => index,
-        (None, Some(_), Some(_)) => {
-            return Err(ApiError::invalid(format!(
-                "Multiple IDs found with provided prefix: {name_or_id}"
-            )));
-        }
-        (None, None, _) => {
-            return Err(ApiError::new(
-                StatusCode::NOT_FOUND,
-                format!("No such container: {name_or_id}"),
-            ));
-        }
+    let index = match exact_position(&containers, name_or_id) {
+        Some(index) => index,
+        None => prefix_position(&containers, name_or_id)?,
     };
     Ok(containers.swap_remove(index))
+}
+
+fn exact_position(containers: &[ContainerInfo], name_or_id: &str) -> Option<usize> {
+    let name = name_or_id.strip_prefix('/').unwrap_or(name_or_id);
+    containers
+        .iter()
+        .position(|container| container.id == name_or_id)
+        .or_else(|| {
+            containers
+                .iter()
+                .position(|container| container.plan.name == name)
+        })
+        .or_else(|| {
+            containers
+                .iter()
+                .position(|container| container.plan.task.short() == name_or_id)
+        })
+}
+
+/// Returns the position of the only container whose ID starts with `prefix`.
+fn prefix_position(containers: &[ContainerInfo], prefix: &str) -> Result<usize, ApiError> {
+    let mut matching = containers
+        .iter()
+        .enumerate()
+        .filter(|(_, container)| !prefix.is_empty() && container.id.starts_with(prefix));
+
+    match (matching.next(), matching.next()) {
+        (Some((index, _)), None) => Ok(index),
+        (Some(_), Some(_)) => Err(ApiError::invalid(format!(
+            "Multiple IDs found with provided prefix: {prefix}"
+        ))),
+        (None, _) => Err(ApiError::new(
+            StatusCode::NOT_FOUND,
+            format!("No such container: {prefix}"),
+        )),
+    }
 }
 
 /// Returns the error for an operation that is not allowed on the container of a task, which its service manages.
@@ -113,24 +121,19 @@ pub(crate) struct NameQuery {
 }
 
 impl Api {
-    /// Returns the one container of this node that `name` means.
+    /// Looks up a container of this node, as [`find`] does.
     pub(crate) async fn container(&self, name: &str) -> Result<ContainerInfo, ApiError> {
-        find(
-            self.backend.inventory().await?.containers(false).await?,
-            name,
-        )
+        let inventory = self.backend.inventory().await?;
+        find(inventory.containers(false).await?, name)
     }
 
     pub(crate) async fn container_manager(&self) -> Result<Arc<dyn ContainerManager>, ApiError> {
-        let text = "without Docker Engine a node runs containers only in a cluster: run 'shoal init', or join one";
-        let manager = self.backend.container_manager().await;
-        manager.map_err(|error| {
-            if error.is_not_in_cluster() {
-                ApiError::unavailable(text)
-            } else {
-                error
-            }
-        })
+        match self.backend.container_manager().await {
+            Err(error) if error.is_not_in_cluster() => Err(ApiError::unavailable(
+                "without Docker Engine a node runs containers only in a cluster: run 'shoal init', or join one",
+            )),
+            result => result,
+        }
     }
 
     /// Calls the container manager in a spawned task, so that a client's disconnect does not cancel the call.
@@ -142,7 +145,10 @@ impl Api {
         T: Send + 'static,
         F: Future<Output = Result<T, DriverError>> + Send + 'static,
     {
-        let done = tokio::spawn(call(self.container_manager().await?)).await;
-        Ok(done.map_err(|error| ApiError::internal(error.to_string()))??)
+        let manager = self.container_manager().await?;
+        let result = tokio::spawn(call(manager))
+            .await
+            .map_err(|error| ApiError::internal(error.to_string()))?;
+        Ok(result?)
     }
 }

@@ -24,30 +24,24 @@ pub(super) async fn create(
     };
     let id = hex::encode(rand::random::<[u8; 32]>());
     let networks = requested.networks()?;
+
+    // Fails if this node is in no cluster.
     api.container_manager().await?;
-    let image = api
-        .backend
-        .inventory()
-        .await?
-        .image(requested.image())
-        .await?;
-    let mut new = requested.container(
-        id.clone(),
-        name,
-        &networks,
-        &image.config,
-        api.inherited_mounts(&requested).await?,
-    )?;
+    let inventory = api.backend.inventory().await?;
+    let image = inventory.image(requested.image()).await?;
+    let inherited = api.inherited_mounts(&requested).await?;
+    let mut container =
+        requested.container(id.clone(), name, &networks, &image.config, inherited)?;
+
     let (endpoints, reserved) = api.reserve_endpoints(&networks.networks).await?;
-    new.endpoints = endpoints;
-    let created = api
-        .run_detached(|manager| async move { manager.create(new).await })
+    container.endpoints = endpoints;
+    let result = api
+        .run_detached(|manager| async move { manager.create(container).await })
         .await;
-    api.release_on_error(created, reserved).await?;
-    Ok((
-        StatusCode::CREATED,
-        Json(json!({"Id": id, "Warnings": requested.warnings()})),
-    ))
+    api.release_on_error(result, reserved).await?;
+
+    let response = json!({"Id": id, "Warnings": requested.warnings()});
+    Ok((StatusCode::CREATED, Json(response)))
 }
 
 impl Api {
@@ -57,20 +51,16 @@ impl Api {
         for (name, read_only) in requested.volumes_from() {
             let other = self.container(name).await?;
             // The mounts of a task include its secrets, and volumes that are removed with it.
-            other
-                .standalone
-                .as_ref()
-                .ok_or_else(|| managed_by_service(&other, "mount the volumes of"))?;
-            let shared = other
-                .plan
-                .spec
-                .mounts
-                .into_iter()
-                .filter(|mount| mount.kind != MountKind::Tmpfs);
-            mounts.extend(shared.map(|mount| Mount {
-                read_only: mount.read_only || read_only,
-                ..mount
-            }));
+            if other.standalone.is_none() {
+                return Err(managed_by_service(&other, "mount the volumes of"));
+            }
+
+            for mut mount in other.plan.spec.mounts {
+                if mount.kind != MountKind::Tmpfs {
+                    mount.read_only |= read_only;
+                    mounts.push(mount);
+                }
+            }
         }
         Ok(mounts)
     }

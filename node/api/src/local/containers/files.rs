@@ -4,7 +4,7 @@ use std::io;
 
 use axum::Json;
 use axum::body::Body;
-use axum::extract::{Path, Query, Request, State};
+use axum::extract::{Path, Request, State};
 use axum::http::{Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
@@ -16,7 +16,7 @@ use serde_json::json;
 use shoal_containers::driver::container_ops::{Change, CopyOptions, PathStatus};
 
 use crate::local::containers;
-use crate::server::query::is_true;
+use crate::server::query::{is_true, parse_query};
 use crate::{Api, ApiError};
 
 /// The response header with the file status of the requested path.
@@ -38,27 +38,24 @@ pub(crate) async fn archive(
     Path(name): Path<String>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    let Query(query) = Query::<CopyQuery>::try_from_uri(request.uri())
-        .map_err(|error| ApiError::invalid(error.body_text()))?;
+    let query: CopyQuery = parse_query(&request)?;
     let path = query.path;
     if path.is_empty() {
         return Err(ApiError::invalid("bad parameter: path cannot be empty"));
     }
+
     let inventory = api.backend.inventory().await?;
     let task = containers::find(inventory.containers(false).await?, &name)?
         .plan
         .task;
-    let missing = || {
-        ApiError::new(
+    let Some(status) = inventory.stat_path(task, &path).await? else {
+        return Err(ApiError::new(
             StatusCode::NOT_FOUND,
             format!("Could not find the file {path} in container {name}"),
-        )
+        ));
     };
-    let status = inventory
-        .stat_path(task, &path)
-        .await?
-        .ok_or_else(missing)?;
     let stat_header = [(PATH_STAT_HEADER, encode_path_stat(&status))];
+
     match *request.method() {
         Method::HEAD => Ok(stat_header.into_response()),
         Method::PUT => {
@@ -76,12 +73,8 @@ pub(crate) async fn archive(
         }
         _ => {
             let archive = Body::from_stream(inventory.copy_out(task, &path).await?);
-            Ok((
-                stat_header,
-                [(header::CONTENT_TYPE, "application/x-tar")],
-                archive,
-            )
-                .into_response())
+            let content_type = [(header::CONTENT_TYPE, "application/x-tar")];
+            Ok((stat_header, content_type, archive).into_response())
         }
     }
 }
@@ -93,24 +86,29 @@ pub(crate) struct FilesystemChange {
     kind: u8,
 }
 
+impl From<Change> for FilesystemChange {
+    fn from(change: Change) -> Self {
+        Self {
+            path: format!("/{}", String::from_utf8_lossy(&change.path)),
+            kind: change.kind as u8,
+        }
+    }
+}
+
 /// `GET /containers/{id}/changes`. Docker returns `null` if there are none.
 pub(crate) async fn changes(
     State(api): State<Api>,
     Path(name): Path<String>,
 ) -> Result<Json<Option<Vec<FilesystemChange>>>, ApiError> {
-    let changes = api
-        .backend
-        .inventory()
-        .await?
-        .changes(api.container(&name).await?.plan.task)
-        .await?;
-    let show = |Change { path, kind }| FilesystemChange {
-        path: format!("/{}", String::from_utf8_lossy(&path)),
-        kind: kind as u8,
-    };
-    Ok(Json(
-        (!changes.is_empty()).then(|| changes.into_iter().map(show).collect()),
-    ))
+    let inventory = api.backend.inventory().await?;
+    let task = api.container(&name).await?.plan.task;
+    let changes = inventory.changes(task).await?;
+    if changes.is_empty() {
+        return Ok(Json(None));
+    }
+
+    let changes = changes.into_iter().map(FilesystemChange::from).collect();
+    Ok(Json(Some(changes)))
 }
 
 /// `GET /containers/{id}/export`.
@@ -118,17 +116,12 @@ pub(crate) async fn export(
     State(api): State<Api>,
     Path(name): Path<String>,
 ) -> Result<Response, ApiError> {
-    let archive = api
-        .backend
-        .inventory()
-        .await?
-        .export(api.container(&name).await?.plan.task)
-        .await?;
-    Ok((
-        [(header::CONTENT_TYPE, "application/x-tar")],
-        Body::from_stream(archive),
-    )
-        .into_response())
+    let inventory = api.backend.inventory().await?;
+    let task = api.container(&name).await?.plan.task;
+    let archive = inventory.export(task).await?;
+
+    let headers = [(header::CONTENT_TYPE, "application/x-tar")];
+    Ok((headers, Body::from_stream(archive)).into_response())
 }
 
 fn encode_path_stat(status: &PathStatus) -> String {
@@ -153,11 +146,15 @@ fn go_mode(mode: u32) -> u32 {
         FileType::Socket => 1 << 24,
         FileType::RegularFile | FileType::Unknown => 0,
     };
-    let special = [(0o4000, 1 << 23), (0o2000, 1 << 22), (0o1000, 1 << 20)];
-    special
-        .iter()
-        .filter(|(bit, _)| mode & bit != 0)
-        .fold(kind | mode & 0o777, |all, (_, flag)| all | flag)
+
+    let mut converted = kind | (mode & 0o777);
+    // Setuid, setgid and sticky.
+    for (bit, flag) in [(0o4000, 1 << 23), (0o2000, 1 << 22), (0o1000, 1 << 20)] {
+        if mode & bit != 0 {
+            converted |= flag;
+        }
+    }
+    converted
 }
 
 #[cfg(test)]

@@ -22,11 +22,9 @@ pub(super) async fn inspect(
     Path(name): Path<String>,
     Query(query): Query<InspectQuery>,
 ) -> Result<Json<Value>, ApiError> {
+    let with_size = is_true(query.size.as_deref());
     let inventory = api.backend.inventory().await?;
-    let container = find(
-        inventory.containers(is_true(query.size.as_deref())).await?,
-        &name,
-    )?;
+    let container = find(inventory.containers(with_size).await?, &name)?;
     Ok(Json(render::container(&container)))
 }
 

@@ -5,6 +5,7 @@ use axum::extract::{Query, State};
 use serde::Deserialize;
 use serde_json::Value;
 use shoal_containers::driver::inventory::{ContainerInfo, ContainerState, Inventory};
+use shoal_protocol::WallTime;
 use shoal_protocol::json::variant_name;
 
 use super::find;
@@ -43,47 +44,56 @@ pub(crate) async fn list(
 ) -> Result<Json<Vec<Value>>, ApiError> {
     let filters = Filters::parse(query.filters.as_deref(), &FILTERS)?;
     validate_filters(&filters)?;
-    let inventory = api.backend.inventory().await?;
     let limit = query
         .limit
         .and_then(|limit| usize::try_from(limit).ok())
         .filter(|limit| *limit > 0);
-    // As with Docker, `limit` and a filter for states include containers that do not run.
+    // As with Docker, `limit` and a status filter also list containers that are not running.
     let all =
         is_true(query.all.as_deref()) || limit.is_some() || !filters.values("status").is_empty();
+
+    let inventory = api.backend.inventory().await?;
     let ancestors = ancestors(inventory.as_ref(), &filters).await?;
-    let mut found = inventory.containers(is_true(query.size.as_deref())).await?;
-    let created = |key| {
-        filters
-            .values(key)
-            .iter()
-            .map(|name| Ok(find(found.clone(), name)?.created))
-            .collect()
-    };
-    let before: Result<Vec<_>, ApiError> = created("before");
-    let since: Result<Vec<_>, ApiError> = created("since");
-    let before = before?;
-    let since = since?;
-    found.retain(|container| {
-        (all || matches!(
-            render::container_state(container),
-            "running" | "paused" | "restarting"
-        )) && before.iter().all(|time| container.created < *time)
+    let mut containers = inventory.containers(is_true(query.size.as_deref())).await?;
+    let before = creation_times(&containers, &filters.values("before"))?;
+    let since = creation_times(&containers, &filters.values("since"))?;
+
+    containers.retain(|container| {
+        (all || is_active(container))
+            && before.iter().all(|time| container.created < *time)
             && since.iter().all(|time| container.created > *time)
             && matches_filters(container, &filters)
             && ancestors
                 .as_ref()
                 .is_none_or(|images| images.contains(&container.image_id))
     });
-    sort_newest_first(&mut found);
-    found.truncate(limit.unwrap_or(usize::MAX));
+    sort_newest_first(&mut containers);
+    containers.truncate(limit.unwrap_or(usize::MAX));
+
     let now = api.backend.now();
-    Ok(Json(
-        found
-            .iter()
-            .map(|container| render::container_summary(container, now))
-            .collect(),
-    ))
+    let summaries = containers
+        .iter()
+        .map(|container| render::container_summary(container, now));
+    Ok(Json(summaries.collect()))
+}
+
+/// Returns the creation times of the named containers. Fails for an unknown or ambiguous name.
+fn creation_times(
+    containers: &[ContainerInfo],
+    names: &[String],
+) -> Result<Vec<WallTime>, ApiError> {
+    names
+        .iter()
+        .map(|name| Ok(find(containers.to_vec(), name)?.created))
+        .collect()
+}
+
+/// Returns true if a container is listed without `--all`.
+fn is_active(container: &ContainerInfo) -> bool {
+    matches!(
+        render::container_state(container),
+        "running" | "paused" | "restarting"
+    )
 }
 
 /// Sorts containers as Docker lists them: newest first.
@@ -96,25 +106,24 @@ pub(crate) fn sort_newest_first(containers: &mut [ContainerInfo]) {
     });
 }
 
-/// Refuses filter values that no container can match.
+/// Rejects filter values that no container can match.
 fn validate_filters(filters: &Filters) -> Result<(), ApiError> {
-    let invalid =
-        |key: &str, value: &str| ApiError::invalid(format!("invalid filter '{key}={value}'"));
-    let states = filters.values("status");
-    if let Some(state) = states
-        .iter()
-        .find(|state| !STATES.contains(&state.as_str()))
-    {
-        return Err(invalid("status", state));
+    for state in filters.values("status") {
+        if !STATES.contains(&state.as_str()) {
+            return Err(invalid_filter("status", &state));
+        }
     }
-    if let Some(code) = filters
-        .values("exited")
-        .iter()
-        .find(|code| code.parse::<i32>().is_err())
-    {
-        return Err(invalid("exited", code));
+
+    for code in filters.values("exited") {
+        if code.parse::<i32>().is_err() {
+            return Err(invalid_filter("exited", &code));
+        }
     }
     Ok(())
+}
+
+fn invalid_filter(key: &str, value: &str) -> ApiError {
+    ApiError::invalid(format!("invalid filter '{key}={value}'"))
 }
 
 /// Returns the IDs of the images that the `ancestor` filter allows; `None` without that filter.
@@ -126,6 +135,7 @@ async fn ancestors(
     if wanted.is_empty() {
         return Ok(None);
     }
+
     let mut images = Vec::new();
     for image in wanted {
         match inventory.image(&image).await {
@@ -139,28 +149,49 @@ async fn ancestors(
 }
 
 fn matches_filters(container: &ContainerInfo, filters: &Filters) -> bool {
-    let code = match container.state {
+    let exit_code = match container.state {
         ContainerState::Exited { code, .. } => Some(code.to_string()),
         ContainerState::Created | ContainerState::Running { .. } => None,
     };
+    let is_task = container.standalone.is_none();
+
     filters.any("id", |id| container.id.starts_with(id))
-        // Docker's container names begin with a slash, which users may leave out.
-        && [&container.plan.name, &format!("/{}", container.plan.name)].iter().any(|name| filters.matches("name", name))
-        && filters.any("status", |state| state == render::container_state(container))
-        && filters.any("exited", |wanted| code.as_deref() == Some(wanted))
-        && filters.any("is-task", |wanted| is_true(Some(wanted)) == container.standalone.is_none())
-        && filters.any("health", |wanted| container.health.as_ref().map_or("none".to_owned(), |health| variant_name(&health.status)) == wanted)
+        && matches_name(container, filters)
+        && filters.any("status", |state| {
+            state == render::container_state(container)
+        })
+        && filters.any("exited", |wanted| exit_code.as_deref() == Some(wanted))
+        && filters.any("is-task", |wanted| is_true(Some(wanted)) == is_task)
+        && filters.any("health", |wanted| has_health(container, wanted))
         && filters.any("network", |wanted| is_in_network(container, wanted))
-        && filters.any("volume", |wanted| container.plan.spec.mounts.iter().any(|mount| mount.source == wanted || mount.target == wanted))
+        && filters.any("volume", |wanted| has_mount(container, wanted))
         && filters.labels("label", &container.plan.spec.labels)
 }
 
+fn matches_name(container: &ContainerInfo, filters: &Filters) -> bool {
+    // Docker's container names begin with a slash, which users may leave out.
+    let name = &container.plan.name;
+    filters.matches("name", name) || filters.matches("name", &format!("/{name}"))
+}
+
+fn has_health(container: &ContainerInfo, status: &str) -> bool {
+    match &container.health {
+        Some(health) => variant_name(&health.status) == status,
+        None => status == "none",
+    }
+}
+
 fn is_in_network(container: &ContainerInfo, network: &str) -> bool {
-    let is_match = |(name, settings): (&String, &Value)| {
-        name == network
-            || settings["NetworkID"]
-                .as_str()
-                .is_some_and(|id| id.starts_with(network))
-    };
-    render::container_networks(container).iter().any(is_match)
+    let networks = render::container_networks(container);
+    networks.iter().any(|(name, settings)| {
+        let id = settings["NetworkID"].as_str();
+        name == network || id.is_some_and(|id| id.starts_with(network))
+    })
+}
+
+fn has_mount(container: &ContainerInfo, source_or_target: &str) -> bool {
+    let mounts = &container.plan.spec.mounts;
+    mounts
+        .iter()
+        .any(|mount| mount.source == source_or_target || mount.target == source_or_target)
 }

@@ -11,9 +11,9 @@ pub(super) async fn pause(
     State(api): State<Api>,
     Path(name): Path<String>,
 ) -> Result<StatusCode, ApiError> {
-    api.set_paused(&api.container(&name).await?, true)
-        .await
-        .map(|()| StatusCode::NO_CONTENT)
+    let container = api.container(&name).await?;
+    api.set_paused(&container, true).await?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
 /// `POST /containers/{id}/unpause`.
@@ -21,9 +21,9 @@ pub(super) async fn unpause(
     State(api): State<Api>,
     Path(name): Path<String>,
 ) -> Result<StatusCode, ApiError> {
-    api.set_paused(&api.container(&name).await?, false)
-        .await
-        .map(|()| StatusCode::NO_CONTENT)
+    let container = api.container(&name).await?;
+    api.set_paused(&container, false).await?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
 impl Api {
@@ -39,12 +39,10 @@ impl Api {
                 self.run_detached(|manager| async move { manager.pause(task, is_paused).await })
                     .await
             }
-            None => Ok(self
-                .backend
-                .inventory()
-                .await?
-                .pause(task, is_paused)
-                .await?),
+            None => {
+                let inventory = self.backend.inventory().await?;
+                Ok(inventory.pause(task, is_paused).await?)
+            }
         }
     }
 }

@@ -4,7 +4,7 @@ use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use serde::Deserialize;
 use shoal_containers::driver::DriverError;
-use shoal_containers::driver::inventory::ContainerState;
+use shoal_containers::driver::inventory::{ContainerInfo, ContainerState};
 use shoal_protocol::TaskId;
 
 use crate::local::containers;
@@ -30,63 +30,58 @@ pub(super) async fn remove(
             "a link cannot be removed on its own; remove its container",
         ));
     }
+
     let inventory = api.backend.inventory().await?;
     let container = containers::find(inventory.containers(false).await?, &name)?;
+    let task = container.plan.task;
+    let force = is_true(query.force.as_deref());
     if container.standalone.is_some() {
-        let [force, volumes] = [query.force, query.v].map(|value| is_true(value.as_deref()));
-        api.remove_standalone(container.plan.task, force, volumes)
-            .await?;
+        let volumes = is_true(query.v.as_deref());
+        api.remove_standalone(task, force, volumes).await?;
         return Ok(StatusCode::NO_CONTENT);
     }
-    let refused = |why: &str| {
-        let text = format!(
-            "cannot remove container \"/{}\": {why}",
-            container.plan.name
-        );
-        Err(ApiError::new(StatusCode::CONFLICT, text))
-    };
+
     match container.state {
         ContainerState::Created => {
-            return refused("its task is about to start: scale or remove its service");
+            let reason = "its task is about to start: scale or remove its service";
+            return Err(cannot_remove(&container, reason));
         }
-        ContainerState::Running { .. } if !is_true(query.force.as_deref()) => {
-            return refused(
-                "container is running: stop the container before removing or force remove",
-            );
+        ContainerState::Running { .. } if !force => {
+            let reason = "container is running: stop the container before removing or force remove";
+            return Err(cannot_remove(&container, reason));
         }
-        ContainerState::Running { .. } => match inventory.signal(container.plan.task, "KILL").await
-        {
-            // It may have ended by itself meanwhile.
+        ContainerState::Running { .. } => match inventory.signal(task, "KILL").await {
+            // It may have exited in the meantime.
             Ok(()) | Err(DriverError::Refused(_) | DriverError::NoSuchTask(_)) => {}
             Err(error) => return Err(error.into()),
         },
         ContainerState::Exited { .. } => {}
     }
-    api.backend.remove_container(container.plan.task).await?;
+
+    api.backend.remove_container(task).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
+fn cannot_remove(container: &ContainerInfo, reason: &str) -> ApiError {
+    let name = &container.plan.name;
+    let text = format!("cannot remove container \"/{name}\": {reason}");
+    ApiError::new(StatusCode::CONFLICT, text)
+}
+
 impl Api {
-    /// Removes a standalone container: with `force` also a running one, with `volumes` also its anonymous volumes.
+    /// Removes a standalone container. `force` allows a running one, and `volumes` also removes its anonymous volumes.
     pub(crate) async fn remove_standalone(
         &self,
         task: TaskId,
         force: bool,
         volumes: bool,
     ) -> Result<(), ApiError> {
-        if self
-            .backend
-            .container_manager()
-            .await
-            .is_err_and(|error| error.is_not_in_cluster())
-        {
-            return Ok(self
-                .backend
-                .inventory()
-                .await?
-                .remove_unmanaged(task, volumes)
-                .await?);
+        let manager = self.backend.container_manager().await;
+        if manager.is_err_and(|error| error.is_not_in_cluster()) {
+            let inventory = self.backend.inventory().await?;
+            return Ok(inventory.remove_unmanaged(task, volumes).await?);
         }
+
         self.run_detached(|manager| async move { manager.remove(task, force, volumes).await })
             .await
     }

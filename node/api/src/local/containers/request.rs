@@ -2,6 +2,7 @@
 //! `ContainerCreate`; moby, `daemon/create.go` and `daemon/commit.go`, `merge`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -128,24 +129,23 @@ pub(crate) struct RequestedNetworks {
 
 impl CreateRequest {
     pub(crate) fn parse(body: &str) -> Result<Self, ApiError> {
-        let mut body: Map<String, Value> = serde_json::from_str(body)
-            .map_err(|error| ApiError::invalid(format!("invalid JSON: {error}")))?;
-        let mut part = |name| json::take(&mut body, name).unwrap_or_else(|| json!({}));
-        let host = part("HostConfig");
-        let networking = part("NetworkingConfig");
-        let invalid = |error: json::JsonError| ApiError::invalid(format!("invalid JSON: {error}"));
+        let mut body: Map<String, Value> = serde_json::from_str(body).map_err(invalid_json)?;
+        let host = json::take(&mut body, "HostConfig").unwrap_or_else(|| json!({}));
+        let networking = json::take(&mut body, "NetworkingConfig").unwrap_or_else(|| json!({}));
         let requested = Self {
             raw_host_config: host.as_object().cloned().unwrap_or_default(),
-            host: json::read_value(host).map_err(invalid)?,
-            networking: json::read_value(networking).map_err(invalid)?,
-            config: json::read_value(body.into()).map_err(invalid)?,
+            host: json::read_value(host).map_err(invalid_json)?,
+            networking: json::read_value(networking).map_err(invalid_json)?,
+            config: json::read_value(body.into()).map_err(invalid_json)?,
         };
+
         if requested.config.image.is_empty() {
             return Err(ApiError::invalid(
                 "config cannot be empty in order to create a container: it needs an Image",
             ));
         }
-        requested.host.refuse_unsupported().map(|()| requested)
+        requested.host.refuse_unsupported()?;
+        Ok(requested)
     }
 
     pub(crate) fn image(&self) -> &str {
@@ -154,42 +154,32 @@ impl CreateRequest {
 
     /// Returns the containers of `--volumes-from`, each with its read-only flag.
     pub(crate) fn volumes_from(&self) -> impl Iterator<Item = (&str, bool)> {
-        let read = |text| {
-            str::split_once(text, ':').map_or((text, false), |(name, mode)| (name, mode == "ro"))
-        };
-        self.host.volumes_from.iter().map(String::as_str).map(read)
+        self.host
+            .volumes_from
+            .iter()
+            .map(|text| match text.split_once(':') {
+                Some((name, mode)) => (name, mode == "ro"),
+                None => (text.as_str(), false),
+            })
     }
 
     /// Returns a warning for each setting that is ignored because the container works without it.
     pub(crate) fn warnings(&self) -> Vec<String> {
+        let mut ignored = Vec::new();
         let mut endpoints = self.networking.endpoints_config.values().flatten();
-        let has_mac =
-            self.config.mac_address.is_set || endpoints.any(|endpoint| endpoint.mac_address.is_set);
-        let explicit = [
-            (has_mac, "MacAddress"),
-            (!self.config.domainname.is_empty(), "Domainname"),
-        ];
-        let ignored = explicit
-            .into_iter()
-            .filter(|(is_given, _)| *is_given)
-            .map(|(_, name)| name);
-        let ignored = ignored.chain(self.host.ignored(&self.raw_host_config));
-        ignored.map(ignored_warning).collect()
+        if self.config.mac_address.is_set || endpoints.any(|endpoint| endpoint.mac_address.is_set) {
+            ignored.push("MacAddress");
+        }
+        if !self.config.domainname.is_empty() {
+            ignored.push("Domainname");
+        }
+        ignored.extend(self.host.ignored(&self.raw_host_config));
+
+        ignored.into_iter().map(ignored_warning).collect()
     }
 
+    /// Returns the networks that the container is to join. Fails for a combination that is not supported.
     pub(crate) fn networks(&self) -> Result<RequestedNetworks, ApiError> {
-        let name_of = |name: &str| {
-            if matches!(name, "" | "default") {
-                "bridge"
-            } else {
-                name
-            }
-            .to_owned()
-        };
-        let given = self.networking.endpoints_config.iter();
-        let mut given: BTreeMap<_, _> = given
-            .map(|(name, endpoint)| (name_of(name), endpoint.clone().unwrap_or_default()))
-            .collect();
         let mode = if self.config.network_disabled {
             "none"
         } else {
@@ -201,41 +191,53 @@ impl CreateRequest {
                 "connect both to one network",
             ));
         }
-        // Without a mode, the networks of the endpoints replace the default one.
-        let first =
-            Some(name_of(mode)).filter(|_| !matches!(mode, "" | "default") || given.is_empty());
-        let first = first.map(|first| {
-            given
-                .remove_entry(&first)
-                .unwrap_or((first, EndpointConfig::default()))
-        });
-        let mut requested_networks = RequestedNetworks::default();
-        for (name, mut endpoint) in first.into_iter().chain(given) {
+
+        let mut requested = RequestedNetworks::default();
+        for (name, mut endpoint) in self.endpoints(mode) {
             match NodeNetwork::named(&name) {
-                Some(NodeNetwork::Bridge) => endpoint
-                    .check_for_bridge()
-                    .map(|()| requested_networks.has_bridge = true)?,
-                Some(mode) => requested_networks.mode = mode,
+                Some(NodeNetwork::Bridge) => {
+                    endpoint.check_for_bridge()?;
+                    requested.has_bridge = true;
+                }
+                Some(mode) => requested.mode = mode,
                 None => {
                     endpoint.links.extend(self.host.links.iter().cloned());
-                    requested_networks.networks.push((name, endpoint));
+                    requested.networks.push((name, endpoint));
                 }
             }
         }
-        if requested_networks.mode != NodeNetwork::Bridge && !requested_networks.networks.is_empty()
-        {
-            let mode = requested_networks.mode.name();
+
+        if requested.mode != NodeNetwork::Bridge && !requested.networks.is_empty() {
+            let mode = requested.mode.name();
             return Err(ApiError::invalid(format!(
                 "a container in the network {mode} cannot be in another one"
             )));
         }
-        if requested_networks.networks.is_empty() && !self.host.links.is_empty() {
+        if requested.networks.is_empty() && !self.host.links.is_empty() {
             return Err(ApiError::unsupported_with_hint(
                 "--link in the network bridge",
                 "connect both containers to a network",
             ));
         }
-        Ok(requested_networks)
+        Ok(requested)
+    }
+
+    /// Returns the container's endpoints by network name, starting with that of the network `mode`.
+    fn endpoints(&self, mode: &str) -> Vec<(String, EndpointConfig)> {
+        let mut configured = BTreeMap::new();
+        for (name, endpoint) in &self.networking.endpoints_config {
+            configured.insert(network_name(name), endpoint.clone().unwrap_or_default());
+        }
+
+        let mut endpoints = Vec::new();
+        // Without a mode, the networks of the endpoints replace the default one.
+        if !matches!(mode, "" | "default") || configured.is_empty() {
+            let name = network_name(mode);
+            let endpoint = configured.remove(&name).unwrap_or_default();
+            endpoints.push((name, endpoint));
+        }
+        endpoints.extend(configured);
+        endpoints
     }
 
     /// Returns the container, without its endpoints. `image` is the configuration of its image, and `inherited` are the
@@ -248,59 +250,26 @@ impl CreateRequest {
         image: &str,
         inherited: Vec<Mount>,
     ) -> Result<NewContainer, ApiError> {
-        let image = serde_json::from_str::<Value>(image)
-            .ok()
-            .and_then(|mut image| image.get_mut("config").map(Value::take));
         // The driver reports errors in the image's configuration.
-        let image: Config = image
-            .and_then(|image| json::read_value(image).ok())
-            .unwrap_or_default();
+        let image = Config::of_image(image).unwrap_or_default();
         let config = &self.config;
         let host = &self.host;
         let (entrypoint, cmd) = config.command(&image);
         if entrypoint.is_empty() && cmd.is_empty() {
             return Err(ApiError::invalid("no command specified"));
         }
-        let exposed: Map<_, _> = image
-            .exposed_ports
-            .into_iter()
-            .chain(config.exposed_ports.clone())
-            .collect();
-        let labels: BTreeMap<_, _> = image
-            .labels
-            .into_iter()
-            .chain(config.labels.clone())
-            .collect();
-        let name_of = |variable: &str| variable.split('=').next().map(str::to_owned);
-        let explicit: BTreeSet<_> = config
-            .env
-            .iter()
-            .map(|variable| name_of(variable))
-            .collect();
-        let from_image = image
-            .env
-            .iter()
-            .filter(|variable| !explicit.contains(&name_of(variable)));
-        let shown = json!({
-            "Config": {
-                "AttachStdin": config.attach_stdin, "AttachStdout": config.attach_stdout,
-                "AttachStderr": config.attach_stderr, "Domainname": config.domainname,
-                "Entrypoint": Some(&entrypoint).filter(|words| !words.is_empty()),
-                "Volumes": Some(&config.volumes).filter(|volumes| !volumes.is_empty()),
-                "Env": config.env.iter().chain(from_image).collect::<Vec<_>>(),
-                "ExposedPorts": exposed, "StopTimeout": config.stop_timeout,
-            },
-            "HostConfig": self.raw_host_config,
-        });
-        let spec = ContainerSpec {
-            labels: labels
-                .into_iter()
-                .chain(
-                    config
-                        .stdin_once
-                        .then(|| (STDIN_ONCE.into(), "true".into())),
-                )
-                .collect(),
+
+        let mut exposed = image.exposed_ports;
+        exposed.extend(config.exposed_ports.clone());
+        let mut labels = image.labels;
+        labels.extend(config.labels.clone());
+        if config.stdin_once {
+            labels.insert(STDIN_ONCE.into(), "true".into());
+        }
+        let shown = self.shown(&entrypoint, &image.env, &exposed);
+
+        let mut spec = ContainerSpec {
+            labels,
             // `[""]` means no entrypoint; an empty list would mean the image's.
             command: if entrypoint.is_empty() {
                 vec![String::new()]
@@ -308,46 +277,65 @@ impl CreateRequest {
                 entrypoint
             },
             args: cmd,
-            mounts: mounts::collect(host, config.volumes.keys(), inherited)
-                .map_err(ApiError::invalid)?,
+            mounts: mounts::collect(host, config.volumes.keys(), inherited).map_err(invalid)?,
             ..self.spec()?
         };
         let limits = host.limits();
-        validate_standalone(&spec, &limits)
-            .map_err(|error| ApiError::invalid(error.to_string()))?;
+        validate_standalone(&spec, &limits).map_err(invalid)?;
+        spec.mounts = spec.mounts.iter().map(Mount::cleaned).collect();
+
         let settings = StandaloneSettings {
-            restart: host.restart().map_err(ApiError::invalid)?,
+            restart: host.restart().map_err(invalid)?,
             removes_itself: host.auto_remove,
             is_privileged: host.privileged,
             has_bridge: requested_networks.has_bridge,
-            ports: port_bindings::parse(host, exposed.keys()).map_err(ApiError::invalid)?,
+            ports: port_bindings::parse(host, exposed.keys()).map_err(invalid)?,
             shown,
         };
-        let grace = |seconds| {
-            u64::try_from(seconds)
-                .map_or(STOP_TIMEOUT_INFINITE, Duration::from_secs)
-                .min(STOP_TIMEOUT_INFINITE)
-        };
-        let stop_grace = config
-            .stop_timeout
-            .map_or(Duration::from_nanos(STOP_GRACE_NANOS_DEFAULT), grace);
-        let spec = ContainerSpec {
-            mounts: spec.mounts.iter().map(Mount::cleaned).collect(),
-            ..spec
-        };
-        let network = requested_networks.mode;
-        let log_driver = host.log_driver();
-        let endpoints = Vec::new();
         Ok(NewContainer {
             id,
             name,
             spec,
-            network,
-            stop_grace,
-            log_driver,
+            network: requested_networks.mode,
+            stop_grace: config.stop_grace(),
+            log_driver: host.log_driver(),
             limits,
             settings,
-            endpoints,
+            endpoints: Vec::new(),
+        })
+    }
+
+    /// Returns the settings that are stored for `docker inspect` to show.
+    fn shown(
+        &self,
+        entrypoint: &[String],
+        image_env: &[String],
+        exposed: &Map<String, Value>,
+    ) -> Value {
+        let config = &self.config;
+        let overridden: BTreeSet<_> = config
+            .env
+            .iter()
+            .map(|variable| variable_name(variable))
+            .collect();
+        let from_image = image_env
+            .iter()
+            .filter(|variable| !overridden.contains(variable_name(variable)));
+        let env: Vec<_> = config.env.iter().chain(from_image).collect();
+
+        json!({
+            "Config": {
+                "AttachStdin": config.attach_stdin,
+                "AttachStdout": config.attach_stdout,
+                "AttachStderr": config.attach_stderr,
+                "Domainname": config.domainname,
+                "Entrypoint": Some(entrypoint).filter(|words| !words.is_empty()),
+                "Volumes": Some(&config.volumes).filter(|volumes| !volumes.is_empty()),
+                "Env": env,
+                "ExposedPorts": exposed,
+                "StopTimeout": config.stop_timeout,
+            },
+            "HostConfig": self.raw_host_config,
         })
     }
 
@@ -360,6 +348,12 @@ impl CreateRequest {
             search: host.dns_search.clone(),
             options: host.dns_options.clone(),
         };
+        let (capability_add, capability_drop) = if host.privileged {
+            (vec![CAPABILITY_ALL.to_owned()], Vec::new())
+        } else {
+            (host.cap_add.clone(), host.cap_drop.clone())
+        };
+
         Ok(ContainerSpec {
             image: config.image.clone(),
             hostname: config.hostname.clone(),
@@ -377,16 +371,8 @@ impl CreateRequest {
             hosts: host.hosts(),
             dns: dns.into(),
             sysctls: host.sysctls.clone(),
-            capability_add: if host.privileged {
-                vec![CAPABILITY_ALL.to_owned()]
-            } else {
-                host.cap_add.clone()
-            },
-            capability_drop: if host.privileged {
-                Vec::new()
-            } else {
-                host.cap_drop.clone()
-            },
+            capability_add,
+            capability_drop,
             ulimits: host.ulimits.clone(),
             oom_score_adj: host.oom_score_adj,
             privileged: host.privileged,
@@ -396,31 +382,57 @@ impl CreateRequest {
     }
 }
 
+/// Resolves the aliases of the default network.
+fn network_name(name: &str) -> String {
+    match name {
+        "" | "default" => "bridge".to_owned(),
+        name => name.to_owned(),
+    }
+}
+
+/// Returns the name in `NAME[=VALUE]`.
+fn variable_name(variable: &str) -> &str {
+    variable.split_once('=').map_or(variable, |(name, _)| name)
+}
+
 impl Config {
+    /// Parses the defaults in an image's configuration; `None` if they are missing or malformed.
+    fn of_image(image: &str) -> Option<Self> {
+        let mut image: Value = serde_json::from_str(image).ok()?;
+        json::read_value(image.get_mut("config")?.take()).ok()
+    }
+
     /// Returns entrypoint and command. An entrypoint in the request discards the image's command.
     fn command(&self, image: &Self) -> (Vec<String>, Vec<String>) {
-        let words = |words: &Option<StringOrList>| words.clone().map(Vec::from).unwrap_or_default();
-        let explicit = words(&self.entrypoint);
-        let cmd = words(&self.cmd);
-        let cmd = if cmd.is_empty() && explicit.is_empty() {
-            words(&image.cmd)
-        } else {
-            cmd
-        };
-        let entrypoint = if self.entrypoint.is_some() {
-            explicit
-        } else {
-            words(&image.entrypoint)
-        };
-        (
-            if entrypoint == [""] {
-                Vec::new()
-            } else {
-                entrypoint
-            },
-            cmd,
-        )
+        let mut entrypoint = words(&self.entrypoint);
+        let mut cmd = words(&self.cmd);
+        if cmd.is_empty() && entrypoint.is_empty() {
+            cmd = words(&image.cmd);
+        }
+
+        if self.entrypoint.is_none() {
+            entrypoint = words(&image.entrypoint);
+        }
+        if entrypoint == [""] {
+            entrypoint.clear();
+        }
+        (entrypoint, cmd)
     }
+
+    /// Returns the time between the stop signal and SIGKILL. A negative `StopTimeout` means "wait forever".
+    fn stop_grace(&self) -> Duration {
+        let Some(seconds) = self.stop_timeout else {
+            return Duration::from_nanos(STOP_GRACE_NANOS_DEFAULT);
+        };
+        match u64::try_from(seconds) {
+            Ok(seconds) => Duration::from_secs(seconds).min(STOP_TIMEOUT_INFINITE),
+            Err(_) => STOP_TIMEOUT_INFINITE,
+        }
+    }
+}
+
+fn words(command: &Option<StringOrList>) -> Vec<String> {
+    command.clone().map(Vec::from).unwrap_or_default()
 }
 
 impl EndpointConfig {
@@ -434,78 +446,90 @@ impl EndpointConfig {
                 "it is derived from the IPv4 address",
             ));
         }
-        let chosen = Some(ipv4)
-            .filter(|ipv4| !ipv4.is_empty())
-            .map(|ipv4| ipv4.parse())
-            .transpose();
-        let chosen =
-            chosen.map_err(|_| ApiError::invalid(format!("invalid IPv4 address: {ipv4}")))?;
+
+        let chosen = match ipv4.parse() {
+            Ok(address) => Some(address),
+            Err(_) if ipv4.is_empty() => None,
+            Err(_) => return Err(ApiError::invalid(format!("invalid IPv4 address: {ipv4}"))),
+        };
         if !is_local && (chosen.is_some() || !self.links.is_empty()) {
             return Err(ApiError::unsupported(
                 "a static address or a link in an overlay network",
             ));
         }
-        // `inspect` shows a link as `/container:/own/alias`, and clients send that back.
-        let link = |link: &String| {
-            let (target, alias) = link.split_once(':').unwrap_or((link, link));
-            let last = |path: &str| path.rsplit('/').next().unwrap_or_default().to_owned();
-            (last(alias), last(target))
-        };
-        let aliases = self.aliases.clone();
-        let links = self.links.iter().map(link).collect();
+
         Ok(Endpoint {
             is_local,
             chosen,
-            aliases,
-            links,
+            aliases: self.aliases.clone(),
+            links: self.links.iter().map(|link| parse_link(link)).collect(),
             interface: 0,
         })
     }
 
     /// Rejects settings that the default bridge does not support, with Docker's messages.
     pub(crate) fn check_for_bridge(&self) -> Result<(), ApiError> {
-        let only = |what| {
-            Err(ApiError::invalid(format!(
-                "{what} is supported only for containers in user defined networks"
-            )))
+        let setting = if !self.aliases.is_empty() {
+            "network-scoped alias"
+        } else if !self.addresses.ipv4.is_empty() || self.addresses.ipv6.is_set {
+            "user specified IP address"
+        } else {
+            return self.refuse_unsupported();
         };
-        match self {
-            _ if !self.aliases.is_empty() => only("network-scoped alias"),
-            _ if !self.addresses.ipv4.is_empty() || self.addresses.ipv6.is_set => {
-                only("user specified IP address")
-            }
-            _ => self.refuse_unsupported(),
-        }
+        Err(ApiError::invalid(format!(
+            "{setting} is supported only for containers in user defined networks"
+        )))
     }
 
     /// Rejects link-local addresses and driver options.
     fn refuse_unsupported(&self) -> Result<(), ApiError> {
-        let given = [
-            (self.addresses.link_local, "--link-local-ip"),
-            (self.driver_opts, "--driver-opt"),
-        ];
-        let flag = given.into_iter().find(|(setting, _)| setting.is_set);
-        flag.map_or(Ok(()), |(_, flag)| {
-            Err(ApiError::unsupported_with_hint(
-                flag,
-                "it needs a node with Docker Engine",
-            ))
-        })
+        if self.addresses.link_local.is_set {
+            return Err(needs_engine("--link-local-ip"));
+        }
+        if self.driver_opts.is_set {
+            return Err(needs_engine("--driver-opt"));
+        }
+        Ok(())
     }
+}
+
+/// Parses `CONTAINER[:ALIAS]` into the alias and the container's name.
+fn parse_link(link: &str) -> (String, String) {
+    let (target, alias) = link.split_once(':').unwrap_or((link, link));
+    // `inspect` shows a link as `/container:/own/alias`, and clients send that back.
+    (last_segment(alias), last_segment(target))
+}
+
+fn last_segment(path: &str) -> String {
+    path.rsplit('/').next().unwrap_or_default().to_owned()
 }
 
 /// Validates a container name, and strips the leading slash that Docker allows.
 pub(crate) fn validate_name(requested: &str) -> Result<String, ApiError> {
     let name = requested.strip_prefix('/').unwrap_or(requested);
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
-    let starts_alphanumeric = name.starts_with(|first: char| first.is_ascii_alphanumeric());
-    if starts_alphanumeric
+    let is_valid = name.starts_with(|first: char| first.is_ascii_alphanumeric())
         && (2..=NAME_BYTES_MAX).contains(&name.len())
-        && name.bytes().all(is_plain)
-    {
-        return Ok(name.to_owned());
+        && name
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
+
+    if !is_valid {
+        return Err(ApiError::invalid(format!(
+            "Invalid container name ({requested}), only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed"
+        )));
     }
-    Err(ApiError::invalid(format!(
-        "Invalid container name ({requested}), only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed"
-    )))
+    Ok(name.to_owned())
+}
+
+fn invalid(error: impl Display) -> ApiError {
+    ApiError::invalid(error.to_string())
+}
+
+fn invalid_json(error: impl Display) -> ApiError {
+    ApiError::invalid(format!("invalid JSON: {error}"))
+}
+
+/// Returns the error for a setting that only Docker Engine supports.
+fn needs_engine(setting: &str) -> ApiError {
+    ApiError::unsupported_with_hint(setting, "it needs a node with Docker Engine")
 }

@@ -23,25 +23,24 @@ pub(super) async fn start(
     if matches!(container.state, ContainerState::Running { .. }) {
         return Ok(StatusCode::NOT_MODIFIED);
     }
-    let standalone = container
-        .standalone
-        .as_ref()
-        .ok_or_else(|| managed_by_service(&container, "start"))?;
-    for (attachment, _) in container
-        .plan
-        .attachments
-        .iter()
-        .zip(&standalone.endpoints)
-        .filter(|(_, endpoint)| !endpoint.is_local)
-    {
-        let network = api
-            .object(Kind::Network, &attachment.network.to_string())
-            .await;
-        network.map_err(|error| ApiError {
-            message: format!("network {}: {}", attachment.name, error.message),
-            ..error
-        })?;
+    let Some(standalone) = &container.standalone else {
+        return Err(managed_by_service(&container, "start"));
+    };
+
+    // Check that its overlay networks still exist.
+    for (attachment, endpoint) in container.plan.attachments.iter().zip(&standalone.endpoints) {
+        if endpoint.is_local {
+            continue;
+        }
+        let id = attachment.network.to_string();
+        api.object(Kind::Network, &id)
+            .await
+            .map_err(|error| ApiError {
+                message: format!("network {}: {}", attachment.name, error.message),
+                ..error
+            })?;
     }
+
     let has_started = api
         .run_detached(|manager| async move { manager.start(container.plan.task).await })
         .await?;

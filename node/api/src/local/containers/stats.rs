@@ -16,7 +16,6 @@ use shoal_protocol::TaskId;
 use shoal_protocol::docker_api::ContainerStats;
 use tokio::time::sleep;
 
-use crate::local::containers;
 use crate::server::query::is_true;
 use crate::{Api, ApiError, render};
 
@@ -41,42 +40,40 @@ pub(super) async fn stats(
     Path(name): Path<String>,
     Query(query): Query<StatsQuery>,
 ) -> Result<Response, ApiError> {
-    let container = containers::find(
-        api.backend.inventory().await?.containers(false).await?,
-        &name,
-    )?;
+    let container = api.container(&name).await?;
     if !is_running(&container) {
-        let name = format!("/{}", container.plan.name);
-        let never = render::ZERO_TIME.to_owned();
         let empty = ContainerStats {
-            name,
+            name: format!("/{}", container.plan.name),
             id: container.id,
-            read: never.clone(),
-            preread: never,
+            read: render::ZERO_TIME.to_owned(),
+            preread: render::ZERO_TIME.to_owned(),
             ..Default::default()
         };
         return Ok(Json(empty).into_response());
     }
+
     let mut sampler = StatsSampler {
         api,
         task: container.plan.task,
         previous: None,
     };
-    let is_followed = query.stream.is_none_or(|stream| is_true(Some(&stream)));
-    if !is_followed {
+    let is_streamed = query.stream.is_none_or(|stream| is_true(Some(&stream)));
+    if !is_streamed {
+        // Without `one-shot`, the response includes a previous sample to compare with.
         if !is_true(query.one_shot.as_deref()) {
             sampler.sample().await?;
             sleep(SAMPLE_INTERVAL).await;
         }
         return Ok(Json(sampler.sample().await?).into_response());
     }
+
     let first = sampler.sample().await?;
-    let later = stream::unfold((sampler, Some(first)), |(mut sampler, first)| async move {
+    let lines = stream::unfold((sampler, Some(first)), |(mut sampler, first)| async move {
         let stats = match first {
             Some(first) => first,
             None => {
                 sleep(SAMPLE_INTERVAL).await;
-                sampler.sample().await.ok()? // the container has ended
+                sampler.sample().await.ok()? // the container has exited
             }
         };
         let line = serde_json::to_string(&stats)
@@ -84,11 +81,9 @@ pub(super) async fn stats(
             .map_err(io::Error::from);
         Some((line, (sampler, None)))
     });
-    Ok((
-        [(header::CONTENT_TYPE, "application/json")],
-        Body::from_stream(later),
-    )
-        .into_response())
+
+    let headers = [(header::CONTENT_TYPE, "application/json")];
+    Ok((headers, Body::from_stream(lines)).into_response())
 }
 
 /// `GET /containers/{id}/top`.
@@ -97,24 +92,17 @@ pub(super) async fn top(
     Path(name): Path<String>,
     Query(query): Query<TopQuery>,
 ) -> Result<Json<Processes>, ApiError> {
-    let container = containers::find(
-        api.backend.inventory().await?.containers(false).await?,
-        &name,
-    )?;
+    let container = api.container(&name).await?;
     if !is_running(&container) {
         return Err(ApiError::new(
             StatusCode::CONFLICT,
             format!("Container {} is not running", container.id),
         ));
     }
-    Ok(Json(
-        api.backend
-            .processes(
-                container.plan.task,
-                query.ps_args.as_deref().unwrap_or_default(),
-            )
-            .await?,
-    ))
+
+    let ps_args = query.ps_args.as_deref().unwrap_or_default();
+    let processes = api.backend.processes(container.plan.task, ps_args).await?;
+    Ok(Json(processes))
 }
 
 fn is_running(container: &ContainerInfo) -> bool {

@@ -25,25 +25,25 @@ impl SignalQuery {
     }
 
     fn stop_options(&self) -> Result<StopOptions, ApiError> {
-        let read = |text: &str| {
-            let seconds: i64 = text.parse().map_err(|_| {
-                ApiError::invalid(format!(
-                    "invalid value for t: {text}; expected a number of seconds"
-                ))
-            })?;
-            Ok::<_, ApiError>(u64::try_from(seconds).map_or(Duration::MAX, Duration::from_secs))
+        let timeout = match self.t.as_deref() {
+            None | Some("") => None,
+            Some(text) => Some(parse_timeout(text)?),
         };
-        let grace = self
-            .t
-            .as_deref()
-            .filter(|text| !text.is_empty())
-            .map(read)
-            .transpose()?;
         Ok(StopOptions {
             signal: self.signal().map(str::to_owned),
-            timeout: grace,
+            timeout,
         })
     }
+}
+
+/// Parses a number of seconds. A negative one yields [`Duration::MAX`].
+fn parse_timeout(text: &str) -> Result<Duration, ApiError> {
+    let seconds: i64 = text.parse().map_err(|_| {
+        ApiError::invalid(format!(
+            "invalid value for t: {text}; expected a number of seconds"
+        ))
+    })?;
+    Ok(u64::try_from(seconds).map_or(Duration::MAX, Duration::from_secs))
 }
 
 /// `POST /containers/{id}/kill`.
@@ -55,24 +55,26 @@ pub(super) async fn kill(
     let container = api.container(&name).await?;
     let task = container.plan.task;
     let signal = query.signal().unwrap_or("KILL").to_owned();
-    let sent = match container.standalone {
+
+    let result = match container.standalone {
         Some(_) => {
             api.run_detached(|manager| async move { manager.kill(task, &signal).await })
                 .await
         }
-        None => api
-            .backend
-            .inventory()
-            .await?
-            .signal(task, &signal)
-            .await
-            .map_err(ApiError::from),
+        None => {
+            let inventory = api.backend.inventory().await?;
+            inventory
+                .signal(task, &signal)
+                .await
+                .map_err(ApiError::from)
+        }
     };
-    let named = |error: ApiError| ApiError {
+
+    result.map_err(|error| ApiError {
         message: format!("cannot kill container: {name}: {}", error.message),
         ..error
-    };
-    sent.map(|()| StatusCode::NO_CONTENT).map_err(named)
+    })?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
 /// `POST /containers/{id}/stop`.
@@ -85,20 +87,22 @@ pub(super) async fn stop(
     let container = api.container(&name).await?;
     let task = container.plan.task;
     let is_running = matches!(container.state, ContainerState::Running { .. });
+
     let has_stopped = match container.standalone {
         Some(_) => {
             api.run_detached(|manager| async move { manager.stop(task, &options).await })
                 .await?
         }
-        None if is_running => api
-            .backend
-            .inventory()
-            .await?
-            .stop(task, options.signal.as_deref(), options.timeout)
-            .await
-            .map(|()| true)?,
+        None if is_running => {
+            let inventory = api.backend.inventory().await?;
+            inventory
+                .stop(task, options.signal.as_deref(), options.timeout)
+                .await?;
+            true
+        }
         None => false,
     };
+
     Ok(if has_stopped {
         StatusCode::NO_CONTENT
     } else {
@@ -114,10 +118,10 @@ pub(super) async fn restart(
 ) -> Result<StatusCode, ApiError> {
     let options = query.stop_options()?;
     let container = api.container(&name).await?;
-    container
-        .standalone
-        .as_ref()
-        .ok_or_else(|| containers::managed_by_service(&container, "restart"))?;
+    if container.standalone.is_none() {
+        return Err(containers::managed_by_service(&container, "restart"));
+    }
+
     api.run_detached(|manager| async move { manager.restart(container.plan.task, &options).await })
         .await?;
     Ok(StatusCode::NO_CONTENT)

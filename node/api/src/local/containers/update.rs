@@ -16,10 +16,10 @@ pub(super) async fn update(
 ) -> Result<Json<Value>, ApiError> {
     let container = api.container(&name).await?;
     let (update, warnings) = request::parse_update(&body)?;
-    container
-        .standalone
-        .as_ref()
-        .ok_or_else(|| managed_by_service(&container, "update"))?;
+    if container.standalone.is_none() {
+        return Err(managed_by_service(&container, "update"));
+    }
+
     api.run_detached(|manager| async move { manager.update(container.plan.task, update).await })
         .await?;
     Ok(Json(json!({"Warnings": warnings})))
@@ -33,15 +33,15 @@ pub(super) async fn rename(
 ) -> Result<StatusCode, ApiError> {
     let container = api.container(&name).await?;
     let name = request::validate_name(&query.name)?;
-    container
-        .standalone
-        .as_ref()
-        .ok_or_else(|| managed_by_service(&container, "rename"))?;
+    if container.standalone.is_none() {
+        return Err(managed_by_service(&container, "rename"));
+    }
     if name == container.plan.name {
         return Err(ApiError::invalid(
             "Renaming a container with the same name as its current name",
         ));
     }
+
     api.run_detached(|manager| async move { manager.rename(container.plan.task, &name).await })
         .await?;
     Ok(StatusCode::NO_CONTENT)

@@ -35,30 +35,27 @@ pub(super) async fn wait(
         "removed" => WaitCondition::Removed,
         other => return Err(ApiError::invalid(format!("invalid condition: \"{other}\""))),
     };
+
     // The container of a task never restarts, so after its exit `next-exit` waits for its removal.
-    let has_ended = matches!(container.state, ContainerState::Exited { .. });
+    let has_exited = matches!(container.state, ContainerState::Exited { .. });
+    let until_removed =
+        condition == WaitCondition::Removed || (condition == WaitCondition::NextExit && has_exited);
     let task = container.plan.task;
-    let is_removed =
-        condition == WaitCondition::Removed || condition == WaitCondition::NextExit && has_ended;
     let waiting = match container.standalone {
-        Some(_) => api
-            .container_manager()
-            .await?
-            .wait(task, condition)?
-            .map(Ok)
-            .boxed(),
-        None => async move { inventory.wait(task, is_removed).await }.boxed(),
+        Some(_) => {
+            let manager = api.container_manager().await?;
+            manager.wait(task, condition)?.map(Ok).boxed()
+        }
+        None => async move { inventory.wait(task, until_removed).await }.boxed(),
     };
-    let ended = async move {
+
+    let body = futures::stream::once(async move {
         let response = match waiting.await {
             Ok(exit) => json!({"StatusCode": exit.code, "Error": null}),
             Err(error) => json!({"StatusCode": -1, "Error": {"Message": error.to_string()}}),
         };
         Ok::<_, Infallible>(format!("{response}\n"))
-    };
-    Ok((
-        [(header::CONTENT_TYPE, "application/json")],
-        Body::from_stream(futures::stream::once(ended)),
-    )
-        .into_response())
+    });
+    let headers = [(header::CONTENT_TYPE, "application/json")];
+    Ok((headers, Body::from_stream(body)).into_response())
 }

@@ -10,6 +10,7 @@ use shoal_protocol::spec::container::{AppArmorMode, Privileges, SeccompMode, Uli
 use shoal_protocol::spec::security::SecurityOption;
 use shoal_protocol::spec::{DeviceMapping, Limits, LogDriver, Mount};
 
+use super::needs_engine;
 use crate::ApiError;
 
 /// Settings that are ignored with a warning, as a container works without them: weights, hints and fine-grained limits.
@@ -40,6 +41,19 @@ const IGNORED: [&str; 22] = [
 
 /// The period of `CpuQuota` in microseconds if the request names none.
 const CPU_PERIOD_DEFAULT: u64 = 100_000;
+
+/// The reason why a restart policy is invalid.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RestartPolicyError {
+    #[error("invalid restart policy: maximum retry count can only be used with 'on-failure'")]
+    RetryCount,
+    #[error(
+        "invalid restart policy: unknown policy '{0}'; use one of 'no', 'always', 'on-failure', or 'unless-stopped'"
+    )]
+    Unknown(String),
+    #[error("can't create 'AutoRemove' container with restart policy")]
+    AutoRemove,
+}
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
@@ -125,24 +139,19 @@ impl HostConfig {
                 "--volume-driver",
             ),
         ];
-        let flag = refused.into_iter().find(|(is_given, _)| *is_given);
-        flag.map_or(Ok(()), |(_, flag)| {
-            Err(ApiError::unsupported_with_hint(
-                flag,
-                "it needs a node with Docker Engine",
-            ))
-        })
+
+        match refused.into_iter().find(|(is_set, _)| *is_set) {
+            Some((_, flag)) => Err(needs_engine(flag)),
+            None => Ok(()),
+        }
     }
 
     /// Returns the names of the settings in a request that have no effect.
     pub(super) fn ignored(&self, sent: &Map<String, Value>) -> Vec<&'static str> {
-        // Docker's client sends -1 for a swappiness that the user has not set.
-        let is_set = |value: &Value| !json::is_zero(value) && *value != -1;
-        let is_given = |name: &&str| {
-            sent.iter()
-                .any(|(key, value)| key.eq_ignore_ascii_case(name) && is_set(value))
-        };
-        IGNORED.into_iter().filter(is_given).collect()
+        IGNORED
+            .into_iter()
+            .filter(|name| is_set(sent, name))
+            .collect()
     }
 
     pub(super) fn limits(&self) -> Limits {
@@ -160,6 +169,7 @@ impl HostConfig {
         } else {
             self.nano_cpus
         };
+
         Limits {
             nano_cpus,
             memory_bytes: self.memory,
@@ -168,56 +178,36 @@ impl HostConfig {
     }
 
     pub(super) fn log_driver(&self) -> Option<LogDriver> {
-        let LogConfig {
-            r#type: name,
-            config,
-        } = &self.log_config;
-        Some(LogDriver {
-            name: name.clone(),
-            options: config.clone(),
-        })
-        .filter(|driver| *driver != LogDriver::default())
+        let driver = LogDriver {
+            name: self.log_config.r#type.clone(),
+            options: self.log_config.config.clone(),
+        };
+        (driver != LogDriver::default()).then_some(driver)
     }
 
-    pub(super) fn restart(&self) -> Result<Restart, String> {
-        let restart = match (
-            &*self.restart_policy.name,
-            self.restart_policy.maximum_retry_count,
-        ) {
+    pub(super) fn restart(&self) -> Result<Restart, RestartPolicyError> {
+        let policy = &self.restart_policy;
+        let restart = match (policy.name.as_str(), policy.maximum_retry_count) {
             ("on-failure", retries_max) => Restart::OnFailure(retries_max),
             ("" | "no", 0) => return Ok(Restart::Never),
             ("always", 0) => Restart::Always,
             ("unless-stopped", 0) => Restart::UnlessStopped,
-            (_, 1..) => {
-                return Err("invalid restart policy: maximum retry count can only be used with 'on-failure'".into());
-            }
-            (other, 0) => {
-                let policies = "'no', 'always', 'on-failure', or 'unless-stopped'";
-                return Err(format!(
-                    "invalid restart policy: unknown policy '{other}'; use one of {policies}"
-                ));
-            }
+            (_, 1..) => return Err(RestartPolicyError::RetryCount),
+            (other, 0) => return Err(RestartPolicyError::Unknown(other.to_owned())),
         };
+
         if self.auto_remove {
-            Err("can't create 'AutoRemove' container with restart policy".into())
-        } else {
-            Ok(restart)
+            return Err(RestartPolicyError::AutoRemove);
         }
+        Ok(restart)
     }
 
-    /// Returns the extra lines of `/etc/hosts`. The request has them as `NAME:ADDRESS` or `NAME=ADDRESS`.
+    /// Returns the extra lines of `/etc/hosts`.
     pub(super) fn hosts(&self) -> Vec<String> {
-        let line = |entry: &String| {
-            let (name, address) = entry
-                .split_once('=')
-                .or_else(|| entry.split_once(':'))
-                .unwrap_or((entry, ""));
-            format!(
-                "{} {name}",
-                address.trim_start_matches('[').trim_end_matches(']')
-            )
-        };
-        self.extra_hosts.iter().map(line).collect()
+        self.extra_hosts
+            .iter()
+            .map(|entry| hosts_line(entry))
+            .collect()
     }
 
     pub(super) fn privileges(&self) -> Result<Privileges, ApiError> {
@@ -229,10 +219,7 @@ impl HostConfig {
                 Ok(parsed) if parsed.is_default_profile() => {}
                 Ok(parsed) => parsed.apply(&mut privileges),
                 Err(error) => {
-                    return Err(ApiError::unsupported_with_hint(
-                        &format!("this --security-opt {}", error.name),
-                        "it needs a node with Docker Engine",
-                    ));
+                    return Err(needs_engine(&format!("this --security-opt {}", error.name)));
                 }
             }
         }
@@ -243,6 +230,24 @@ impl HostConfig {
         }
         Ok(privileges)
     }
+}
+
+/// Returns true if the request has a value other than the default for a setting.
+fn is_set(sent: &Map<String, Value>, name: &str) -> bool {
+    sent.iter().any(|(key, value)| {
+        // Docker's client sends -1 for a swappiness that the user has not set.
+        key.eq_ignore_ascii_case(name) && !json::is_zero(value) && *value != -1
+    })
+}
+
+/// Converts `NAME:ADDRESS` or `NAME=ADDRESS` to a line of `/etc/hosts`.
+fn hosts_line(entry: &str) -> String {
+    let (name, address) = entry
+        .split_once('=')
+        .or_else(|| entry.split_once(':'))
+        .unwrap_or((entry, ""));
+    let address = address.trim_start_matches('[').trim_end_matches(']');
+    format!("{address} {name}")
 }
 
 /// Returns the warning for a setting that has no effect.

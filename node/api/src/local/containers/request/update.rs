@@ -7,6 +7,7 @@ use shoal_protocol::spec::validate::validate_standalone;
 use shoal_protocol::spec::{ContainerSpec, Limits};
 
 use super::host_config::{HostConfig, ignored_warning};
+use super::invalid_json;
 use crate::ApiError;
 
 /// The settings that can be updated. Clients send zero to leave one unchanged, or null for `PidsLimit`.
@@ -19,58 +20,57 @@ const UPDATABLE: [&str; 6] = [
     "PidsLimit",
 ];
 
+/// The settings that define the same CPU limit, so that an update of either replaces both.
+const CPU_LIMITS: [&str; 2] = ["NanoCpus", "CpuQuota"];
+
 /// Returns the change that a request asks for, and warnings about ignored settings.
 pub(crate) fn parse_update(body: &str) -> Result<(Update, Vec<String>), ApiError> {
-    let invalid =
-        |error: &dyn std::fmt::Display| ApiError::invalid(format!("invalid JSON: {error}"));
-    let mut sent: Map<String, Value> =
-        serde_json::from_str(body).map_err(|error| invalid(&error))?;
-    let host: HostConfig =
-        json::read_value(sent.clone().into()).map_err(|error| invalid(&error))?;
+    let mut sent: Map<String, Value> = serde_json::from_str(body).map_err(invalid_json)?;
+    let host: HostConfig = json::read_value(sent.clone().into()).map_err(invalid_json)?;
     host.refuse_unsupported()?;
     let ignored = host.ignored(&sent);
-    let is_given = |(name, value): &(&str, Value)| {
-        if *name == "PidsLimit" {
-            !value.is_null()
-        } else {
-            !json::is_zero(value)
-        }
-    };
-    let names = UPDATABLE.iter().chain(&ignored);
-    let changed: Vec<_> = names
-        .filter_map(|name| Some((*name, json::take(&mut sent, name)?)))
-        .filter(is_given)
-        .collect();
-    let update = move |limits: &mut Limits, settings: &mut StandaloneSettings| {
-        let mut merged = settings.shown["HostConfig"]
-            .as_object()
-            .cloned()
-            .unwrap_or_default();
-        // `NanoCpus` and `CpuQuota` set the same limit, so an update of either replaces both.
-        if changed
-            .iter()
-            .any(|(name, _)| matches!(*name, "NanoCpus" | "CpuQuota"))
+
+    let mut changes = Vec::new();
+    for &name in UPDATABLE.iter().chain(&ignored) {
+        // `take` returns `None` for null.
+        if let Some(value) = json::take(&mut sent, name)
+            && (name == "PidsLimit" || !json::is_zero(&value))
         {
-            merged.retain(|name, _| {
-                !["NanoCpus", "CpuQuota"]
-                    .iter()
-                    .any(|key| key.eq_ignore_ascii_case(name))
-            });
+            changes.push((name, value));
         }
-        for (name, value) in changed {
-            json::take(&mut merged, name);
-            merged.insert(name.to_owned(), value);
-        }
-        let host: HostConfig =
-            json::read_value(merged.clone().into()).map_err(|error| error.to_string())?;
-        (*limits, settings.restart, settings.shown["HostConfig"]) =
-            (host.limits(), host.restart()?, merged.into());
-        validate_standalone(&ContainerSpec::default(), limits).map_err(|error| error.to_string())
-    };
-    Ok((
-        Box::new(update),
-        ignored.into_iter().map(ignored_warning).collect(),
-    ))
+    }
+
+    let update: Update = Box::new(move |limits, settings| apply(changes, limits, settings));
+    let warnings = ignored.into_iter().map(ignored_warning).collect();
+    Ok((update, warnings))
+}
+
+/// Merges `changes` into a container's stored `HostConfig`, and derives its limits and restart policy from the result.
+fn apply(
+    changes: Vec<(&str, Value)>,
+    limits: &mut Limits,
+    settings: &mut StandaloneSettings,
+) -> Result<(), String> {
+    let mut merged = settings.shown["HostConfig"]
+        .as_object()
+        .cloned()
+        .unwrap_or_default();
+    if changes.iter().any(|(name, _)| CPU_LIMITS.contains(name)) {
+        merged.retain(|name, _| !CPU_LIMITS.iter().any(|key| key.eq_ignore_ascii_case(name)));
+    }
+    for (name, value) in changes {
+        // The stored name may differ in case.
+        json::take(&mut merged, name);
+        merged.insert(name.to_owned(), value);
+    }
+
+    let host: HostConfig =
+        json::read_value(merged.clone().into()).map_err(|error| error.to_string())?;
+    settings.restart = host.restart().map_err(|error| error.to_string())?;
+    settings.shown["HostConfig"] = merged.into();
+    *limits = host.limits();
+
+    validate_standalone(&ContainerSpec::default(), limits).map_err(|error| error.to_string())
 }
 
 #[cfg(test)]

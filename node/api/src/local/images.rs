@@ -56,30 +56,28 @@ pub(crate) async fn list(
         &["before", "dangling", "label", "reference", "since"],
     )?;
     let mut images = api.backend.images().await?;
+
     for (key, order) in [("before", Ordering::Less), ("since", Ordering::Greater)] {
         for name in filters.values(key) {
-            let other = api
-                .backend
-                .inventory()
-                .await?
-                .image(&name)
-                .await?
-                .info
-                .created;
-            images.retain(|image| image.created.cmp(&other) == order);
+            let inventory = api.backend.inventory().await?;
+            let created = inventory.image(&name).await?.info.created;
+            images.retain(|image| image.created.cmp(&created) == order);
         }
     }
+
     if !filters.values("label").is_empty() {
         let mut labelled = api.backend.inventory().await?.image_details().await?;
         labelled.retain(|image| filters.labels("label", &image.labels()));
         images.retain(|image| labelled.iter().any(|other| other.info.id == image.id));
     }
+
     images.retain(|image| {
         filters.any("dangling", |wanted| {
             is_true(Some(wanted)) == image.tags.is_empty()
         })
     });
-    // Scripts remove what is listed, so other tags of an image are left out.
+
+    // Scripts remove what is listed, so an image's tags that do not match are left out.
     images.retain_mut(|image| {
         image
             .tags
@@ -128,10 +126,8 @@ pub(crate) async fn inspect(
         return save::save(&api, vec![name.to_owned()]).await;
     }
     if let Some(name) = path.strip_suffix("/history") {
-        return Ok(Json(render::image_history(
-            &api.backend.inventory().await?.image(name).await?,
-        ))
-        .into_response());
+        let image = api.backend.inventory().await?.image(name).await?;
+        return Ok(Json(render::image_history(&image)).into_response());
     }
     if path == "search" {
         return Err(ApiError::unsupported_with_hint(
@@ -139,6 +135,7 @@ pub(crate) async fn inspect(
             "use the registry's web page",
         ));
     }
+
     let Some(name) = path.strip_suffix("/json") else {
         return Err(ApiError::unsupported(&format!(
             "this operation on images (GET /images/{path})"
@@ -171,11 +168,13 @@ pub(crate) async fn tag(
     if let Some(name) = path.strip_suffix("/push") {
         return push::push(&api, name, &tag, &headers).await;
     }
+
     let Some(image) = path.strip_suffix("/tag") else {
         return Err(ApiError::unsupported(&format!(
             "this operation on images (POST /images/{path})"
         )));
     };
+
     let name = if tag.is_empty() {
         repo
     } else {
@@ -191,7 +190,7 @@ pub(crate) struct RemoveQuery {
     force: Option<String>,
 }
 
-/// `DELETE /images/{name}`. With `force=1`, it is removed even if stopped containers use it.
+/// `DELETE /images/{name}`. With `force=1`, the image is removed even if stopped containers use it.
 pub(crate) async fn remove(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -220,20 +219,23 @@ impl Api {
     ) -> Result<RemovedImage, DriverError> {
         let id = self.image_id(name).await;
         let removed = self.backend.remove_image(name, force).await?;
-        let actions = removed
-            .untagged
-            .iter()
-            .map(|_| "untag")
-            .chain(removed.deleted.iter().map(|_| "delete"));
-        actions.for_each(|action| self.emit_image_event(action, &id, &id));
+
+        for _ in &removed.untagged {
+            self.emit_image_event("untag", &id, &id);
+        }
+        if removed.deleted.is_some() {
+            self.emit_image_event("delete", &id, &id);
+        }
         Ok(removed)
     }
 
-    /// Returns the identifier of an image, for an event; the name if it was removed meanwhile.
+    /// Returns the ID of an image, for an event. Falls back to the name if the image was removed in the meantime.
     async fn image_id(&self, name: &str) -> String {
-        let found = async { self.backend.inventory().await.ok()?.image(name).await.ok() };
-        found
-            .await
-            .map_or_else(|| name.to_owned(), |image| image.info.id)
+        if let Ok(inventory) = self.backend.inventory().await
+            && let Ok(image) = inventory.image(name).await
+        {
+            return image.info.id;
+        }
+        name.to_owned()
     }
 }

@@ -49,51 +49,64 @@ impl CommitQuery {
             .iter()
             .filter(|(key, _)| key == "changes")
             .flat_map(|(_, text)| text.lines());
-        defaults.merge(dockerfile::parse(lines, &defaults).map_err(ApiError::invalid)?);
-        let name = self.get("repo").map(|repo| {
-            self.get("tag")
-                .map_or(repo.to_owned(), |tag| format!("{repo}:{tag}"))
-        });
-        if let Some(name) = name
-            .as_ref()
-            .filter(|name| Reference::parse(name).is_none() || name.contains('@'))
-        {
-            return Err(ApiError::invalid(format!(
-                "invalid reference format: '{name}' is no NAME[:TAG]"
-            )));
-        }
+        let changes = dockerfile::parse(lines, &defaults)
+            .map_err(|error| ApiError::invalid(error.to_string()))?;
+        defaults.merge(changes);
+        let name = self.name()?;
+
         let created = now.to_string();
         let author = self.get("author");
-        let step = json!({"created": created, "author": author, "comment": comment});
-        // An image has a history entry for each layer, or no history at all.
-        let history = base["history"]
-            .as_array()
-            .cloned()
-            .or(base.is_null().then(Vec::new));
-        let config = [
-            (
-                "architecture",
-                base.get("architecture")
-                    .cloned()
-                    .unwrap_or_else(|| platform_architecture().into()),
-            ),
+        let entry = json!({"created": created, "author": author, "comment": comment});
+        let architecture = match base.get("architecture") {
+            Some(architecture) => architecture.clone(),
+            None => platform_architecture().into(),
+        };
+
+        let fields = [
+            ("architecture", architecture),
             ("variant", base["variant"].clone()),
             ("os", "linux".into()),
             ("created", created.into()),
             ("author", author.into()),
             ("comment", comment.into()),
             ("config", defaults.into()),
-            (
-                "history",
-                history.map(|steps| [steps, vec![step]].concat()).into(),
-            ),
+            ("history", extended_history(base, entry).into()),
         ];
-        let config = config.into_iter().filter(|(_, value)| !value.is_null());
-        Ok(NewImage {
-            name,
-            config: config.map(|(key, value)| (key.to_owned(), value)).collect(),
-        })
+        let config = fields
+            .into_iter()
+            .filter(|(_, value)| !value.is_null())
+            .map(|(key, value)| (key.to_owned(), value))
+            .collect();
+        Ok(NewImage { name, config })
     }
+
+    /// Returns the name for the new image, if the request has one.
+    fn name(&self) -> Result<Option<String>, ApiError> {
+        let name = match (self.get("repo"), self.get("tag")) {
+            (None, _) => return Ok(None),
+            (Some(repo), None) => repo.to_owned(),
+            (Some(repo), Some(tag)) => format!("{repo}:{tag}"),
+        };
+
+        if Reference::parse(&name).is_none() || name.contains('@') {
+            return Err(ApiError::invalid(format!(
+                "invalid reference format: '{name}' is no NAME[:TAG]"
+            )));
+        }
+        Ok(Some(name))
+    }
+}
+
+/// Returns the history of `base` with `entry` appended. `None` if `base` is an image without history: an image has an
+/// entry for each layer, or no history at all.
+fn extended_history(base: &Value, entry: Value) -> Option<Vec<Value>> {
+    if base.is_null() {
+        return Some(vec![entry]);
+    }
+
+    let mut history = base["history"].as_array()?.clone();
+    history.push(entry);
+    Some(history)
 }
 
 /// `POST /commit`.
@@ -113,60 +126,58 @@ pub(super) async fn commit(
         Err(DriverError::NoSuchImage { .. }) => json!({}),
         Err(error) => return Err(error.into()),
     };
-    let sent: Option<Map<String, Value>> = serde_json::from_str(if body.trim().is_empty() {
-        "null"
-    } else {
-        &body
-    })
-    .map_err(|error| ApiError::invalid(format!("invalid JSON: {error}")))?;
+
     let mut defaults = ImageConfig::default();
     for settings in [
         base["config"].clone(),
         image_config_of(&container),
-        sent.into(),
+        parse_body(&body)?,
     ] {
         defaults.merge(ImageConfig::parse(settings).map_err(ApiError::invalid)?);
     }
-    let image = params.image(
-        &base,
-        defaults,
-        params.get("comment").unwrap_or_default(),
-        api.backend.now(),
-    )?;
+    let comment = params.get("comment").unwrap_or_default();
+    let image = params.image(&base, defaults, comment, api.backend.now())?;
+
     let is_running =
         matches!(container.state, ContainerState::Running { .. }) && !container.is_paused;
-    let pauses = is_running && params.get("pause").is_none_or(|pause| is_true(Some(pause)));
+    let should_pause = is_running && params.get("pause").is_none_or(|pause| is_true(Some(pause)));
     // Spawned, so that the container is unpaused even if the client disconnects.
     let commit = tokio::spawn(async move {
-        let has_paused = match pauses {
-            true => api
-                .set_paused(&container, true)
-                .await
-                .map(|()| true)
-                .or_else(ignore_state_conflict)?,
-            false => false,
-        };
+        let has_paused = should_pause && try_set_paused(&api, &container, true).await?;
         let id = inventory.commit(container.plan.task, image).await;
         if has_paused {
-            api.set_paused(&container, false)
-                .await
-                .map(|()| true)
-                .or_else(ignore_state_conflict)?;
+            try_set_paused(&api, &container, false).await?;
         }
         Ok::<_, ApiError>(id?)
     });
+
     let id = commit
         .await
         .map_err(|error| ApiError::internal(error.to_string()))??;
     Ok((StatusCode::CREATED, Json(json!({"Id": id}))))
 }
 
-/// Ignores the conflict that arises if the container exited, or was paused or unpaused, concurrently.
-fn ignore_state_conflict(error: ApiError) -> Result<bool, ApiError> {
-    if error.status == StatusCode::CONFLICT {
-        Ok(false)
-    } else {
-        Err(error)
+/// Parses the settings in the body of a commit request: an object, or null if there are none.
+fn parse_body(body: &str) -> Result<Value, ApiError> {
+    if body.trim().is_empty() {
+        return Ok(Value::Null);
+    }
+
+    let settings: Option<Map<String, Value>> = serde_json::from_str(body)
+        .map_err(|error| ApiError::invalid(format!("invalid JSON: {error}")))?;
+    Ok(settings.into())
+}
+
+/// Pauses or unpauses a container. Returns false if it exited, or was paused or unpaused, concurrently.
+async fn try_set_paused(
+    api: &Api,
+    container: &ContainerInfo,
+    is_paused: bool,
+) -> Result<bool, ApiError> {
+    match api.set_paused(container, is_paused).await {
+        Ok(()) => Ok(true),
+        Err(error) if error.status == StatusCode::CONFLICT => Ok(false),
+        Err(error) => Err(error),
     }
 }
 
@@ -198,6 +209,7 @@ pub(super) async fn import(
             "send the archive: curl URL | docker import -",
         ));
     }
+
     let comment = params.get("message").unwrap_or("Imported from -");
     let image = params.image(
         &Value::Null,
@@ -205,6 +217,7 @@ pub(super) async fn import(
         comment,
         api.backend.now(),
     )?;
+
     let files = body.into_data_stream().map_err(io::Error::other).boxed();
     let id = api.backend.inventory().await?.import(files, image).await?;
     api.emit_image_event("import", &id, &id);

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::{join, join_all};
 use futures::stream::{self, BoxStream};
-use http_body_util::BodyExt;
+use http_body_util::{BodyExt, Limited};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use shoal_protocol::NodeId;
@@ -23,10 +23,10 @@ use crate::server::query::is_true;
 use crate::snapshot::{NodeState, NodeView, Selector, SnapshotQuery};
 use crate::{Api, ApiError};
 
-/// Upper bound on chunks of an archive that wait for one node.
+/// Upper bound on the chunks of an archive that are queued for one node.
 const QUEUED_CHUNKS_MAX: usize = 8;
 
-/// Timeout for a node to accept a chunk. Then the node is dropped, so that it does not delay the others.
+/// Timeout for a node to accept a chunk. A slower node is dropped, so that it does not delay the others.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Upper bound on the bytes of another node's response.
@@ -54,40 +54,55 @@ pub(crate) async fn load(
         .into_data_stream()
         .map(|chunk| chunk.map_err(io::Error::other))
         .boxed();
-    if !query.is_for_all_nodes() {
-        let (upload, node_chunks) = Upload::new();
-        let load = unless_aborted(upload.aborted.clone(), api.load_locally(node_chunks));
-        let ((), references) = join(broadcast(chunks, vec![upload]), load).await;
-        return Ok(json_lines_response(
-            references?
-                .iter()
-                .map(|reference| loaded_line(reference, None)),
-        ));
-    }
-    let snapshot = api
-        .backend
-        .snapshot(SnapshotQuery {
-            nodes: Selector::All,
-            ..SnapshotQuery::default()
-        })
-        .await?;
-    let ready: Vec<NodeView> = snapshot
-        .nodes
-        .into_iter()
-        .filter(|node| node.id == snapshot.me || node.state == NodeState::Ready)
-        .collect();
-    let results = api.load_on_nodes(snapshot.me, &ready, chunks).await;
-    let lines = ready
+    let lines = if query.is_for_all_nodes() {
+        load_on_ready_nodes(&api, chunks).await?
+    } else {
+        load_on_this_node(&api, chunks).await?
+    };
+
+    let text: String = lines.iter().map(|line| format!("{line}\n")).collect();
+    Ok(([(header::CONTENT_TYPE, "application/json")], text).into_response())
+}
+
+/// Loads an archive on this node, and returns the lines of the response.
+async fn load_on_this_node(api: &Api, chunks: Chunks) -> Result<Vec<Value>, ApiError> {
+    let (upload, node_chunks) = Upload::new();
+    let load = unless_aborted(upload.aborted.clone(), api.load_locally(node_chunks));
+    let ((), references) = join(broadcast(chunks, vec![upload]), load).await;
+
+    Ok(references?
         .iter()
-        .zip(results)
-        .flat_map(|(node, result)| match result {
-            Ok(references) => references
-                .iter()
-                .map(|reference| loaded_line(reference, Some(node.hostname())))
-                .collect(),
-            Err(error) => vec![json!({"error": format!("{}: {error}", node.hostname())})],
-        });
-    Ok(json_lines_response(lines))
+        .map(|reference| loaded_line(reference, None))
+        .collect())
+}
+
+/// Loads an archive on all ready nodes, and returns the lines of the response. A node that fails gets an error line.
+async fn load_on_ready_nodes(api: &Api, chunks: Chunks) -> Result<Vec<Value>, ApiError> {
+    let query = SnapshotQuery {
+        nodes: Selector::All,
+        ..SnapshotQuery::default()
+    };
+    let snapshot = api.backend.snapshot(query).await?;
+    let mut ready = snapshot.nodes;
+    ready.retain(|node| node.id == snapshot.me || node.state == NodeState::Ready);
+
+    let results = api.load_on_nodes(snapshot.me, &ready, chunks).await;
+
+    let mut lines = Vec::new();
+    for (node, result) in ready.iter().zip(results) {
+        let hostname = node.hostname();
+        match result {
+            Ok(references) => {
+                lines.extend(
+                    references
+                        .iter()
+                        .map(|reference| loaded_line(reference, Some(hostname))),
+                );
+            }
+            Err(error) => lines.push(json!({"error": format!("{hostname}: {error}")})),
+        }
+    }
+    Ok(lines)
 }
 
 type Chunks = BoxStream<'static, io::Result<Bytes>>;
@@ -100,17 +115,15 @@ struct Upload {
 
 impl Upload {
     fn new() -> (Self, Chunks) {
-        let (sender, waiting) = mpsc::channel(QUEUED_CHUNKS_MAX);
-        let next = |mut waiting: mpsc::Receiver<_>| async move {
-            waiting.recv().await.map(|chunk| (chunk, waiting))
+        let (sender, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
+        let upload = Self {
+            chunks: sender,
+            aborted: CancellationToken::new(),
         };
-        (
-            Self {
-                chunks: sender,
-                aborted: CancellationToken::new(),
-            },
-            stream::unfold(waiting, next).boxed(),
-        )
+        let chunks = stream::unfold(receiver, |mut receiver| async move {
+            receiver.recv().await.map(|chunk| (chunk, receiver))
+        });
+        (upload, chunks.boxed())
     }
 
     /// Sends a chunk; returns false if the node accepts no more.
@@ -118,6 +131,7 @@ impl Upload {
         match tokio::time::timeout(CHUNK_TIMEOUT, self.chunks.send(chunk)).await {
             Ok(sent) => sent.is_ok(),
             Err(_) => {
+                tracing::debug!(timeout = ?CHUNK_TIMEOUT, "a node accepts no more image data; aborting its upload");
                 self.aborted.cancel();
                 false
             }
@@ -143,12 +157,10 @@ async fn unless_aborted<T>(
 /// everything.
 async fn broadcast(mut chunks: Chunks, mut uploads: Vec<Upload>) {
     while let Some(chunk) = chunks.next().await {
-        let copy = || match &chunk {
-            Ok(bytes) => Ok(bytes.clone()),
-            Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
-        };
-        let wants_more = join_all(uploads.iter().map(|upload| upload.send(copy()))).await;
-        let mut wants_more = wants_more.into_iter();
+        let sends = uploads
+            .iter()
+            .map(|upload| upload.send(clone_chunk(&chunk)));
+        let mut wants_more = join_all(sends).await.into_iter();
         uploads.retain(|_| wants_more.next().unwrap_or(false));
         if chunk.is_err() {
             return;
@@ -156,18 +168,29 @@ async fn broadcast(mut chunks: Chunks, mut uploads: Vec<Upload>) {
     }
 }
 
+fn clone_chunk(chunk: &io::Result<Bytes>) -> io::Result<Bytes> {
+    match chunk {
+        Ok(bytes) => Ok(bytes.clone()),
+        Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
+    }
+}
+
 fn loaded_line(reference: &str, hostname: Option<&str>) -> Value {
-    let suffix = hostname.map_or_else(String::new, |hostname| format!(" on {hostname}"));
+    let suffix = match hostname {
+        Some(hostname) => format!(" on {hostname}"),
+        None => String::new(),
+    };
     json!({"stream": format!("Loaded image: {reference}{suffix}\n")})
 }
 
-fn json_lines_response(lines: impl Iterator<Item = Value>) -> Response {
-    let text: String = lines.map(|line| format!("{line}\n")).collect();
-    ([(header::CONTENT_TYPE, "application/json")], text).into_response()
+/// Returns the reference in a line of another node's response; `None` for any other kind of line.
+fn loaded_reference(line: &Value) -> Option<String> {
+    let reference = line["stream"].as_str()?.strip_prefix("Loaded image: ")?;
+    Some(reference.trim().to_owned())
 }
 
 impl Api {
-    /// Streams one archive to several nodes. Returns for each the references that it has stored.
+    /// Streams one archive to several nodes. Returns, for each node, the references that it has stored.
     pub(crate) async fn load_on_nodes(
         &self,
         me: NodeId,
@@ -184,7 +207,9 @@ impl Api {
             ));
             uploads.push(upload);
         }
-        join(broadcast(chunks, uploads), join_all(loads)).await.1
+
+        let ((), results) = join(broadcast(chunks, uploads), join_all(loads)).await;
+        results
     }
 
     async fn load_locally(&self, chunks: Chunks) -> Result<Vec<String>, ApiError> {
@@ -208,6 +233,7 @@ impl Api {
         if node == me {
             return self.load_locally(chunks).await;
         }
+
         let request = Request::builder()
             .method(Method::POST)
             .uri("/images/load")
@@ -215,27 +241,24 @@ impl Api {
             .body(Body::from_stream(chunks))
             .map_err(|error| ApiError::internal(error.to_string()))?;
         let response = self.backend.forward(node, request).await?;
+
         let status = response.status();
-        let body = http_body_util::Limited::new(response.into_body(), RESPONSE_BYTES_MAX)
+        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX)
             .collect()
-            .await;
-        let body = body
+            .await
             .map_err(|error| {
                 ApiError::internal(format!("failed to read the node's response: {error}"))
             })?
             .to_bytes();
         if !status.is_success() {
-            let message = serde_json::from_slice::<Value>(&body).ok();
-            let message = message
-                .as_ref()
-                .and_then(|message| message["message"].as_str())
-                .unwrap_or_default();
+            let error: Value = serde_json::from_slice(&body).unwrap_or_default();
+            let message = error["message"].as_str().unwrap_or_default();
             return Err(ApiError::new(status, message));
         }
+
         let lines = serde_json::Deserializer::from_slice(&body).into_iter::<Value>();
-        let texts = lines.filter_map(|line| line.ok()?["stream"].as_str().map(str::to_owned));
-        Ok(texts
-            .filter_map(|text| Some(text.strip_prefix("Loaded image: ")?.trim().to_owned()))
+        Ok(lines
+            .filter_map(|line| loaded_reference(&line.ok()?))
             .collect())
     }
 }

@@ -17,11 +17,8 @@ const BAR_CHARS: u64 = 50;
 /// Returns a response that streams progress as JSON lines.
 pub(super) fn progress_response(lines: impl Stream<Item = Value> + Send + 'static) -> Response {
     let lines = lines.map(|line| Ok::<_, std::io::Error>(format!("{line}\r\n")));
-    (
-        [(header::CONTENT_TYPE, "application/json")],
-        Body::from_stream(lines),
-    )
-        .into_response()
+    let headers = [(header::CONTENT_TYPE, "application/json")];
+    (headers, Body::from_stream(lines)).into_response()
 }
 
 pub(super) fn error_line(error: &DriverError) -> Value {
@@ -45,6 +42,7 @@ pub(super) fn progress_bar(bytes: u64, total: u64) -> String {
         .unwrap_or(BAR_CHARS)
         .min(BAR_CHARS) as usize;
     let empty = BAR_CHARS as usize - full;
+
     format!(
         "[{}>{}]  {}/{}",
         "=".repeat(full),

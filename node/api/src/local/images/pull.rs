@@ -21,7 +21,7 @@ use crate::events::repository_name;
 use crate::local::registry::auth_header;
 use crate::{Api, ApiError};
 
-/// Upper bound on lines that wait for a slow client. The pull continues meanwhile.
+/// Upper bound on lines queued for a slow client. The pull continues in the meantime.
 const LINES_MAX: usize = 64;
 /// Minimum interval between progress updates.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
@@ -38,20 +38,19 @@ pub(super) struct CreateQuery {
 }
 
 impl CreateQuery {
-    /// Returns the requested image. As in Docker's API, `tag` may be a digest. It replaces a tag in the name, but no
+    /// Returns the requested image. As in Docker's API, `tag` may be a digest. It replaces a tag in the name, but not a
     /// digest.
     fn reference(&self) -> Result<Reference, ApiError> {
         let name = &*self.from_image;
         let tag = &*self.tag;
-        let untagged = name
-            .rsplit_once(':')
-            .filter(|(_, tag)| !tag.contains('/'))
-            .map_or(name, |(name, _)| name);
-        let text = match tag {
-            _ if tag.is_empty() || name.contains('@') => name.to_owned(),
-            digest if digest.contains(':') => format!("{name}@{digest}"),
-            tag => format!("{untagged}:{tag}"),
+        let text = if tag.is_empty() || name.contains('@') {
+            name.to_owned()
+        } else if tag.contains(':') {
+            format!("{name}@{tag}")
+        } else {
+            format!("{}:{tag}", repository_name(name))
         };
+
         Reference::parse(&text)
             .ok_or_else(|| ApiError::invalid(format!("invalid reference format: '{text}'")))
     }
@@ -67,15 +66,14 @@ impl CreateQuery {
             }
             _ => false,
         };
-        let why = format!(
-            "platform '{}' does not match this node, which stores images for linux/{native}",
-            self.platform
-        );
-        if is_native {
-            Ok(())
-        } else {
-            Err(ApiError::invalid(why))
+
+        if !is_native {
+            return Err(ApiError::invalid(format!(
+                "platform '{}' does not match this node, which stores images for linux/{native}",
+                self.platform
+            )));
         }
+        Ok(())
     }
 }
 
@@ -88,12 +86,13 @@ pub(super) async fn pull(
     let name = query.reference()?;
     let auth = auth_header(headers)?.auth;
     let inventory = api.backend.inventory().await?;
-    let is_one = name == name.clone().with_default_tag();
-    let images = if is_one {
+    let is_single_image = name == name.clone().with_default_tag();
+    let images = if is_single_image {
         vec![name.clone()]
     } else {
         inventory.tags(&name, auth.as_ref()).await?
     };
+
     let (sender, mut lines) = mpsc::channel(LINES_MAX);
     let job = PullJob {
         inventory,
@@ -101,6 +100,7 @@ pub(super) async fn pull(
         lines: sender,
     };
     tokio::spawn(job.pull_all(api.clone(), name, images));
+
     let first = match tokio::time::timeout(FIRST_LINE_TIMEOUT, lines.recv()).await {
         Ok(Some(Err(error))) => return Err(error.into()),
         Ok(Some(Ok(line))) => Some(line),
@@ -109,9 +109,8 @@ pub(super) async fn pull(
     let rest = stream::unfold(lines, |mut lines| async move {
         lines.recv().await.map(|line| (line, lines))
     });
-    Ok(progress_response(stream::iter(first).chain(rest.map(
-        |line| line.unwrap_or_else(|error| error_line(&error)),
-    ))))
+    let rest = rest.map(|line| line.unwrap_or_else(|error| error_line(&error)));
+    Ok(progress_response(stream::iter(first).chain(rest)))
 }
 
 /// The pulls of one request, with the channel for their progress.
@@ -138,28 +137,25 @@ impl PullJob {
             api.emit_image_event("pull", &name, repository_name(&name));
             Ok(json!({"status": format!("Status: {status} {name}")}))
         };
+
         tokio::select! {
-            last = pull_each => drop(self.lines.send(last).await),
-            () = self.lines.closed() => {}
+            last = pull_each => {
+                let _ = self.lines.send(last).await;
+            }
+            () = self.lines.closed() => tracing::debug!(image = %name, "the client disconnected; abandoning its pull"),
         }
     }
 
     /// Pulls an image. Returns true if its name is new or now refers to a different image.
     async fn pull_one(&self, reference: &Reference) -> Result<bool, DriverError> {
         let name = reference.to_string();
-        let id = async || {
-            self.inventory
-                .image(&name)
-                .await
-                .ok()
-                .map(|image| image.info.id)
-        };
-        let before = id().await;
+        let id_before = self.image_id(&name).await;
         let mut reported = PullState::default();
         let mut pull = self.inventory.pull(&name, self.auth.as_ref()).await?;
+
         loop {
             tokio::select! {
-                ended = &mut pull.result => break ended?,
+                result = &mut pull.result => break result?,
                 Ok(()) = pull.state.changed() => {}
             }
             let state = pull.state.borrow_and_update().clone();
@@ -168,15 +164,20 @@ impl PullJob {
             reported = state;
             tokio::time::sleep(PROGRESS_INTERVAL).await;
         }
+
         let state = pull.state.borrow().clone();
         let mut last = progress_lines(reference, &reported, &state);
-        last.extend(
-            state
-                .digest
-                .map(|digest| json!({"status": format!("Digest: {digest}")})),
-        );
+        if let Some(digest) = state.digest {
+            last.push(json!({"status": format!("Digest: {digest}")}));
+        }
         self.send_lines(last).await;
-        Ok(id().await != before)
+
+        Ok(self.image_id(&name).await != id_before)
+    }
+
+    async fn image_id(&self, name: &str) -> Option<String> {
+        let image = self.inventory.image(name).await.ok()?;
+        Some(image.info.id)
     }
 
     async fn send_lines(&self, lines: Vec<Value>) {
@@ -189,18 +190,19 @@ impl PullJob {
 
 /// Returns the progress lines for the difference between two states.
 fn progress_lines(reference: &Reference, before: &PullState, after: &PullState) -> Vec<Value> {
+    let mut lines = Vec::new();
     let has_started = after.digest.is_some() && before.digest.is_none();
-    let first = has_started
-        .then(|| json!({"status": format!("Pulling from {}", reference.repository()), "id": reference.version()}));
-    let changed = after
-        .layers
-        .iter()
-        .enumerate()
-        .filter(|(index, layer)| before.layers.get(*index) != Some(layer));
-    first
-        .into_iter()
-        .chain(changed.map(|(_, layer)| layer_line(layer)))
-        .collect()
+    if has_started {
+        let status = format!("Pulling from {}", reference.repository());
+        lines.push(json!({"status": status, "id": reference.version()}));
+    }
+
+    for (index, layer) in after.layers.iter().enumerate() {
+        if before.layers.get(index) != Some(layer) {
+            lines.push(layer_line(layer));
+        }
+    }
+    lines
 }
 
 fn layer_line(layer: &LayerState) -> Value {
@@ -211,6 +213,7 @@ fn layer_line(layer: &LayerState) -> Value {
         LayerStage::Present => "Already exists",
         LayerStage::Stored => "Pull complete",
     };
+
     let id = short_id(&layer.digest);
     match layer.stage {
         LayerStage::Receiving(bytes) => json!({

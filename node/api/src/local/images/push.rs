@@ -24,23 +24,17 @@ pub(super) async fn push(
     } else {
         format!("{name}:{tag}")
     };
-    let reference = Reference::parse(&image).filter(|_| !image.contains('@'));
-    let reference = reference.ok_or_else(|| {
-        ApiError::invalid(format!(
-            "invalid reference format: '{image}' is no NAME[:TAG]"
-        ))
-    })?;
-    let steps = api
-        .backend
-        .inventory()
-        .await?
-        .push(&image, auth_header(headers)?.auth)
-        .await?;
-    let first = format!(
-        "The push refers to repository [{}/{}]",
-        reference.registry(),
-        reference.repository()
-    );
+    let reference = match Reference::parse(&image) {
+        Some(reference) if !image.contains('@') => reference,
+        Some(_) | None => {
+            return Err(ApiError::invalid(format!(
+                "invalid reference format: '{image}' is no NAME[:TAG]"
+            )));
+        }
+    };
+
+    let inventory = api.backend.inventory().await?;
+    let steps = inventory.push(&image, auth_header(headers)?.auth).await?;
     let api = api.clone();
     let name = name.to_owned();
     let steps = steps.inspect(move |step| {
@@ -49,16 +43,21 @@ pub(super) async fn push(
             api.emit_image_event("push", &format!("{name}:{tag}"), name);
         }
     });
-    let steps = steps.flat_map(|step| {
-        stream::iter(step.map_or_else(|error| vec![error_line(&error)], progress_lines))
+
+    let status = format!(
+        "The push refers to repository [{}/{}]",
+        reference.registry(),
+        reference.repository()
+    );
+    let first = stream::iter([json!({"status": status})]);
+    let rest = steps.flat_map(|step| match step {
+        Ok(step) => stream::iter(progress_lines(step)),
+        Err(error) => stream::iter(vec![error_line(&error)]),
     });
-    Ok(progress_response(
-        stream::iter([json!({"status": first})]).chain(steps),
-    ))
+    Ok(progress_response(first.chain(rest)))
 }
 
 fn progress_lines(step: PushStep) -> Vec<Value> {
-    let layer_line = |status, layer: &str| json!({"status": status, "id": short_id(layer), "progressDetail": {}});
     match step {
         PushStep::Preparing(layer) => vec![layer_line("Preparing", &layer)],
         PushStep::Present(layer) => vec![layer_line("Layer already exists", &layer)],
@@ -76,4 +75,8 @@ fn progress_lines(step: PushStep) -> Vec<Value> {
             json!({"progressDetail": {}, "aux": {"Tag": tag, "Digest": digest, "Size": bytes}}),
         ],
     }
+}
+
+fn layer_line(status: &str, layer: &str) -> Value {
+    json!({"status": status, "id": short_id(layer), "progressDetail": {}})
 }

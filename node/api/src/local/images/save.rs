@@ -12,15 +12,12 @@ pub(super) async fn save_all(
     State(api): State<Api>,
     Query(query): Query<Vec<(String, String)>>,
 ) -> Result<Response, ApiError> {
-    save(
-        &api,
-        query
-            .into_iter()
-            .filter(|(key, _)| key == "names")
-            .map(|(_, name)| name)
-            .collect(),
-    )
-    .await
+    let names = query
+        .into_iter()
+        .filter(|(key, _)| key == "names")
+        .map(|(_, name)| name)
+        .collect();
+    save(&api, names).await
 }
 
 /// `GET /images/{name}/get`.
@@ -28,10 +25,8 @@ pub(super) async fn save(api: &Api, names: Vec<String>) -> Result<Response, ApiE
     if names.is_empty() {
         return Err(ApiError::invalid("name at least one image to save"));
     }
+
     let archive = api.backend.inventory().await?.save(names).await?;
-    Ok((
-        [(header::CONTENT_TYPE, "application/x-tar")],
-        Body::from_stream(archive),
-    )
-        .into_response())
+    let headers = [(header::CONTENT_TYPE, "application/x-tar")];
+    Ok((headers, Body::from_stream(archive)).into_response())
 }

@@ -30,12 +30,12 @@ pub(super) struct ImageConfig {
 impl ImageConfig {
     /// Parses the configuration of an image or a container.
     pub(super) fn parse(settings: Value) -> Result<Self, String> {
-        json::read_value(if settings.is_null() {
+        let settings = if settings.is_null() {
             json!({})
         } else {
             settings
-        })
-        .map_err(|error| format!("invalid configuration: {error}"))
+        };
+        json::read_value(settings).map_err(|error| format!("invalid configuration: {error}"))
     }
 
     /// Returns the value of an environment variable.
@@ -48,35 +48,32 @@ impl ImageConfig {
 
     /// Overrides each field that `newer` sets.
     pub(super) fn merge(&mut self, newer: Self) {
-        let texts = [&mut self.user, &mut self.working_dir, &mut self.stop_signal];
-        for (current, new) in
-            texts
-                .into_iter()
-                .zip([newer.user, newer.working_dir, newer.stop_signal])
-        {
+        for (current, new) in [
+            (&mut self.user, newer.user),
+            (&mut self.working_dir, newer.working_dir),
+            (&mut self.stop_signal, newer.stop_signal),
+        ] {
             if !new.is_empty() {
                 *current = new;
             }
         }
-        let words = |words: Option<StringOrList>| {
-            words
-                .map(Vec::from)
-                .map(|words| if words == [""] { vec![] } else { words })
-        };
-        let entrypoint = words(newer.entrypoint);
-        let cmd = words(newer.cmd).unwrap_or_default();
+
+        let entrypoint = newer.entrypoint.map(words);
+        let cmd = newer.cmd.map(words).unwrap_or_default();
         // A new entrypoint discards the old command, which held the old entrypoint's arguments.
         if !cmd.is_empty() || entrypoint.as_ref().is_some_and(|words| !words.is_empty()) {
             self.cmd = Some(StringOrList::Many(cmd));
         }
-        self.entrypoint = entrypoint
-            .map(StringOrList::Many)
-            .or(self.entrypoint.take());
+        if let Some(entrypoint) = entrypoint {
+            self.entrypoint = Some(StringOrList::Many(entrypoint));
+        }
+
         for variable in newer.env {
             self.env
                 .retain(|current| current.split('=').next() != variable.split('=').next());
             self.env.push(variable);
         }
+
         self.labels.extend(newer.labels);
         self.exposed_ports.extend(newer.exposed_ports);
         self.volumes.extend(newer.volumes);
@@ -93,19 +90,28 @@ impl ImageConfig {
     }
 }
 
+/// Returns the words of a command. `[""]` stands for none.
+fn words(command: StringOrList) -> Vec<String> {
+    let words = Vec::from(command);
+    if words == [""] { Vec::new() } else { words }
+}
+
 impl From<ImageConfig> for Value {
     /// Omits unset fields.
     fn from(config: ImageConfig) -> Self {
-        let mut all = json!(config);
-        let is_set = |value: &Value| {
-            value
-                .as_object()
-                .map_or(!json::is_zero(value), |members| !members.is_empty())
-        };
-        all.as_object_mut()
-            .into_iter()
-            .for_each(|all| all.retain(|_, value| is_set(value)));
-        all
+        let mut value = json!(config);
+        if let Some(fields) = value.as_object_mut() {
+            fields.retain(|_, field| is_set(field));
+        }
+        value
+    }
+}
+
+fn is_set(field: &Value) -> bool {
+    match field.as_object() {
+        // `is_zero` would also drop `ExposedPorts` and `Volumes`, whose values are all `{}`.
+        Some(members) => !members.is_empty(),
+        None => !json::is_zero(field),
     }
 }
 

@@ -1,6 +1,7 @@
 //! Parses the Dockerfile instructions of `--change`. Pure. Source: Dockerfile reference.
 
 use std::iter::Peekable;
+use std::path::Path;
 use std::str::Chars;
 
 use serde_json::json;
@@ -8,109 +9,139 @@ use serde_json::json;
 use super::config::ImageConfig;
 use crate::local::containers::request::StringOrList;
 
-/// Upper bound on the bytes of all words of an instruction, with its variables replaced.
+/// Upper bound on the bytes of all words of an instruction, after variable expansion.
 const WORDS_BYTES_MAX: usize = 64 << 10;
+
+/// An instruction that cannot be applied.
+#[derive(Debug, thiserror::Error)]
+#[error("invalid change '{line}': {reason}")]
+pub(super) struct InvalidChange {
+    line: String,
+    reason: InstructionError,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum InstructionError {
+    #[error("it needs an argument")]
+    MissingArgument,
+    #[error(
+        "use CMD, ENTRYPOINT, ENV, EXPOSE, LABEL, ONBUILD, STOPSIGNAL, USER, VOLUME or WORKDIR"
+    )]
+    Unsupported,
+    #[error("{0} is not a valid port")]
+    InvalidPort(String),
+    #[error("expected NAME=VALUE")]
+    InvalidPair,
+    #[error("it has more than {WORDS_BYTES_MAX} bytes")]
+    TooLong,
+    #[error("a {0} is not closed")]
+    UnclosedQuote(char),
+    #[error("write variables as $NAME or ${{NAME}}")]
+    InvalidVariable,
+}
 
 /// Returns the configuration that the instructions set. They may refer to the environment and working directory of
 /// `base`.
 pub(super) fn parse<'a>(
     lines: impl Iterator<Item = &'a str>,
     base: &ImageConfig,
-) -> Result<ImageConfig, String> {
-    let mut set = ImageConfig::default();
-    for line in lines
-        .map(str::trim)
-        .filter(|line| !line.is_empty() && !line.starts_with('#'))
-    {
-        apply(line, base, &mut set).map_err(|why| format!("invalid change '{line}': {why}"))?;
+) -> Result<ImageConfig, InvalidChange> {
+    let mut config = ImageConfig::default();
+    for line in lines.map(str::trim) {
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+        apply(line, base, &mut config).map_err(|reason| InvalidChange {
+            line: line.to_owned(),
+            reason,
+        })?;
     }
-    Ok(set)
+    Ok(config)
 }
 
-fn apply(line: &str, base: &ImageConfig, set: &mut ImageConfig) -> Result<(), String> {
-    let (instruction, rest) = line
+fn apply(line: &str, base: &ImageConfig, config: &mut ImageConfig) -> Result<(), InstructionError> {
+    let (instruction, arguments) = line
         .split_once(char::is_whitespace)
-        .ok_or("it needs an argument")?;
-    let rest = rest.trim();
-    let listed = serde_json::from_str::<Vec<String>>(rest).ok();
-    let command = || {
-        StringOrList::Many(
-            listed
-                .clone()
-                .unwrap_or_else(|| ["/bin/sh", "-c", rest].map(String::from).into()),
-        )
-    };
-    let words = expand_words(rest, &|name| {
-        set.env_var(name)
-            .or(base.env_var(name))
-            .unwrap_or_default()
-            .to_owned()
+        .ok_or(InstructionError::MissingArgument)?;
+    let arguments = arguments.trim();
+
+    // An error counts only for the instructions that use `words`.
+    let words = expand_words(arguments, &|name| {
+        let value = config.env_var(name).or(base.env_var(name));
+        value.unwrap_or_default().to_owned()
     });
+
     match &*instruction.to_ascii_uppercase() {
-        "CMD" => set.cmd = Some(command()),
-        "ENTRYPOINT" => set.entrypoint = Some(command()),
-        "ONBUILD" => set.on_build.push(rest.to_owned()),
-        "USER" => set.user = words?.join(" "),
-        "STOPSIGNAL" => set.stop_signal = words?.join(" "),
+        "CMD" => config.cmd = Some(parse_command(arguments)),
+        "ENTRYPOINT" => config.entrypoint = Some(parse_command(arguments)),
+        "ONBUILD" => config.on_build.push(arguments.to_owned()),
+        "USER" => config.user = words?.join(" "),
+        "STOPSIGNAL" => config.stop_signal = words?.join(" "),
         "WORKDIR" => {
-            let from = if set.working_dir.is_empty() {
+            let current = if config.working_dir.is_empty() {
                 &base.working_dir
             } else {
-                &set.working_dir
+                &config.working_dir
             };
-            set.working_dir = std::path::Path::new("/")
-                .join(from)
-                .join(words?.join(" "))
-                .display()
-                .to_string();
+            let path = Path::new("/").join(current).join(words?.join(" "));
+            config.working_dir = path.display().to_string();
         }
-        "ENV" => set.env.extend(
-            parse_pairs(words?)?
-                .into_iter()
-                .map(|(name, value)| format!("{name}={value}")),
-        ),
-        "LABEL" => set.labels.extend(parse_pairs(words?)?),
-        "VOLUME" => set.volumes.extend(
-            listed
-                .map_or(words, Ok)?
-                .into_iter()
-                .map(|path| (path, json!({}))),
-        ),
-        "EXPOSE" => {
-            for word in words? {
-                set.exposed_ports.extend(
-                    parse_ports(&word)
-                        .ok_or(format!("{word} is not a valid port"))?
-                        .map(|port| (port, json!({}))),
-                );
+        "ENV" => {
+            for (name, value) in parse_pairs(&words?)? {
+                config.env.push(format!("{name}={value}"));
             }
         }
-        _ => return Err(
-            "use CMD, ENTRYPOINT, ENV, EXPOSE, LABEL, ONBUILD, STOPSIGNAL, USER, VOLUME or WORKDIR"
-                .into(),
-        ),
+        "LABEL" => config.labels.extend(parse_pairs(&words?)?),
+        "VOLUME" => {
+            let paths = match parse_json_list(arguments) {
+                Some(paths) => paths,
+                None => words?,
+            };
+            config
+                .volumes
+                .extend(paths.into_iter().map(|path| (path, json!({}))));
+        }
+        "EXPOSE" => {
+            for word in words? {
+                let ports = parse_ports(&word)
+                    .ok_or_else(|| InstructionError::InvalidPort(word.clone()))?;
+                config
+                    .exposed_ports
+                    .extend(ports.map(|port| (port, json!({}))));
+            }
+        }
+        _ => return Err(InstructionError::Unsupported),
     }
     Ok(())
 }
 
-/// Reads `NAME=VALUE…`, or one name with the rest as its value.
-fn parse_pairs(words: Vec<String>) -> Result<Vec<(String, String)>, String> {
-    match &*words {
-        [name, value @ ..] if !name.contains('=') && !value.is_empty() => {
-            Ok(vec![(name.clone(), value.join(" "))])
-        }
-        words => {
-            let pair = |word: &String| {
-                let (name, value) = word.split_once('=').filter(|(name, _)| !name.is_empty())?;
-                Some((name.to_owned(), value.to_owned()))
-            };
-            words
-                .iter()
-                .map(pair)
-                .collect::<Option<_>>()
-                .ok_or_else(|| "expected NAME=VALUE".to_owned())
-        }
+/// Parses a command in exec form (a JSON list) or in shell form.
+fn parse_command(arguments: &str) -> StringOrList {
+    let words = parse_json_list(arguments)
+        .unwrap_or_else(|| ["/bin/sh", "-c", arguments].map(String::from).into());
+    StringOrList::Many(words)
+}
+
+fn parse_json_list(arguments: &str) -> Option<Vec<String>> {
+    serde_json::from_str(arguments).ok()
+}
+
+/// Parses `NAME=VALUE…`, or one name with the rest as its value.
+fn parse_pairs(words: &[String]) -> Result<Vec<(String, String)>, InstructionError> {
+    if let [name, value @ ..] = words
+        && !name.contains('=')
+        && !value.is_empty()
+    {
+        return Ok(vec![(name.clone(), value.join(" "))]);
     }
+
+    words
+        .iter()
+        .map(|word| match word.split_once('=') {
+            None | Some(("", _)) => Err(InstructionError::InvalidPair),
+            Some((name, value)) => Ok((name.to_owned(), value.to_owned())),
+        })
+        .collect()
 }
 
 /// Returns each port of `PORT[-PORT][/PROTOCOL]`; `None` if the word has another form.
@@ -119,18 +150,25 @@ fn parse_ports(word: &str) -> Option<impl Iterator<Item = String>> {
     let protocol = ["tcp", "udp", "sctp"]
         .into_iter()
         .find(|known| known.eq_ignore_ascii_case(protocol))?;
+
     let (first, last) = numbers.split_once('-').unwrap_or((numbers, numbers));
-    let numbers = Some(first.parse::<u16>().ok()?..=last.parse().ok()?)
-        .filter(|numbers| !numbers.is_empty())?;
+    let numbers = first.parse::<u16>().ok()?..=last.parse().ok()?;
+    if numbers.is_empty() {
+        return None;
+    }
     Some(numbers.map(move |number| format!("{number}/{protocol}")))
 }
 
-/// Splits a text as a shell does, and replaces `$NAME` and `${NAME}`.
-fn expand_words(text: &str, value_of: &dyn Fn(&str) -> String) -> Result<Vec<String>, String> {
+/// Splits text into words as a shell does, and expands `$NAME` and `${NAME}`.
+fn expand_words(
+    text: &str,
+    value_of: &dyn Fn(&str) -> String,
+) -> Result<Vec<String>, InstructionError> {
     let mut words = Vec::new();
     let mut word = None::<String>;
     let mut quote = None;
     let mut bytes = 0;
+
     let mut rest = text.chars().peekable();
     while let Some(next) = rest.next() {
         let part = match (next, quote) {
@@ -151,31 +189,35 @@ fn expand_words(text: &str, value_of: &dyn Fn(&str) -> String) -> Result<Vec<Str
                 .next_if(|next| matches!(next, '"' | '$' | '\\'))
                 .unwrap_or(next)
                 .into(),
-            ('$', None | Some('"')) => {
-                parse_variable(&mut rest)?.map_or_else(|| "$".to_owned(), |name| value_of(&name))
-            }
+            ('$', None | Some('"')) => match parse_variable(&mut rest)? {
+                Some(name) => value_of(&name),
+                None => "$".to_owned(),
+            },
             _ => next.into(),
         };
+
         bytes += part.len();
         if bytes > WORDS_BYTES_MAX {
-            return Err(format!("it has more than {WORDS_BYTES_MAX} bytes"));
+            return Err(InstructionError::TooLong);
         }
         word.get_or_insert_default().push_str(&part);
     }
-    quote.map_or_else(
-        || Ok(words.into_iter().chain(word).collect()),
-        |open| Err(format!("a {open} is not closed")),
-    )
+
+    if let Some(open) = quote {
+        return Err(InstructionError::UnclosedQuote(open));
+    }
+    words.extend(word);
+    Ok(words)
 }
 
 /// Reads the name after a `$`; `None` if there is none.
-fn parse_variable(rest: &mut Peekable<Chars<'_>>) -> Result<Option<String>, String> {
+fn parse_variable(rest: &mut Peekable<Chars<'_>>) -> Result<Option<String>, InstructionError> {
     let has_braces = rest.next_if_eq(&'{').is_some();
     let name: String =
         std::iter::from_fn(|| rest.next_if(|next| next.is_alphanumeric() || *next == '_'))
             .collect();
     if has_braces && rest.next() != Some('}') {
-        return Err("write variables as $NAME or ${NAME}".to_owned());
+        return Err(InstructionError::InvalidVariable);
     }
     Ok(Some(name).filter(|name| !name.is_empty()))
 }
@@ -190,7 +232,7 @@ mod tests {
     fn apply_changes(lines: &str) -> Result<Value, String> {
         let base = json!({"Env": ["PATH=/bin", "A=0"], "Entrypoint": ["init"], "Cmd": ["-x"], "WorkingDir": "/srv"});
         let mut defaults = ImageConfig::parse(base)?;
-        defaults.merge(parse(lines.lines(), &defaults)?);
+        defaults.merge(parse(lines.lines(), &defaults).map_err(|error| error.to_string())?);
         Ok(defaults.into())
     }
 

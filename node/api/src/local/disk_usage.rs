@@ -29,31 +29,43 @@ pub(super) async fn show(
     if let Some(unknown) = types.iter().find(|kind| !TYPES.contains(&kind.as_str())) {
         return Err(ApiError::invalid(format!("unknown object type: {unknown}")));
     }
-    let is_wanted = |kind: &str| types.is_empty() || types.contains(kind);
+    let [wants_containers, wants_images, wants_volumes] =
+        ["container", "image", "volume"].map(|kind| types.is_empty() || types.contains(kind));
+
+    // Containers are always fetched, as images and volumes report how many use them.
     let inventory = api.backend.inventory().await?;
-    let mut containers = inventory.containers(is_wanted("container")).await?;
+    let mut containers = inventory.containers(wants_containers).await?;
     sort_newest_first(&mut containers);
-    let images = if is_wanted("image") {
+    let images = if wants_images {
         inventory.image_details().await?
     } else {
         Vec::new()
     };
-    let volumes = if is_wanted("volume") {
+    let volumes = if wants_volumes {
         api.backend.volumes().await?.volumes(true).await?
     } else {
         Vec::new()
     };
-    let listed = if is_wanted("container") {
+
+    let listed = if wants_containers {
         &containers[..]
     } else {
         &[]
     };
     let now = api.backend.now();
+    let summaries: Vec<_> = listed
+        .iter()
+        .map(|container| render::container_summary(container, now))
+        .collect();
+    let volumes: Vec<_> = volumes
+        .iter()
+        .map(|volume| render::volume(volume, Some(ref_count(volume, &containers))))
+        .collect();
     Ok(Json(json!({
         "LayersSize": layer_sizes(&images).values().sum::<u64>(),
         "Images": render_images(&images, &containers),
-        "Containers": listed.iter().map(|container| render::container_summary(container, now)).collect::<Vec<_>>(),
-        "Volumes": volumes.iter().map(|volume| render::volume(volume, Some(ref_count(volume, &containers)))).collect::<Vec<_>>(),
+        "Containers": summaries,
+        "Volumes": volumes,
         "BuildCache": [],
     })))
 }
@@ -72,7 +84,9 @@ fn render_images(images: &[ImageDetails], containers: &[ContainerInfo]) -> Vec<I
     for (layer, _) in images.iter().flat_map(|image| &image.layers) {
         *ref_counts.entry(layer).or_default() += 1;
     }
-    let render = |image: &ImageDetails| {
+
+    let mut rendered = Vec::with_capacity(images.len());
+    for image in images {
         let shared = image
             .layers
             .iter()
@@ -82,23 +96,26 @@ fn render_images(images: &[ImageDetails], containers: &[ContainerInfo]) -> Vec<I
             .iter()
             .filter(|container| container.image_id == image.info.id)
             .count();
-        Image {
+        rendered.push(Image {
             shared_size,
             containers: users as i64,
             ..render::image_summary(&image.info)
-        }
-    };
-    images.iter().map(render).collect()
+        });
+    }
+    rendered
 }
 
+/// Returns the number of containers that mount a volume.
 fn ref_count(volume: &VolumeInfo, containers: &[ContainerInfo]) -> usize {
-    let mounts = |container: &&ContainerInfo| {
-        container
-            .plan
-            .spec
-            .mounts
-            .iter()
-            .any(|mount| mount.kind == MountKind::Volume && mount.source == volume.name)
-    };
-    containers.iter().filter(mounts).count()
+    containers
+        .iter()
+        .filter(|container| mounts_volume(container, &volume.name))
+        .count()
+}
+
+fn mounts_volume(container: &ContainerInfo, name: &str) -> bool {
+    let mounts = &container.plan.spec.mounts;
+    mounts
+        .iter()
+        .any(|mount| mount.kind == MountKind::Volume && mount.source == name)
 }

@@ -15,7 +15,7 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use shoal_containers::driver::exec::{Program, TerminalSize};
-use shoal_containers::driver::inventory::ContainerState;
+use shoal_containers::driver::inventory::{ContainerInfo, ContainerState};
 use shoal_protocol::TaskId;
 use shoal_protocol::spec::container::{CAPABILITY_ALL, capability};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -71,7 +71,7 @@ struct ExecStartConfig {
     console_size: Option<(u16, u16)>,
 }
 
-fn size((rows, columns): (u16, u16)) -> TerminalSize {
+fn terminal_size((rows, columns): (u16, u16)) -> TerminalSize {
     TerminalSize { rows, columns }
 }
 
@@ -93,6 +93,38 @@ pub(crate) async fn create_in(
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
     let config: ExecConfig = query::json_body(body)?;
     let container = api.container(name).await?;
+    check_exec(&container, name, &config)?;
+    let keys = detach_keys(&config.detach_keys, config.tty && detects_detach)?;
+
+    let program = Program {
+        args: config.cmd,
+        env: config.env,
+        dir: config.working_dir,
+        user: config.user,
+        stdin: config.attach_stdin,
+        stdout: config.attach_stdout,
+        stderr: config.attach_stderr,
+        terminal: config
+            .tty
+            .then(|| terminal_size(config.console_size.unwrap_or_default())),
+    };
+    let task = container.plan.task;
+    let mut instance = Instance::new(
+        container.id,
+        task,
+        program,
+        config.privileged,
+        Instant::now(),
+    );
+    instance.detach_keys = keys;
+
+    let id = hex::encode(rand::random::<[u8; 32]>());
+    api.execs.lock().add(id.clone(), instance);
+    Ok((StatusCode::CREATED, Json(json!({"Id": id}))))
+}
+
+/// Fails if the container cannot run this process. `name` is the name by which the client refers to the container.
+fn check_exec(container: &ContainerInfo, name: &str, config: &ExecConfig) -> Result<(), ApiError> {
     if !matches!(container.state, ContainerState::Running { .. }) {
         return Err(ApiError::new(
             StatusCode::CONFLICT,
@@ -106,45 +138,21 @@ pub(crate) async fn create_in(
     if config.cmd.is_empty() {
         return Err(ApiError::invalid("No exec command specified"));
     }
+
     // In a container with all capabilities, every process has them anyway, so `--privileged` adds nothing.
     let spec = &container.plan.spec;
-    let has_all = spec.privileged
+    let has_all_capabilities = spec.privileged
         || spec
             .capability_add
             .iter()
             .any(|name| capability(name) == Some(CAPABILITY_ALL));
-    if config.privileged && !has_all {
-        let instead = "an exec process has the capabilities of its container, which 'docker service update --cap-add' extends";
+    if config.privileged && !has_all_capabilities {
         return Err(ApiError::unsupported_with_hint(
             "exec --privileged",
-            instead,
+            "an exec process has the capabilities of its container, which 'docker service update --cap-add' extends",
         ));
     }
-    let keys = detach_keys(&config.detach_keys, config.tty && detects_detach)?;
-    let program = Program {
-        args: config.cmd,
-        env: config.env,
-        dir: config.working_dir,
-        user: config.user,
-        stdin: config.attach_stdin,
-        stdout: config.attach_stdout,
-        stderr: config.attach_stderr,
-        terminal: config
-            .tty
-            .then(|| size(config.console_size.unwrap_or_default())),
-    };
-    let task = container.plan.task;
-    let mut instance = Instance::new(
-        container.id,
-        task,
-        program,
-        config.privileged,
-        Instant::now(),
-    );
-    instance.detach_keys = keys;
-    let id = hex::encode(rand::random::<[u8; 32]>());
-    api.execs.lock().add(id.clone(), instance);
-    Ok((StatusCode::CREATED, Json(json!({"Id": id}))))
+    Ok(())
 }
 
 /// `POST /exec/{id}/start`.
@@ -158,15 +166,13 @@ pub(crate) async fn start(
     let config: ExecStartConfig = query::json_body(&body)?;
     let (task, mut program) = api.execs.lock().start(&id, Instant::now())?;
     if let (Some(terminal), Some(console_size)) = (&mut program.terminal, config.console_size) {
-        *terminal = size(console_size);
+        *terminal = terminal_size(console_size);
     }
+
     if config.detach {
         (program.stdin, program.stdout, program.stderr) = (false, false, false);
-    }
-    let launched = launch(api, id, task, program);
-    if config.detach {
-        // Spawned, so that the outcome is recorded even if the client disconnects meanwhile.
-        let streams = tokio::spawn(launched)
+        // Spawned, so that the outcome is recorded even if the client disconnects in the meantime.
+        let streams = tokio::spawn(launch(api, id, task, program))
             .await
             .map_err(|error| ApiError::internal(error.to_string()))??;
         tokio::spawn(copy_streams(
@@ -176,6 +182,8 @@ pub(crate) async fn start(
         ));
         return Ok(StatusCode::OK.into_response());
     }
+
+    let launched = launch(api, id, task, program);
     let client = client.map(|Extension(client)| client);
     let output_options = OutputOptions::new(config.tty, &headers);
     Ok(hijack(client, output_options, move |client| {
@@ -183,16 +191,16 @@ pub(crate) async fn start(
     }))
 }
 
-/// Starts a process and connects a client with it. Clients expect the reason for a failure in the output.
+/// Starts a process and connects a client to it. Clients expect the reason for a failure in the output.
 async fn serve_client(
     launched: impl Future<Output = Result<ProcessStreams, ApiError>>,
     client: impl AsyncRead + AsyncWrite,
     output_options: OutputOptions,
 ) {
-    match launched
+    let streams = launched
         .await
-        .or_else(|error| ProcessStreams::from_message(&format!("{error}\r\n")))
-    {
+        .or_else(|error| ProcessStreams::from_message(&format!("{error}\r\n")));
+    match streams {
         Ok(streams) => copy_streams(streams, client, output_options).await,
         Err(error) => tracing::warn!(%error, "failed to send the error of an exec to its client"),
     }
@@ -217,19 +225,18 @@ async fn launch(
     api.execs
         .lock()
         .set_running(&id, launched.pid, launched.terminal.map(Arc::new));
+
     let exited = CancellationToken::new();
-    let stdin = launched.stdin;
-    let stdout = launched.stdout;
-    let stderr = launched.stderr;
     let keys = api.execs.lock().detach_keys(&id);
     let streams = ProcessStreams {
-        stdin,
-        stdout,
-        stderr,
+        stdin: launched.stdin,
+        stdout: launched.stdout,
+        stderr: launched.stderr,
         exited: exited.clone(),
         until: CopyUntil::ProcessExit,
         detach_keys: keys,
     };
+
     tokio::spawn(async move {
         // The exit code is recorded before the client sees the end of the stream, because it asks for the code then.
         let code = launched.exit_code.await;
@@ -248,11 +255,12 @@ pub(crate) struct ResizeQuery {
 impl ResizeQuery {
     /// Resizes a terminal.
     pub(crate) fn apply(&self, terminal: &impl AsFd) -> Result<StatusCode, ApiError> {
-        let resized = size((self.h, self.w))
+        terminal_size((self.h, self.w))
             .apply_to(terminal)
-            .map(|()| StatusCode::OK);
-        resized
-            .map_err(|error| ApiError::internal(format!("failed to resize the terminal: {error}")))
+            .map_err(|error| {
+                ApiError::internal(format!("failed to resize the terminal: {error}"))
+            })?;
+        Ok(StatusCode::OK)
     }
 }
 
@@ -265,6 +273,7 @@ pub(crate) async fn resize(
     // Clients send the size as soon as their connection is upgraded, when the process may still be starting.
     let launched = api.execs.lock().get(&id)?.launched();
     launched.await;
+
     let state = api.execs.lock().get(&id)?.state.clone();
     let ExecState::Running { terminal, .. } = state else {
         return Err(ApiError::new(
@@ -272,7 +281,9 @@ pub(crate) async fn resize(
             format!("exec {id} is not running"),
         ));
     };
-    query.apply(&terminal.ok_or_else(|| ApiError::invalid(format!("exec {id} has no terminal")))?)
+    let terminal =
+        terminal.ok_or_else(|| ApiError::invalid(format!("exec {id} has no terminal")))?;
+    query.apply(&terminal)
 }
 
 /// `GET /exec/{id}/json`.

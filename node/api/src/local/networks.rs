@@ -1,11 +1,12 @@
 //! Local bridge networks, and `docker network connect` and `disconnect` for standalone containers.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 
 use axum::http::StatusCode;
 use serde::Deserialize;
 use shoal_containers::driver::container_manager::{Endpoint, LocalNetwork, NetworkChange};
-use shoal_containers::driver::inventory::ContainerState;
+use shoal_containers::driver::inventory::{ContainerInfo, ContainerState};
 use shoal_control::overlay::Attachment;
 use shoal_protocol::docker_api::{Network, NetworkContainer};
 use shoal_protocol::object::network::{NetworkRequest, NetworkState};
@@ -29,8 +30,16 @@ struct ConnectRequest {
     endpoint_config: EndpointConfig,
 }
 
+/// A network that a container is about to join.
+struct PendingEndpoint {
+    network: ObjectId,
+    /// `None` for an overlay network, in which an address has to be reserved first.
+    attachment: Option<Attachment>,
+    endpoint: Endpoint,
+}
+
 impl Api {
-    /// Returns this node's networks; none if an engine has them, or if the node is in no cluster.
+    /// Returns this node's networks; none if an engine manages them, or if the node is in no cluster.
     pub(crate) async fn local_networks(&self) -> Vec<LocalNetwork> {
         self.backend
             .container_manager()
@@ -48,24 +57,26 @@ impl Api {
         {
             return Some(exact.clone());
         }
+
         networks.retain(|network| !name.is_empty() && network.id.to_string().starts_with(name));
-        let only = networks.pop().filter(|_| networks.is_empty())?;
-        self.object(Kind::Network, name)
-            .await
-            .is_err()
-            .then_some(only)
+        if networks.len() != 1 || self.object(Kind::Network, name).await.is_ok() {
+            return None;
+        }
+        networks.pop()
     }
 
     pub(crate) async fn create_local_network(
         &self,
         request: NetworkRequest,
     ) -> Result<ObjectId, ApiError> {
+        // Fails if this node is in no cluster.
         self.container_manager().await?;
-        let selection = SnapshotQuery {
+
+        let query = SnapshotQuery {
             objects: Some((Kind::Network, Selector::All)),
             ..SnapshotQuery::default()
         };
-        let overlays = self.backend.snapshot(selection).await?.objects;
+        let overlays = self.backend.snapshot(query).await?.objects;
         if overlays
             .iter()
             .any(|network| network.head.name == request.name)
@@ -75,10 +86,10 @@ impl Api {
                 format!("network with name {} already exists", request.name),
             ));
         }
-        let states = overlays
+
+        let taken = overlays
             .iter()
-            .filter_map(|network| codec::decode::<NetworkState>(&network.data).ok());
-        let taken = states
+            .filter_map(|network| codec::decode::<NetworkState>(&network.data).ok())
             .flat_map(|state| state.blocks)
             .map(|block| block.subnet)
             .collect();
@@ -87,35 +98,35 @@ impl Api {
     }
 
     pub(crate) async fn remove_local_network(&self, id: ObjectId) -> Result<(), ApiError> {
-        let removed = self
+        let result = self
             .run_detached(|manager| async move { manager.remove_network(id).await })
             .await;
-        let is_used = |error: &ApiError| error.status == StatusCode::CONFLICT;
-        removed.map_err(|error| {
-            if is_used(&error) {
-                ApiError {
-                    status: StatusCode::FORBIDDEN,
-                    ..error
-                }
-            } else {
-                error
-            }
-        })
+
+        match result {
+            // The network is in use.
+            Err(error) if error.status == StatusCode::CONFLICT => Err(ApiError {
+                status: StatusCode::FORBIDDEN,
+                ..error
+            }),
+            result => result,
+        }
     }
 
     /// Returns the local networks that no container uses. Unlike in Docker, stopped containers count, as they could not
     /// start without their network.
     pub(crate) async fn unused_local_networks(&self) -> Result<Vec<LocalNetwork>, ApiError> {
         let mut networks = self.local_networks().await;
-        if !networks.is_empty() {
-            let containers = self.backend.inventory().await?.containers(false).await?;
-            let attachments = containers
-                .iter()
-                .flat_map(|container| &container.plan.attachments);
-            let used: BTreeSet<ObjectId> =
-                attachments.map(|attachment| attachment.network).collect();
-            networks.retain(|network| !used.contains(&network.id));
+        if networks.is_empty() {
+            return Ok(networks);
         }
+
+        let containers = self.backend.inventory().await?.containers(false).await?;
+        let used: BTreeSet<ObjectId> = containers
+            .iter()
+            .flat_map(|container| &container.plan.attachments)
+            .map(|attachment| attachment.network)
+            .collect();
+        networks.retain(|network| !used.contains(&network.id));
         Ok(networks)
     }
 
@@ -127,24 +138,11 @@ impl Api {
         let Ok(inventory) = self.backend.inventory().await else {
             return Ok(());
         };
+
         let mut found = BTreeMap::new();
         for container in inventory.containers(false).await? {
-            let Some(standalone) = &container.standalone else {
-                continue;
-            };
-            let attachment = container
-                .plan
-                .attachments
-                .iter()
-                .find(|attachment| attachment.network.to_string() == rendered.id);
-            let is_on_bridge =
-                standalone.settings.has_bridge && rendered.name == NodeNetwork::Bridge.name();
-            let on_bridge = is_on_bridge.then_some((container.address, container.prefix));
-            let address = attachment
-                .map(|attachment| (attachment.address, attachment.subnet.prefix()))
-                .or(on_bridge);
-            if let (Some((address, prefix)), ContainerState::Running { .. }) =
-                (address, &container.state)
+            if matches!(container.state, ContainerState::Running { .. })
+                && let Some((address, prefix)) = standalone_address(&container, rendered)
             {
                 let endpoint = NetworkContainer {
                     name: container.plan.name,
@@ -156,6 +154,7 @@ impl Api {
                 found.insert(container.id, endpoint);
             }
         }
+
         if !found.is_empty() || rendered.scope == "local" {
             rendered.containers.get_or_insert_default().extend(found);
         }
@@ -167,72 +166,98 @@ impl Api {
         &self,
         named: &[(String, EndpointConfig)],
     ) -> Result<ReservedEndpoints, ApiError> {
-        let mut found: Vec<(ObjectId, Option<Attachment>, Endpoint)> = Vec::new();
+        let mut pending: Vec<PendingEndpoint> = Vec::new();
         for (name, config) in named {
-            let local = self.local_network(name).await;
-            let endpoint = config.endpoint(local.is_some())?;
-            let id = match &local {
-                Some(LocalNetwork { block, .. })
-                    if endpoint
-                        .chosen
-                        .is_some_and(|chosen| !block.subnet.contains(chosen)) =>
-                {
-                    let text = format!(
-                        "invalid endpoint settings: network {name} has addresses of {}",
-                        block.subnet
-                    );
-                    return Err(ApiError::invalid(text));
-                }
-                Some(network) => network.id,
-                None => {
-                    let network = self.object(Kind::Network, name).await?;
-                    overlay::check_attachable(&network, None).map(|()| network.id)?
-                }
-            };
-            // A request may name a network by its identifier, and its settings by its name.
-            match found.iter_mut().find(|(existing, ..)| *existing == id) {
-                Some((.., existing)) => *existing = endpoint,
-                None => found.push((id, local.as_ref().map(LocalNetwork::attachment), endpoint)),
+            let new = self.resolve_endpoint(name, config).await?;
+            // A request may name a network by its ID, and key its settings by its name.
+            match pending
+                .iter_mut()
+                .find(|existing| existing.network == new.network)
+            {
+                Some(existing) => existing.endpoint = new.endpoint,
+                None => pending.push(new),
             }
         }
-        let overlays: BTreeSet<ObjectId> = found
+
+        let overlays: BTreeSet<ObjectId> = pending
             .iter()
-            .filter(|(_, attachment, _)| attachment.is_none())
-            .map(|(id, ..)| *id)
+            .filter(|pending| pending.attachment.is_none())
+            .map(|pending| pending.network)
             .collect();
-        let reserved = if overlays.is_empty() {
-            None
+        let (reserved, reservation_id) = if overlays.is_empty() {
+            (Vec::new(), None)
         } else {
-            Some(self.backend.reserve_addresses(overlays).await?)
+            let reservation = self.backend.reserve_addresses(overlays).await?;
+            (reservation.attachments, Some(reservation.id))
         };
-        let reserved_in = |id| {
-            reserved
+
+        let mut endpoints = Vec::new();
+        for PendingEndpoint {
+            network,
+            attachment,
+            endpoint,
+        } in pending
+        {
+            if let Some(attachment) = attachment {
+                endpoints.push((attachment, endpoint));
+            } else if let Some((attachment, _)) = reserved
                 .iter()
-                .flat_map(|all| &all.attachments)
-                .find(|(attachment, _)| attachment.network == id)
-        };
-        let attachment = |(id, attachment, endpoint): (_, Option<Attachment>, _)| {
-            Some((
-                attachment.or_else(|| Some(reserved_in(id)?.0.clone()))?,
-                endpoint,
-            ))
-        };
-        Ok((
-            found.into_iter().filter_map(attachment).collect(),
-            reserved.map(|reserved| reserved.id),
-        ))
+                .find(|(attachment, _)| attachment.network == network)
+            {
+                endpoints.push((attachment.clone(), endpoint));
+            }
+        }
+        Ok((endpoints, reservation_id))
     }
 
-    /// Releases reserved addresses if their container did not get them.
+    /// Looks up a local or overlay network, and checks a container's settings for it.
+    async fn resolve_endpoint(
+        &self,
+        name: &str,
+        config: &EndpointConfig,
+    ) -> Result<PendingEndpoint, ApiError> {
+        let local = self.local_network(name).await;
+        let endpoint = config.endpoint(local.is_some())?;
+
+        let Some(local) = local else {
+            let network = self.object(Kind::Network, name).await?;
+            overlay::check_attachable(&network, None)?;
+            return Ok(PendingEndpoint {
+                network: network.id,
+                attachment: None,
+                endpoint,
+            });
+        };
+
+        let subnet = local.block.subnet;
+        if endpoint
+            .chosen
+            .is_some_and(|chosen| !subnet.contains(chosen))
+        {
+            return Err(ApiError::invalid(format!(
+                "invalid endpoint settings: network {name} has addresses of {subnet}"
+            )));
+        }
+        Ok(PendingEndpoint {
+            network: local.id,
+            attachment: Some(local.attachment()),
+            endpoint,
+        })
+    }
+
+    /// Releases the reserved addresses if `result` is an error, and returns `result`.
     pub(crate) async fn release_on_error(
         &self,
-        done: Result<(), ApiError>,
+        result: Result<(), ApiError>,
         reserved: Option<TaskId>,
     ) -> Result<(), ApiError> {
-        if let Some(id) = reserved.filter(|_| done.is_err()) {
+        if result.is_err()
+            && let Some(id) = reserved
+        {
+            tracing::debug!(reservation = %id, "failed to attach a container; releasing its addresses");
             self.backend.release_addresses(id).await;
         }
-        done
+        result
     }
 
     /// Connects a standalone container to a network, or disconnects it.
@@ -246,19 +271,22 @@ impl Api {
             container,
             endpoint_config,
         } = query::json_body(body)?;
+
+        // Fails if this node is in no cluster.
         self.container_manager().await?;
         let container = self.container(&container).await?;
-        container
-            .standalone
-            .as_ref()
-            .ok_or_else(|| containers::managed_by_service(&container, "change the networks of"))?;
+        if container.standalone.is_none() {
+            return Err(containers::managed_by_service(
+                &container,
+                "change the networks of",
+            ));
+        }
+
         let (change, reserved) = match NodeNetwork::named(network) {
-            Some(NodeNetwork::Bridge) => (
-                endpoint_config
-                    .check_for_bridge()
-                    .map(|()| NetworkChange::Bridge(connect))?,
-                None,
-            ),
+            Some(NodeNetwork::Bridge) => {
+                endpoint_config.check_for_bridge()?;
+                (NetworkChange::Bridge(connect), None)
+            }
             Some(mode) => {
                 let text = format!(
                     "container cannot be connected to or disconnected from the network {}",
@@ -267,43 +295,53 @@ impl Api {
                 return Err(ApiError::invalid(text));
             }
             None if connect => {
-                let (mut attachments, reserved) = self
+                let (mut endpoints, reserved) = self
                     .reserve_endpoints(&[(network.to_owned(), endpoint_config)])
                     .await?;
-                (
-                    NetworkChange::Connect(
-                        attachments
-                            .pop()
-                            .ok_or_else(|| ApiError::not_found("network", network))?
-                            .into(),
-                    ),
-                    reserved,
-                )
+                let endpoint = endpoints
+                    .pop()
+                    .ok_or_else(|| ApiError::not_found("network", network))?;
+                (NetworkChange::Connect(endpoint.into()), reserved)
             }
             None => {
-                // The network itself may be gone.
-                let is_match = |attachment: &&Attachment| {
-                    attachment.name == network
-                        || attachment.network.to_string().starts_with(network)
-                };
-                let text = format!(
-                    "container {} is not connected to network {network}",
-                    container.id
-                );
-                let attachment = container.plan.attachments.iter().find(is_match);
-                (
-                    NetworkChange::Disconnect(
-                        attachment.ok_or_else(|| ApiError::internal(text))?.network,
-                    ),
-                    None,
-                )
+                let id = connected_network(&container, network)?;
+                (NetworkChange::Disconnect(id), None)
             }
         };
-        let done = self
+
+        let result = self
             .run_detached(|manager| async move {
                 manager.update_networks(container.plan.task, change).await
             })
             .await;
-        self.release_on_error(done, reserved).await
+        self.release_on_error(result, reserved).await
     }
+}
+
+/// Returns a standalone container's address and prefix length in a network; `None` if the container belongs to a task
+/// or is not in the network.
+fn standalone_address(container: &ContainerInfo, network: &Network) -> Option<(Ipv4Addr, u8)> {
+    let standalone = container.standalone.as_ref()?;
+    for attachment in &container.plan.attachments {
+        if attachment.network.to_string() == network.id {
+            return Some((attachment.address, attachment.subnet.prefix()));
+        }
+    }
+
+    let is_on_bridge = standalone.settings.has_bridge && network.name == NodeNetwork::Bridge.name();
+    is_on_bridge.then_some((container.address, container.prefix))
+}
+
+/// Finds a network by name or ID prefix among a container's attachments, as the network itself may be gone.
+fn connected_network(container: &ContainerInfo, network: &str) -> Result<ObjectId, ApiError> {
+    for attachment in &container.plan.attachments {
+        if attachment.name == network || attachment.network.to_string().starts_with(network) {
+            return Ok(attachment.network);
+        }
+    }
+
+    Err(ApiError::internal(format!(
+        "container {} is not connected to network {network}",
+        container.id
+    )))
 }

@@ -37,24 +37,29 @@ pub(crate) async fn images(
         query.filters.as_deref(),
         &[&FILTERS[..], &["dangling"]].concat(),
     )?;
-    let takes_tagged = !filters.values("dangling").is_empty()
+    let includes_tagged = !filters.values("dangling").is_empty()
         && !filters.any("dangling", |value| is_true(Some(value)));
-    let is_chosen = predicate(&filters, api.backend.now())?;
+    let is_selected = predicate(&filters, api.backend.now())?;
+
     let inventory = api.backend.inventory().await?;
     let before = inventory.image_details().await?;
-    let is_chosen = |image: &&ImageDetails| {
-        (takes_tagged || image.info.tags.is_empty())
-            && is_chosen(image.info.created, &image.labels())
-    };
     let mut deleted = Vec::new();
-    for image in before.iter().filter(is_chosen) {
+    for image in &before {
+        let is_prunable = includes_tagged || image.info.tags.is_empty();
+        if !is_prunable || !is_selected(image.info.created, &image.labels()) {
+            continue;
+        }
         match api.remove_image(&image.info.id, false).await {
-            Ok(removed) => deleted.extend(delete_response(&removed)),
-            // A container uses it, or it was removed meanwhile.
+            Ok(removed) => {
+                tracing::debug!(image = %image.info.id, "pruned an image");
+                deleted.extend(delete_response(&removed));
+            }
+            // A container uses it, or it was removed in the meantime.
             Err(DriverError::Refused(_) | DriverError::NoSuchImage { .. }) => {}
             Err(error) => return Err(error.into()),
         }
     }
+
     let after = if deleted.is_empty() {
         before.clone()
     } else {
@@ -66,12 +71,12 @@ pub(crate) async fn images(
     ))
 }
 
-/// Returns the size of the layers that no image has any more.
+/// Returns the size of the layers that no image uses any longer.
 fn reclaimed(before: &[ImageDetails], after: &[ImageDetails]) -> u64 {
-    let left = layer_sizes(after);
+    let remaining = layer_sizes(after);
     layer_sizes(before)
         .into_iter()
-        .filter(|(layer, _)| !left.contains_key(layer))
+        .filter(|(layer, _)| !remaining.contains_key(layer))
         .map(|(_, bytes)| bytes)
         .sum()
 }
@@ -82,26 +87,29 @@ pub(crate) async fn containers(
     Query(query): Query<PruneQuery>,
 ) -> Result<Json<Value>, ApiError> {
     let filters = Filters::parse(query.filters.as_deref(), &FILTERS)?;
-    let is_chosen = predicate(&filters, api.backend.now())?;
+    let is_selected = predicate(&filters, api.backend.now())?;
+
     let mut deleted = Vec::new();
     let mut bytes = 0;
     for container in api.backend.inventory().await?.containers(true).await? {
-        let has_ended = matches!(container_state(&container), "created" | "exited");
+        let is_stopped = matches!(container_state(&container), "created" | "exited");
         if container.standalone.is_none()
-            || !has_ended
-            || !is_chosen(container.created, &container.plan.spec.labels)
+            || !is_stopped
+            || !is_selected(container.created, &container.plan.spec.labels)
         {
             continue;
         }
+
         match api
             .remove_standalone(container.plan.task, false, false)
             .await
         {
             Ok(()) => {
+                tracing::debug!(container = %container.id, "pruned a container");
                 bytes += container.sizes.map_or(0, |sizes| sizes.written_bytes);
                 deleted.push(container.id);
             }
-            // It was started or removed meanwhile.
+            // It was started or removed in the meantime.
             Err(ApiError {
                 status: StatusCode::CONFLICT | StatusCode::NOT_FOUND,
                 ..
@@ -109,8 +117,10 @@ pub(crate) async fn containers(
             Err(error) => return Err(error),
         }
     }
+
+    let deleted = Some(deleted).filter(|deleted| !deleted.is_empty());
     Ok(Json(
-        json!({"ContainersDeleted": Some(deleted).filter(|deleted| !deleted.is_empty()), "SpaceReclaimed": bytes}),
+        json!({"ContainersDeleted": deleted, "SpaceReclaimed": bytes}),
     ))
 }
 
@@ -120,10 +130,12 @@ pub(crate) fn predicate(
     now: WallTime,
 ) -> Result<impl Fn(WallTime, &BTreeMap<String, String>) -> bool, ApiError> {
     let until = until(filters, now)?;
-    let spares = !filters.values("label!").is_empty();
+    let has_exclusions = !filters.values("label!").is_empty();
     Ok(move |created, labels: &BTreeMap<String, String>| {
-        let is_spared = spares && filters.labels("label!", labels);
-        until.is_none_or(|until| created <= until) && filters.labels("label", labels) && !is_spared
+        let is_excluded = has_exclusions && filters.labels("label!", labels);
+        until.is_none_or(|until| created <= until)
+            && filters.labels("label", labels)
+            && !is_excluded
     })
 }
 
@@ -132,8 +144,8 @@ pub(crate) async fn build_cache() -> Json<Value> {
     Json(json!({"CachesDeleted": null, "SpaceReclaimed": 0}))
 }
 
-/// Parses the latest time of creation, which Docker's client sends as the user wrote it: as a time, seconds since 1970,
-/// or an age such as `24h`.
+/// Parses the `until` filter, the latest creation time. Docker's client sends it as the user wrote it: as a time,
+/// seconds since 1970, or an age such as `24h`.
 fn until(filters: &Filters, now: WallTime) -> Result<Option<WallTime>, ApiError> {
     let values = filters.values("until");
     let text = match &values[..] {
@@ -141,18 +153,16 @@ fn until(filters: &Filters, now: WallTime) -> Result<Option<WallTime>, ApiError>
         [text] => text,
         _ => return Err(ApiError::invalid("more than one until filter specified")),
     };
-    let age = || {
-        text.parse::<Nanos>()
-            .ok()
-            .map(|Nanos(age)| WallTime(now.0.saturating_sub(age)))
-    };
-    let time = WallTime::parse_loosely(text).or_else(age);
-    let invalid = || {
-        ApiError::invalid(format!(
+
+    if let Some(time) = WallTime::parse_loosely(text) {
+        return Ok(Some(time));
+    }
+    match text.parse::<Nanos>() {
+        Ok(Nanos(age)) => Ok(Some(WallTime(now.0.saturating_sub(age)))),
+        Err(_) => Err(ApiError::invalid(format!(
             "invalid filter 'until={text}': expected a time or an age such as 24h"
-        ))
-    };
-    time.map(Some).ok_or_else(invalid)
+        ))),
+    }
 }
 
 #[cfg(test)]

@@ -51,15 +51,23 @@ pub(crate) fn auth_header(headers: &HeaderMap) -> Result<AuthHeader, ApiError> {
         );
         return Err(ApiError::invalid(text));
     }
-    let auth = parse(value.as_bytes());
+
+    if let Some(auth) = parse(value.as_bytes()) {
+        return Ok(AuthHeader {
+            auth: Some(auth),
+            warning: None,
+        });
+    }
+
     // The content is left out, because warnings may be displayed.
-    let warning = auth.is_none().then(|| {
-        "the registry credentials of the request were ignored: X-Registry-Auth is not JSON in base64url".to_owned()
-    });
-    Ok(AuthHeader { auth, warning })
+    let warning = "the registry credentials of the request were ignored: X-Registry-Auth is not JSON in base64url";
+    Ok(AuthHeader {
+        auth: None,
+        warning: Some(warning.to_owned()),
+    })
 }
 
-/// Reads JSON in either alphabet of base64. Some clients send `null` for no credentials.
+/// Decodes JSON from standard or URL-safe base64. Some clients send `null` for no credentials.
 fn parse(value: &[u8]) -> Option<RegistryAuth> {
     let text: Vec<u8> = value
         .iter()
@@ -70,9 +78,9 @@ fn parse(value: &[u8]) -> Option<RegistryAuth> {
         })
         .collect();
     let json = Zeroizing::new(BASE64.decode(Zeroizing::new(text).as_slice()).ok()?);
-    serde_json::from_slice::<Option<RegistryAuth>>(&json)
-        .ok()
-        .map(Option::unwrap_or_default)
+
+    let auth: Option<RegistryAuth> = serde_json::from_slice(&json).ok()?;
+    Some(auth.unwrap_or_default())
 }
 
 /// Builds the request that queries a Docker Engine for the digest of an image.
@@ -101,13 +109,14 @@ impl Api {
         if auth.is_empty() {
             return Ok(None);
         }
+
         let json =
             serde_json::to_vec(auth).map_err(|error| ApiError::internal(error.to_string()))?;
-        Ok(Some(
-            self.backend
-                .seal(Purpose::Credentials(id), Zeroizing::new(json))
-                .await?,
-        ))
+        let sealed = self
+            .backend
+            .seal(Purpose::Credentials(id), Zeroizing::new(json))
+            .await?;
+        Ok(Some(sealed))
     }
 }
 
@@ -122,13 +131,11 @@ pub(crate) async fn distribution(
             "this registry query (GET /distribution/{path})"
         )));
     };
+
     let login = auth_header(&headers)?;
-    let resolved = api
-        .backend
-        .inventory()
-        .await?
-        .resolve(name, login.auth.as_ref())
-        .await?;
+    let inventory = api.backend.inventory().await?;
+    let resolved = inventory.resolve(name, login.auth.as_ref()).await?;
+
     let descriptor = resolved.descriptor;
     Ok(Json(json!({
         "Descriptor": {"mediaType": descriptor.media_type, "digest": descriptor.digest, "size": descriptor.size},
@@ -136,7 +143,8 @@ pub(crate) async fn distribution(
     })))
 }
 
-/// `POST /auth`: checks a login. Docker's client stores it then, and sends it with each request that needs it.
+/// `POST /auth`: verifies credentials. Docker's client then stores them, and sends them with each request that needs
+/// them.
 pub(crate) async fn log_in(State(api): State<Api>, body: String) -> Result<Json<Value>, ApiError> {
     let body = Zeroizing::new(body);
     // The parser's own error could quote a password.
@@ -145,6 +153,7 @@ pub(crate) async fn log_in(State(api): State<Api>, body: String) -> Result<Json<
             "invalid JSON: expected an object with username, password and serveraddress",
         )
     })?;
+
     api.backend.inventory().await?.log_in(&auth).await?;
     Ok(Json(
         json!({"Status": "Login Succeeded", "IdentityToken": ""}),

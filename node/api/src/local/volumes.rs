@@ -36,6 +36,7 @@ pub(crate) async fn list(
     } else {
         store.volume_users().await?
     };
+
     volumes.retain(|volume| {
         let is_used = users.iter().any(|user| user.volumes.contains(&volume.name));
         filters.matches("name", &volume.name)
@@ -43,6 +44,7 @@ pub(crate) async fn list(
             && filters.any("driver", |driver| driver == "local")
             && filters.labels("label", &volume.settings.labels)
     });
+
     let volumes: Vec<Value> = volumes
         .iter()
         .map(|volume| render::volume(volume, None))
@@ -56,11 +58,14 @@ pub(crate) async fn inspect(
     Path(name): Path<String>,
 ) -> Result<Json<Value>, ApiError> {
     let volumes = api.backend.volumes().await?.volumes(false).await?;
-    let found = volumes.iter().find(|volume| volume.name == name);
-    let missing = || ApiError::new(StatusCode::NOT_FOUND, format!("get {name}: no such volume"));
-    found
-        .map(|volume| Json(render::volume(volume, None)))
-        .ok_or_else(missing)
+    match volumes.iter().find(|volume| volume.name == name) {
+        Some(volume) => Ok(Json(render::volume(volume, None))),
+        None => Err(no_such_volume(&name)),
+    }
+}
+
+fn no_such_volume(name: &str) -> ApiError {
+    ApiError::new(StatusCode::NOT_FOUND, format!("get {name}: no such volume"))
 }
 
 #[derive(Debug, Deserialize)]
@@ -88,10 +93,7 @@ pub(crate) async fn remove_local(
             Ok(StatusCode::NO_CONTENT)
         }
         VolumeRemoval::Missing if may_be_missing => Ok(StatusCode::NO_CONTENT),
-        VolumeRemoval::Missing => Err(ApiError::new(
-            StatusCode::NOT_FOUND,
-            format!("get {name}: no such volume"),
-        )),
+        VolumeRemoval::Missing => Err(no_such_volume(name)),
         VolumeRemoval::InUse(containers) => {
             let message = format!(
                 "remove {name}: volume is in use - [{}]",
@@ -124,43 +126,37 @@ pub(crate) async fn create(
         );
         return Err(ApiError::new(StatusCode::NOT_FOUND, message));
     }
+
     let mut settings = VolumeSettings {
         labels: request.labels,
         options: request.driver_opts,
     };
-    settings.labels.extend(
-        request
-            .name
-            .is_empty()
-            .then(|| (LABEL_ANONYMOUS.to_owned(), String::new())),
-    );
-    let random_name = || hex::encode(rand::random::<[u8; 32]>());
     let name = if request.name.is_empty() {
-        random_name()
+        settings
+            .labels
+            .insert(LABEL_ANONYMOUS.to_owned(), String::new());
+        hex::encode(rand::random::<[u8; 32]>())
     } else {
         request.name
     };
-    let volume = api
-        .backend
-        .volumes()
-        .await?
-        .create_volume(&name, &settings)
-        .await?;
+
+    let store = api.backend.volumes().await?;
+    let volume = store.create_volume(&name, &settings).await?;
     api.emit_volume_event("create", &name);
     Ok((StatusCode::CREATED, Json(render::volume(&volume, None))))
 }
 
-/// `POST /volumes/prune`: removes the volumes that no container and no service uses. As with Docker, named volumes need the filter
-/// `all=true`.
+/// `POST /volumes/prune`: removes the volumes that no container and no service uses. As with Docker, named volumes need
+/// the filter `all=true`.
 pub(crate) async fn prune(
     State(api): State<Api>,
     Query(query): Query<ListQuery>,
 ) -> Result<Json<Value>, ApiError> {
     let filters = Filters::parse(query.filters.as_deref(), &["all", "label", "label!"])?;
-    let takes_named =
+    let includes_named =
         !filters.values("all").is_empty() && filters.any("all", |all| is_true(Some(all)));
     let volumes = api.backend.volumes().await?;
-    let is_chosen = prune::predicate(&filters, api.backend.now())?;
+    let is_selected = prune::predicate(&filters, api.backend.now())?;
 
     let found = volumes.volumes(false).await?;
     let names = found.iter().map(|volume| volume.name.clone()).collect();
@@ -170,22 +166,25 @@ pub(crate) async fn prune(
     let mut bytes = 0;
     for volume in found {
         let labels = &volume.settings.labels;
-        let is_prunable = takes_named && !labels.contains_key(LABEL_SET_ASIDE)
-            || labels.contains_key(LABEL_ANONYMOUS);
-        if protected.contains(&volume.name) || !is_prunable || !is_chosen(volume.created, labels) {
+        let is_prunable = labels.contains_key(LABEL_ANONYMOUS)
+            || (includes_named && !labels.contains_key(LABEL_SET_ASIDE));
+        if protected.contains(&volume.name) || !is_prunable || !is_selected(volume.created, labels)
+        {
             continue;
         }
+
         let name = volume.name.clone();
         let measured = tokio::task::spawn_blocking(|| volume.measured()).await;
         if volumes.remove_volume(&name).await? == VolumeRemoval::Removed {
-            bytes += measured
-                .ok()
-                .and_then(|volume| volume.ok()?.bytes)
-                .unwrap_or_default();
+            if let Ok(Ok(volume)) = measured {
+                bytes += volume.bytes.unwrap_or_default();
+            }
+            tracing::debug!(volume = %name, "pruned a volume");
             api.emit_volume_event("destroy", &name);
             removed.push(name);
         }
     }
+
     Ok(Json(
         json!({"VolumesDeleted": removed, "SpaceReclaimed": bytes}),
     ))

@@ -35,21 +35,21 @@ pub(super) struct Instance {
     /// Time at which the process reached its current state.
     since: Instant,
     pub(super) state: ExecState,
-    /// Cancelled once the process runs, or has failed to.
+    /// Cancelled once the process has started, or has failed to start.
     launch: CancellationToken,
 }
 
 /// The state of an exec instance.
 #[derive(Clone)]
 pub(super) enum ExecState {
-    /// The process was created and not started.
+    /// The instance was created, but not started yet.
     Created,
-    /// The process runs, or is about to; in that case `pid` is 0.
+    /// The process is running, or is being started, in which case `pid` is 0.
     Running {
         pid: u32,
         terminal: Option<Arc<OwnedFd>>,
     },
-    /// The process has ended or could not be executed.
+    /// The process has exited or could not be executed.
     Exited { pid: u32, code: i32 },
 }
 
@@ -94,6 +94,7 @@ impl Instance {
             ExecState::Running { pid, .. } => (*pid, None),
             ExecState::Exited { pid, code } => (*pid, Some(code)),
         };
+
         json!({
             "ID": id,
             "ContainerID": self.container,
@@ -130,6 +131,7 @@ impl Instances {
         let now = instance.since;
         self.0
             .retain(|_, other| other.is_running() || now.duration_since(other.since) < RETENTION);
+
         while self.0.len() >= RETAINED_MAX {
             let idle = self.0.iter().filter(|(_, other)| !other.is_running());
             let Some(oldest) = idle
@@ -150,35 +152,16 @@ impl Instances {
     /// Marks a process as running and returns it with its task. Fails if it was started before or a limit is reached.
     pub(super) fn start(&mut self, id: &str, now: Instant) -> Result<(TaskId, Program), ApiError> {
         let instance = self.get(id)?;
-        let conflict = |what: &str| {
-            Err(ApiError::new(
-                StatusCode::CONFLICT,
-                format!("Error: Exec command {id} {what}"),
-            ))
-        };
         match instance.state {
             ExecState::Created => {}
-            ExecState::Running { .. } => return conflict("is already running"),
-            ExecState::Exited { .. } => return conflict("has already run"),
+            ExecState::Running { .. } => return Err(conflict(id, "is already running")),
+            ExecState::Exited { .. } => return Err(conflict(id, "has already run")),
         }
-        let running = || self.0.values().filter(|other| other.is_running());
-        for (count, limit, scope) in [
-            (
-                running()
-                    .filter(|other| other.task == instance.task)
-                    .count(),
-                RUNNING_PER_CONTAINER_MAX,
-                "container",
-            ),
-            (running().count(), RUNNING_MAX, "node"),
-        ] {
-            if count >= limit {
-                let text = format!(
-                    "{limit} exec processes are running in this {scope}, which is the limit; stop one of them"
-                );
-                return Err(ApiError::unavailable(text));
-            }
-        }
+
+        let in_container = self.running().filter(|other| other.task == instance.task);
+        check_limit(in_container.count(), RUNNING_PER_CONTAINER_MAX, "container")?;
+        check_limit(self.running().count(), RUNNING_MAX, "node")?;
+
         let instance = self.0.get_mut(id).ok_or_else(|| not_found(id))?;
         instance.state = ExecState::Running {
             pid: 0,
@@ -188,7 +171,11 @@ impl Instances {
         Ok((instance.task, instance.program.clone()))
     }
 
-    /// Records that a process runs.
+    fn running(&self) -> impl Iterator<Item = &Instance> {
+        self.0.values().filter(|instance| instance.is_running())
+    }
+
+    /// Records that a process has started.
     pub(super) fn set_running(&mut self, id: &str, pid: u32, terminal: Option<Arc<OwnedFd>>) {
         if let Some(instance) = self.0.get_mut(id) {
             instance.state = ExecState::Running { pid, terminal };
@@ -196,7 +183,7 @@ impl Instances {
         }
     }
 
-    /// Records that a process has ended.
+    /// Records that a process has exited.
     pub(super) fn set_exited(&mut self, id: &str, code: i32, now: Instant) {
         if let Some(instance) = self.0.get_mut(id) {
             let pid = if let ExecState::Running { pid, .. } = instance.state {
@@ -209,6 +196,23 @@ impl Instances {
             instance.since = now;
         }
     }
+}
+
+/// Fails if no further process may start in `scope`.
+fn check_limit(running: usize, limit: usize, scope: &str) -> Result<(), ApiError> {
+    if running >= limit {
+        return Err(ApiError::unavailable(format!(
+            "{limit} exec processes are running in this {scope}, which is the limit; stop one of them"
+        )));
+    }
+    Ok(())
+}
+
+fn conflict(id: &str, reason: &str) -> ApiError {
+    ApiError::new(
+        StatusCode::CONFLICT,
+        format!("Error: Exec command {id} {reason}"),
+    )
 }
 
 pub(crate) fn not_found(id: &str) -> ApiError {

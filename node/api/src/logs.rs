@@ -10,6 +10,7 @@ use axum::body::Body;
 use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
 use futures::{StreamExt, stream};
 use serde::Deserialize;
 use shoal_containers::driver::{LogLine, LogQuery, LogStream};
@@ -21,7 +22,7 @@ use self::reader::{LogReader, ReaderGroup};
 use crate::server::caller::FromPeer;
 use crate::server::frames::{self, Frames};
 use crate::server::query::{is_true, parse_timestamp};
-use crate::snapshot::{Snapshot, SnapshotQuery, TaskSelector, TaskView};
+use crate::snapshot::{Snapshot, SnapshotQuery, TaskSelector};
 use crate::{Api, ApiError};
 
 pub(crate) mod archive;
@@ -71,16 +72,8 @@ impl LogOptions {
                 "Bad parameters: you must choose at least one stream",
             ));
         }
-        let tail = match query.tail.as_deref().unwrap_or("all") {
-            "" | "all" => None,
-            // As with Docker, a negative number means all.
-            number if number.parse::<i64>().is_ok_and(i64::is_negative) => None,
-            number => Some(
-                number
-                    .parse()
-                    .map_err(|_| ApiError::invalid(format!("invalid value for tail: {number}")))?,
-            ),
-        };
+
+        let tail = parse_tail(query.tail.as_deref())?;
         let since = parse_timestamp("since", query.since.as_deref())?;
         Ok(Self {
             stdout,
@@ -118,6 +111,11 @@ impl LogOptions {
     /// Returns the parameters as the query of a request to another node.
     fn to_query(self) -> String {
         let since = self.query.since.unwrap_or_default().0;
+        let tail = match self.query.tail {
+            Some(lines) => lines.to_string(),
+            None => "all".to_owned(),
+        };
+
         format!(
             "follow={}&stdout={}&stderr={}&timestamps={}&details={}&since={}.{:09}&tail={}",
             u8::from(self.query.follow),
@@ -127,15 +125,26 @@ impl LogOptions {
             u8::from(self.details),
             since / 1_000_000_000,
             since % 1_000_000_000,
-            self.query
-                .tail
-                .map_or_else(|| "all".to_owned(), |tail| tail.to_string())
+            tail
         )
     }
 }
 
-/// `GET /tasks/{id}/logs`. A peer gets the logs of this node's tasks only, so that it cannot use this node's rights on
-/// a third node.
+/// Parses the number of last lines to return; `None` means all.
+fn parse_tail(tail: Option<&str>) -> Result<Option<usize>, ApiError> {
+    match tail.unwrap_or("all") {
+        "" | "all" => Ok(None),
+        // As with Docker, a negative number means all.
+        number if number.parse::<i64>().is_ok_and(i64::is_negative) => Ok(None),
+        number => number
+            .parse()
+            .map(Some)
+            .map_err(|_| ApiError::invalid(format!("invalid value for tail: {number}"))),
+    }
+}
+
+/// `GET /tasks/{id}/logs`. A peer gets the logs of this node's tasks only, so that it cannot use this node's privileges
+/// on a third node.
 pub(super) async fn task_logs(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -145,6 +154,7 @@ pub(super) async fn task_logs(
 ) -> Result<Response, ApiError> {
     let options = LogOptions::parse_for_tasks(&query)?;
     let (Snapshot { me, .. }, task) = api.task(&name).await?;
+
     if let Some(Extension(from)) = peer {
         api.authorize_peer_logs(from, task.service).await?;
     } else if !headers.contains_key(FORWARDED) {
@@ -154,6 +164,8 @@ pub(super) async fn task_logs(
             .await?;
         return Ok(stream_response(group.fail_if_incomplete(output.frames())));
     }
+
+    // A forwarded request is not forwarded again.
     if task.task.node != Some(me) {
         return Err(ApiError::not_found("task", &name));
     }
@@ -181,11 +193,10 @@ pub(super) async fn tail(api: Api, task: &str, lines: usize) -> Result<Frames, A
         query,
         until: None,
     };
+
     let (Snapshot { me, .. }, task) = api.task(task).await?;
-    Ok(LogReader::new(api, me, task, options, ReaderGroup::new(1))
-        .open_eagerly()
-        .await?
-        .frames())
+    let reader = LogReader::new(api, me, task, options, ReaderGroup::new(1));
+    Ok(reader.open_eagerly().await?.frames())
 }
 
 impl Api {
@@ -198,27 +209,31 @@ impl Api {
         if role == Role::Manager || self.backend.workers_read_all_logs() {
             return Ok(());
         }
-        let tasks = TaskSelector::Filtered {
-            services: vec![service.to_string()],
-            nodes: Vec::new(),
-        };
-        let snapshot = self
-            .backend
-            .snapshot(SnapshotQuery {
-                tasks,
-                ..SnapshotQuery::default()
-            })
-            .await?;
-        if snapshot
+
+        let snapshot = self.backend.snapshot(tasks_query(service)).await?;
+        let has_task = snapshot
             .tasks
             .iter()
-            .any(|task| task.service == service && task.task.node == Some(node))
-        {
+            .any(|task| task.service == service && task.task.node == Some(node));
+        if has_task {
             return Ok(());
         }
+
+        tracing::debug!(%node, %service, "refused logs to a worker that has no task of the service");
         let text = "a worker reads only the output of services that have or had a task on it; \
                     ask a manager, or set workers-read-all-logs on the task's node";
         Err(ApiError::new(StatusCode::FORBIDDEN, text))
+    }
+}
+
+/// Returns the query for the tasks of a service.
+fn tasks_query(service: ServiceId) -> SnapshotQuery {
+    SnapshotQuery {
+        tasks: TaskSelector::Filtered {
+            services: vec![service.to_string()],
+            nodes: Vec::new(),
+        },
+        ..SnapshotQuery::default()
     }
 }
 
@@ -230,6 +245,7 @@ pub(super) async fn service_logs(
 ) -> Result<Response, ApiError> {
     let options = LogOptions::parse_for_tasks(&query)?;
     let (_, service) = api.service(&name, false).await?;
+
     let group = ReaderGroup::new(CONCURRENT_OPENS_MAX);
     let mut poller = TaskPoller {
         api,
@@ -240,10 +256,10 @@ pub(super) async fn service_logs(
     };
     let first = stream::iter(poller.poll().await?);
     if !options.query.follow {
-        return Ok(stream_response(group.fail_if_incomplete(
-            first.flatten_unordered(CONCURRENT_OPENS_MAX).boxed(),
-        )));
+        let frames = first.flatten_unordered(CONCURRENT_OPENS_MAX).boxed();
+        return Ok(stream_response(group.fail_if_incomplete(frames)));
     }
+
     // Tasks come and go while their service is followed. The complete output of later tasks is new, so `tail` does not
     // apply to them.
     poller.options.query.tail = None;
@@ -254,17 +270,12 @@ pub(super) async fn service_logs(
             Err(_) => None, // the service is gone, or this node has left the cluster
         }
     });
-    Ok(stream_response(
-        group.fail_if_incomplete(
-            first
-                .chain(later.flat_map(stream::iter))
-                .flatten_unordered(TASKS_MAX)
-                .boxed(),
-        ),
-    ))
+    let outputs = first.chain(later.flat_map(stream::iter));
+    let frames = outputs.flatten_unordered(TASKS_MAX).boxed();
+    Ok(stream_response(group.fail_if_incomplete(frames)))
 }
 
-/// Answers `GET /containers/{id}/logs` for a container of this node. The output of a terminal is `raw`: it has no
+/// Serves `GET /containers/{id}/logs` for a container of this node. The output of a terminal is `raw`: it has no frame
 /// headers.
 pub(super) async fn container_logs(
     api: &Api,
@@ -274,44 +285,52 @@ pub(super) async fn container_logs(
 ) -> Result<Response, ApiError> {
     let options = LogOptions::parse(query)?;
     let lines = api.backend.logs(task, options.query).await?;
-    let is_in_time = move |line: &LogLine| options.until.is_none_or(|until| line.time <= until);
-    // Lines arrive in the order of their times, so the first line after `until` ends the output.
-    let lines =
-        lines.take_while(move |line| std::future::ready(line.as_ref().map_or(true, is_in_time)));
+
+    // Lines arrive in time order, so the first line after `until` ends the output.
+    let lines = lines.take_while(move |line| {
+        std::future::ready(match line {
+            Ok(line) => options.until.is_none_or(|until| line.time <= until),
+            Err(_) => true,
+        })
+    });
+
     let now = api.backend.now();
     let frames = lines.filter_map(move |line| {
-        // Docker's log drivers can put attributes before each line. Here there are none, so only the separator remains.
-        let with_details = |bytes| reader::prepend(if options.details { " " } else { "" }, bytes);
         let line = match line {
             Ok(line) if !options.includes(line.stream) => None,
-            Ok(line) => Some(LogLine {
-                bytes: with_details(line.bytes),
-                ..line
+            Ok(line) => Some(line),
+            Err(error) => Some(LogLine {
+                stream: LogStream::Stderr,
+                time: now,
+                bytes: format!("shoal: failed to read the output: {error}\n").into(),
             }),
-            Err(error) => {
-                let text = format!("shoal: failed to read the output: {error}\n");
-                Some(LogLine {
-                    stream: LogStream::Stderr,
-                    time: now,
-                    bytes: with_details(text.into()),
-                })
-            }
         };
-        let skipped = if raw { HEADER_BYTES } else { 0 };
-        std::future::ready(line.map(|line| Ok(reader::render(&line, options).slice(skipped..))))
+        std::future::ready(line.map(|line| Ok(render_container_line(line, options, raw))))
     });
-    let left = options
-        .until
-        .map(|until| Duration::from_nanos(until.0.saturating_sub(api.backend.now().0)));
-    let output: Frames = match left.filter(|_| options.query.follow) {
-        Some(left) => frames.take_until(tokio::time::sleep(left)).boxed(),
-        None => frames.boxed(),
+
+    let output: Frames = match options.until {
+        Some(until) if options.query.follow => {
+            let remaining = Duration::from_nanos(until.0.saturating_sub(api.backend.now().0));
+            frames.take_until(tokio::time::sleep(remaining)).boxed()
+        }
+        Some(_) | None => frames.boxed(),
     };
-    Ok((
-        [(header::CONTENT_TYPE, frames::content_type(raw))],
-        Body::from_stream(output),
-    )
-        .into_response())
+    let headers = [(header::CONTENT_TYPE, frames::content_type(raw))];
+    Ok((headers, Body::from_stream(output)).into_response())
+}
+
+fn render_container_line(mut line: LogLine, options: LogOptions, raw: bool) -> Bytes {
+    // Docker's log drivers can put attributes before each line. Here there are none, so only the separator remains.
+    if options.details {
+        line.bytes = reader::prepend(" ", line.bytes);
+    }
+
+    let frame = reader::render(&line, options);
+    if raw {
+        frame.slice(HEADER_BYTES..)
+    } else {
+        frame
+    }
 }
 
 /// Finds the tasks of a service whose output is not part of the response yet.
@@ -327,34 +346,21 @@ impl TaskPoller {
     /// Returns the output of the tasks that appeared since the last call.
     async fn poll(&mut self) -> Result<Vec<Frames>, ApiError> {
         let (_, service) = self.api.service(&self.service.to_string(), false).await?;
-        let pick = TaskSelector::Filtered {
-            services: vec![service.id.to_string()],
-            nodes: Vec::new(),
-        };
-        let mut snapshot = self
-            .api
-            .backend
-            .snapshot(SnapshotQuery {
-                tasks: pick,
-                ..SnapshotQuery::default()
-            })
-            .await?;
-        let listed: BTreeSet<TaskId> = snapshot.tasks.iter().map(|task| task.task.id).collect();
+        let Snapshot { me, mut tasks, .. } =
+            self.api.backend.snapshot(tasks_query(service.id)).await?;
+
+        let listed: BTreeSet<TaskId> = tasks.iter().map(|task| task.task.id).collect();
         self.seen.retain(|task| listed.contains(task));
-        snapshot
-            .tasks
-            .retain(|task| task.task.node.is_some() && !self.seen.contains(&task.task.id));
-        snapshot
-            .tasks
-            .sort_by_key(|task| std::cmp::Reverse(task.task.created));
-        snapshot.tasks.truncate(TASKS_MAX);
-        self.seen
-            .extend(snapshot.tasks.iter().map(|task| task.task.id));
-        let me = snapshot.me;
-        let output = |task: TaskView| {
+
+        tasks.retain(|task| task.task.node.is_some() && !self.seen.contains(&task.task.id));
+        tasks.sort_by_key(|task| std::cmp::Reverse(task.task.created));
+        tasks.truncate(TASKS_MAX);
+        self.seen.extend(tasks.iter().map(|task| task.task.id));
+
+        let outputs = tasks.into_iter().map(|task| {
             LogReader::new(self.api.clone(), me, task, self.options, self.group.clone()).frames()
-        };
-        Ok(snapshot.tasks.into_iter().map(output).collect())
+        });
+        Ok(outputs.collect())
     }
 }
 

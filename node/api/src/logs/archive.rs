@@ -1,6 +1,6 @@
 //! `GET /shoal/services/{name}/logs`: the output of a service's removed tasks, from the archives of all nodes.
 //!
-//! Docker's route cannot have these lines: its client fails at the first one whose task it cannot inspect.
+//! Docker's route cannot include these lines: its client fails at the first one whose task it cannot inspect.
 
 use std::future::ready;
 use std::io;
@@ -24,11 +24,12 @@ use crate::server::frames::{self, Frames};
 use crate::snapshot::{NodeState, NodeView};
 use crate::{Api, ApiError};
 
-/// Timeouts for another node to begin its response, and for each line. It may have much to skip before one.
+/// Timeout for another node to begin its response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for each line from another node, which may have much to skip before it.
 const LINE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Answers for all nodes that are ready, or for this node alone if another node asks.
+/// Streams the archives of all ready nodes, or only that of this node if the request comes from another node.
 pub(crate) async fn read(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -39,6 +40,7 @@ pub(crate) async fn read(
     let options = LogOptions::parse(&query)?;
     let (snapshot, service) = api.service(&name, false).await?;
     let own = local(&api, snapshot.me, service.id, options);
+
     if let Some(Extension(from)) = peer {
         if api.backend.log_archive().list(service.id).is_empty() {
             return Ok(stream_response(stream::empty().boxed()));
@@ -55,13 +57,11 @@ pub(crate) async fn read(
     let mut outputs = vec![own];
     for (node, is_me) in target_nodes(&api, false).await? {
         if !is_me && node.state == NodeState::Ready {
-            outputs.push(
-                stream::once(remote(api.clone(), node, path.clone()))
-                    .flatten()
-                    .boxed(),
-            );
+            let output = stream::once(remote(api.clone(), node, path.clone()));
+            outputs.push(output.flatten().boxed());
         }
     }
+
     let frames = stream::iter(outputs).flatten_unordered(CONCURRENT_OPENS_MAX);
     Ok(stream_response(frames.boxed()))
 }
@@ -76,15 +76,19 @@ fn local(api: &Api, me: NodeId, service: ServiceId, options: LogOptions) -> Fram
         async move {
             let details = if options.details {
                 format!(
-                    "com.docker.swarm.node.id={me},com.docker.swarm.service.id={service},com.docker.swarm.task.id={},slot={} ",
+                    "com.docker.swarm.node.id={me},com.docker.swarm.service.id={service},\
+                     com.docker.swarm.task.id={},slot={} ",
                     log.task, log.slot
                 )
             } else {
                 String::new()
             };
+
             let lines = archive.read(&log, options.query).await?;
             let frames = lines
-                .try_take_while(move |line| ready(Ok(options.until.is_none_or(|until| line.time <= until))))
+                .try_take_while(move |line| {
+                    ready(Ok(options.until.is_none_or(|until| line.time <= until)))
+                })
                 .try_filter(move |line| ready(options.includes(line.stream)))
                 .map_ok(move |line| {
                     let bytes = reader::prepend(&details, line.bytes);
@@ -96,7 +100,8 @@ fn local(api: &Api, me: NodeId, service: ServiceId, options: LogOptions) -> Fram
     outputs.try_flatten().boxed()
 }
 
-/// A node that cannot be asked gets a notice and fails nothing, as it may never have run the service.
+/// Streams another node's archive. A failed request yields a notice, not an error: the node may never have run the
+/// service.
 async fn remote(api: Api, node: NodeView, path: String) -> Frames {
     let reason = match timeout(RESPONSE_TIMEOUT, request(&api, node.id, &path)).await {
         Ok(Ok(body)) => {
@@ -109,6 +114,7 @@ async fn remote(api: Api, node: NodeView, path: String) -> Frames {
         Ok(Err(error)) => error.message,
         Err(_) => format!("no answer within {} s", RESPONSE_TIMEOUT.as_secs()),
     };
+
     let notice = format!(
         "shoal: failed to ask node {} for the output of removed tasks: {reason}\n",
         node.hostname()
@@ -119,8 +125,9 @@ async fn remote(api: Api, node: NodeView, path: String) -> Frames {
 async fn request(api: &Api, node: NodeId, path: &str) -> Result<Body, ApiError> {
     let request = Request::get(path)
         .header(header::HOST, "shoal")
-        .body(Body::empty());
-    let request = request.map_err(|error| ApiError::internal(error.to_string()))?;
+        .body(Body::empty())
+        .map_err(|error| ApiError::internal(error.to_string()))?;
+
     let response = api.backend.forward(node, request).await?;
     match response.status() {
         StatusCode::OK => Ok(response.into_body()),

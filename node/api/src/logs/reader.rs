@@ -22,7 +22,7 @@ use crate::{Api, ApiError};
 /// Timeout for another node to begin its response and, unless the output is followed, for each line.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A task's lines, with their details in front, or the reason why they end.
+/// A task's lines, prefixed with their details. An error is the reason why the stream broke off.
 pub(super) type Lines = BoxStream<'static, Result<LogLine, String>>;
 
 /// The state that the readers of one request share.
@@ -41,12 +41,13 @@ impl ReaderGroup {
         })
     }
 
-    /// Ends the frames with an error if output was missing, so that clients do not end with status 0. Source: SwarmKit,
+    /// Ends the frames with an error if output was missing, so that clients do not exit with 0. Source: SwarmKit,
     /// `logbroker`, for the prefix of the message.
     pub(super) fn fail_if_incomplete(self: Arc<Self>, frames: Frames) -> Frames {
-        let verdict = async move { self.missing.get().map(|reason| Ok(incomplete(reason))) };
+        // Evaluated only after the last frame.
+        let trailer = async move { self.missing.get().map(|reason| Ok(incomplete(reason))) };
         frames
-            .chain(stream::once(verdict).filter_map(std::future::ready))
+            .chain(stream::once(trailer).filter_map(std::future::ready))
             .boxed()
     }
 }
@@ -67,13 +68,13 @@ pub(super) struct LogReader {
 }
 
 enum State {
-    /// Lines are being read since this time.
+    /// The log is open, and was opened at this time.
     Reading(Lines, WallTime),
     /// The next step has to be decided.
     Idle(ReadOutcome),
     /// The task is looked up again after this delay.
     Waiting(Duration),
-    /// The task's node has refused its output, for this reason.
+    /// The task's node has refused the request, for this reason.
     Refused(String),
     Ended,
 }
@@ -122,9 +123,7 @@ impl LogReader {
                 State::Reading(lines, opened_at) => {
                     match next_line(lines, self.options.query).await {
                         Next::Line(line) if self.cursor.admit(&line) => {
-                            if line.stream == LogStream::Stderr
-                                && line.bytes.ends_with(LOG_GAP.as_bytes())
-                            {
+                            if is_gap_marker(&line) {
                                 self.group
                                     .missing
                                     .get_or_init(|| "output was rotated away".to_owned());
@@ -133,9 +132,8 @@ impl LogReader {
                         }
                         Next::Line(_) => continue,
                         Next::Interrupted(reason) => {
-                            let lasted = Duration::from_nanos(
-                                self.api.backend.now().0.saturating_sub(opened_at.0),
-                            );
+                            let now = self.api.backend.now();
+                            let lasted = Duration::from_nanos(now.0.saturating_sub(opened_at.0));
                             ReadOutcome::Interrupted { reason, lasted }
                         }
                         Next::End => ReadOutcome::End,
@@ -147,7 +145,7 @@ impl LogReader {
                     self.refresh().await;
                     continue;
                 }
-                // Output that is followed may have no end, so the client learns of this at once.
+                // Followed output may never end, so the client gets the error at once.
                 State::Refused(reason) => {
                     let error_frame = incomplete(reason);
                     self.state = State::Ended;
@@ -155,6 +153,7 @@ impl LogReader {
                 }
                 State::Ended => return None,
             };
+
             if let Some(reason) = self.advance(outcome).await {
                 let missing =
                     notice_line(&self.task, self.options, self.api.backend.now(), &reason);
@@ -166,7 +165,7 @@ impl LogReader {
     /// Takes the next step for a task whose output is not being read. Returns a message for the client, if there is
     /// one.
     async fn advance(&mut self, outcome: ReadOutcome) -> Option<String> {
-        // Nobody can bring this output back, so the rest counts as complete.
+        // This output is gone for good, so the rest counts as complete.
         if self.task.node_removed {
             self.state = State::Ended;
             return Some("its node was removed from the cluster".to_owned());
@@ -197,7 +196,10 @@ impl LogReader {
             }
             Step::End { notice } => {
                 self.state = State::Ended;
-                notice.inspect(|reason| drop(self.group.missing.set(reason.clone())))
+                if let Some(reason) = &notice {
+                    self.group.missing.get_or_init(|| reason.clone());
+                }
+                notice
             }
         }
     }
@@ -216,10 +218,10 @@ impl LogReader {
 
     /// Returns the state of the task and its node; `None` if the task has no node.
     fn task_status(&self) -> Option<TaskStatus> {
-        let has_ended = self.task.state().is_terminal();
-        self.task.task.node.map(|_| TaskStatus {
+        self.task.task.node?;
+        Some(TaskStatus {
             node_down: self.task.node_down,
-            has_ended,
+            has_ended: self.task.state().is_terminal(),
         })
     }
 
@@ -230,10 +232,16 @@ impl LogReader {
             ..self.options
         };
         let lines = self.api.log_lines(self.me, &self.task, options).await?;
+
         let now = self.api.backend.now();
         self.cursor.on_open(now);
         Ok(State::Reading(lines, now))
     }
+}
+
+/// Returns true for the line by which a driver reports that it has lost output.
+fn is_gap_marker(line: &LogLine) -> bool {
+    line.stream == LogStream::Stderr && line.bytes.ends_with(LOG_GAP.as_bytes())
 }
 
 /// The result of reading the next line.
@@ -246,10 +254,12 @@ enum Next {
 /// Reads the next line. There is a timeout only if the output is not followed: a followed task may be silent for as
 /// long as the connection to its node lasts.
 async fn next_line(lines: &mut Lines, query: LogQuery) -> Next {
-    let line = match query.follow {
-        true => Ok(lines.next().await),
-        false => tokio::time::timeout(RESPONSE_TIMEOUT, lines.next()).await,
+    let line = if query.follow {
+        Ok(lines.next().await)
+    } else {
+        tokio::time::timeout(RESPONSE_TIMEOUT, lines.next()).await
     };
+
     match line {
         Ok(Some(Ok(line))) => Next::Line(line),
         Ok(Some(Err(reason))) => Next::Interrupted(reason),
@@ -273,17 +283,15 @@ impl Api {
             None => Ok(stream::empty().boxed()),
             Some(node) if node == me => self.local_log_lines(task, options).await,
             Some(node) => {
-                let opened = tokio::time::timeout(
-                    RESPONSE_TIMEOUT,
-                    self.remote_log_lines(node, task, options),
-                )
-                .await;
-                opened.unwrap_or_else(|_| {
-                    Err(ApiError::unavailable(format!(
-                        "its node did not answer for {} s",
-                        RESPONSE_TIMEOUT.as_secs()
-                    )))
-                })
+                let open = self.remote_log_lines(node, task, options);
+                tokio::time::timeout(RESPONSE_TIMEOUT, open)
+                    .await
+                    .unwrap_or_else(|_| {
+                        Err(ApiError::unavailable(format!(
+                            "its node did not answer for {} s",
+                            RESPONSE_TIMEOUT.as_secs()
+                        )))
+                    })
             }
         }
     }
@@ -300,6 +308,7 @@ impl Api {
         } else {
             String::new()
         };
+
         let lines = lines.filter_map(move |line| {
             let line = match line {
                 Ok(line) if !options.includes(line.stream) => None,
@@ -320,39 +329,36 @@ impl Api {
         task: &TaskView,
         options: LogOptions,
     ) -> Result<Lines, ApiError> {
-        // After an interruption, reading continues from the time of the last line. So times are needed even if the user
-        // does not want them.
+        // After an interruption, reading resumes from the time of the last line. So timestamps are needed even if the
+        // user does not want them.
         let options = LogOptions {
             timestamps: true,
             ..options
         };
+        let path = format!("/tasks/{}/logs?{}", task.task.id, options.to_query());
         let request = Request::builder()
             .method(Method::GET)
-            .uri(format!(
-                "/tasks/{}/logs?{}",
-                task.task.id,
-                options.to_query()
-            ))
+            .uri(path)
             .header(header::HOST, "shoal")
             .header(FORWARDED, "1")
             .body(Body::empty())
             .map_err(|error| ApiError::internal(error.to_string()))?;
+
         let response = self.backend.forward(node, request).await?;
         if response.status() == StatusCode::NOT_FOUND {
             return Err(ApiError::not_found("task", &task.task.id.to_string()));
         }
         if !response.status().is_success() {
-            let is_refused = response.status() == StatusCode::FORBIDDEN;
-            let status = if is_refused {
-                StatusCode::FORBIDDEN
-            } else {
-                StatusCode::SERVICE_UNAVAILABLE
+            let status = match response.status() {
+                StatusCode::FORBIDDEN => StatusCode::FORBIDDEN,
+                _ => StatusCode::SERVICE_UNAVAILABLE,
             };
             return Err(ApiError::new(
                 status,
                 format!("its node answered: {}", read_error_message(response).await),
             ));
         }
+
         let frames = frames::split(response.into_body());
         let lines = frames.map(|frame| match frame {
             Ok(frame) => parse(&frame).ok_or_else(|| "its node sent a malformed line".to_owned()),
@@ -401,15 +407,16 @@ pub(super) fn notice_line(
     time: WallTime,
     reason: &str,
 ) -> LogLine {
-    let node = task
-        .task
-        .node
-        .map_or_else(String::new, |node| format!(" on node {node}"));
+    let node = match task.task.node {
+        Some(node) => format!(" on node {node}"),
+        None => String::new(),
+    };
     let details = if options.details {
         details(task)
     } else {
         String::new()
     };
+
     let text = format!(
         "{details}shoal: output of task {}{node} is missing: {reason}\n",
         task.task.id
@@ -426,7 +433,8 @@ fn details(task: &TaskView) -> String {
     let node = task
         .task
         .node
-        .map_or_else(String::new, |node| node.to_string());
+        .map(|node| node.to_string())
+        .unwrap_or_default();
     format!(
         "com.docker.swarm.node.id={node},com.docker.swarm.service.id={},com.docker.swarm.task.id={} ",
         task.service, task.task.id

@@ -1,9 +1,9 @@
 //! Resumes the log of a task after an interruption: decides when to retry or stop, and skips lines that were already
 //! sent. Pure.
 //!
-//! Lines have no numbers, only times from the clock of the task's node. So after an interruption lines are requested
-//! from a little before the last one, and as many as were sent are skipped. That is counted per stream, because the
-//! order between the two streams may differ from one reading to the next.
+//! Lines have no sequence numbers, only timestamps from the clock of the task's node. So after an interruption, lines
+//! are requested from shortly before the last one, and those already sent are skipped. They are counted per stream,
+//! because the two streams may interleave differently from one read to the next.
 //!
 //! A reader loses or repeats a line only if the task's clock was set back.
 
@@ -19,10 +19,10 @@ const NO_CONTAINER_DELAY: Duration = Duration::from_millis(500);
 const NODE_DOWN_DELAY: Duration = Duration::from_secs(1);
 /// Backoff after a first interruption. After the second one it is a second, and it doubles with each further one.
 const BACKOFF_MIN: Duration = Duration::from_millis(250);
-/// Upper bound on the delay after an interruption. A reading that lasted longer than this resets the count of
+/// Upper bound on the backoff after an interruption. A read that lasted longer than this resets the count of
 /// interruptions.
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// Number of interruptions in a row after which reading ends with the reason in the output: about five minutes.
+/// Number of consecutive interruptions after which the reader gives up and reports the reason: about five minutes.
 const INTERRUPTIONS_MAX: u32 = 60;
 /// Time before the last line from which lines are requested again: older lines of the other stream may not have been
 /// read yet.
@@ -33,7 +33,7 @@ const OVERLAP_NANOS: u64 = 2_000_000_000;
 pub(super) enum ReadOutcome {
     /// There was no attempt, or the delay after it is over.
     NotAttempted,
-    /// Everything was read; if the output is followed, the container has ended.
+    /// Everything was read; if the output is followed, the container has exited.
     End,
     /// The task has no container.
     NoContainer,
@@ -81,7 +81,7 @@ struct Position {
     time: WallTime,
     /// Number of lines with this time that were sent.
     lines: usize,
-    /// Number of those lines that the current reading still has to skip; `None` once it has sent a line.
+    /// Number of those lines that the current read still has to skip; `None` once it has sent a line.
     to_skip: Option<usize>,
 }
 
@@ -90,10 +90,11 @@ struct Position {
 pub(super) struct Cursor {
     /// The lines that the user asked for.
     requested: LogQuery,
-    /// Time at which the first reading began, by this node's clock.
+    /// Time at which the log was first opened, by this node's clock.
     first_opened: Option<WallTime>,
     /// Time of the first line that was sent.
     first: Option<WallTime>,
+    /// For stdout and stderr.
     positions: [Option<Position>; 2],
     interruptions: u32,
     has_notified: bool,
@@ -130,6 +131,7 @@ impl Cursor {
             (None, Some(first_opened), Some(0)) => Some(first_opened),
             (None, ..) => return self.requested,
         };
+
         LogQuery {
             tail: None,
             since: from.max(self.requested.since),
@@ -141,6 +143,7 @@ impl Cursor {
     pub(super) fn on_open(&mut self, now: WallTime) {
         self.first_opened.get_or_insert(now);
         self.has_notified = false;
+
         for position in self.positions.iter_mut().flatten() {
             // With `tail`, lines before the first one may have had the same time, so all lines with that time are
             // skipped.
@@ -149,26 +152,29 @@ impl Cursor {
         }
     }
 
-    /// Returns true if a line is new and has to be sent; records that it is.
+    /// Returns true if a line is new and has to be sent, and records it as sent.
     pub(super) fn admit(&mut self, line: &LogLine) -> bool {
         let position = match line.stream {
             LogStream::Stdout => &mut self.positions[0],
             LogStream::Stderr => &mut self.positions[1],
         };
-        if let Some(Position {
-            time,
-            to_skip: Some(left),
-            ..
-        }) = position
-            && (line.time < *time || line.time == *time && *left > 0)
+
+        if let Some(position) = position
+            && let Some(to_skip) = &mut position.to_skip
         {
-            *left -= usize::from(line.time == *time);
-            return false;
+            if line.time < position.time {
+                return false;
+            }
+            if line.time == position.time && *to_skip > 0 {
+                *to_skip -= 1;
+                return false;
+            }
         }
-        let lines = position
-            .filter(|position| position.time == line.time)
-            .map_or(0, |position| position.lines)
-            + 1;
+
+        let lines = match position {
+            Some(position) if position.time == line.time => position.lines + 1,
+            Some(_) | None => 1,
+        };
         *position = Some(Position {
             time: line.time,
             lines,
@@ -178,11 +184,12 @@ impl Cursor {
         true
     }
 
-    /// Decides the next step after the last reading ended with `last`. `task` is `None` if the task is no longer known.
+    /// Decides the next step after a read ended with `last`. `task` is `None` if the task is no longer known.
     pub(super) fn step(&mut self, task: Option<TaskStatus>, last: ReadOutcome) -> Step {
         let Some(task) = task else {
             return Step::End { notice: None };
         };
+
         match last {
             ReadOutcome::End => Step::End { notice: None },
             ReadOutcome::NotAttempted
@@ -217,35 +224,41 @@ impl Cursor {
             ReadOutcome::Interrupted { reason, .. } if !self.requested.follow => Step::End {
                 notice: Some(reason),
             },
-            ReadOutcome::Interrupted { reason, lasted } => {
-                self.interruptions = if lasted > BACKOFF_MAX {
-                    1
-                } else {
-                    self.interruptions + 1
-                };
-                match self.interruptions {
-                    INTERRUPTIONS_MAX.. => Step::End {
-                        notice: Some(reason),
-                    },
-                    // A short interruption is not reported.
-                    0 | 1 => Step::Wait {
-                        delay: BACKOFF_MIN,
-                        notice: None,
-                    },
-                    interruptions => {
-                        let delay = backoff::exponential(BACKOFF_MIN, BACKOFF_MAX, interruptions);
-                        Step::Wait {
-                            delay,
-                            notice: self.notify_once(reason),
-                        }
-                    }
-                }
-            }
+            ReadOutcome::Interrupted { reason, lasted } => self.back_off(reason, lasted),
         }
     }
 
+    /// Counts an interruption of followed output, and decides whether and when to retry.
+    fn back_off(&mut self, reason: String, lasted: Duration) -> Step {
+        self.interruptions = if lasted > BACKOFF_MAX {
+            1
+        } else {
+            self.interruptions + 1
+        };
+
+        match self.interruptions {
+            INTERRUPTIONS_MAX.. => Step::End {
+                notice: Some(reason),
+            },
+            // A short interruption is not reported.
+            0 | 1 => Step::Wait {
+                delay: BACKOFF_MIN,
+                notice: None,
+            },
+            interruptions => Step::Wait {
+                delay: backoff::exponential(BACKOFF_MIN, BACKOFF_MAX, interruptions),
+                notice: self.notify_once(reason),
+            },
+        }
+    }
+
+    /// Returns `reason`, unless the client has had a notice since the log was last opened.
     fn notify_once(&mut self, reason: String) -> Option<String> {
-        (!std::mem::replace(&mut self.has_notified, true)).then_some(reason)
+        if self.has_notified {
+            return None;
+        }
+        self.has_notified = true;
+        Some(reason)
     }
 }
 

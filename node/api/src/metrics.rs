@@ -14,7 +14,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
-use prometheus_client::registry::Registry;
+use prometheus_client::registry::{Metric, Registry};
 use shoal_protocol::TaskState;
 use shoal_protocol::http::RouteStatus;
 use shoal_protocol::status::StatusReport;
@@ -71,81 +71,68 @@ impl Metrics {
         self.usage.record(task);
     }
 
-    /// Registers the API's metrics beside those of other parts.
+    /// Adds the API's metrics to a registry that has those of the node's other components.
     pub fn new(mut registry: Registry) -> Self {
-        let requests = Family::default();
-        // From 0.25 ms to 8 s.
-        let latency = Histogram::new(exponential_buckets(0.000_25, 2.0, 16));
-        let nodes = Family::<StateLabels, Count>::default();
-        let tasks = Family::<StateLabels, Count>::default();
-        for state in NodeState::ALL {
-            nodes
-                .get_or_create(&StateLabels {
-                    state: state.name(),
-                })
-                .set(0);
-        }
-        for state in TaskState::ALL {
-            tasks
-                .get_or_create(&StateLabels {
-                    state: state.name(),
-                })
-                .set(0);
-        }
-        let leases_held = Count::default();
-        let quarantined = Count::default();
-        let quorum = Count::default();
-        registry.register(
+        let requests = register(
+            &mut registry,
             "shoal_api_requests",
             "API requests answered, by method and status",
-            requests.clone(),
         );
+        // From 0.25 ms to 8 s.
+        let latency = Histogram::new(exponential_buckets(0.000_25, 2.0, 16));
         registry.register(
             "shoal_api_latency_seconds",
             "Time from an API request to the start of its response",
             latency.clone(),
         );
-        registry.register(
+
+        let nodes = register(
+            &mut registry,
             "shoal_nodes",
             "Nodes of the cluster, by state as seen by this node",
-            nodes.clone(),
         );
-        registry.register(
+        for state in NodeState::ALL {
+            set_by_state(&nodes, state.name(), 0);
+        }
+        let tasks = register(
+            &mut registry,
             "shoal_tasks",
             "Tasks of the cluster, by state as seen by this node",
-            tasks.clone(),
         );
-        registry.register(
+        for state in TaskState::ALL {
+            set_by_state(&tasks, state.name(), 0);
+        }
+
+        let leases_held = register(
+            &mut registry,
             "shoal_leases_held",
             "Leases that this node holds",
-            leases_held.clone(),
         );
-        registry.register(
+        let quarantined = register(
+            &mut registry,
             "shoal_quarantined_records",
             "Replicated records that this version of shoal cannot read",
-            quarantined.clone(),
         );
-        registry.register(
+        let quorum = register(
+            &mut registry,
             "shoal_quorum",
             "1 if a majority of the voters answers, else 0",
-            quorum.clone(),
         );
-        let expiry = Family::default();
-        let help = "Time at which the certificate of a host name expires, in seconds since 1970";
-        registry.register(
+        let expiry = register(
+            &mut registry,
             "shoal_http_certificate_expiry_timestamp_seconds",
-            help,
-            expiry.clone(),
+            "Time at which the certificate of a host name expires, in seconds since 1970",
         );
+
         let services = ServiceMetrics::register(&mut registry);
         let usage = TaskMetrics::default();
         registry.register_collector(Box::new(usage.clone()));
         let standby = standby::StandbyMetrics::default();
         registry.register_collector(Box::new(standby.clone()));
         let docker_compat = DockerMetrics::register(&mut registry);
-        let registry = Mutex::new(registry);
+
         Self {
-            registry,
+            registry: Mutex::new(registry),
             requests,
             latency,
             nodes,
@@ -161,13 +148,14 @@ impl Metrics {
         }
     }
 
-    /// Replaces the standby copies that are shown.
+    /// Replaces the metrics of standby copies.
     pub fn record_standbys(&self, copies: Vec<shoal_protocol::docker_api::StandbyStatus>) {
         *self.standby.0.lock() = copies;
     }
 
+    /// Counts a request and records its latency.
     pub fn count_request(&self, method: &Method, status: StatusCode, took: Duration) {
-        // The client chooses the method. Only known ones become labels, so that it cannot create any number of series.
+        // The client chooses the method. Only known ones become labels, to bound the number of series.
         let known = [
             Method::GET,
             Method::HEAD,
@@ -180,6 +168,7 @@ impl Metrics {
         } else {
             "other"
         };
+
         let labels = RequestLabels {
             method: method.to_owned(),
             status: status.as_u16(),
@@ -202,11 +191,11 @@ impl Metrics {
         // Keeps another scrape from seeing the family while it is empty.
         let _registry = self.registry.lock();
         self.expiry.clear();
-        for (host, not_after) in routes
-            .iter()
-            .filter_map(|route| Some((route.host.clone(), route.not_after?)))
-        {
-            self.expiry.get_or_create(&[("host", host)]).set(not_after);
+        for route in routes {
+            if let Some(not_after) = route.not_after {
+                let labels = [("host", route.host.clone())];
+                self.expiry.get_or_create(&labels).set(not_after);
+            }
         }
     }
 
@@ -220,93 +209,91 @@ impl Metrics {
     fn set_status(&self, status: &StatusReport) {
         self.set_routes(&status.routes);
         for state in NodeState::ALL {
-            let count = status
+            let nodes = status
                 .nodes
                 .iter()
-                .filter(|node| node.state == state.name())
-                .count() as u64;
-            self.nodes
-                .get_or_create(&StateLabels {
-                    state: state.name(),
-                })
-                .set(count);
+                .filter(|node| node.state == state.name());
+            set_by_state(&self.nodes, state.name(), nodes.count() as u64);
         }
-        self.leases_held.set(
-            status
-                .leases
-                .iter()
-                .filter(|lease| lease.holder == status.node)
-                .count() as u64,
-        );
+
+        let held = status
+            .leases
+            .iter()
+            .filter(|lease| lease.holder == status.node);
+        self.leases_held.set(held.count() as u64);
         self.record_standbys(status.standbys.clone());
         self.quarantined.set(status.quarantined);
         self.quorum.set(u64::from(status.quorum));
     }
 }
 
+/// Registers a new metric and returns a handle to it.
+fn register<M: Metric + Clone + Default>(registry: &mut Registry, name: &str, help: &str) -> M {
+    let metric = M::default();
+    registry.register(name, help, metric.clone());
+    metric
+}
+
+fn set_by_state(family: &Family<StateLabels, Count>, state: &'static str, count: u64) {
+    family.get_or_create(&StateLabels { state }).set(count);
+}
+
 /// `GET /metrics`.
 pub(super) async fn scrape(State(api): State<Api>) -> Result<impl IntoResponse, ApiError> {
-    // Outside a cluster there are no cluster metrics, but the daemon's own are still returned.
-    if let (Ok(status), Ok(snapshot)) = (
-        api.backend.status().await,
-        api.backend
-            .snapshot(SnapshotQuery {
-                states: true,
-                ..SnapshotQuery::default()
-            })
-            .await,
-    ) {
-        api.metrics.set_status(&status);
-        api.metrics.set_services(&snapshot.service_health);
-        for state in TaskState::ALL {
-            let count = snapshot.states.get(&state).copied().unwrap_or(0);
-            api.metrics
-                .tasks
-                .get_or_create(&StateLabels {
-                    state: state.name(),
-                })
-                .set(count);
-        }
-        let docker_refresh =
-            tokio::time::timeout(REFRESH_TIMEOUT, refresh_docker_metrics(&api, &status));
-        match tokio::join!(api.metrics.usage.refresh(&api, snapshot.me), docker_refresh).1 {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => {
-                tracing::warn!(%error, "failed to count containers; metrics show the last numbers")
-            }
-            Err(_) => {
-                tracing::warn!(PATIENCE = ?REFRESH_TIMEOUT, "timed out counting containers; metrics show the last numbers")
-            }
-        }
-    }
+    refresh_cluster_metrics(&api).await;
+
     let text = api
         .metrics
         .encode()
         .map_err(|error| ApiError::internal(error.to_string()))?;
-    Ok((
-        [(
-            header::CONTENT_TYPE,
-            "application/openmetrics-text; version=1.0.0; charset=utf-8",
-        )],
-        text,
-    ))
+    let content_type = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+    Ok(([(header::CONTENT_TYPE, content_type)], text))
+}
+
+async fn refresh_cluster_metrics(api: &Api) {
+    let query = SnapshotQuery {
+        states: true,
+        ..SnapshotQuery::default()
+    };
+    let status = api.backend.status().await;
+    let snapshot = api.backend.snapshot(query).await;
+    // Outside a cluster there are no cluster metrics, but the daemon's own are still returned.
+    let (Ok(status), Ok(snapshot)) = (status, snapshot) else {
+        return;
+    };
+
+    api.metrics.set_status(&status);
+    api.metrics.set_services(&snapshot.service_health);
+    for state in TaskState::ALL {
+        let count = snapshot.states.get(&state).copied().unwrap_or(0);
+        set_by_state(&api.metrics.tasks, state.name(), count);
+    }
+
+    let usage_refresh = api.metrics.usage.refresh(api, snapshot.me);
+    let docker_refresh =
+        tokio::time::timeout(REFRESH_TIMEOUT, refresh_docker_metrics(api, &status));
+    let ((), docker_result) = tokio::join!(usage_refresh, docker_refresh);
+    match docker_result {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => {
+            tracing::warn!(%error, "failed to count containers; metrics show the last numbers")
+        }
+        Err(_) => {
+            tracing::warn!(PATIENCE = ?REFRESH_TIMEOUT, "timed out counting containers; metrics show the last numbers")
+        }
+    }
 }
 
 async fn refresh_docker_metrics(api: &Api, status: &StatusReport) -> Result<(), ApiError> {
-    api.metrics
-        .docker_compat
-        .set(&info::info(State(api.clone())).await.0, status);
-    // An engine runs the checks itself, and has metrics of its own about them.
+    let info = info::info(State(api.clone())).await.0;
+    api.metrics.docker_compat.set(&info, status);
+
+    // An engine runs the health checks itself, and has its own metrics for them.
     if api.backend.engine().is_none() {
-        let containers = api
-            .backend
-            .inventory()
-            .await?
-            .containers(false)
-            .await?
-            .into_iter();
-        let totals =
-            containers.filter_map(|container| Some((container.id, container.health?.totals)));
+        let containers = api.backend.inventory().await?.containers(false).await?;
+        let totals = containers
+            .into_iter()
+            .filter_map(|container| Some((container.id, container.health?.totals)));
         api.metrics.docker_compat.count_checks(totals.collect());
     }
     Ok(())

@@ -15,8 +15,10 @@ use super::Count;
 use crate::snapshot::NodeState;
 
 type Labels = Vec<(&'static str, String)>;
+/// The values of one gauge, by their labels.
+type Series = Vec<(Labels, u64)>;
 
-/// The gauges, each with its help.
+/// The name and help text of each gauge.
 const GAUGES: [(&str, &str); 8] = [
     (
         "engine_daemon_engine_info",
@@ -66,78 +68,47 @@ pub(super) struct DockerMetrics {
 
 impl DockerMetrics {
     pub(super) fn register(registry: &mut Registry) -> Self {
-        let all = Self::default();
-        for ((name, help), gauge) in GAUGES.into_iter().zip(&all.gauges) {
+        let metrics = Self::default();
+        for ((name, help), gauge) in GAUGES.into_iter().zip(&metrics.gauges) {
             registry.register(name, help, gauge.clone());
         }
+
         registry.register(
             "engine_daemon_health_checks",
             "Health checks without an engine",
-            all.checks.clone(),
+            metrics.checks.clone(),
         );
         registry.register(
             "engine_daemon_health_checks_failed",
             "Those that failed",
-            all.failed_checks.clone(),
+            metrics.failed_checks.clone(),
         );
-        all
+        metrics
     }
 
     /// Sets the gauges from the responses to `/info` and `/shoal/status`.
     pub(super) fn set(&self, info: &Value, status: &StatusReport) {
-        let text = |field: &str| info[field].as_str().unwrap_or_default().to_owned();
-        let number = |field: &str| info[field].as_u64().unwrap_or(0);
-        let unlabelled = |value: u64| vec![(Labels::new(), value)];
-        let by_state = |(state, value): (&str, u64)| (vec![("state", state.to_owned())], value);
-        let me = status.node.clone();
         let is_leader = status
             .leases
             .iter()
-            .any(|lease| lease.lease == "catalog" && lease.holder == me);
-        // Dashboards sum over all managers, so only the leader reports nodes.
-        let nodes = |states: &[NodeState]| {
-            status
-                .nodes
-                .iter()
-                .filter(|node| is_leader && states.iter().any(|state| node.state == state.name()))
-                .count()
-        };
-        let nodes = [
-            ("ready", nodes(&[NodeState::Ready, NodeState::Suspect])),
-            ("down", nodes(&[NodeState::Down])),
-            (
-                "unknown",
-                nodes(&[NodeState::Unknown, NodeState::Incompatible]),
-            ),
+            .any(|lease| lease.lease == "catalog" && lease.holder == status.node);
+        let node_labels = vec![
+            ("node_id", status.node.clone()),
+            ("swarm_id", status.cluster.clone()),
         ];
-        let containers = [
-            ("running", "ContainersRunning"),
-            ("paused", "ContainersPaused"),
-            ("stopped", "ContainersStopped"),
-        ];
-        let series: [Vec<(Labels, u64)>; GAUGES.len()] = [
-            vec![(
-                INFO_LABELS
-                    .map(|(label, field)| (label, text(field)))
-                    .into(),
-                1,
-            )],
-            unlabelled(number("NCPU")),
-            unlabelled(number("MemTotal")),
-            containers
-                .iter()
-                .filter_map(|(state, field)| Some(by_state((state, info[field].as_u64()?))))
-                .collect(),
-            vec![(
-                vec![("node_id", me), ("swarm_id", status.cluster.clone())],
-                1,
-            )],
+
+        // In the order of `GAUGES`.
+        let series: [Series; GAUGES.len()] = [
+            vec![(info_labels(info), 1)],
+            unlabelled(info["NCPU"].as_u64().unwrap_or(0)),
+            unlabelled(info["MemTotal"].as_u64().unwrap_or(0)),
+            containers_by_state(info),
+            vec![(node_labels, 1)],
             unlabelled(u64::from(info["Swarm"]["ControlAvailable"] == true)),
             unlabelled(u64::from(is_leader)),
-            nodes
-                .map(|(state, count)| by_state((state, count as u64)))
-                .into(),
+            nodes_by_state(status, is_leader),
         ];
+
         for (gauge, series) in self.gauges.iter().zip(series) {
             // Labels that describe the node may have changed.
             if series.iter().any(|(labels, _)| gauge.get(labels).is_none()) {
@@ -154,20 +125,67 @@ impl DockerMetrics {
     pub(super) fn count_checks(&self, totals: BTreeMap<String, CheckTotals>) {
         let mut counted = self.counted.lock();
         for (container, now) in &totals {
-            let before = counted
-                .as_ref()
-                .map_or(Some(now), |counted| counted.get(container));
-            // A container that has started again counts from 0.
+            let before = match &*counted {
+                Some(counted) => counted.get(container),
+                None => Some(now),
+            };
+            // A restarted container counts from 0.
             let before = before
                 .copied()
                 .filter(|before| before.all <= now.all)
                 .unwrap_or_default();
+
             self.checks.inc_by(now.all - before.all);
             self.failed_checks
                 .inc_by(now.failed.saturating_sub(before.failed));
         }
         *counted = Some(totals);
     }
+}
+
+fn unlabelled(value: u64) -> Series {
+    vec![(Labels::new(), value)]
+}
+
+fn state_labels(state: &str) -> Labels {
+    vec![("state", state.to_owned())]
+}
+
+fn info_labels(info: &Value) -> Labels {
+    INFO_LABELS
+        .map(|(label, field)| (label, info[field].as_str().unwrap_or_default().to_owned()))
+        .into()
+}
+
+fn containers_by_state(info: &Value) -> Series {
+    let fields = [
+        ("running", "ContainersRunning"),
+        ("paused", "ContainersPaused"),
+        ("stopped", "ContainersStopped"),
+    ];
+    fields
+        .into_iter()
+        .filter_map(|(state, field)| Some((state_labels(state), info[field].as_u64()?)))
+        .collect()
+}
+
+fn nodes_by_state(status: &StatusReport, is_leader: bool) -> Series {
+    let groups: [(&str, &[NodeState]); 3] = [
+        ("ready", &[NodeState::Ready, NodeState::Suspect]),
+        ("down", &[NodeState::Down]),
+        ("unknown", &[NodeState::Unknown, NodeState::Incompatible]),
+    ];
+    // Dashboards sum over all managers, so only the leader reports nodes.
+    let reported = if is_leader { &status.nodes[..] } else { &[] };
+
+    let mut series = Series::new();
+    for (label, states) in groups {
+        let nodes = reported
+            .iter()
+            .filter(|node| states.iter().any(|state| node.state == state.name()));
+        series.push((state_labels(label), nodes.count() as u64));
+    }
+    series
 }
 
 #[cfg(test)]

@@ -17,14 +17,9 @@ pub(super) struct StandbyMetrics(pub(super) Arc<Mutex<Vec<StandbyStatus>>>);
 impl Collector for StandbyMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let copies = self.0.lock();
-        let mut gauge = |name: &str, help: &str, value: fn(&StandbyStatus) -> f64| {
-            let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
-            copies.iter().try_for_each(|copy| {
-                ConstGauge::new(value(copy))
-                    .encode(family.encode_family(&[("volume", copy.volume.clone())])?)
-            })
-        };
-        gauge(
+        encode_gauge(
+            &mut encoder,
+            &copies,
             "shoal_standby_age_seconds",
             "Age of a volume's standby copy; infinite if it has none yet",
             |copy| {
@@ -32,15 +27,35 @@ impl Collector for StandbyMetrics {
                     .map_or(f64::INFINITY, |seconds| seconds as f64)
             },
         )?;
-        gauge(
+        encode_gauge(
+            &mut encoder,
+            &copies,
             "shoal_standby_pause_seconds",
             "Time for which writers were frozen for the last copy",
             |copy| copy.pause_ms as f64 / 1000.0,
         )?;
-        gauge(
+        encode_gauge(
+            &mut encoder,
+            &copies,
             "shoal_standby_sent_bytes",
             "Bytes that were sent for the last copy",
             |copy| copy.sent_bytes as f64,
         )
     }
+}
+
+/// Encodes a gauge with one series for each copy.
+fn encode_gauge(
+    encoder: &mut DescriptorEncoder<'_>,
+    copies: &[StandbyStatus],
+    name: &str,
+    help: &str,
+    value: fn(&StandbyStatus) -> f64,
+) -> fmt::Result {
+    let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+    for copy in copies {
+        let labels = [("volume", copy.volume.clone())];
+        ConstGauge::new(value(copy)).encode(family.encode_family(&labels)?)?;
+    }
+    Ok(())
 }

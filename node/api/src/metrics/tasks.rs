@@ -55,7 +55,8 @@ impl TaskMetrics {
 
     /// Starts a measurement, unless one is in progress, and waits for it for a limited time.
     pub(super) async fn refresh(&self, api: &Api, me: NodeId) {
-        let is_old = self.last().at.is_none_or(|at| at.elapsed() > AGE_MAX);
+        let is_stale = self.last().at.is_none_or(|at| at.elapsed() > AGE_MAX);
+
         let api = api.clone();
         let metrics = self.clone();
         let measurement = tokio::spawn(async move {
@@ -70,28 +71,21 @@ impl TaskMetrics {
                 };
             }
         });
-        let _ = timeout(
-            if is_old {
-                STALE_REFRESH_TIMEOUT
-            } else {
-                REFRESH_TIMEOUT
-            },
-            measurement,
-        )
-        .await;
+
+        let limit = if is_stale {
+            STALE_REFRESH_TIMEOUT
+        } else {
+            REFRESH_TIMEOUT
+        };
+        // After a timeout the measurement keeps running, for the next scrape.
+        let _ = timeout(limit, measurement).await;
     }
 }
 
 impl Collector for TaskMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let tasks = &self.last().tasks;
-        let labels = |task: &TaskUsage| {
-            [
-                ("service", task.service.clone()),
-                ("name", task.name.clone()),
-                ("task", task.id.clone()),
-            ]
-        };
+
         let help = "CPU time used by a task on this node";
         let kind = ConstCounter::new(0.0).metric_type();
         let mut family = encoder.encode_descriptor("shoal_task_cpu_seconds", help, None, kind)?;
@@ -99,6 +93,7 @@ impl Collector for TaskMetrics {
             let seconds = task.processor_ns as f64 / 1e9;
             ConstCounter::new(seconds).encode(family.encode_family(&labels(task))?)?;
         }
+
         let help = "Memory used by a task on this node, without reclaimable cache";
         let kind = ConstGauge::new(0i64).metric_type();
         let mut family = encoder.encode_descriptor("shoal_task_memory_bytes", help, None, kind)?;
@@ -111,4 +106,12 @@ impl Collector for TaskMetrics {
         }
         Ok(())
     }
+}
+
+fn labels(task: &TaskUsage) -> [(&'static str, String); 3] {
+    [
+        ("service", task.service.clone()),
+        ("name", task.name.clone()),
+        ("task", task.id.clone()),
+    ]
 }

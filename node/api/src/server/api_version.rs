@@ -14,15 +14,15 @@ pub const API_VERSION_MIN: &str = "1.24";
 #[derive(Debug, Clone)]
 pub(crate) struct ApiVersion(pub(crate) String);
 
-/// Returns the newest API version that clients may use: the lower one of this API's and the engine's.
+/// Returns the newest API version that clients may use: the lower of this API's and the engine's.
 pub(crate) fn max_version(engine: Option<&str>) -> &str {
-    let engine = engine.filter(|engine| parse_version(engine).is_some());
     engine
+        .filter(|engine| parse_version(engine).is_some())
         .filter(|engine| parse_version(engine) < parse_version(API_VERSION))
         .unwrap_or(API_VERSION)
 }
 
-/// Returns the oldest API version that clients may use: the higher one of this API's and the engine's.
+/// Returns the oldest API version that clients may use: the higher of this API's and the engine's.
 pub(crate) fn min_version(engine: Option<&str>) -> &str {
     engine
         .filter(|engine| parse_version(engine) > parse_version(API_VERSION_MIN))
@@ -35,21 +35,19 @@ pub(crate) fn strip_version(uri: &Uri) -> Result<Uri, ApiError> {
     let Some((version, rest)) = split_version(path) else {
         return Ok(uri.clone());
     };
-    let too = |what: &str, limit: &str| {
-        ApiError::invalid(format!("client version {version} is too {what}. {limit}"))
-    };
+
     if parse_version(version) > parse_version(API_VERSION) {
-        return Err(too(
-            "new",
-            &format!("Maximum supported API version is {API_VERSION}"),
-        ));
+        return Err(ApiError::invalid(format!(
+            "client version {version} is too new. Maximum supported API version is {API_VERSION}"
+        )));
     }
     if parse_version(version) < parse_version(API_VERSION_MIN) {
-        let limit = format!(
-            "Minimum supported API version is {API_VERSION_MIN}, please upgrade your client to a newer version"
-        );
-        return Err(too("old", &limit));
+        return Err(ApiError::invalid(format!(
+            "client version {version} is too old. Minimum supported API version is {API_VERSION_MIN}, please upgrade \
+             your client to a newer version"
+        )));
     }
+
     rest.parse()
         .map_err(|_| ApiError::invalid("the path is malformed"))
 }

@@ -55,14 +55,16 @@ impl Source for QuotaKey {
 }
 
 impl Caller {
-    /// Returns the sender of a request with these extensions. A request without one is internal to the daemon.
+    /// Returns the sender of a request with these extensions. A request that names none is internal to the daemon.
     pub(crate) fn from_extensions(extensions: &Extensions) -> Self {
-        let peer = extensions.get::<FromPeer>().map(|from| Self {
-            identity: Identity::Node(from.0),
-            read_only: false,
-        });
-        let caller = peer.or_else(|| extensions.get::<Self>().cloned());
-        caller.unwrap_or(Self {
+        if let Some(FromPeer(node, _)) = extensions.get() {
+            return Self {
+                identity: Identity::Node(*node),
+                read_only: false,
+            };
+        }
+
+        extensions.get::<Self>().cloned().unwrap_or(Self {
             identity: Identity::Daemon,
             read_only: false,
         })

@@ -7,6 +7,7 @@ use axum::extract::Request;
 use axum::http::header;
 use http_body_util::{BodyExt, Limited};
 use serde::de::DeserializeOwned;
+use shoal_protocol::NodeId;
 use tokio::time::timeout;
 
 use crate::error::read_error_message;
@@ -22,33 +23,37 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(25);
 /// Upper bound on the bytes of another node's response.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
-/// Returns the nodes to query, sorted by host name, each with true for this node. With `local_only`, returns this node
-/// alone.
+/// Returns the nodes to query, sorted by host name, each with a flag that is true for this node. With `local_only`,
+/// returns only this node.
 pub(crate) async fn target_nodes(
     api: &Api,
     local_only: bool,
 ) -> Result<Vec<(NodeView, bool)>, ApiError> {
-    let snapshot = api
-        .backend
-        .snapshot(SnapshotQuery {
-            nodes: Selector::All,
-            ..SnapshotQuery::default()
-        })
-        .await?;
+    let query = SnapshotQuery {
+        nodes: Selector::All,
+        ..SnapshotQuery::default()
+    };
+    let snapshot = api.backend.snapshot(query).await?;
+
     let mut nodes = snapshot.nodes;
     nodes.retain(|node| !local_only || node.id == snapshot.me);
     nodes.sort_by(|a, b| hostname(a).cmp(&hostname(b)).then(a.id.cmp(&b.id)));
-    let nodes = nodes.into_iter().map(|node| (node.id == snapshot.me, node));
-    Ok(nodes.map(|(is_me, node)| (node, is_me)).collect())
+
+    let targets = nodes.into_iter().map(|node| {
+        let is_me = node.id == snapshot.me;
+        (node, is_me)
+    });
+    Ok(targets.collect())
 }
 
 pub(crate) fn hostname(node: &NodeView) -> String {
     node.status
         .as_ref()
-        .map_or_else(String::new, |status| status.hostname.clone())
+        .map(|status| status.hostname.clone())
+        .unwrap_or_default()
 }
 
-/// Sends a query to another node, which answers for itself: with a list of one entry.
+/// Sends a query to another node, which responds with a list whose only entry is its own. Returns that entry.
 pub(crate) async fn query_node<T: DeserializeOwned>(
     api: &Api,
     node: &NodeView,
@@ -57,33 +62,37 @@ pub(crate) async fn query_node<T: DeserializeOwned>(
     if node.state != NodeState::Ready {
         return Err(ApiError::unavailable("the node is down"));
     }
+
     let request = Request::builder()
         .uri(path)
         .header(header::HOST, "node")
-        .body(Body::empty());
-    let request = request.map_err(|error| ApiError::internal(error.to_string()))?;
-    let query = async {
-        let response = api.backend.forward(node.id, request).await?;
-        if !response.status().is_success() {
-            return Err(ApiError::new(
-                response.status(),
-                read_error_message(response).await,
-            ));
-        }
-        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX)
-            .collect()
-            .await;
-        let body = body
-            .map_err(|error| ApiError::unavailable(error.to_string()))?
-            .to_bytes();
-        let found: Vec<T> =
-            serde_json::from_slice(&body).map_err(|error| ApiError::internal(error.to_string()))?;
-        found
-            .into_iter()
-            .next()
-            .ok_or_else(|| ApiError::internal("the node's response is empty"))
-    };
-    timeout(RESPONSE_TIMEOUT, query)
+        .body(Body::empty())
+        .map_err(|error| ApiError::internal(error.to_string()))?;
+    timeout(RESPONSE_TIMEOUT, fetch_entry(api, node.id, request))
         .await
         .unwrap_or_else(|_| Err(ApiError::unavailable("timed out waiting for a response")))
+}
+
+async fn fetch_entry<T: DeserializeOwned>(
+    api: &Api,
+    node: NodeId,
+    request: Request,
+) -> Result<T, ApiError> {
+    let response = api.backend.forward(node, request).await?;
+    let status = response.status();
+    if !status.is_success() {
+        return Err(ApiError::new(status, read_error_message(response).await));
+    }
+
+    let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX)
+        .collect()
+        .await
+        .map_err(|error| ApiError::unavailable(error.to_string()))?
+        .to_bytes();
+    let entries: Vec<T> =
+        serde_json::from_slice(&body).map_err(|error| ApiError::internal(error.to_string()))?;
+    entries
+        .into_iter()
+        .next()
+        .ok_or_else(|| ApiError::internal("the node's response is empty"))
 }

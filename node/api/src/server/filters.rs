@@ -36,33 +36,19 @@ impl Filters {
                 "filters are larger than the limit of {FILTERS_BYTES_MAX} bytes"
             )));
         }
-        let invalid = || ApiError::invalid("invalid filter");
+
         let object: Option<BTreeMap<String, Value>> =
-            serde_json::from_str(text).map_err(|_| invalid())?;
+            serde_json::from_str(text).map_err(|_| malformed())?;
         let mut filters = Self::default();
         for (key, values) in object.unwrap_or_default() {
             if !allowed_keys.contains(&key.as_str()) {
                 return Err(ApiError::invalid(format!("invalid filter '{key}'")));
             }
-            let values: BTreeSet<String> = match values {
-                Value::Object(values) => values
-                    .into_iter()
-                    .filter(|(_, wanted)| wanted == &Value::Bool(true))
-                    .map(|(value, _)| value)
-                    .collect(),
-                Value::Array(values) => {
-                    let texts = values
-                        .into_iter()
-                        .map(|value| value.as_str().map(str::to_owned).ok_or_else(invalid));
-                    texts.collect::<Result<_, _>>()?
-                }
-                Value::Null => BTreeSet::new(),
-                Value::Bool(_) | Value::Number(_) | Value::String(_) => return Err(invalid()),
-            };
+
+            let values = parse_values(values).ok_or_else(malformed)?;
             if PATTERN_KEYS.contains(&key.as_str()) {
-                filters
-                    .patterns
-                    .insert(key.clone(), compile_patterns(&key, &values)?);
+                let patterns = compile_patterns(&key, &values)?;
+                filters.patterns.insert(key.clone(), patterns);
             }
             if !values.is_empty() {
                 filters.values.insert(key, values);
@@ -75,7 +61,10 @@ impl Filters {
     pub fn values(&self, key: &str) -> Vec<String> {
         self.values
             .get(key)
-            .map_or_else(Vec::new, |values| values.iter().cloned().collect())
+            .into_iter()
+            .flatten()
+            .cloned()
+            .collect()
     }
 
     /// Returns true if `predicate` accepts one of the key's values, or the key is not used.
@@ -96,24 +85,52 @@ impl Filters {
     pub fn labels(&self, key: &str, labels: &BTreeMap<String, String>) -> bool {
         self.values.get(key).is_none_or(|wanted| {
             wanted.iter().all(|wanted| match wanted.split_once('=') {
-                Some((name, value)) => labels.get(name).is_some_and(|have| have == value),
+                Some((name, value)) => labels.get(name).is_some_and(|actual| actual == value),
                 None => labels.contains_key(wanted),
             })
         })
     }
 }
 
+fn malformed() -> ApiError {
+    ApiError::invalid("invalid filter")
+}
+
+/// Parses the values of one key, in either form; `None` if they are malformed.
+fn parse_values(values: Value) -> Option<BTreeSet<String>> {
+    match values {
+        Value::Object(values) => {
+            let enabled = values
+                .into_iter()
+                .filter(|(_, is_enabled)| *is_enabled == Value::Bool(true));
+            Some(enabled.map(|(value, _)| value).collect())
+        }
+        Value::Array(values) => values
+            .iter()
+            .map(|value| value.as_str().map(str::to_owned))
+            .collect(),
+        Value::Null => Some(BTreeSet::new()),
+        Value::Bool(_) | Value::Number(_) | Value::String(_) => None,
+    }
+}
+
 /// Compiles regular expressions and skips malformed ones. Fails for one that is too large.
 fn compile_patterns(key: &str, values: &BTreeSet<String>) -> Result<Vec<Regex>, ApiError> {
     let limit = PATTERNS_BYTES_MAX / values.len().max(1);
-    let read = |value: &String| match RegexBuilder::new(value).size_limit(limit).build() {
-        Ok(pattern) => Some(Ok(pattern)),
-        Err(regex::Error::CompiledTooBig(_)) => Some(Err(ApiError::invalid(format!(
-            "invalid filter '{key}': a regular expression is too large"
-        )))),
-        Err(_) => None,
-    };
-    values.iter().filter_map(read).collect()
+
+    let mut patterns = Vec::new();
+    for value in values {
+        match RegexBuilder::new(value).size_limit(limit).build() {
+            Ok(pattern) => patterns.push(pattern),
+            Err(regex::Error::CompiledTooBig(_)) => {
+                return Err(ApiError::invalid(format!(
+                    "invalid filter '{key}': a regular expression is too large"
+                )));
+            }
+            Err(_) => {}
+        }
+    }
+    Ok(patterns)
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Docker's multiplexed stream of standard output and error: each frame follows a header of eight bytes.
+//! Docker's multiplexed stream of standard output and error, in which each frame starts with an eight-byte header.
 
 use std::io;
 
@@ -21,7 +21,7 @@ pub(crate) fn content_type(raw: bool) -> &'static str {
     }
 }
 
-/// Puts a header before the parts of one frame.
+/// Concatenates `parts` into one frame, with its header.
 pub(crate) fn frame(stream: LogStream, parts: &[&[u8]]) -> Bytes {
     match stream {
         LogStream::Stdout => frame::encode(Stream::Stdout, parts).into(),
@@ -29,7 +29,7 @@ pub(crate) fn frame(stream: LogStream, parts: &[&[u8]]) -> Bytes {
     }
 }
 
-/// Returns the frame at which clients stop with an error.
+/// Returns the frame that makes clients stop with an error.
 pub(crate) fn system_error(text: &str) -> Bytes {
     frame::encode(Stream::SystemError, &[text.as_bytes(), b"\n"]).into()
 }
@@ -45,44 +45,27 @@ pub(crate) fn unframe(frame: &Bytes) -> Option<(LogStream, Bytes)> {
 
 /// Splits another node's response into complete frames, so that the output of several nodes can be interleaved.
 pub(crate) fn split(body: Body) -> Frames {
-    struct State {
-        body: BodyDataStream,
-        buffer: BytesMut,
-        ended: bool,
-    }
-    let state = State {
-        body: body.into_data_stream(),
-        buffer: BytesMut::new(),
-        ended: false,
-    };
-    stream::unfold(state, |mut state| async move {
-        loop {
-            if state.ended {
-                return None;
-            }
-            match take_frame(&mut state.buffer) {
-                Ok(Some(frame)) => return Some((Ok(frame), state)),
-                Ok(None) => {}
-                Err(error) => {
-                    state.ended = true;
-                    return Some((Err(error), state));
-                }
-            }
-            match state.body.next().await {
-                Some(Ok(bytes)) => state.buffer.extend_from_slice(&bytes),
-                Some(Err(error)) => {
-                    state.ended = true;
-                    return Some((Err(io::Error::other(error)), state));
-                }
-                None if state.buffer.is_empty() => return None,
-                None => {
-                    state.ended = true;
-                    return Some((Err(io::ErrorKind::UnexpectedEof.into()), state));
-                }
-            }
-        }
+    let state = (body.into_data_stream(), BytesMut::new());
+    stream::try_unfold(state, |(mut body, mut buffer)| async move {
+        let frame = read_frame(&mut body, &mut buffer).await?;
+        Ok(frame.map(|frame| (frame, (body, buffer))))
     })
     .boxed()
+}
+
+/// Reads until `buffer` starts with a complete frame, and returns that; `None` at the end of the body.
+async fn read_frame(body: &mut BodyDataStream, buffer: &mut BytesMut) -> io::Result<Option<Bytes>> {
+    loop {
+        if let Some(frame) = take_frame(buffer)? {
+            return Ok(Some(frame));
+        }
+        match body.next().await {
+            Some(Ok(bytes)) => buffer.extend_from_slice(&bytes),
+            Some(Err(error)) => return Err(io::Error::other(error)),
+            None if buffer.is_empty() => return Ok(None),
+            None => return Err(io::ErrorKind::UnexpectedEof.into()),
+        }
+    }
 }
 
 fn take_frame(buffer: &mut BytesMut) -> io::Result<Option<Bytes>> {

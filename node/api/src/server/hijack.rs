@@ -29,7 +29,8 @@ const BUFFER_BYTES: usize = 32 * 1024;
 /// When copying stops. It always stops when the process exits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CopyUntil {
-    /// Only then. After the client disconnects, output is read and discarded, as it has no other reader.
+    /// Only when the process exits. After the client disconnects, output is read and discarded, as it has no other
+    /// reader.
     ProcessExit,
     /// Also when the client disconnects.
     Disconnect,
@@ -64,7 +65,7 @@ pub(crate) struct ProcessStreams {
     pub(crate) stdin: Option<StdioStream>,
     pub(crate) stdout: Option<StdioStream>,
     pub(crate) stderr: Option<StdioStream>,
-    /// Cancelled when the process has ended and its exit code is available.
+    /// Cancelled when the process has exited and its exit code is available.
     pub(crate) exited: CancellationToken,
     pub(crate) until: CopyUntil,
     /// The detach keys; `None` if the client detects them itself.
@@ -72,12 +73,13 @@ pub(crate) struct ProcessStreams {
 }
 
 impl ProcessStreams {
-    /// Returns the streams of a process that wrote this text and ended.
+    /// Returns the streams of a process that wrote this text and exited.
     pub(crate) fn from_message(text: &str) -> io::Result<Self> {
         let (stdout, mut writer) = io::pipe()?;
         writer.write_all(text.as_bytes())?; // an error is short enough to fit into the pipe
         let exited = CancellationToken::new();
         exited.cancel();
+
         Ok(Self {
             stdin: None,
             stdout: Some(StdioStream::new(stdout.into())?),
@@ -105,21 +107,22 @@ where
     F: Future<Output = ()> + Send + 'static,
 {
     let mut response = Response::new(Body::empty());
-    response.headers_mut().insert(
+    let headers = response.headers_mut();
+    headers.insert(
         header::CONTENT_TYPE,
         HeaderValue::from_static(content_type(options.raw)),
     );
     if options.marks_end {
-        response
-            .headers_mut()
-            .insert(MARK_END, HeaderValue::from_static("1"));
+        headers.insert(MARK_END, HeaderValue::from_static("1"));
     }
+
     let Some(client) = client else {
         let (server_side, client_side) = tokio::io::duplex(BUFFER_BYTES);
         tokio::spawn(serve(Box::new(server_side)));
         return response.map(|_| Body::from_stream(ReaderStream::new(client_side)));
     };
-    // Output begins after the response's head was sent, as with Docker: docker-py drops what comes with it.
+
+    // As with Docker, output begins only after the response's head was sent: docker-py drops what arrives with it.
     tokio::spawn(async move {
         let client: Box<dyn Duplex> = match client.await {
             Ok(client) => Box::new(TokioIo::new(client)),
@@ -127,17 +130,15 @@ where
         };
         serve(client).await;
     });
+
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    response
-        .headers_mut()
-        .insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
-    response
-        .headers_mut()
-        .insert(header::UPGRADE, HeaderValue::from_static("tcp"));
+    let headers = response.headers_mut();
+    headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
+    headers.insert(header::UPGRADE, HeaderValue::from_static("tcp"));
     response
 }
 
-/// Copies bytes in both directions until the process has ended and the client has received all output. The process
+/// Copies bytes in both directions until the process has exited and the client has received all output. The process
 /// keeps running if the client disconnects.
 pub(crate) async fn copy_streams(
     streams: ProcessStreams,
@@ -154,27 +155,25 @@ pub(crate) async fn copy_streams(
     } = streams;
     let (mut from_client, to_client) = tokio::io::split(client);
     let to_client = Mutex::new(Some(to_client));
+
     let inbound = async {
         if let Some(stdin) = stdin {
-            if copy_input(
-                &mut from_client,
-                stdin,
-                detach_keys.map(DetachDetector::new),
-            )
-            .await
-                && let Some(mut client) = to_client.lock().await.take()
-            {
+            let detector = detach_keys.map(DetachDetector::new);
+            let has_detached = copy_input(&mut from_client, stdin, detector).await;
+            if has_detached && let Some(mut client) = to_client.lock().await.take() {
                 let _ = client.shutdown().await;
             }
             if until == CopyUntil::StdinEof {
                 exited.cancel();
             }
         }
+
         // For a client proxied by another node, a disconnect is only seen after its input has been read to the end.
         let _ = tokio::io::copy(&mut from_client, &mut tokio::io::sink()).await;
         std::future::pending().await
     };
-    // The supervisor closes a client's pipes when the container has ended, or to make room for another client.
+
+    // The supervisor closes a client's pipes when the container has exited, or to make way for another client.
     let ends_with_output =
         until != CopyUntil::ProcessExit && (stdout.is_some() || stderr.is_some());
     let outbound = async {
@@ -199,6 +198,7 @@ pub(crate) async fn copy_streams(
         if !ends_with_output {
             exited.cancelled().await;
         }
+
         if let Some(client) = to_client.lock().await.as_mut() {
             if options.marks_end {
                 let _ = client.write_all(&frame(LogStream::Stdout, &[])).await;
@@ -206,6 +206,7 @@ pub(crate) async fn copy_streams(
             let _ = client.shutdown().await;
         }
     };
+
     tokio::select! {
         () = inbound => {}
         () = outbound => {}
@@ -218,17 +219,20 @@ pub(crate) async fn copy_streams(
 async fn copy_input(
     client: &mut (impl AsyncRead + Unpin),
     stdin: StdioStream,
-    mut watch: Option<DetachDetector>,
+    mut detector: Option<DetachDetector>,
 ) -> bool {
     let mut buffer = vec![0; BUFFER_BYTES];
     while let Ok(count @ 1..) = client.read(&mut buffer).await {
-        let watched = watch.as_mut().map(|watch| watch.feed(&buffer[..count]));
-        let (typed, has_detached) = watched
-            .as_ref()
-            .map_or((&buffer[..count], false), |(typed, has_detached)| {
-                (typed, *has_detached)
-            });
-        if stdin.write_all(typed).await.is_err() || has_detached {
+        let input = &buffer[..count];
+        let (written, has_detached) = match &mut detector {
+            Some(detector) => {
+                let (typed, has_detached) = detector.feed(input);
+                (stdin.write_all(&typed).await, has_detached)
+            }
+            None => (stdin.write_all(input).await, false),
+        };
+
+        if written.is_err() || has_detached {
             return has_detached;
         }
     }
@@ -238,43 +242,48 @@ async fn copy_input(
 /// Parses the detach keys; `None` without a terminal. An empty string means Docker's default.
 pub(crate) fn detach_keys(text: &str, has_terminal: bool) -> Result<Option<DetachKeys>, ApiError> {
     let detach_keys = if text.is_empty() {
-        Ok(DetachKeys::default())
+        DetachKeys::default()
     } else {
-        text.parse()
+        text.parse().map_err(|expected| {
+            ApiError::invalid(format!("Invalid detach keys ({text}) provided: {expected}"))
+        })?
     };
-    let detach_keys = detach_keys.map_err(|expected| {
-        ApiError::invalid(format!("Invalid detach keys ({text}) provided: {expected}"))
-    })?;
     Ok(has_terminal.then_some(detach_keys))
 }
 
 /// Copies the process's output to the client, as fast as the client reads it.
 async fn copy_output<C: AsyncRead + AsyncWrite>(
-    end: Option<StdioStream>,
+    output: Option<StdioStream>,
     stream: LogStream,
     client: &Mutex<Option<WriteHalf<C>>>,
     exited: &CancellationToken,
     until: CopyUntil,
     options: OutputOptions,
 ) {
-    let Some(end) = end else { return };
+    let Some(output) = output else { return };
+
     let mut buffer = vec![0; BUFFER_BYTES];
-    while let count @ 1.. = end.read(&mut buffer, exited).await {
+    while let count @ 1.. = output.read(&mut buffer, exited).await {
         let chunk = &buffer[..count];
         let bytes = if options.raw {
             Bytes::copy_from_slice(chunk)
         } else {
             frame(stream, &[chunk])
         };
+
         let mut client = client.lock().await;
         let written = match client.as_mut() {
             Some(writer) => write_with_timeout(writer, &bytes, options.write_timeout).await,
             None => Err(io::ErrorKind::BrokenPipe.into()),
         };
-        if written.is_err() {
+        if let Err(error) = written {
+            if client.is_some() {
+                tracing::debug!(%error, "failed to write output; dropping the client");
+            }
             *client = None;
             if until != CopyUntil::ProcessExit {
-                return exited.cancel();
+                exited.cancel();
+                return;
             }
         }
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::io::AsyncRead;
 
-/// Reads and drops what a client still sends after the last data to it. Closing with unread input would reset the
+/// Reads and discards what a client still sends, for at most `limit`. Closing with unread input would reset the
 /// connection, and the client could lose data that it has not read yet.
 pub(crate) async fn drain(client: &mut (impl AsyncRead + Unpin), limit: Duration) {
     let rest = async { tokio::io::copy(client, &mut tokio::io::sink()).await };

@@ -1,7 +1,7 @@
 //! The Unix sockets and TCP ports on which the API is served.
 //!
-//! Every client that is admitted may do everything, unless the socket is read-only: the API gives the rights of root.
-//! So a TCP port either requires client certificates or listens on a loopback address.
+//! Unless the socket is read-only, every admitted client may do everything: the API grants root privileges. So a TCP
+//! port either requires client certificates or listens on a loopback address.
 
 use std::net::ToSocketAddrs;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
@@ -41,15 +41,17 @@ const CONNECTION_LIMITS: Limits = Limits {
     per_source: 256,
     local_reserve: 128,
 };
-/// The Unix groups whose members may use the API without being root: with full access, and read-only.
+/// The Unix group whose members have full access to the API without being root.
 const GROUP: &str = "shoal";
+/// The Unix group whose members have read-only access.
 const READ_ONLY_GROUP: &str = "shoal-read";
 /// Permissions of the socket's file: read and write for owner and group.
 const SOCKET_MODE: u32 = 0o660;
+
 /// The reason why a socket or port could not be opened. No file that is in use was removed.
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
-    /// Another daemon answers on this socket.
+    /// Another daemon is listening on this socket.
     #[error("{0}: another daemon is listening on this socket")]
     InUse(PathBuf),
     /// The path exists and is not a socket.
@@ -73,9 +75,9 @@ pub enum ListenError {
     },
     /// The port is reachable from other machines and does not check client certificates.
     #[error(
-        "tcp://{endpoint}: every client that reaches {address} would be root on this machine{}: use --tlsverify with --tlscacert, \
-         --tlscert and --tlskey, or listen on a loopback address such as tcp://127.0.0.1, which other machines reach by \
-         'ssh -L'",
+        "tcp://{endpoint}: every client that reaches {address} would be root on this machine{}: use --tlsverify with \
+         --tlscacert, --tlscert and --tlskey, or listen on a loopback address such as tcp://127.0.0.1, which other \
+         machines reach by 'ssh -L'",
         if *with_tls { ", as TLS without --tlsverify does not check client certificates" } else { "" }
     )]
     Unauthenticated {
@@ -86,6 +88,15 @@ pub enum ListenError {
         /// True if the port has TLS, though without client certificates.
         with_tls: bool,
     },
+}
+
+impl ListenError {
+    fn failed(path: &Path, source: io::Error) -> Self {
+        Self::Failed {
+            path: path.to_owned(),
+            source,
+        }
+    }
 }
 
 /// An open socket or port.
@@ -122,6 +133,7 @@ impl ApiListener {
             Endpoint::Tcp(tcp) => tcp,
         };
         let socket = TcpSocket::bind(tcp, tls, read_only).await?;
+
         match tls {
             _ if read_only => {
                 tracing::info!(%endpoint, "clients can read the state of the cluster here")
@@ -130,7 +142,10 @@ impl ApiListener {
                 tracing::warn!(%endpoint, "every user of this machine has root rights through the API")
             }
             Some(tls) if !tls.verifies_clients => {
-                tracing::warn!(%endpoint, "every user of this machine has root rights through the API; restrict it with --tlsverify");
+                tracing::warn!(
+                    %endpoint,
+                    "every user of this machine has root rights through the API; restrict it with --tlsverify"
+                );
             }
             Some(_) => {
                 tracing::info!(%endpoint, "the API accepts clients with a certificate signed by --tlscacert")
@@ -139,7 +154,7 @@ impl ApiListener {
         Ok(Self::Tcp(Box::new(socket)))
     }
 
-    /// Serves the API until `shutdown` resolves and the requests in progress are answered.
+    /// Serves the API until `shutdown` resolves and the requests in progress have completed.
     pub async fn serve(self, router: Router, shutdown: impl Future<Output = ()> + Send) {
         match self {
             Self::Unix(socket) => socket.serve(router, shutdown).await,
@@ -173,32 +188,39 @@ fn temporary_path(socket: &Path) -> PathBuf {
     path.into()
 }
 
+/// Creates the socket under a temporary name and renames it, so that it never exists at `path` with other permissions.
+fn bind_with_permissions(path: &Path, group: &str) -> io::Result<UnixListener> {
+    let temporary = SocketFile(temporary_path(path));
+    let listener = UnixListener::bind(&temporary.0)?;
+
+    if let Some(group) = group_id(group) {
+        std::os::unix::fs::chown(&temporary.0, None, Some(group))?;
+    }
+    fs::set_permissions(&temporary.0, fs::Permissions::from_mode(SOCKET_MODE))?;
+    fs::rename(&temporary.0, path)?;
+    Ok(listener)
+}
+
 impl UnixSocket {
     /// Opens a socket. Replaces a file that a dead daemon left behind.
     pub fn bind(path: &Path, read_only: bool) -> Result<Self, ListenError> {
-        let failed = |source| ListenError::Failed {
-            path: path.to_owned(),
-            source,
-        };
         if let Some(parent) = path.parent() {
-            fs::create_dir_all(parent).map_err(failed)?;
+            fs::create_dir_all(parent).map_err(|error| ListenError::failed(path, error))?;
         }
+
         if Self::check_path(path)? {
             match std::os::unix::net::UnixStream::connect(path) {
-                Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {}
+                Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
+                    tracing::debug!(path = %path.display(), "replacing a stale socket");
+                }
                 Ok(_) => return Err(ListenError::InUse(path.to_owned())),
-                Err(error) => return Err(failed(error)),
+                Err(error) => return Err(ListenError::failed(path, error)),
             }
         }
-        // The socket is created under a temporary name and renamed, so that it never exists with other permissions.
-        let temporary = SocketFile(temporary_path(path));
-        let listener = UnixListener::bind(&temporary.0).map_err(failed)?;
-        if let Some(group) = group_id(if read_only { READ_ONLY_GROUP } else { GROUP }) {
-            std::os::unix::fs::chown(&temporary.0, None, Some(group)).map_err(failed)?;
-        }
-        fs::set_permissions(&temporary.0, fs::Permissions::from_mode(SOCKET_MODE))
-            .map_err(failed)?;
-        fs::rename(&temporary.0, path).map_err(failed)?;
+
+        let group = if read_only { READ_ONLY_GROUP } else { GROUP };
+        let listener =
+            bind_with_permissions(path, group).map_err(|error| ListenError::failed(path, error))?;
         Ok(Self {
             listener,
             file: SocketFile(path.to_owned()),
@@ -207,24 +229,21 @@ impl UnixSocket {
         })
     }
 
-    /// Fails if there can be no socket at a path. Returns true if there is one already.
+    /// Fails if a socket cannot be created at `path`. Returns true if one exists already.
     fn check_path(path: &Path) -> Result<bool, ListenError> {
-        let failed = |source| ListenError::Failed {
-            path: path.to_owned(),
-            source,
-        };
         // The kernel limits the length of the path.
-        std::os::unix::net::SocketAddr::from_pathname(temporary_path(path)).map_err(failed)?;
+        std::os::unix::net::SocketAddr::from_pathname(temporary_path(path))
+            .map_err(|error| ListenError::failed(path, error))?;
 
         match fs::symlink_metadata(path) {
             Ok(metadata) if metadata.file_type().is_socket() => Ok(true),
             Ok(_) => Err(ListenError::NotASocket(path.to_owned())),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-            Err(error) => Err(failed(error)),
+            Err(error) => Err(ListenError::failed(path, error)),
         }
     }
 
-    /// Serves the API until `shutdown` resolves and the requests in progress are answered.
+    /// Serves the API until `shutdown` resolves and the requests in progress have completed.
     pub async fn serve(self, router: Router, shutdown: impl Future<Output = ()> + Send) {
         serve::serve(self, router, shutdown).await;
     }
@@ -240,9 +259,11 @@ fn group_id(name: &str) -> Option<u32> {
     let groups = fs::read_to_string("/etc/group").ok()?;
     groups.lines().find_map(|line| {
         let mut fields = line.split(':');
-        (fields.next() == Some(name))
-            .then(|| fields.nth(1)?.parse().ok())
-            .flatten()
+        if fields.next() != Some(name) {
+            return None;
+        }
+        // The fields are name, password and ID.
+        fields.nth(1)?.parse().ok()
     })
 }
 
@@ -256,6 +277,7 @@ impl Listener for UnixSocket {
             let Ok(peer) = stream.peer_cred() else {
                 continue;
             };
+
             let identity = Identity::UnixProcess {
                 uid: peer.uid(),
                 pid: peer.pid().unwrap_or_default(),
@@ -264,6 +286,7 @@ impl Listener for UnixSocket {
                 identity,
                 read_only: self.read_only,
             };
+
             match self.connection_permits.try_acquire(caller.quota_key()) {
                 Some(permit) => return (Connection::new(stream, caller, permit), address),
                 None => {

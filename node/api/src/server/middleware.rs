@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use axum::extract::{Query, Request, State};
-use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
@@ -37,8 +37,7 @@ const PATH_BYTES_MAX: usize = 256;
 /// Upper bound on the bytes kept of a plain text error; the rest is dropped.
 const ERROR_BYTES_MAX: usize = 4096;
 
-/// Passes a request to its handler. Everything that is logged meanwhile, also by the event loop, carries the request's
-/// number.
+/// Passes a request to its handler. Everything that is logged for it, even by the event loop, carries its request ID.
 pub(crate) async fn handle(State(api): State<Api>, request: Request, next: Next) -> Response {
     let path = request.uri().path();
     let span = tracing::info_span!(
@@ -51,41 +50,63 @@ pub(crate) async fn handle(State(api): State<Api>, request: Request, next: Next)
     dispatch(api, request, next).instrument(span).await
 }
 
-async fn dispatch(api: Api, mut request: Request, next: Next) -> Response {
+async fn dispatch(api: Api, request: Request, next: Next) -> Response {
     let started = Instant::now();
     let method = request.method().clone();
     let caller = Caller::from_extensions(request.extensions());
     let is_write = is_mutating(&method, request.uri().path());
-    let outcome = match route(&api, &caller, &request) {
-        Ok((Some(engine), uri)) => {
-            let respond = overlay::forward(&api, &engine, uri.path(), request).await;
-            Ok(respond.unwrap_or_else(IntoResponse::into_response))
-        }
-        Ok((None, uri)) => {
-            if let Some((version, _)) = split_version(request.uri().path()) {
-                let api_version = ApiVersion(version.to_owned());
-                request.extensions_mut().insert(api_version);
-            }
-            *request.uri_mut() = uri;
-            let outcome = run_handler(&api, request, next).await;
-            Ok(text_error_to_json(outcome.unwrap_or_else(IntoResponse::into_response)).await)
-        }
-        Err(error) => Err(error),
+
+    let mut response = respond(&api, &caller, request, next).await;
+    add_common_headers(&api, response.headers_mut());
+
+    let status = response.status();
+    if is_write {
+        tracing::info!(by = %caller, status = status.as_u16(), "answered a request that may change something");
+    }
+    let elapsed = started.elapsed();
+    api.metrics.count_request(&method, status, elapsed);
+    tracing::debug!(
+        status = status.as_u16(),
+        seconds = elapsed.as_secs_f64(),
+        "request answered"
+    );
+    response
+}
+
+/// Gets the response to a request from the engine or from a handler.
+async fn respond(api: &Api, caller: &Caller, mut request: Request, next: Next) -> Response {
+    let (engine, uri) = match route(api, caller, &request) {
+        Ok(route) => route,
+        Err(error) => return error.into_response(),
     };
-    let mut response = outcome.unwrap_or_else(IntoResponse::into_response);
-    let headers = response.headers_mut();
-    let engine_version = api
+    if let Some(engine) = engine {
+        return overlay::forward(api, &engine, uri.path(), request)
+            .await
+            .into_response();
+    }
+
+    if let Some((version, _)) = split_version(request.uri().path()) {
+        let api_version = ApiVersion(version.to_owned());
+        request.extensions_mut().insert(api_version);
+    }
+    *request.uri_mut() = uri;
+
+    let response = run_handler(api, request, next).await.into_response();
+    text_error_to_json(response).await
+}
+
+/// Adds the headers that describe the daemon, which every response has.
+fn add_common_headers(api: &Api, headers: &mut HeaderMap) {
+    let engine = api
         .backend
         .engine()
         .and_then(|engine| engine.cached_version());
-    let version = max_version(
-        engine_version
-            .as_ref()
-            .map(|engine_version| engine_version.version.as_str()),
-    );
+    let version = max_version(engine.as_ref().map(|engine| engine.version.as_str()));
     if let Ok(version) = HeaderValue::from_str(version) {
         headers.insert("api-version", version);
     }
+
+    // Responses of the engine keep its own values.
     for (name, value) in [
         ("ostype", "linux"),
         ("docker-experimental", "false"),
@@ -96,22 +117,11 @@ async fn dispatch(api: Api, mut request: Request, next: Next) -> Response {
     ] {
         headers
             .entry(name)
-            .or_insert(HeaderValue::from_static(value)); // responses of the engine keep its own values
+            .or_insert(HeaderValue::from_static(value));
     }
-    if is_write {
-        tracing::info!(by = %caller, status = response.status().as_u16(), "answered a request that may change something");
-    }
-    let took = started.elapsed();
-    api.metrics.count_request(&method, response.status(), took);
-    tracing::debug!(
-        status = response.status().as_u16(),
-        seconds = took.as_secs_f64(),
-        "request answered"
-    );
-    response
 }
 
-/// Returns the engine if it answers a request, and the request's path without the version. Fails if the request is not
+/// Returns the engine if it serves a request, and the request's URI without the version. Fails if the request is not
 /// allowed.
 fn route(
     api: &Api,
@@ -132,7 +142,7 @@ fn is_mutating(method: &Method, path: &str) -> bool {
         && !path.ends_with("/resize")
 }
 
-/// Returns the engine if it answers this request. `uri` has no version.
+/// Returns the engine if it serves this request. `uri` has no version.
 fn engine_for(
     api: &Api,
     request: &Request,
@@ -148,19 +158,25 @@ fn engine_for(
         Target::Cluster | Target::Both => return Ok(None),
         Target::Engine => {}
     }
-    let loads = uri.path() == "/images/load";
-    let loads_on_all = loads
+
+    // The engine cannot load an image on other nodes.
+    let is_cluster_load = uri.path() == "/images/load"
         && Query::<LoadQuery>::try_from_uri(uri).is_ok_and(|Query(query)| query.is_for_all_nodes());
-    Ok((!loads_on_all).then_some(engine))
+    if is_cluster_load {
+        return Ok(None);
+    }
+    Ok(Some(engine))
 }
 
 /// Turns plain text errors, which come from below the handlers, into the JSON that clients expect.
 async fn text_error_to_json(response: Response) -> Response {
     let is_error = response.status().is_client_error() || response.status().is_server_error();
-    let content = response.headers().get(header::CONTENT_TYPE);
-    if !is_error || !content.is_some_and(|content| content.as_bytes().starts_with(b"text/plain")) {
+    let content_type = response.headers().get(header::CONTENT_TYPE);
+    let is_text = content_type.is_some_and(|value| value.as_bytes().starts_with(b"text/plain"));
+    if !is_error || !is_text {
         return response;
     }
+
     let status = response.status();
     let text = axum::body::to_bytes(response.into_body(), ERROR_BYTES_MAX)
         .await
@@ -170,33 +186,33 @@ async fn text_error_to_json(response: Response) -> Response {
 
 async fn run_handler(api: &Api, request: Request, next: Next) -> Result<Response, ApiError> {
     // The permit is held until the response begins. Streaming bodies are bounded by the limit on connections.
-    let permit = api
-        .request_permits
-        .try_acquire(Caller::from_extensions(request.extensions()).quota_key());
-    let _permit = permit.ok_or_else(|| ApiError::unavailable("too many requests; try again"))?;
-    if api.backend.is_locked() && !is_allowed_while_locked(request.uri().path()) {
+    let quota_key = Caller::from_extensions(request.extensions()).quota_key();
+    let Some(_permit) = api.request_permits.try_acquire(quota_key) else {
+        return Err(ApiError::unavailable("too many requests; try again"));
+    };
+
+    let path = request.uri().path();
+    if api.backend.is_locked() && !is_allowed_while_locked(path) {
         return Err(ApiError::locked());
     }
-    if let Some(missing) = api
-        .backend
-        .waiting_for()
-        .filter(|_| !is_system_path(request.uri().path()))
+    if let Some(missing) = api.backend.waiting_for()
+        && !is_system_path(path)
     {
         return Err(ApiError::waiting(&missing));
     }
-    let path = request.uri().path();
-    let is_long = matches!(
-        path,
-        "/images/load" | "/images/create" | "/commit" | "/swarm/leave"
-    ) || ["/archive", "/changes", "/stop", "/restart"]
-        .iter()
-        .any(|end| path.ends_with(end));
-    let limit = if is_long {
+
+    let limit = if is_long_running(path) {
         LONG_RESPONSE_TIMEOUT
     } else {
         RESPONSE_TIMEOUT
     };
     with_timeout(limit, request, |request| next.run(request)).await
+}
+
+fn is_long_running(path: &str) -> bool {
+    let paths = ["/images/load", "/images/create", "/commit", "/swarm/leave"];
+    let suffixes = ["/archive", "/changes", "/stop", "/restart"];
+    paths.contains(&path) || suffixes.iter().any(|suffix| path.ends_with(suffix))
 }
 
 /// Handles a request, or fails if the response does not begin within `limit`.
@@ -215,11 +231,13 @@ where
             is_awaited: is_awaited.clone(),
         })
     });
-    let answered = tokio::time::timeout(limit, respond(request)).await;
-    answered.map_err(|_| timeout_error(limit, is_awaited.load(Ordering::Relaxed)))
+
+    tokio::time::timeout(limit, respond(request))
+        .await
+        .map_err(|_| timeout_error(limit, is_awaited.load(Ordering::Relaxed)))
 }
 
-/// Returns the error for a timeout. It blames the client if its body had not arrived, else this node.
+/// Returns the error for a timeout. It blames the client if its body had not arrived, and this node otherwise.
 fn timeout_error(limit: Duration, body_is_awaited: bool) -> ApiError {
     let seconds = limit.as_secs();
     if body_is_awaited {
@@ -230,7 +248,7 @@ fn timeout_error(limit: Duration, body_is_awaited: bool) -> ApiError {
     }
 }
 
-/// A request's body that records if its reader is waiting for more data.
+/// A request's body that records whether its reader is waiting for more data.
 struct TrackedBody {
     body: Body,
     is_awaited: Arc<AtomicBool>,

@@ -38,27 +38,31 @@ pub(crate) fn parse_timestamp(
     name: &str,
     text: Option<&str>,
 ) -> Result<Option<WallTime>, ApiError> {
-    let moment = text
-        .filter(|text| !text.is_empty())
-        .map(|text| parse_seconds(name, text))
-        .transpose()?;
-    Ok(moment.filter(|moment| moment.0 > 0))
+    let text = text.unwrap_or_default();
+    if text.is_empty() {
+        return Ok(None);
+    }
+
+    match parse_seconds(text) {
+        Some(WallTime(0)) => Ok(None),
+        Some(time) => Ok(Some(time)),
+        None => Err(ApiError::invalid(format!(
+            "invalid value for {name}: {text}"
+        ))),
+    }
 }
 
 /// Parses seconds since 1970 with an optional fraction.
-fn parse_seconds(name: &str, text: &str) -> Result<WallTime, ApiError> {
-    let invalid = || ApiError::invalid(format!("invalid value for {name}: {text}"));
+fn parse_seconds(text: &str) -> Option<WallTime> {
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
-    let seconds: u64 = whole.parse().map_err(|_| invalid())?;
     if fraction.len() > 9 || !fraction.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(invalid());
+        return None;
     }
-    let nanos: u64 = format!("{fraction:0<9}").parse().map_err(|_| invalid())?;
-    seconds
-        .checked_mul(1_000_000_000)
-        .and_then(|value| value.checked_add(nanos))
-        .map(WallTime)
-        .ok_or_else(invalid)
+
+    let seconds: u64 = whole.parse().ok()?;
+    let nanos: u64 = format!("{fraction:0<9}").parse().ok()?;
+    let total = seconds.checked_mul(1_000_000_000)?.checked_add(nanos)?;
+    Some(WallTime(total))
 }
 
 #[cfg(test)]
@@ -87,12 +91,12 @@ mod tests {
     #[test]
     fn timestamps_are_seconds_with_an_optional_fraction() {
         assert_eq!(
-            parse_seconds("since", "1795398702.5").unwrap(),
+            parse_seconds("1795398702.5").unwrap(),
             WallTime(1_795_398_702_500_000_000)
         );
-        assert_eq!(parse_seconds("since", "0").unwrap(), WallTime(0));
+        assert_eq!(parse_seconds("0").unwrap(), WallTime(0));
         for text in ["x", "1.x", "-1", "1.0123456789", "99999999999999999999"] {
-            assert!(parse_seconds("since", text).is_err(), "{text}");
+            assert!(parse_seconds(text).is_none(), "{text}");
         }
     }
 }

@@ -10,7 +10,7 @@ use crate::ApiError;
 /// The allowed paths, without the API version. `*` matches one segment; `**` matches an image name of any number of
 /// segments.
 ///
-/// Secrets have names and labels here, and never data, as in the whole API. The tokens in `/swarm` are left out.
+/// As in the whole API, secrets expose their names and labels, never their data. The tokens in `/swarm` are left out.
 const ALLOWED_PATHS: [&str; 45] = [
     "/",
     "/shoal/disks",
@@ -61,21 +61,20 @@ const ALLOWED_PATHS: [&str; 45] = [
 
 /// Rejects a request that is not allowed on a read-only socket; `path` has no version.
 pub(super) fn check(method: &Method, path: &str) -> Result<(), ApiError> {
-    let forbidden = |why: &str| {
-        let text =
-            format!("{method} {path}: this socket only reads, and {why}; use a socket from --host");
-        Err(ApiError::new(StatusCode::FORBIDDEN, text))
-    };
-    if !matches!(*method, Method::GET | Method::HEAD) {
-        return forbidden("this request may change something");
-    }
-    if !ALLOWED_PATHS
+    let reason = if !matches!(*method, Method::GET | Method::HEAD) {
+        "this request may change something"
+    } else if !ALLOWED_PATHS
         .iter()
         .any(|pattern| matches_pattern(path, pattern))
     {
-        return forbidden("it does not expose tokens, keys, container files or exec");
-    }
-    Ok(())
+        "it does not expose tokens, keys, container files or exec"
+    } else {
+        return Ok(());
+    };
+
+    let text =
+        format!("{method} {path}: this socket only reads, and {reason}; use a socket from --host");
+    Err(ApiError::new(StatusCode::FORBIDDEN, text))
 }
 
 fn matches_pattern(path: &str, pattern: &str) -> bool {
@@ -85,6 +84,7 @@ fn matches_pattern(path: &str, pattern: &str) -> bool {
             .and_then(|rest| rest.strip_suffix(after));
         return name.is_some_and(|name| !name.is_empty());
     }
+
     let mut parts = path.split('/');
     let mut wanted = pattern.split('/');
     loop {

@@ -47,30 +47,31 @@ pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) {
 
 /// Converts a client's request into the request for the upstream, without hop-by-hop headers.
 pub(crate) fn upstream_request(request: Request) -> Result<Request, ApiError> {
-    let (mut parts, body) = request.into_parts();
-    let upgrade = parts.headers.get(header::UPGRADE).cloned();
-    remove_hop_by_hop(&mut parts.headers);
-    // This node answers `Expect: 100-continue` itself, as soon as the upstream reads the body.
-    parts.headers.remove(header::EXPECT);
+    let (parts, body) = request.into_parts();
+
+    let mut headers = parts.headers;
+    let upgrade = headers.get(header::UPGRADE).cloned();
+    remove_hop_by_hop(&mut headers);
+    // This node responds to `Expect: 100-continue` itself, as soon as the upstream reads the body.
+    headers.remove(header::EXPECT);
     if let Some(protocol) = upgrade {
-        parts
-            .headers
-            .insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
-        parts.headers.insert(header::UPGRADE, protocol);
+        headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
+        headers.insert(header::UPGRADE, protocol);
     }
-    parts
-        .headers
+    headers
         .entry(header::HOST)
         .or_insert(HeaderValue::from_static("docker"));
+
     let path = parts.uri.path_and_query().map_or("/", |path| path.as_str());
     let uri: Uri = path
         .parse()
         .map_err(|_| ApiError::invalid("the path is malformed"))?;
+
     let mut request = Request::new(body);
     *request.method_mut() = parts.method;
     *request.uri_mut() = uri;
     *request.version_mut() = Version::HTTP_11;
-    *request.headers_mut() = parts.headers;
+    *request.headers_mut() = headers;
     Ok(request)
 }
 
@@ -84,13 +85,16 @@ pub(crate) struct PendingUpgrade {
 impl PendingUpgrade {
     /// Returns the client of a request; `None` if it did not ask for an upgrade.
     pub(crate) fn from_request(request: &mut Request) -> Option<Self> {
+        if !request.headers().contains_key(header::UPGRADE) {
+            return None;
+        }
+
         let hangup = request.extensions().get::<Hangup>().cloned();
         let write_timeout = request
             .extensions()
             .get::<WriteTimeout>()
-            .map(|WriteTimeout(time)| *time);
-        let wants_upgrade = request.headers().contains_key(header::UPGRADE);
-        wants_upgrade.then(|| Self {
+            .map(|WriteTimeout(timeout)| *timeout);
+        Some(Self {
             upgrade: hyper::upgrade::on(request),
             hangup,
             write_timeout,
@@ -102,17 +106,13 @@ impl PendingUpgrade {
         tokio::spawn(async move {
             match self.upgrade.await {
                 Ok(client) => {
-                    copy_bidirectional(
-                        TokioIo::new(client),
-                        upstream,
-                        self.hangup,
-                        self.write_timeout,
-                    )
-                    .await
+                    let client = TokioIo::new(client);
+                    copy_bidirectional(client, upstream, self.hangup, self.write_timeout).await
                 }
                 Err(error) => tracing::debug!(%error, "failed to upgrade a connection"),
             }
         });
+
         let headers = [(header::CONNECTION, "Upgrade"), (header::UPGRADE, "tcp")];
         (StatusCode::SWITCHING_PROTOCOLS, headers).into_response()
     }
@@ -125,13 +125,9 @@ impl PendingUpgrade {
             let _guard = guard;
             match futures::future::try_join(self.upgrade, upstream).await {
                 Ok((client, upstream)) => {
-                    copy_bidirectional(
-                        TokioIo::new(client),
-                        TokioIo::new(upstream),
-                        self.hangup,
-                        self.write_timeout,
-                    )
-                    .await
+                    let client = TokioIo::new(client);
+                    let upstream = TokioIo::new(upstream);
+                    copy_bidirectional(client, upstream, self.hangup, self.write_timeout).await
                 }
                 Err(error) => tracing::debug!(%error, "failed to upgrade a connection"),
             }
@@ -142,7 +138,7 @@ impl PendingUpgrade {
 /// Copies bytes in both directions until the upstream has finished or the client is gone.
 ///
 /// A client that has finished sending may still read: `echo x | docker exec -i …` waits for the output. So the end of
-/// its input is forwarded, and `hangup` detects if the client disconnects.
+/// its input is forwarded as a half-close, and `hangup` detects when the client disconnects.
 async fn copy_bidirectional<C, F>(
     client: C,
     upstream: F,
@@ -154,6 +150,7 @@ async fn copy_bidirectional<C, F>(
 {
     let (mut from_client, mut to_client) = tokio::io::split(client);
     let (mut from_upstream, mut to_upstream) = tokio::io::split(upstream);
+
     let inbound = async {
         // The upstream may still send data after it has stopped reading.
         let _ = tokio::io::copy(&mut from_client, &mut to_upstream).await;
@@ -164,18 +161,19 @@ async fn copy_bidirectional<C, F>(
             None => std::future::pending().await,
         }
     };
+
     let outbound = async {
         let mut buffer = vec![0; BUFFER_BYTES];
         while let Ok(count @ 1..) = from_upstream.read(&mut buffer).await {
-            if write_with_timeout(&mut to_client, &buffer[..count], write_timeout)
-                .await
-                .is_err()
-            {
+            let written = write_with_timeout(&mut to_client, &buffer[..count], write_timeout).await;
+            if let Err(error) = written {
+                tracing::debug!(%error, "failed to write to an upgraded connection; dropping the client");
                 return;
             }
         }
         let _ = to_client.shutdown().await;
     };
+
     tokio::select! {
         () = inbound => {}
         () = outbound => {}

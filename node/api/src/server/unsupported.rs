@@ -29,6 +29,7 @@ pub(crate) async fn fallback(method: Method, uri: Uri) -> ApiError {
         let instead = "build the image elsewhere, then push it or use 'shoal image load --all'";
         return ApiError::unsupported_with_hint("building images without Docker Engine", instead);
     }
+
     match DOCKER_FEATURES.iter().find(|(part, _)| *part == first) {
         Some((_, what)) => {
             let message = format!("{what} is not supported yet ({method} {})", uri.path());

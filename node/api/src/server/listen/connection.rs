@@ -82,7 +82,8 @@ impl<S: Stream> Connection<S> {
         Hangup::Socket(Arc::downgrade(&stream))
     }
 
-    fn poll_with(
+    /// Calls `write` whenever the socket is writable, until it no longer fails with `WouldBlock`.
+    fn poll_write_with(
         &self,
         context: &mut Context<'_>,
         mut write: impl FnMut(&S) -> io::Result<usize>,
@@ -132,7 +133,7 @@ impl<S: Stream> AsyncWrite for Connection<S> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.poll_with(context, |stream| stream.try_write(bytes))
+        self.poll_write_with(context, |stream| stream.try_write(bytes))
     }
 
     fn poll_write_vectored(
@@ -140,7 +141,7 @@ impl<S: Stream> AsyncWrite for Connection<S> {
         context: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.poll_with(context, |stream| stream.try_write_vectored(parts))
+        self.poll_write_with(context, |stream| stream.try_write_vectored(parts))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -158,8 +159,8 @@ impl<S: Stream> AsyncWrite for Connection<S> {
     }
 }
 
-/// Detects that a client has closed its connection. Reading cannot tell that: a client that only ends its input looks
-/// the same.
+/// Detects that a client has closed its connection. Reading cannot distinguish that from a half-close, with which a
+/// client only ends its input.
 #[derive(Clone)]
 pub enum Hangup {
     /// Over TCP this is noticed late: only when the client's machine rejects data or keepalive probes.
@@ -186,17 +187,16 @@ fn is_closed(socket: &Weak<dyn AsFd + Send + Sync>) -> bool {
     let Some(stream) = socket.upgrade() else {
         return true;
     };
-    let fd = (*stream).as_fd();
-    let mut found = [PollFd::from_borrowed_fd(fd, PollFlags::empty())];
-    let polled = rustix::event::poll(
-        &mut found,
-        Some(&Timespec {
-            tv_sec: 0,
-            tv_nsec: 0,
-        }),
-    );
-    polled.is_ok()
-        && found[0]
-            .revents()
-            .intersects(PollFlags::HUP | PollFlags::ERR)
+
+    // poll(2) reports `HUP` and `ERR` even if no events are requested.
+    let mut fds = [PollFd::from_borrowed_fd(
+        (*stream).as_fd(),
+        PollFlags::empty(),
+    )];
+    let no_wait = Timespec {
+        tv_sec: 0,
+        tv_nsec: 0,
+    };
+    let polled = rustix::event::poll(&mut fds, Some(&no_wait));
+    polled.is_ok() && fds[0].revents().intersects(PollFlags::HUP | PollFlags::ERR)
 }

@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use axum::extract::Request;
-use axum::http::{HeaderMap, StatusCode, header};
+use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
@@ -14,26 +14,24 @@ use crate::ApiError;
 pub(super) async fn reject(request: Request, next: Next) -> Response {
     match check(request.headers()) {
         Ok(()) => next.run(request).await,
-        Err(reason) => ApiError::new(StatusCode::FORBIDDEN, reason).into_response(),
+        Err(reason) => {
+            tracing::debug!(%reason, "rejected a request that may come from a web page");
+            ApiError::new(StatusCode::FORBIDDEN, reason).into_response()
+        }
     }
 }
 
-/// Checks the `Host` and `Origin` headers. A foreign page can give this machine a name of its own (DNS rebinding),
-/// which shows in `Host`, or send requests across origins, which browsers state in `Origin`. Docker's clients do
-/// neither.
+/// Checks the `Host` and `Origin` headers. A foreign page can point its own name at this machine (DNS rebinding), which
+/// shows in `Host`, or send cross-origin requests, which browsers mark with `Origin`. Docker's clients do neither.
 fn check(headers: &HeaderMap) -> Result<(), &'static str> {
-    let text = |name| {
-        headers
-            .get(name)
-            .map(|value| value.to_str().unwrap_or_default())
-    };
-    let host = text(header::HOST).unwrap_or("localhost");
+    let host = header_text(headers, header::HOST).unwrap_or("localhost");
     if !is_localhost_or_ip(host) {
         return Err(
             "without TLS the API answers to localhost and to IP addresses only, not to other names",
         );
     }
-    match text(header::ORIGIN) {
+
+    match header_text(headers, header::ORIGIN) {
         Some(origin) if origin.strip_prefix("http://") != Some(host) => {
             Err("without TLS the API accepts no requests from web pages")
         }
@@ -41,8 +39,14 @@ fn check(headers: &HeaderMap) -> Result<(), &'static str> {
     }
 }
 
-/// Returns true if the name in a `Host` header is `localhost` or an IP address: others can point any other name at this
-/// machine.
+/// Returns the value of a header; empty if it is not visible ASCII.
+fn header_text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
+    let value = headers.get(name)?;
+    Some(value.to_str().unwrap_or_default())
+}
+
+/// Returns true if the name in a `Host` header is `localhost` or an IP address. An attacker can point any other name at
+/// this machine.
 fn is_localhost_or_ip(host: &str) -> bool {
     let name = match host.strip_prefix('[') {
         Some(rest) => rest.split(']').next().unwrap_or_default(),

@@ -14,8 +14,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 /// Upper bound on the bytes of a first line that is rewritten; a longer one is forwarded unchanged.
 const LINE_BYTES_MAX: usize = 64 * 1024;
 
-/// The characters that hyper refuses in a target. The line is `METHOD TARGET VERSION` and ends with `\r`, so that and
-/// spaces stay.
+/// The characters that hyper rejects in a target. The line is `METHOD TARGET VERSION` and ends with `\r`, so spaces and
+/// `\r` are not escaped.
 const ESCAPED: &AsciiSet = &CONTROLS
     .remove(b'\r')
     .add(b'"')
@@ -28,7 +28,7 @@ const ESCAPED: &AsciiSet = &CONTROLS
     .add(b'|')
     .add(b'}');
 
-/// A connection whose first line is accepted as Go accepts it.
+/// A connection whose first line is escaped, so that hyper accepts what Go's server accepts.
 pub(super) struct LenientStream<S> {
     stream: S,
     /// The bytes that arrived and were not forwarded yet; `None` once the first line is done.
@@ -40,6 +40,26 @@ struct FirstLine {
     bytes: Vec<u8>,
     /// Once the line is complete: the number of bytes that were forwarded.
     consumed: Option<usize>,
+}
+
+impl FirstLine {
+    /// Appends a chunk from the client, which is empty at EOF. Once the line is complete, escapes it and makes the
+    /// bytes available for forwarding. After EOF or too many bytes, they become available unchanged.
+    fn push(&mut self, chunk: &[u8]) {
+        let offset = self.bytes.len();
+        self.bytes.extend_from_slice(chunk);
+
+        if let Some(newline) = chunk.iter().position(|byte| *byte == b'\n') {
+            let rest = self.bytes.split_off(offset + newline);
+            self.bytes = percent_encode(&self.bytes, ESCAPED)
+                .to_string()
+                .into_bytes();
+            self.bytes.extend(rest);
+            self.consumed = Some(0);
+        } else if chunk.is_empty() || self.bytes.len() > LINE_BYTES_MAX {
+            self.consumed = Some(0);
+        }
+    }
 }
 
 impl<S> LenientStream<S> {
@@ -62,6 +82,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for LenientStream<S> {
             let Some(first) = &mut this.first else {
                 return Pin::new(&mut this.stream).poll_read(context, buffer);
             };
+
             if let Some(consumed) = &mut first.consumed {
                 let rest = &first.bytes[*consumed..];
                 let count = rest.len().min(buffer.remaining());
@@ -72,27 +93,14 @@ impl<S: AsyncRead + Unpin> AsyncRead for LenientStream<S> {
                 }
                 return Poll::Ready(Ok(()));
             }
+
             let mut chunk = [0; 4096];
             let mut chunk = ReadBuf::new(&mut chunk);
             ready!(Pin::new(&mut this.stream).poll_read(context, &mut chunk))?;
-            let chunk = chunk.filled();
-            first.bytes.extend_from_slice(chunk);
-            let before = first.bytes.len() - chunk.len();
-            let end = chunk
-                .iter()
-                .position(|byte| *byte == b'\n')
-                .map(|end| before + end);
-            if end.is_some() || chunk.is_empty() || first.bytes.len() > LINE_BYTES_MAX {
-                let rest = first.bytes.split_off(end.unwrap_or(0));
-                first.bytes = percent_encode(&first.bytes, ESCAPED)
-                    .to_string()
-                    .into_bytes();
-                first.bytes.extend(rest);
-                first.consumed = Some(0);
-                if first.bytes.is_empty() {
-                    this.first = None;
-                    return Poll::Ready(Ok(())); // the client is gone
-                }
+            first.push(chunk.filled());
+            if first.bytes.is_empty() {
+                this.first = None;
+                return Poll::Ready(Ok(())); // the client is gone
             }
         }
     }

@@ -26,7 +26,7 @@ use crate::swarm::services::stack_session::StackSession;
 
 /// Timeout for the head of a request, the first one on a connection or a later one; then the connection is closed.
 ///
-/// It is longer than clients keep idle connections (Docker 30 s, hyper 90 s), so that no client sends a request into a
+/// It is longer than the idle timeouts of clients (Docker 30 s, hyper 90 s), so that no client sends a request on a
 /// connection that is being closed here.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -49,7 +49,7 @@ fn http() -> http1::Builder {
     http
 }
 
-/// Serves the API until `shutdown` resolves and the requests in progress are answered.
+/// Serves the API until `shutdown` resolves and the requests in progress have completed.
 pub(super) async fn serve<L>(
     mut listener: L,
     router: Router,
@@ -59,6 +59,7 @@ pub(super) async fn serve<L>(
 {
     let draining = CancellationToken::new();
     let connections = TaskTracker::new();
+
     let mut shutdown = pin!(shutdown);
     loop {
         let stream = tokio::select! {
@@ -74,6 +75,7 @@ pub(super) async fn serve<L>(
             draining.clone(),
         ));
     }
+
     drop(listener);
     draining.cancel();
     connections.close();
@@ -96,8 +98,8 @@ pub async fn serve_stream(
     .await;
 }
 
-/// Serves the requests of one connection until it ends. Once `draining` is cancelled, only the request in progress is
-/// answered.
+/// Serves the requests of one connection until it closes. Once `draining` is cancelled, it completes only the request
+/// in progress.
 async fn serve_connection<S>(
     http: http1::Builder,
     stream: S,
@@ -117,19 +119,21 @@ async fn serve_connection<S>(
         }
         router.call(request.map(Body::new))
     });
+
     let mut connection = http
         .serve_connection(TokioIo::new(LenientStream::new(stream)), service)
         .with_upgrades();
-    let ended = match draining.run_until_cancelled(&mut connection).await {
-        Some(ended) => ended,
+    let result = match draining.run_until_cancelled(&mut connection).await {
+        Some(result) => result,
         None => {
             Pin::new(&mut connection).graceful_shutdown();
             (&mut connection).await
         }
     };
-    if let Err(error) = ended {
+    if let Err(error) = result {
         tracing::debug!(%error, "API client connection failed");
     }
+
     // An error response may precede the end of the request. Without lingering, the client would report only a write
     // error.
     if let Some(parts) = connection.into_parts() {
@@ -139,8 +143,8 @@ async fn serve_connection<S>(
     }
 }
 
-/// Closes the sending side of a connection and drops what the client still sends, until it closes its own or `limit`
-/// has passed.
+/// Half-closes a connection and discards what the client still sends, until the client closes its side or `limit` has
+/// passed.
 pub(super) async fn linger(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), limit: Duration) {
     if let Ok(Ok(())) = tokio::time::timeout(limit, stream.shutdown()).await {
         drain(stream, limit).await;

@@ -5,8 +5,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use axum::Router;
-use axum::extract::Request;
-use axum::middleware::Next;
+use axum::extract::{Request, State};
+use axum::middleware::{Next, from_fn, from_fn_with_state};
+use axum::response::Response;
 use axum::routing::get_service;
 use axum::serve::Listener;
 use rustix::net::sockopt;
@@ -38,15 +39,16 @@ const METRICS_LIMITS: Limits = Limits {
     per_source: 2,
     local_reserve: 1,
 };
-/// Time that a refused client has to read the reason. Closing with unread input would make the system discard it.
+/// Time that a rejected client has to read the reason. Closing with unread input would make the kernel discard it.
 const REJECTION_LINGER: Duration = Duration::from_secs(1);
-/// The response to a client that speaks HTTP on a TLS port. Source: Go's net/http, whose words Docker's client
+/// The response to a client that speaks HTTP on a TLS port. Source: Go's net/http, whose message Docker's client
 /// displays.
 const NOT_TLS: &[u8] =
     b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
-/// Keepalive: a silent connection is probed after this time and again at the same interval. It is closed when this many
-/// probes in a row get no answer. Source: the defaults of Go's net package, which Docker's daemon uses.
+/// Idle time before the first keepalive probe, and the interval between probes. Source: the defaults of Go's net
+/// package, which Docker's daemon uses.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
+/// Number of consecutive unacknowledged probes after which a connection is closed. From the same source.
 const KEEPALIVE_PROBES: u32 = 9;
 
 pub(super) type TcpConnection = Either<Connection<TcpStream>, TlsStream<Connection<TcpStream>>>;
@@ -84,8 +86,8 @@ impl TcpSocket {
         Self::listen(address, tls, read_only).await.map_err(failed)
     }
 
-    /// Chooses among the addresses that were `found` for an endpoint: the first of IPv4, or else the first, as Docker
-    /// does. Fails if the API must not be served there.
+    /// Chooses among the addresses that were `found` for an endpoint: the first IPv4 address, or else the first one, as
+    /// Docker does. Fails if the API must not be served there.
     pub(super) fn choose_address(
         endpoint: &TcpEndpoint,
         found: Vec<SocketAddr>,
@@ -114,16 +116,13 @@ impl TcpSocket {
         tls: Option<TlsAcceptor>,
         read_only: bool,
     ) -> io::Result<Self> {
-        let listener = TcpListener::bind(address).await?;
-        let connection_permits = FairSemaphore::new(CONNECTION_LIMITS);
-        let handshake_permits = FairSemaphore::new(HANDSHAKE_LIMITS);
         Ok(Self {
-            listener,
+            listener: TcpListener::bind(address).await?,
             tls,
             read_only,
-            connection_permits,
+            connection_permits: FairSemaphore::new(CONNECTION_LIMITS),
             handshakes: JoinSet::new(),
-            handshake_permits,
+            handshake_permits: FairSemaphore::new(HANDSHAKE_LIMITS),
         })
     }
 
@@ -135,31 +134,43 @@ impl TcpSocket {
     /// Serves the metrics of an API and nothing else until `shutdown` resolves.
     pub async fn serve_metrics(self, api: Router, shutdown: impl Future<Output = ()> + Send) {
         // Metrics requests have their own limit, so that they do not use up the API's.
-        let connection_permits = FairSemaphore::new(METRICS_LIMITS);
-        let limit = move |request: Request, next: Next| {
-            let connection_permits = connection_permits.clone();
-            async move {
-                let _permit = connection_permits
-                    .acquire(Caller::from_extensions(request.extensions()).quota_key())
-                    .await;
-                next.run(request).await
-            }
-        };
+        let permits = FairSemaphore::new(METRICS_LIMITS);
         let router = Router::new()
             .route("/metrics", get_service(api))
-            .layer(axum::middleware::from_fn(limit));
+            .layer(from_fn_with_state(permits, limit_concurrency));
         serve::serve(self, router, shutdown).await;
     }
 
-    /// Serves the API until `shutdown` resolves and the requests in progress are answered.
+    /// Serves the API until `shutdown` resolves and the requests in progress have completed.
     pub(super) async fn serve(self, router: Router, shutdown: impl Future<Output = ()> + Send) {
         // A web page in a browser on this machine can reach a local port, but it cannot present a client certificate.
         let router = if self.tls.is_none() {
-            router.layer(axum::middleware::from_fn(cross_origin::reject))
+            router.layer(from_fn(cross_origin::reject))
         } else {
             router
         };
         serve::serve(self, router, shutdown).await;
+    }
+
+    /// Configures an accepted connection and counts it against the limits; `None` if it has to be closed.
+    fn admit(&self, stream: &TcpStream, address: SocketAddr) -> Option<(Caller, Permit<QuotaKey>)> {
+        if let Err(error) = set_socket_options(stream) {
+            tracing::debug!(%address, %error, "failed to configure an accepted connection");
+            return None;
+        }
+
+        let caller = Caller {
+            identity: Identity::TcpClient {
+                address: address.ip(),
+                name: None,
+            },
+            read_only: self.read_only,
+        };
+        let Some(permit) = self.connection_permits.try_acquire(caller.quota_key()) else {
+            tracing::debug!(%address, "closed a connection: the client has reached the connection limit");
+            return None;
+        };
+        Some((caller, permit))
     }
 
     /// Starts a TLS handshake, unless the client's network has too many in progress.
@@ -174,6 +185,7 @@ impl TcpSocket {
             tracing::debug!(%address, "closed a connection: too many TLS handshakes from this client at once");
             return;
         };
+
         let handshake = async move {
             let _permit = permit;
             match tokio::time::timeout(HANDSHAKE_TIMEOUT, accept_tls(tls, stream, client)).await {
@@ -189,6 +201,17 @@ impl TcpSocket {
     }
 }
 
+/// Middleware that makes a request wait for a permit.
+async fn limit_concurrency(
+    State(permits): State<FairSemaphore<QuotaKey>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let quota_key = Caller::from_extensions(request.extensions()).quota_key();
+    let _permit = permits.acquire(quota_key).await;
+    next.run(request).await
+}
+
 /// Performs a TLS handshake. Returns `None` for a client that does not speak TLS, after telling it so.
 async fn accept_tls(
     tls: TlsAcceptor,
@@ -202,11 +225,9 @@ async fn accept_tls(
         linger(&mut stream, REJECTION_LINGER).await;
         return Ok(None);
     }
-    match tls
-        .accept(Connection::new(stream, caller, permit))
-        .into_fallible()
-        .await
-    {
+
+    let connection = Connection::new(stream, caller, permit);
+    match tls.accept(connection).into_fallible().await {
         Ok(stream) => Ok(Some(stream)),
         Err((error, mut stream)) => {
             linger(&mut stream, REJECTION_LINGER).await;
@@ -221,22 +242,16 @@ impl Listener for TcpSocket {
 
     async fn accept(&mut self) -> (TcpConnection, SocketAddr) {
         loop {
+            let has_capacity = self.handshakes.len() < HANDSHAKE_LIMITS.total;
             tokio::select! {
                 biased;
-                Some(ended) = self.handshakes.join_next() => {
-                    if let Ok(Some((stream, address))) = ended {
+                Some(handshake) = self.handshakes.join_next() => {
+                    if let Ok(Some((stream, address))) = handshake {
                         return (Either::Right(stream), address);
                     }
                 }
-                (stream, address) = Listener::accept(&mut self.listener), if self.handshakes.len() < HANDSHAKE_LIMITS.total => {
-                    if let Err(error) = set_socket_options(&stream) {
-                        tracing::debug!(%address, %error, "failed to configure an accepted connection");
-                        continue;
-                    }
-                    let identity = Identity::TcpClient { address: address.ip(), name: None };
-                    let caller = Caller { identity, read_only: self.read_only };
-                    let Some(permit) = self.connection_permits.try_acquire(caller.quota_key()) else {
-                        tracing::debug!(%address, "closed a connection: the client has reached the connection limit");
+                (stream, address) = Listener::accept(&mut self.listener), if has_capacity => {
+                    let Some((caller, permit)) = self.admit(&stream, address) else {
                         continue;
                     };
                     match self.tls.clone() {
@@ -253,7 +268,7 @@ impl Listener for TcpSocket {
     }
 }
 
-/// Sends responses without delay, and turns on keepalive so that a dead client is noticed.
+/// Disables Nagle's algorithm, and turns on keepalive so that a dead client is detected.
 fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;

@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
+use rustls::server::WebPkiClientVerifier;
+use rustls::server::danger::ClientCertVerifier;
 use rustls::{RootCertStore, ServerConfig};
 use shoal_protocol::WallTime;
 use x509_parser::prelude::{FromDer, X509Certificate};
@@ -62,35 +63,21 @@ pub struct Tls {
 }
 
 impl Tls {
-    /// Reads certificates and keys. Later changes of the files have no effect.
+    /// Reads certificates and keys. Later changes to the files have no effect.
     pub fn read(files: &TlsFiles) -> Result<Self, TlsError> {
         let chain = certificates("--tlscert", &files.cert)?;
         let expires = chain.first().and_then(|certificate| expires(certificate));
         let key = key(&files.key)?;
+
         let config =
             ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
                 .with_safe_default_protocol_versions()
                 .map_err(|error| unusable("--tlscert", &files.cert, error.to_string()))?;
         let config = match &files.client_ca {
             None => config.with_no_client_auth(),
-            Some(path) => {
-                let unusable = |reason: String| unusable("--tlscacert", path, reason);
-                let mut roots = RootCertStore::empty();
-                for certificate in certificates("--tlscacert", path)? {
-                    roots
-                        .add(certificate)
-                        .map_err(|error| unusable(error.to_string()))?;
-                }
-                let provider = Arc::new(rustls::crypto::ring::default_provider());
-                let verifier =
-                    WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
-                config.with_client_cert_verifier(
-                    verifier
-                        .build()
-                        .map_err(|error: VerifierBuilderError| unusable(error.to_string()))?,
-                )
-            }
+            Some(path) => config.with_client_cert_verifier(client_verifier(path)?),
         };
+
         let mut config = config.with_single_cert(chain, key).map_err(|error| {
             let reason = match error {
                 rustls::Error::InconsistentKeys(_) => {
@@ -101,6 +88,7 @@ impl Tls {
             unusable("--tlskey", &files.key, reason)
         })?;
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
+
         Ok(Self {
             config: Arc::new(config),
             verifies_clients: files.client_ca.is_some(),
@@ -109,7 +97,22 @@ impl Tls {
     }
 }
 
-/// Returns true if the API may be served on an address: without client certificates only on loopback.
+/// Returns a verifier that accepts client certificates signed by the authorities in a file.
+fn client_verifier(path: &Path) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
+    let mut roots = RootCertStore::empty();
+    for certificate in certificates("--tlscacert", path)? {
+        roots
+            .add(certificate)
+            .map_err(|error| unusable("--tlscacert", path, error.to_string()))?;
+    }
+
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
+        .build()
+        .map_err(|error| unusable("--tlscacert", path, error.to_string()))
+}
+
+/// Returns true if the API may be served on an address. Anything but loopback requires client certificates.
 pub(super) fn may_serve(address: IpAddr, tls: Option<&Tls>) -> bool {
     address.to_canonical().is_loopback() || tls.is_some_and(|tls| tls.verifies_clients)
 }
@@ -140,31 +143,26 @@ fn read(what: &'static str, path: &Path) -> Result<Vec<u8>, TlsError> {
         path: path.to_owned(),
         source,
     };
+
     let length = std::fs::metadata(path).map_err(unreadable)?.len();
     if length > FILE_BYTES_MAX {
-        return Err(unusable(
-            what,
-            path,
-            format!("has {length} bytes, more than {FILE_BYTES_MAX}"),
-        ));
+        let reason = format!("has {length} bytes, more than {FILE_BYTES_MAX}");
+        return Err(unusable(what, path, reason));
     }
     std::fs::read(path).map_err(unreadable)
 }
 
 fn certificates(what: &'static str, path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let bytes = read(what, path)?;
-    let found: Result<Vec<_>, pem::Error> = CertificateDer::pem_slice_iter(&bytes).collect();
-    let found =
-        found.map_err(|error| unusable(what, path, format!("is not valid PEM: {error}")))?;
-    if found.is_empty() {
-        Err(unusable(
-            what,
-            path,
-            "holds no certificate in PEM".to_owned(),
-        ))
-    } else {
-        Ok(found)
+    let certificates: Vec<_> = CertificateDer::pem_slice_iter(&bytes)
+        .collect::<Result<_, pem::Error>>()
+        .map_err(|error| unusable(what, path, format!("is not valid PEM: {error}")))?;
+
+    if certificates.is_empty() {
+        let reason = "holds no certificate in PEM".to_owned();
+        return Err(unusable(what, path, reason));
     }
+    Ok(certificates)
 }
 
 fn key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {

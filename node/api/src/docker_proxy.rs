@@ -332,7 +332,7 @@ impl DockerProxy {
             .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         let stream = stream.map_err(|error| {
             ApiError::unavailable(format!(
-                "the Docker Engine at {} does not answer: {error}",
+                "the Docker Engine at {} does not respond: {error}",
                 self.address
             ))
         })?;
@@ -357,7 +357,7 @@ impl DockerProxy {
         tokio::time::timeout(limit, call).await.unwrap_or_else(|_| {
             let seconds = limit.as_secs();
             Err(ApiError::unavailable(format!(
-                "the Docker Engine at {} did not answer within {seconds} s",
+                "the Docker Engine at {} did not respond within {seconds} s",
                 self.address
             )))
         })

@@ -220,7 +220,7 @@ impl Api {
         }
 
         tracing::debug!(%node, %service, "refused logs to a worker that has no task of the service");
-        let text = "a worker reads only the output of services that have or had a task on it; \
+        let text = "a worker can only read the logs of services that have or had a task on it; \
                     ask a manager, or set workers-read-all-logs on the task's node";
         Err(ApiError::new(StatusCode::FORBIDDEN, text))
     }

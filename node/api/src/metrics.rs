@@ -76,7 +76,7 @@ impl Metrics {
         let requests = register(
             &mut registry,
             "shoal_api_requests",
-            "API requests answered, by method and status",
+            "API requests served, by method and status",
         );
         // From 0.25 ms to 8 s.
         let latency = Histogram::new(exponential_buckets(0.000_25, 2.0, 16));
@@ -116,7 +116,7 @@ impl Metrics {
         let quorum = register(
             &mut registry,
             "shoal_quorum",
-            "1 if a majority of the voters answers, else 0",
+            "1 if a majority of the voters responds, else 0",
         );
         let expiry = register(
             &mut registry,
@@ -279,7 +279,7 @@ async fn refresh_cluster_metrics(api: &Api) {
             tracing::warn!(%error, "failed to count containers; metrics show the last numbers")
         }
         Err(_) => {
-            tracing::warn!(PATIENCE = ?REFRESH_TIMEOUT, "timed out counting containers; metrics show the last numbers")
+            tracing::warn!(timeout = ?REFRESH_TIMEOUT, "timed out counting containers; metrics show the last numbers")
         }
     }
 }

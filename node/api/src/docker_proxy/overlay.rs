@@ -185,7 +185,7 @@ impl Api {
     ) -> Result<Response, ApiError> {
         let created = engine.forward_for_json(request).await?;
         let id = created["Id"].as_str().ok_or_else(|| {
-            ApiError::internal("the Docker Engine created a container without an identifier")
+            ApiError::internal("the Docker Engine created a container but returned no ID")
         })?;
 
         if let Err(error) = self.connect_egress_bridge(engine, id, reserved).await {

@@ -179,7 +179,7 @@ fn lines(body: BodyDataStream) -> BoxStream<'static, Bytes> {
                 Some(Ok(bytes)) if buffer.len() + bytes.len() <= LINE_BYTES_MAX => buffer.extend_from_slice(&bytes),
                 Some(Ok(_)) => {
                     tracing::warn!(
-                        "an event of the Docker Engine is larger than {LINE_BYTES_MAX} bytes; reading its events again"
+                        "an event of the Docker Engine is larger than {LINE_BYTES_MAX} bytes; reconnecting"
                     );
                     return None;
                 }

@@ -149,7 +149,7 @@ fn check_exec(container: &ContainerInfo, name: &str, config: &ExecConfig) -> Res
     if config.privileged && !has_all_capabilities {
         return Err(ApiError::unsupported_with_hint(
             "exec --privileged",
-            "an exec process has the capabilities of its container, which 'docker service update --cap-add' extends",
+            "an exec process has the capabilities of its container; run 'docker service update --cap-add' to add more",
         ));
     }
     Ok(())

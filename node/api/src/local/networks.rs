@@ -235,7 +235,7 @@ impl Api {
             .is_some_and(|chosen| !subnet.contains(chosen))
         {
             return Err(ApiError::invalid(format!(
-                "invalid endpoint settings: network {name} has addresses of {subnet}"
+                "invalid endpoint settings: the address is outside the subnet {subnet} of network {name}"
             )));
         }
         Ok(PendingEndpoint {

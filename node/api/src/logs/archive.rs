@@ -112,7 +112,7 @@ async fn remote(api: Api, node: NodeView, path: String) -> Frames {
             return frames.boxed();
         }
         Ok(Err(error)) => error.message,
-        Err(_) => format!("no answer within {} s", RESPONSE_TIMEOUT.as_secs()),
+        Err(_) => format!("no response within {} s", RESPONSE_TIMEOUT.as_secs()),
     };
 
     let notice = format!(

@@ -288,7 +288,7 @@ impl Api {
                     .await
                     .unwrap_or_else(|_| {
                         Err(ApiError::unavailable(format!(
-                            "its node did not answer for {} s",
+                            "its node did not respond within {} s",
                             RESPONSE_TIMEOUT.as_secs()
                         )))
                     })
@@ -355,7 +355,7 @@ impl Api {
             };
             return Err(ApiError::new(
                 status,
-                format!("its node answered: {}", read_error_message(response).await),
+                format!("its node responded: {}", read_error_message(response).await),
             ));
         }
 

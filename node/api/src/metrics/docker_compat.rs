@@ -24,7 +24,7 @@ const GAUGES: [(&str, &str); 8] = [
         "engine_daemon_engine_info",
         "Always 1; the labels describe this node",
     ),
-    ("engine_daemon_engine_cpus_cpus", "Processors of this node"),
+    ("engine_daemon_engine_cpus_cpus", "CPUs of this node"),
     ("engine_daemon_engine_memory_bytes", "Memory of this node"),
     (
         "engine_daemon_container_states_containers",
@@ -80,7 +80,7 @@ impl DockerMetrics {
         );
         registry.register(
             "engine_daemon_health_checks_failed",
-            "Those that failed",
+            "Failed health checks without an engine",
             metrics.failed_checks.clone(),
         );
         metrics

@@ -23,7 +23,7 @@ impl ServiceMetrics {
             missing: register(
                 registry,
                 "shoal_service_missing_tasks",
-                "Tasks that a service should run and does not",
+                "Desired tasks of a service that are not running",
             ),
             failing: register(
                 registry,
@@ -38,7 +38,7 @@ impl ServiceMetrics {
             skipped: register(
                 registry,
                 "shoal_job_skipped_runs",
-                "Times skipped because a run was in progress",
+                "Runs skipped because another run was in progress",
             ),
         }
     }

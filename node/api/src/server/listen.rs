@@ -139,12 +139,12 @@ impl ApiListener {
                 tracing::info!(%endpoint, "clients can read the state of the cluster here")
             }
             None => {
-                tracing::warn!(%endpoint, "every user of this machine has root rights through the API")
+                tracing::warn!(%endpoint, "every user of this machine has root access through the API")
             }
             Some(tls) if !tls.verifies_clients => {
                 tracing::warn!(
                     %endpoint,
-                    "every user of this machine has root rights through the API; restrict it with --tlsverify"
+                    "every user of this machine has root access through the API; restrict it with --tlsverify"
                 );
             }
             Some(_) => {

@@ -68,7 +68,7 @@ async fn dispatch(api: Api, request: Request, next: Next) -> Response {
     tracing::debug!(
         status = status.as_u16(),
         seconds = elapsed.as_secs_f64(),
-        "request answered"
+        "request served"
     );
     response
 }
@@ -244,7 +244,7 @@ fn timeout_error(limit: Duration, body_is_awaited: bool) -> ApiError {
         let text = format!("the request's body did not arrive within {seconds} s");
         ApiError::new(StatusCode::REQUEST_TIMEOUT, text)
     } else {
-        ApiError::unavailable(format!("no answer within {seconds} s"))
+        ApiError::unavailable(format!("no response within {seconds} s"))
     }
 }
 

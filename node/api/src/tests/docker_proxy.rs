@@ -599,7 +599,9 @@ async fn cluster_routes_work_while_the_engine_is_down() {
         .await;
     assert_eq!(status, 503);
     assert!(
-        message.starts_with(&format!("the Docker Engine at {address} does not answer: ")),
+        message.starts_with(&format!(
+            "the Docker Engine at {address} does not respond: "
+        )),
         "{message}"
     );
     assert_eq!(server.get("/services").await[0]["Spec"]["Name"], "web");
@@ -607,7 +609,7 @@ async fn cluster_routes_work_while_the_engine_is_down() {
         .as_str()
         .unwrap()
         .to_owned();
-    assert!(warning.contains("does not answer"), "{warning}");
+    assert!(warning.contains("does not respond"), "{warning}");
 }
 
 #[tokio::test]

@@ -320,7 +320,7 @@ async fn an_unreachable_engine_is_an_error() {
         .expect_error(Method::GET, "/events?since=1", "")
         .await;
     assert!(
-        status == 503 && message.contains("does not answer"),
+        status == 503 && message.contains("does not respond"),
         "{status} {message}"
     );
     let swarm_only = format!(

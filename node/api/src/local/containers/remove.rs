@@ -43,7 +43,7 @@ pub(super) async fn remove(
 
     match container.state {
         ContainerState::Created => {
-            let reason = "its task is about to start: scale or remove its service";
+            let reason = "its task is about to start; scale or remove its service";
             return Err(cannot_remove(&container, reason));
         }
         ContainerState::Running { .. } if !force => {

@@ -90,7 +90,7 @@ impl CommitQuery {
 
         if Reference::parse(&name).is_none() || name.contains('@') {
             return Err(ApiError::invalid(format!(
-                "invalid reference format: '{name}' is no NAME[:TAG]"
+                "invalid reference format: '{name}' is not of the form NAME[:TAG]"
             )));
         }
         Ok(Some(name))

@@ -28,7 +28,7 @@ pub(super) async fn push(
         Some(reference) if !image.contains('@') => reference,
         Some(_) | None => {
             return Err(ApiError::invalid(format!(
-                "invalid reference format: '{image}' is no NAME[:TAG]"
+                "invalid reference format: '{image}' is not of the form NAME[:TAG]"
             )));
         }
     };

@@ -26,9 +26,7 @@ pub(super) async fn reject(request: Request, next: Next) -> Response {
 fn check(headers: &HeaderMap) -> Result<(), &'static str> {
     let host = header_text(headers, header::HOST).unwrap_or("localhost");
     if !is_localhost_or_ip(host) {
-        return Err(
-            "without TLS the API answers to localhost and to IP addresses only, not to other names",
-        );
+        return Err("without TLS the API accepts only localhost or an IP address as the host name");
     }
 
     match header_text(headers, header::ORIGIN) {

@@ -519,7 +519,7 @@ async fn a_request_is_found_in_the_log_by_its_number() {
     let lines = logged.lines();
     let answers: Vec<_> = lines
         .iter()
-        .filter(|line| line["fields"]["message"] == "request answered")
+        .filter(|line| line["fields"]["message"] == "request served")
         .collect();
     for (response, id, path, status) in [
         (answers[0], 1, "/v1.41/services", 200),

@@ -14,7 +14,7 @@ const PORTS_MAX: usize = 1024;
 /// The reason why ports cannot be published.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum PortError {
-    #[error("a container can publish {PORTS_MAX} ports at most: use --network host")]
+    #[error("a container can publish at most {PORTS_MAX} ports; use --network host")]
     TooMany,
     #[error("cannot publish {0}: the protocol must be TCP or UDP")]
     Protocol(String),

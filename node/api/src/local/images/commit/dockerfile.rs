@@ -32,9 +32,9 @@ enum InstructionError {
     InvalidPort(String),
     #[error("expected NAME=VALUE")]
     InvalidPair,
-    #[error("it has more than {WORDS_BYTES_MAX} bytes")]
+    #[error("it expands to more than {WORDS_BYTES_MAX} bytes")]
     TooLong,
-    #[error("a {0} is not closed")]
+    #[error("the quote {0} is not closed")]
     UnclosedQuote(char),
     #[error("write variables as $NAME or ${{NAME}}")]
     InvalidVariable,

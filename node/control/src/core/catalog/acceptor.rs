@@ -1,4 +1,4 @@
-//! The acceptor of Paxos: a voter stores the proposals of the catalog lease's holder.
+//! The Paxos acceptor: a voter stores the proposals of the catalog lease's holder.
 
 use shoal_protocol::NodeId;
 use shoal_protocol::lease::LeaseId;
@@ -11,8 +11,8 @@ use crate::core::replication::replica::Replica;
 use crate::core::replication::sync_sessions::SyncSessions;
 use crate::lease::Leases;
 
-/// Stores a proposal of the node `from`, which has this role and may be this node. Returns the reply if the proposal is
-/// refused. Otherwise the reply follows when the proposal is on disk.
+/// Stores a proposal from the node `from`, which has `role` and may be this node. Returns the reply if the proposal is
+/// refused. Otherwise the reply is sent once the proposal is on disk.
 pub(crate) fn append(
     from: NodeId,
     role: Role,

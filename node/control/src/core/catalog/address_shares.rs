@@ -16,16 +16,16 @@ use crate::overlay::plan::virtual_networks;
 use crate::overlay::standalone::address_limit;
 use crate::store::Store;
 
-/// The allocations that the replicated state calls for.
+/// The allocations that the replicated state requires.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
-    /// The records that have to change. Those of removed networks are removed.
+    /// The records that have to change. The records of removed networks are deleted.
     pub(crate) records: Vec<(Key, Option<Value>)>,
-    /// True if a node needs more addresses than it may have for its tasks. Its next task may be on the way here.
+    /// True if a node needs more addresses than its known tasks allow. Its next task may not be known here yet.
     pub(crate) are_tasks_awaited: bool,
 }
 
-/// Returns what has to change.
+/// Computes the changes to the address shares of all networks.
 pub(crate) fn changes(store: &Store) -> Changes {
     let mut services: BTreeMap<ObjectId, BTreeSet<ServiceId>> = BTreeMap::new();
     for (service, object, spec) in store.services() {
@@ -34,24 +34,24 @@ pub(crate) fn changes(store: &Store) -> Changes {
         }
     }
     let replicas = replicas_to_cover(store);
+
     let mut changes = Changes::default();
-    for network in store
-        .objects(Kind::Network)
-        .map(|(network, ..)| network)
-        .chain(store.ingress())
-    {
+    let networks = store.objects(Kind::Network).map(|(network, ..)| network);
+    for network in networks.chain(store.ingress()) {
         let key = Key::Shares(network);
         let block = store.network(network).and_then(NetworkState::block_in_use);
         let (Some(block), None) = (block, store.unreadable(&key)) else {
             continue;
         };
         let current = store.shares(network).cloned().unwrap_or_default();
-        let nodes = store.listed().map(|node| {
+
+        let mut nodes = BTreeMap::new();
+        for node in store.listed() {
             let (need, is_capped) = need(store, node, network, &current);
             changes.are_tasks_awaited |= is_capped;
-            (node, need)
-        });
-        let nodes: BTreeMap<NodeId, Need> = nodes.collect();
+            nodes.insert(node, need);
+        }
+
         let mut users = services.remove(&network).unwrap_or_default();
         // A service that this version cannot read keeps its address.
         users.extend(
@@ -59,27 +59,31 @@ pub(crate) fn changes(store: &Store) -> Changes {
                 .unreadable_services()
                 .filter(|service| current.services.contains_key(service)),
         );
-        let cooling_down = users
-            .iter()
-            .copied()
-            .chain(cooling_down(store, &current, &users))
-            .collect();
-        let mut next = allocate(&block, &current, &nodes, &cooling_down);
+
+        let mut with_cooldown = users.clone();
+        with_cooldown.extend(cooling_down(store, &current, &users));
+        let mut next = allocate(&block, &current, &nodes, &with_cooldown);
         if is_nearly_full(&block, &next) {
+            // Addresses are scarce, so release those in cooldown.
             next = allocate(&block, &current, &nodes, &users);
         }
         if let Some(replicas) = replicas.get(&network) {
             add_spares(&block, &mut next, &nodes, *replicas);
         }
+
         if next != current {
             changes.records.push((key, Some(Value::Shares(next))));
         }
     }
-    let is_gone = |network: ObjectId| store.is_removed(&Key::Object(Kind::Network, network));
-    let gone = store.keys().filter(|key| {
-        matches!(key, Key::Shares(network) if is_gone(*network)) && !store.is_removed(key)
-    });
-    changes.records.extend(gone.map(|key| (*key, None)));
+
+    for key in store.keys() {
+        if let Key::Shares(network) = *key
+            && store.is_removed(&Key::Object(Kind::Network, network))
+            && !store.is_removed(key)
+        {
+            changes.records.push((*key, None));
+        }
+    }
     changes
 }
 
@@ -89,15 +93,15 @@ fn replicas_to_cover(store: &Store) -> BTreeMap<ObjectId, u64> {
     if !store.covers_lost_nodes() {
         return replicas;
     }
+
     for (_, _, spec) in store.services() {
         let ModeKind::Replicated { replicas: count } = spec.mode.kind() else {
             continue;
         };
-        for network in spec
-            .networks()
-            .iter()
-            .filter_map(|network| network.target.parse().ok())
-        {
+        for attachment in spec.networks() {
+            let Ok(network) = attachment.target.parse() else {
+                continue;
+            };
             let sum = replicas.entry(network).or_default();
             *sum = sum.saturating_add(count);
         }
@@ -114,16 +118,17 @@ fn cooling_down(store: &Store, current: &Shares, users: &BTreeSet<ServiceId>) ->
         .filter(|service| !users.contains(service))
         .copied()
         .collect();
+
     if gone.len() > QUARANTINED_MAX {
-        let stamp = |service: &ServiceId| store.stamp(&Key::Service(*service));
-        gone.retain(|service| stamp(service).is_some()); // no record tells any more when the others were removed
-        gone.sort_by_key(|service| Reverse(stamp(service)));
+        // Without a service's record, the time of its removal is unknown.
+        gone.retain(|service| store.stamp(&Key::Service(*service)).is_some());
+        gone.sort_by_key(|service| Reverse(store.stamp(&Key::Service(*service))));
         gone.truncate(QUARANTINED_MAX);
     }
     gone
 }
 
-/// Returns the number of addresses that a node needs. Its own demand counts only up to the number of its tasks, plus
+/// Returns the number of addresses that a node needs. Its reported demand is capped at the number of its tasks, plus
 /// the limits for addresses in cooldown and for standalone containers. Also returns whether that cap leaves it short.
 fn need(store: &Store, node: NodeId, network: ObjectId, current: &Shares) -> (Need, bool) {
     let Some(demand) = store
@@ -132,35 +137,36 @@ fn need(store: &Store, node: NodeId, network: ObjectId, current: &Shares) -> (Ne
     else {
         return (Need::default(), false);
     };
+
     let returned = if Some(demand.seen) == store.stamp(&Key::Shares(network)) {
         demand.returned.clone()
     } else {
         Vec::new()
     };
+
     let wanted = u64::from(demand.addresses);
     let tasks = store.slots_on(node).count() as u64;
-    let cooling_down = if tasks == 0 { 0 } else { QUARANTINED_MAX };
-    let limit = || tasks + (cooling_down + address_limit(store, network)) as u64;
     let addresses = if wanted <= tasks {
         wanted
     } else {
-        wanted.min(limit())
+        let cooling_down = if tasks == 0 { 0 } else { QUARANTINED_MAX };
+        let limit = tasks + (cooling_down + address_limit(store, network)) as u64;
+        wanted.min(limit)
     };
-    let has_all = || {
-        current
-            .of_node(node)
-            .iter()
-            .map(|share| share.count())
-            .sum::<u64>()
-            >= wanted
-    };
+
+    let is_capped = addresses < wanted && count_allocated(current, node) < wanted;
     (
         Need {
             addresses,
             returned,
         },
-        addresses < wanted && !has_all(),
+        is_capped,
     )
+}
+
+/// Returns the number of addresses in the shares of a node.
+fn count_allocated(shares: &Shares, node: NodeId) -> u64 {
+    shares.of_node(node).iter().map(|share| share.count()).sum()
 }
 
 #[cfg(test)]

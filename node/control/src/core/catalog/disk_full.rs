@@ -1,13 +1,12 @@
-//! Decides which writes a disk without free space still accepts: those that need no more space, because they may free
-//! some.
+//! Decides which writes a full disk still accepts: those that need no additional space, because they may free some.
 //!
-//! Leases, slots and empty writes go into the store's reserve, too. The node tries refused writes again each second.
+//! Leases, slots and empty writes may also use the store's reserve. The node retries refused writes every second.
 
-use shoal_protocol::Key;
 use shoal_protocol::record::Record;
 use shoal_protocol::spec::{ModeKind, ServiceSpec};
 use shoal_protocol::value::Value;
 use shoal_protocol::write::Write;
+use shoal_protocol::{Key, ServiceId};
 
 use crate::store::Store;
 
@@ -16,9 +15,7 @@ pub(crate) fn write_needs_space(write: &Write, store: &Store) -> bool {
     match write {
         Write::CreateService { .. } | Write::CreateObject { .. } | Write::AdmitNode { .. } => true,
         Write::UpdateService { id, spec, .. } => {
-            let shrinks =
-                |new: &ServiceSpec| store.service_spec(*id).is_some_and(|old| shrinks(old, new));
-            !ServiceSpec::parse(spec).is_ok_and(|new| shrinks(&new))
+            !ServiceSpec::parse(spec).is_ok_and(|new| is_scaled_down(*id, &new, store))
         }
         Write::UpdateNode { .. }
         | Write::UpdateCluster { .. }
@@ -43,14 +40,8 @@ pub(crate) fn write_needs_space(write: &Write, store: &Store) -> bool {
 
 /// Returns whether a record of a proposal may need more space.
 pub(crate) fn record_needs_space(record: &Record, store: &Store) -> bool {
-    let is_new = || {
-        record.body.is_some()
-            && store
-                .record(&record.key)
-                .is_none_or(|record| record.body.is_none())
-    };
     match (record.key, Value::from_record(record)) {
-        // No user has changed the service: the run of a job may be what makes room.
+        // No user has changed the service. This is the run of a job, which may be what frees disk space.
         (Key::Service(id), Ok(Some(Value::Service(new))))
             if store.service(id).is_some_and(|old| old.index == new.index) =>
         {
@@ -58,15 +49,26 @@ pub(crate) fn record_needs_space(record: &Record, store: &Store) -> bool {
         }
         (Key::Service(id), Ok(Some(Value::Service(service)))) => {
             let new = ServiceSpec::read(&service.spec);
-            !new.is_ok_and(|new| store.service_spec(id).is_some_and(|old| shrinks(old, &new)))
+            !new.is_ok_and(|new| is_scaled_down(id, &new, store))
         }
-        (Key::Service(_) | Key::Node(_) | Key::Object(..), _) => is_new(),
+        (Key::Service(_) | Key::Node(_) | Key::Object(..), _) => creates_object(record, store),
         _ => false,
     }
 }
 
-/// Returns whether a service will have fewer tasks than before.
-fn shrinks(old: &ServiceSpec, new: &ServiceSpec) -> bool {
+/// Returns whether a record sets a key that has no value yet.
+fn creates_object(record: &Record, store: &Store) -> bool {
+    record.body.is_some()
+        && store
+            .record(&record.key)
+            .is_none_or(|stored| stored.body.is_none())
+}
+
+/// Returns whether a service will have fewer tasks with the spec `new` than it has now.
+fn is_scaled_down(id: ServiceId, new: &ServiceSpec, store: &Store) -> bool {
+    let Some(old) = store.service_spec(id) else {
+        return false;
+    };
     match (old.mode.kind(), new.mode.kind()) {
         (ModeKind::Replicated { replicas: old }, ModeKind::Replicated { replicas: new }) => {
             new < old

@@ -1,11 +1,11 @@
-//! The proposer of Paxos: orders users' writes, one proposal at a time, while this node holds the catalog lease.
+//! The Paxos proposer: orders users' writes, one proposal at a time, while this node holds the catalog lease.
 //!
 //! A term has two phases:
 //!
-//! 1. A new holder reads the histories of a majority of the voters. It finishes the proposal that its predecessor may
-//!    have had decided, then has a claim of the lease decided, as a new leader in Raft begins with an empty entry.
-//! 2. Then it takes writes from its queue. Each proposal follows the last decided write, so the next write is only
-//!    looked at once the one before it is decided.
+//! 1. A new holder reads the histories of a majority of the voters. It finishes its predecessor's last proposal, which
+//!    may have been decided. Then it proposes a claim of the lease, as a new Raft leader begins with an empty entry.
+//! 2. Then it processes its queue of writes. Each proposal follows the last decided write, so a write is only
+//!    validated once the previous one is decided.
 //!
 //! [`write_rules`] decides what a write changes, [`crate::catalog`] which proposals a voter stores and what a new
 //! holder has to finish.
@@ -40,47 +40,47 @@ mod in_flight;
 #[cfg(test)]
 mod tests;
 
-/// Upper bound on the writes that wait for this holder. Further ones are returned to the manager that sent them.
+/// Upper bound on the writes that are queued at this holder. Further ones are returned to the manager that sent them.
 const QUEUE_MAX: usize = 1024;
 
-/// Upper bound on the bytes of the writes that wait for this holder. Further ones are returned likewise.
+/// Upper bound on the bytes of the writes that are queued at this holder. Further ones are returned likewise.
 const QUEUE_BYTES_MAX: usize = 32 << 20;
 
 /// Upper bound on the tombstones that one write marks as collected.
 const COLLECTED_MAX: usize = 1024;
 
-/// The result of a request, as its manager gets it.
-pub(crate) type Answer = Result<Written, WriteError>;
+/// The result of a request, as it is sent to the manager that accepted the request.
+pub(crate) type Response = Result<Written, WriteError>;
 
 /// The outcome of dequeuing a write.
 #[derive(Debug, PartialEq)]
 enum Dequeued {
-    /// It was proposed. Its answer comes with [`Proposer::take_decided`].
+    /// The write was proposed. Its response comes from [`Proposer::take_decided`].
     Proposed,
-    /// Nothing has to be decided for this answer.
-    Answered(Origin, Answer),
-    /// The manager that sent it does not wait for an answer any more.
+    /// The write needs no proposal, and has this response.
+    Resolved(Origin, Response),
+    /// The manager that sent the write no longer waits for a response.
     Dropped,
 }
 
-/// A decided proposal, which has to enter the replicated state of every node.
+/// A decided proposal, which every node has to apply to its replica.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Decided {
     proposal: Proposal,
-    /// The answer to the request that led to it, if there is one.
-    answer: Option<(Origin, Answer)>,
-    /// True if this holder may take requests from now on.
+    /// The response to the request that caused the proposal, if any.
+    response: Option<(Origin, Response)>,
+    /// True if this holder may accept requests from now on.
     pub(crate) is_claim: bool,
 }
 
 impl Decided {
-    /// Broadcasts the write and applies it to the local replica. Returns the answer to its request, if it has one.
+    /// Broadcasts the write and applies it to the local replica. Returns the response to its request, if any.
     pub(crate) fn commit(
         self,
         replica: &mut Replica,
         nodes: &Nodes,
         outbox: &mut Outbox,
-    ) -> Option<(Origin, Answer)> {
+    ) -> Option<(Origin, Response)> {
         let Proposal {
             after, at, records, ..
         } = self.proposal;
@@ -91,16 +91,15 @@ impl Decided {
             ?keys,
             "write decided"
         );
-        outbox.broadcast(
-            nodes.connected().keys().copied(),
-            PeerMessage::Decided {
-                after,
-                at,
-                records: records.clone(),
-            },
-        );
+
+        let message = PeerMessage::Decided {
+            after,
+            at,
+            records: records.clone(),
+        };
+        outbox.broadcast(nodes.connected().keys().copied(), message);
         replica.apply(after, at, records, outbox);
-        self.answer
+        self.response
     }
 }
 
@@ -112,20 +111,20 @@ pub(crate) struct Proposer {
     voters: VoterSet,
     /// The ballot of the last proposal in this term.
     ballot: Ballot,
-    /// What a new holder has to know before it proposes anything; `None` unless this node holds the lease.
+    /// The quorum read that a new holder needs before it proposes anything; `None` unless this node holds the lease.
     read: Option<QuorumRead>,
     /// The number of the last quorum read of this node.
     last_read: u64,
-    /// The writes that wait, of all managers.
+    /// The pending writes of all managers.
     queue: VecDeque<(Origin, Write)>,
     /// The proposal that the voters are storing.
     in_flight: Option<InFlight>,
     denied: DeniedRequests,
     /// Tombstones of the catalog that every node has on disk.
     collectable: BTreeSet<Key>,
-    /// True if nodes or services may need other shares of the networks' addresses.
+    /// True if the address shares of nodes or services may have to change.
     are_shares_stale: bool,
-    /// True if a node waits for addresses until more of its tasks are known here.
+    /// True if a node gets no more addresses until more of its tasks are known here.
     are_tasks_awaited: bool,
 }
 
@@ -153,19 +152,18 @@ impl Proposer {
     }
 
     /// Ends the term, because the lease is lost. The next holder finishes the proposal in flight. Returns the request
-    /// that may still be carried out, and the requests that were not begun.
+    /// that may still take effect, and the requests that were not started.
     pub(crate) fn end_term(&mut self) -> (Option<Origin>, Vec<Origin>) {
         self.read = None;
         self.denied = DeniedRequests::default();
         self.collectable.clear();
-        let begun = self
+
+        let started = self
             .in_flight
             .take()
             .and_then(|in_flight| in_flight.purpose.origin());
-        (
-            begun,
-            self.queue.drain(..).map(|(origin, _)| origin).collect(),
-        )
+        let queued = self.queue.drain(..).map(|(origin, _)| origin).collect();
+        (started, queued)
     }
 
     /// Returns a new quorum read, for a new term or for a new voter's catch-up.
@@ -174,8 +172,8 @@ impl Proposer {
         QuorumRead::new(self.me, self.last_read)
     }
 
-    /// Reads again, because the voters have changed. What the previous voters reported does not tell what the current
-    /// ones have stored.
+    /// Restarts the quorum read, because the voters have changed. The reports of the previous voters do not show what
+    /// the current ones have stored.
     pub(crate) fn restart_read(&mut self) {
         if self.read.is_some() {
             self.read = Some(self.new_read());
@@ -191,9 +189,13 @@ impl Proposer {
 
     /// Sets the voters. After a change, the proposal in flight is sent to the new ones.
     pub(crate) fn set_voters(&mut self, voters: &VoterSet) {
-        if self.voters.version != voters.version {
-            self.voters.clone_from(voters);
-            self.in_flight.iter_mut().for_each(InFlight::restart);
+        if self.voters.version == voters.version {
+            return;
+        }
+
+        self.voters.clone_from(voters);
+        if let Some(in_flight) = &mut self.in_flight {
+            in_flight.restart();
         }
     }
 
@@ -202,7 +204,7 @@ impl Proposer {
         self.are_shares_stale = true;
     }
 
-    /// Schedules that check after a slot changed, if a node's demand was capped by its known tasks.
+    /// Schedules a check of the address shares after a slot changed, if a node's demand was capped by its known tasks.
     pub(crate) fn mark_tasks(&mut self) {
         self.are_shares_stale |= self.are_tasks_awaited;
     }
@@ -214,26 +216,28 @@ impl Proposer {
 
     /// Adds a write to the queue. Returns false if the queue is full.
     pub(crate) fn enqueue(&mut self, origin: Origin, write: Write) -> bool {
+        // The request was sent again while its first copy is still here; one copy is enough.
+        if self.is_pending(&origin) {
+            return true;
+        }
+
+        let queued_bytes: usize = self.queue.iter().map(|(_, write)| write.bytes()).sum();
+        if self.queue.len() >= QUEUE_MAX || queued_bytes + write.bytes() > QUEUE_BYTES_MAX {
+            return false;
+        }
+
+        self.queue.push_back((origin, write));
+        true
+    }
+
+    /// Returns whether a copy of a request is queued or in flight.
+    fn is_pending(&self, origin: &Origin) -> bool {
         let in_flight = self
             .in_flight
             .as_ref()
             .and_then(|in_flight| in_flight.purpose.origin());
-        // The request was sent again while its first copy is still here; one copy is enough.
-        if self
-            .queue
-            .iter()
-            .map(|(other, _)| *other)
-            .chain(in_flight)
-            .any(|other| other.is_same(&origin))
-        {
-            return true;
-        }
-        let waiting: usize = self.queue.iter().map(|(_, write)| write.bytes()).sum();
-        let has_room = self.queue.len() < QUEUE_MAX && waiting + write.bytes() <= QUEUE_BYTES_MAX;
-        if has_room {
-            self.queue.push_back((origin, write));
-        }
-        has_room
+        self.queue.iter().any(|(queued, _)| queued.is_same(origin))
+            || in_flight.is_some_and(|proposed| proposed.is_same(origin))
     }
 
     /// Returns whether a proposal is in flight, so that nothing else can be proposed.
@@ -242,7 +246,7 @@ impl Proposer {
     }
 
     /// Makes the next proposal if this node holds the lease and none is in flight. Returns whether there was anything
-    /// to do, and the answers to requests that needed no proposal.
+    /// to do, and the responses to requests that needed no proposal.
     pub(crate) fn propose_next(
         &mut self,
         leadership: &Leadership,
@@ -251,35 +255,38 @@ impl Proposer {
         sessions: &mut SyncSessions,
         outbox: &mut Outbox,
         now: Now,
-    ) -> (bool, Vec<(Origin, Answer)>) {
-        let mut answers = Vec::new();
+    ) -> (bool, Vec<(Origin, Response)>) {
+        let mut responses = Vec::new();
         if self.is_busy() || !leadership.may_propose(replica.store(), now.time) {
-            return (false, answers);
+            return (false, responses);
         }
 
         if leadership.ready_epoch(LeaseId::CATALOG).is_none() {
             let granters = leadership.leases().granters(LeaseId::CATALOG);
             let has_proposed = self.take_over(&granters, replica, sessions, outbox, now.time);
-            return (has_proposed, answers);
+            return (has_proposed, responses);
         }
 
-        // Many writes may be answered at once, but the first one that needs a proposal ends the loop.
-        let delayed = |write: &_| leadership.delays(write, replica.store(), nodes);
-        let is_down = |node| nodes.health(node).is_gone();
+        // Many writes may be resolved at once, but the first one that needs a proposal ends the loop.
         let mut has_changed = false;
-        while let Some(taken) = self.propose_write(replica, delayed, is_down, now.wall) {
+        while let Some(dequeued) = self.propose_write(
+            replica,
+            |write| leadership.delays(write, replica.store(), nodes),
+            |node| nodes.health(node).is_gone(),
+            now.wall,
+        ) {
             has_changed = true;
-            if let Dequeued::Answered(origin, answer) = taken {
-                answers.push((origin, answer));
+            if let Dequeued::Resolved(origin, response) = dequeued {
+                responses.push((origin, response));
             }
         }
 
         has_changed |= self.propose_maintenance(replica);
-        (has_changed, answers)
+        (has_changed, responses)
     }
 
-    /// Proposes what has to be decided before this holder takes requests, as soon as it knows that from `granters`, the
-    /// voters that granted the lease. Returns whether it proposed anything.
+    /// Proposes what has to be decided before this holder accepts requests, once enough of the `granters` of the lease
+    /// have reported. Returns whether it proposed anything.
     fn take_over(
         &mut self,
         granters: &[NodeId],
@@ -292,8 +299,9 @@ impl Proposer {
         let Some(read) = &mut self.read else {
             return false;
         };
+
         match read.advance((granters, majority), replica, sessions, outbox, now) {
-            TakeoverStep::NeedReports | TakeoverStep::CatchUp(_) => return false,
+            TakeoverStep::NeedReports | TakeoverStep::CatchUp(_) => false,
             TakeoverStep::Finish(Some(found)) => {
                 let ballot = self.next_ballot();
                 debug!(
@@ -302,34 +310,31 @@ impl Proposer {
                     "finishing the write of an earlier holder"
                 );
                 self.propose(Purpose::Inherited, Proposal { ballot, ..found });
+                true
             }
-            TakeoverStep::Finish(None) => {
-                let empty = self.next_proposal(replica);
-                let claim = Value::Claim(Claim {
-                    lease: LeaseId::CATALOG,
-                    holder: self.me,
-                });
-                let record = build_record(
-                    Key::Claim(LeaseId::CATALOG),
-                    empty.at.stamp,
-                    self.me,
-                    Some(&claim),
-                );
-                let Ok(record) = record else { return false };
-                self.propose(
-                    Purpose::Claim,
-                    Proposal {
-                        records: vec![record],
-                        ..empty
-                    },
-                );
-            }
+            TakeoverStep::Finish(None) => self.propose_claim(replica),
         }
+    }
+
+    /// Proposes this holder's claim of the lease. Returns whether it did.
+    fn propose_claim(&mut self, replica: &Replica) -> bool {
+        let empty = self.next_proposal(replica);
+        let key = Key::Claim(LeaseId::CATALOG);
+        let claim = Value::Claim(Claim {
+            lease: LeaseId::CATALOG,
+            holder: self.me,
+        });
+        let Ok(record) = build_record(key, empty.at.stamp, self.me, Some(&claim)) else {
+            return false;
+        };
+
+        let records = vec![record];
+        self.propose(Purpose::Claim, Proposal { records, ..empty });
         true
     }
 
-    /// Takes the next write from the queue and proposes what it changes. Returns `None` if a proposal is in flight, or
-    /// if no write can be carried out now. Those that are `delayed` stay in the queue.
+    /// Dequeues the next write and proposes its changes. Returns `None` if a proposal is in flight, or if no write can
+    /// be executed now. Writes that are `delayed` stay in the queue.
     fn propose_write(
         &mut self,
         replica: &Replica,
@@ -355,11 +360,11 @@ impl Proposer {
             Err(error) => {
                 debug!(from = %origin.node, %error, "write denied");
                 self.denied.remember(origin, error.clone());
-                return Some(Dequeued::Answered(origin, Err(error)));
+                return Some(Dequeued::Resolved(origin, Err(error)));
             }
         };
         if records.is_empty() {
-            return Some(Dequeued::Answered(origin, Ok(planned.written)));
+            return Some(Dequeued::Resolved(origin, Ok(planned.written)));
         }
 
         let purpose = if planned.is_first_step {
@@ -369,9 +374,13 @@ impl Proposer {
                 self.request_log_record(origin, &planned.written, empty.at.stamp, replica.store());
             match log {
                 Ok(record) => records.push(record),
-                // The answers' warnings may outgrow a record. The write itself is valid, so it goes ahead.
+                // The warnings of the responses may not fit into a record. The write itself is valid, so it proceeds.
                 Err(error) => {
-                    tracing::error!(from = %origin.node, %error, "failed to log a request; a duplicate of it may be carried out again");
+                    tracing::error!(
+                        from = %origin.node,
+                        %error,
+                        "failed to log a request; a duplicate of it may be carried out again"
+                    );
                 }
             }
             Purpose::Request(origin, planned.written)
@@ -380,8 +389,8 @@ impl Proposer {
         Some(Dequeued::Proposed)
     }
 
-    /// Returns the record that logs the answer to a request. It is decided together with the write, so that any later
-    /// holder answers a duplicate instead of carrying it out again.
+    /// Returns the record that logs the response to a request. It is decided together with the write, so that any later
+    /// holder responds to a duplicate instead of executing it again.
     fn request_log_record(
         &self,
         origin: Origin,
@@ -398,19 +407,19 @@ impl Proposer {
     fn deduplicate(&self, origin: Origin, store: &Store) -> Option<Dequeued> {
         let log = store.request_log(origin.node);
         if let Some(written) = log.and_then(|log| log.answer(&origin.request)) {
-            return Some(Dequeued::Answered(origin, Ok(written.clone())));
+            return Some(Dequeued::Resolved(origin, Ok(written.clone())));
         }
         if log.is_some_and(|log| log.is_abandoned(&origin.request))
             || self.denied.is_no_longer_awaited(&origin)
         {
             return Some(Dequeued::Dropped);
         }
-        self.denied
-            .get(&origin)
-            .map(|error| Dequeued::Answered(origin, Err(error.clone())))
+
+        let error = self.denied.get(&origin)?;
+        Some(Dequeued::Resolved(origin, Err(error.clone())))
     }
 
-    /// Returns what a write changes at this position, with the records for it.
+    /// Plans a write at the position `at`, and builds its records.
     fn plan(
         &self,
         write: &Write,
@@ -434,8 +443,8 @@ impl Proposer {
         Ok((planned, records))
     }
 
-    /// Proposes a change that the holder makes by itself: other address shares, or else tombstones that need not be
-    /// kept any more. Returns whether there is one.
+    /// Proposes a change that the holder makes on its own: new address shares, or else the collection of tombstones.
+    /// Returns whether it proposed anything.
     fn propose_maintenance(&mut self, replica: &Replica) -> bool {
         if self.is_busy() {
             return false;
@@ -443,7 +452,7 @@ impl Proposer {
         self.propose_address_shares(replica) || self.propose_collection(replica)
     }
 
-    /// Proposes other shares of the networks' addresses. Returns whether it did.
+    /// Proposes new shares of the networks' addresses. Returns whether it did.
     fn propose_address_shares(&mut self, replica: &Replica) -> bool {
         if !std::mem::take(&mut self.are_shares_stale) {
             return false;
@@ -501,12 +510,14 @@ impl Proposer {
     fn next_proposal(&mut self, replica: &Replica) -> Proposal {
         let ballot = self.next_ballot();
         let after = replica.applied();
+
         // Before the first decided write, the state has only the objects with which the cluster was created.
         let last = if after == Position::default() {
             replica.store().last_index()
         } else {
             after.index
         };
+
         let stamp = Stamp {
             lineage: replica.store().lineage_id(),
             epoch: ballot.epoch,
@@ -523,7 +534,7 @@ impl Proposer {
         }
     }
 
-    /// Puts a proposal in flight. [`Proposer::due`] returns the voters to ask.
+    /// Puts a proposal in flight. [`Proposer::due`] returns the voters to send it to.
     fn propose(&mut self, purpose: Purpose, proposal: Proposal) {
         self.in_flight = Some(InFlight::new(purpose, proposal));
     }
@@ -543,16 +554,16 @@ impl Proposer {
         Some((voters, append))
     }
 
-    /// Handles a voter's answer.
-    pub(crate) fn handle_appended(&mut self, from: NodeId, answer: Appended) {
-        if self.voters.version != answer.voters || !self.voters.contains(from) {
+    /// Handles a voter's response.
+    pub(crate) fn handle_appended(&mut self, from: NodeId, response: Appended) {
+        if self.voters.version != response.voters || !self.voters.contains(from) {
             return;
         }
 
         if let Some(in_flight) = &mut self.in_flight
-            && in_flight.proposal.ballot == answer.ballot
+            && in_flight.proposal.ballot == response.ballot
         {
-            in_flight.handle_appended(from, answer);
+            in_flight.handle_appended(from, response);
         }
     }
 
@@ -567,18 +578,19 @@ impl Proposer {
         } = self.in_flight.take()?;
         let mut decided = Decided {
             proposal,
-            answer: None,
+            response: None,
             is_claim: false,
         };
+
         match purpose {
-            Purpose::Request(origin, written) => decided.answer = Some((origin, Ok(written))),
+            Purpose::Request(origin, written) => decided.response = Some((origin, Ok(written))),
             // The write itself comes next, and is checked against the state after its first step.
             Purpose::FirstStep(origin, write) => self.queue.push_front((origin, write)),
             Purpose::Refusal(origin, error) => {
-                // Another copy of the request may arrive when there is space again. It has to get the same answer.
+                // Another copy of the request may arrive when there is space again. It has to get the same response.
                 let error = WriteError::Storage(error);
                 self.denied.remember(origin, error.clone());
-                decided.answer = Some((origin, Err(error)));
+                decided.response = Some((origin, Err(error)));
             }
             Purpose::Claim => {
                 decided.is_claim = true;
@@ -589,8 +601,8 @@ impl Proposer {
         Some(decided)
     }
 
-    /// Replaces a request that too few voters have space for by an empty proposal. Answers to the first proposal do not
-    /// count any more. Returns whether there was such a request.
+    /// Replaces the request in flight with an empty proposal if too few voters have disk space for it. Responses to the
+    /// original proposal no longer count. Returns whether there was such a request.
     pub(crate) fn abort_if_disks_full(&mut self, replica: &Replica) -> bool {
         let Some(in_flight) = &self.in_flight else {
             return false;

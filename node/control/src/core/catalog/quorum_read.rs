@@ -1,7 +1,7 @@
 //! Quorum read: asks a majority of the voters for their positions in the catalog and their pending proposals.
 //!
 //! This is the first phase of Paxos, in which the voters' grants of the lease are the promises. A new holder of the
-//! catalog lease needs the answers before it proposes anything, and a new voter before it stores any proposal.
+//! catalog lease needs the reports before it proposes anything, and a new voter before it stores any proposal.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ pub(crate) struct QuorumRead {
 }
 
 impl QuorumRead {
-    /// Begins a read. Each read of a node has another number.
+    /// Begins a read. `number` must be unique among the reads of this node.
     pub(crate) fn new(me: NodeId, number: u64) -> Self {
         Self {
             me,
@@ -45,7 +45,7 @@ impl QuorumRead {
         }
     }
 
-    /// Asks those of the nodes `from` that have not reported, and returns the step that follows from the reports of
+    /// Requests the missing reports of the nodes in `from`, and returns the step that follows from the reports of
     /// `need` nodes.
     pub(crate) fn advance(
         &mut self,
@@ -58,13 +58,13 @@ impl QuorumRead {
         if from.contains(&self.me) {
             self.reports.add_report(self.me, replica.report().clone());
         }
+
         let next = self.reports.next(need, replica.applied());
+        let is_request_due = self
+            .sent_at
+            .is_none_or(|sent_at| now.since(sent_at) >= RETRY_INTERVAL);
         match next {
-            TakeoverStep::NeedReports
-                if self
-                    .sent_at
-                    .is_none_or(|asked| now.since(asked) >= RETRY_INTERVAL) =>
-            {
+            TakeoverStep::NeedReports if is_request_due => {
                 self.sent_at = Some(now);
                 for &node in from.iter().filter(|node| !self.reports.has_report(**node)) {
                     outbox.send(node, PeerMessage::ReportRequest { round: self.number });

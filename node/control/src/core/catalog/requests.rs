@@ -1,7 +1,7 @@
 //! Pending write requests of this node's users, with their retries and timeouts.
 //!
-//! A manager that does not reach the holder goes through another manager. If the holder dies during a write, the
-//! manager asks its successor until [`REQUEST_TIMEOUT`], then answers that the write may still take effect.
+//! A manager that cannot reach the holder goes through another manager. If the holder dies during a write, the manager
+//! retries with its successor until [`REQUEST_TIMEOUT`], then responds that the write may still take effect.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,6 +10,7 @@ use shoal_protocol::catalog::RequestNumber;
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{NodeId, Time};
+use tracing::debug;
 
 use super::origin::Origin;
 use crate::core::event::{Action, RequestId};
@@ -21,24 +22,24 @@ use crate::view::Health;
 
 mod forwarding;
 
-/// Upper bound on the writes that wait. Further ones are refused with [`WriteError::Busy`].
+/// Upper bound on the pending writes. Further ones are refused with [`WriteError::Busy`].
 const WAITING_MAX: usize = 1024;
 
-/// Upper bound on the bytes of the writes that wait. Further ones are refused likewise.
+/// Upper bound on the bytes of the pending writes. Further ones are refused likewise.
 const WAITING_BYTES_MAX: usize = 32 << 20;
 
-/// Time after which a write without an answer is sent again. It keeps its number, so it is carried out only once.
+/// Time after which a write without a response is sent again. It keeps its number, so it is executed only once.
 const RESEND_AFTER: Duration = Duration::from_secs(2);
 
 /// Backoff before a returned write is sent to the same holder again. This node may need some time to learn of the next
 /// holder.
 const RETURNED_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Time after which a write fails if no holder answered it.
+/// Time after which a write fails if no holder has responded.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Time without a quorum after which writes are refused instead of waiting. A deployment outlasts a stall of the
-/// managers that is a few seconds shorter.
+/// Time without a quorum after which writes are refused instead of queued. A deployment survives a stall of the
+/// managers that is a few seconds shorter than this.
 const NO_QUORUM_AFTER: Duration = Duration::from_secs(15);
 
 /// The writes of this node's users, and of the node itself.
@@ -48,7 +49,7 @@ pub(crate) struct Requests {
     incarnation: u64,
     last: u64,
     waiting: BTreeMap<u64, PendingWrite>,
-    /// The time since which this node has reached no majority of the voters.
+    /// The time since which this node has been unable to reach a majority of the voters.
     quorum_lost: Option<Time>,
     /// Number of writes that were returned by managers that do not hold the lease. It selects the manager to try next.
     returned_by_others: usize,
@@ -56,18 +57,41 @@ pub(crate) struct Requests {
 
 #[derive(Debug)]
 struct PendingWrite {
-    /// The number that the shells gave the write; `None` for a write of the node itself.
+    /// The request ID that the shells assigned; `None` for a write of the node itself.
     request: Option<RequestId>,
     write: Write,
     since: Time,
     sent: Option<Attempt>,
-    /// The last time that the write was sent and then returned.
+    /// The last attempt that was returned.
     returned: Option<Attempt>,
-    /// True if a holder that is gone may have carried the write out or left it to its successor.
+    /// True if a former holder may have executed the write or left it to its successor.
     is_in_doubt: bool,
 }
 
-/// The last time that a write was sent: the holder and its epoch, the node that it was sent to, and the time.
+impl PendingWrite {
+    /// Returns whether a holder may have started to execute the write.
+    fn may_have_started(&self) -> bool {
+        self.is_in_doubt || self.sent.is_some()
+    }
+
+    /// Returns whether the write has to be sent to `holder` through `via` now: it is neither in flight on that route,
+    /// nor backing off from that holder.
+    fn is_due(&self, holder: (NodeId, u64), via: NodeId, now: Time) -> bool {
+        let is_in_flight = self.sent.is_some_and(|sent| {
+            (sent.holder, sent.via) == (holder, via) && now.since(sent.at) < RESEND_AFTER
+        });
+        let is_backing_off = self.returned.is_some_and(|returned| {
+            returned.holder == holder && now.since(returned.at) < RETURNED_BACKOFF
+        });
+        !is_in_flight && !is_backing_off
+    }
+
+    fn is_expired(&self, is_quorum_lost: bool, now: Time) -> bool {
+        now.since(self.since) >= REQUEST_TIMEOUT || (is_quorum_lost && !self.may_have_started())
+    }
+}
+
+/// One attempt to send a write: the holder and its epoch, the next hop, and the time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Attempt {
     holder: (NodeId, u64),
@@ -113,20 +137,24 @@ impl Requests {
         if self.waiting.len() >= WAITING_MAX || bytes + write.bytes() > WAITING_BYTES_MAX {
             return Err(WriteError::Busy);
         }
+
         self.insert(Some(request), write, now);
         Ok(())
     }
 
-    /// Adds a write of the node itself, unless the same write is waiting already. The node asks again until it sees the
-    /// change, so nothing waits for the answer.
+    /// Adds a write of the node itself, unless the same write is already pending. The node repeats it until it sees the
+    /// change, so nothing waits for the response.
     pub(crate) fn add_internal(&mut self, write: Write, now: Time) {
-        let is_same = |waiting: &PendingWrite| waiting.request.is_none() && waiting.write == write;
-        if !self.waiting.values().any(is_same) && self.waiting.len() < WAITING_MAX {
+        let is_duplicate = self
+            .waiting
+            .values()
+            .any(|waiting| waiting.request.is_none() && waiting.write == write);
+        if !is_duplicate && self.waiting.len() < WAITING_MAX {
             self.insert(None, write, now);
         }
     }
 
-    /// Returns whether a write of some kind waits for its answer.
+    /// Returns whether any pending write matches `is_of_kind`.
     pub(crate) fn has_waiting(&self, is_of_kind: impl Fn(&Write) -> bool) -> bool {
         self.waiting
             .values()
@@ -135,43 +163,41 @@ impl Requests {
 
     fn insert(&mut self, request: Option<RequestId>, write: Write, now: Time) {
         self.last += 1;
-        let sent = None;
-        let returned = None;
         let waiting = PendingWrite {
             request,
             write,
             since: now,
-            sent,
-            returned,
+            sent: None,
+            returned: None,
             is_in_doubt: false,
         };
         self.waiting.insert(self.last, waiting);
     }
 
-    /// Returns the node to which writes for another node, the holder of the catalog lease, are sent. That is the holder
-    /// itself, or another manager while the holder does not answer this node.
+    /// Returns the next hop for writes to `holder`, which is another node. That is the holder itself, or another
+    /// manager while the holder does not respond to this node.
     fn next_hop(&self, holder: NodeId, nodes: &Nodes, roles: Roles<'_>) -> Option<NodeId> {
-        let is_alive = |node: NodeId| nodes.health(node) == Health::Alive;
-        let direct = nodes.is_connected(holder).then_some(holder);
-        if direct.is_some_and(is_alive) {
-            return direct;
+        let is_connected = nodes.is_connected(holder);
+        if is_connected && nodes.health(holder) == Health::Alive {
+            return Some(holder);
         }
-        let is_eligible =
-            |node: &NodeId| *node != holder && roles.is_manager(*node) && is_alive(*node);
+
         let others: Vec<NodeId> = nodes
             .connected()
             .keys()
             .copied()
-            .filter(is_eligible)
+            .filter(|&node| {
+                node != holder && roles.is_manager(node) && nodes.health(node) == Health::Alive
+            })
             .collect();
-        others
-            .get(self.returned_by_others % others.len().max(1))
-            .copied()
-            .or(direct)
+        if others.is_empty() {
+            return is_connected.then_some(holder);
+        }
+        Some(others[self.returned_by_others % others.len()])
     }
 
-    /// Returns the writes to send to `holder` now, and notes that they were sent. `via` is the node to send them to,
-    /// usually the holder itself.
+    /// Returns the writes to send to `holder` now, and marks them as sent. `via` is the next hop, usually the holder
+    /// itself.
     fn take_due(
         &mut self,
         holder: (NodeId, u64),
@@ -179,41 +205,35 @@ impl Requests {
         now: Time,
     ) -> Vec<(RequestNumber, Write)> {
         let incarnation = self.incarnation;
-        let mut due = Vec::new();
         let waits_from = self.waiting.keys().next().copied().unwrap_or(self.last);
+
+        let mut due = Vec::new();
         for (&number, waiting) in &mut self.waiting {
-            let is_in_flight = |sent: Attempt| {
-                (sent.holder, sent.via) == (holder, via) && now.since(sent.at) < RESEND_AFTER
-            };
-            let is_backing_off =
-                |sent: Attempt| sent.holder == holder && now.since(sent.at) < RETURNED_BACKOFF;
-            if waiting.sent.is_some_and(is_in_flight)
-                || waiting.returned.is_some_and(is_backing_off)
-            {
+            if !waiting.is_due(holder, via, now) {
                 continue;
             }
-            // If a write was sent twice, one copy may have been begun although the other one is returned.
+
+            // If a write was sent twice, one copy may have been started although the other one is returned.
             waiting.is_in_doubt |= waiting.sent.is_some();
             waiting.sent = Some(Attempt {
                 holder,
                 via,
                 at: now,
             });
-            due.push((
-                RequestNumber {
-                    incarnation,
-                    number,
-                    waits_from,
-                },
-                waiting.write.clone(),
-            ));
+
+            let request = RequestNumber {
+                incarnation,
+                number,
+                waits_from,
+            };
+            due.push((request, waiting.write.clone()));
         }
         due
     }
 
-    /// Answers a request that this node got as the holder of the catalog lease. Without a result, the request was not
-    /// begun, and its manager will send it again.
-    pub(crate) fn answer(
+    /// Responds to a request that this node received as the holder of the catalog lease. A `result` of `None` means
+    /// that the request was not started, so its manager will send it again.
+    pub(crate) fn respond(
         &mut self,
         origin: Origin,
         result: Option<Result<Written, WriteError>>,
@@ -225,24 +245,22 @@ impl Requests {
             request,
             epoch,
         } = origin;
+
         if node == self.me {
-            self.handle_answer(node, epoch, request, result, outbox);
+            self.handle_response(node, epoch, request, result, outbox);
         } else {
-            outbox.send(
-                via,
-                PeerMessage::WriteReply {
-                    node,
-                    request,
-                    epoch,
-                    result,
-                },
-            );
+            let reply = PeerMessage::WriteReply {
+                node,
+                request,
+                epoch,
+                result,
+            };
+            outbox.send(via, reply);
         }
     }
 
-    /// Handles the answer to a write of this node. It comes from the node to which the write was sent, with the epoch
-    /// for which it was sent.
-    fn handle_answer(
+    /// Handles the response to a write of this node. `from` and `epoch` are the next hop and the epoch of the attempt.
+    fn handle_response(
         &mut self,
         from: NodeId,
         epoch: u64,
@@ -251,40 +269,40 @@ impl Requests {
         outbox: &mut Outbox,
     ) {
         match result {
-            None => self.returned(from, epoch, request),
+            None => self.mark_returned(from, epoch, request),
             Some(result) => {
-                if let Some(request) = self.answered(from, epoch, request) {
+                if let Some(request) = self.complete(from, epoch, request) {
                     outbox.push(Action::Reply { request, result });
                 }
             }
         }
     }
 
-    /// Removes a write that was answered by the node to which it was last sent. Returns the user's request, if there is
-    /// one.
+    /// Removes a write if the response belongs to its last attempt. Returns the user's request ID, if it has one.
     ///
-    /// A denial under an earlier epoch does not count. The write was sent again since then, and may have been carried
-    /// out.
-    fn answered(&mut self, from: NodeId, epoch: u64, request: RequestNumber) -> Option<RequestId> {
-        self.find(request)?
-            .sent
-            .filter(|sent| sent.is_to(from, epoch))?;
+    /// A denial under an earlier epoch does not count. The write was sent again since then, and may have been executed.
+    fn complete(&mut self, from: NodeId, epoch: u64, request: RequestNumber) -> Option<RequestId> {
+        let sent = self.find(request)?.sent?;
+        if !sent.is_to(from, epoch) {
+            return None;
+        }
         self.waiting.remove(&request.number)?.request
     }
 
-    /// Notes that the node to which a write was sent has not begun it. The write will be sent again.
-    fn returned(&mut self, from: NodeId, epoch: u64, request: RequestNumber) {
+    /// Records that the next hop returned a write without starting it. The write will be sent again.
+    fn mark_returned(&mut self, from: NodeId, epoch: u64, request: RequestNumber) {
         let Some(waiting) = self.find(request) else {
             return;
         };
         let Some(sent) = waiting.sent.take_if(|sent| sent.is_to(from, epoch)) else {
             return;
         };
+
         waiting.returned = Some(sent);
         self.returned_by_others += usize::from(sent.holder.0 != from);
     }
 
-    /// Notes that this node began a write as the holder and then lost the lease.
+    /// Records that this node started a write as the holder and then lost the lease.
     fn mark_in_doubt(&mut self, request: RequestNumber) {
         if let Some(waiting) = self.find(request) {
             waiting.sent = None;
@@ -292,14 +310,15 @@ impl Requests {
         }
     }
 
-    /// Returns the waiting write with this number, unless an earlier start of the daemon gave the number.
+    /// Returns the pending write with this number, unless the number is from an earlier start of the daemon.
     fn find(&mut self, request: RequestNumber) -> Option<&mut PendingWrite> {
-        self.waiting
-            .get_mut(&request.number)
-            .filter(|_| request.incarnation == self.incarnation)
+        if request.incarnation != self.incarnation {
+            return None;
+        }
+        self.waiting.get_mut(&request.number)
     }
 
-    /// Notes whether this node reaches a majority of the voters.
+    /// Records whether this node reaches a majority of the voters.
     pub(crate) fn set_quorum(&mut self, has_quorum: bool, now: Time) {
         self.quorum_lost = if has_quorum {
             None
@@ -308,7 +327,7 @@ impl Requests {
         };
     }
 
-    /// Returns whether the quorum has been lost for so long that writes are refused instead of waiting.
+    /// Returns whether the quorum has been lost for so long that writes are refused instead of queued.
     pub(crate) fn are_refused(&self, now: Time) -> bool {
         self.quorum_lost
             .is_some_and(|since| now.since(since) >= NO_QUORUM_AFTER)
@@ -326,10 +345,12 @@ impl Requests {
         if self.waiting.is_empty() {
             return;
         }
-        let unreachable =
-            holder.filter(|holder| *holder != self.me && nodes.health(*holder) != Health::Alive);
-        let unreachable = unreachable.map(|holder| store.hostname_or_id(holder));
-        for (request, error) in self.expired(unreachable.as_deref(), now) {
+
+        let unreachable = holder
+            .filter(|holder| *holder != self.me && nodes.health(*holder) != Health::Alive)
+            .map(|holder| store.hostname_or_id(holder));
+        for (request, error) in self.take_expired(unreachable.as_deref(), now) {
+            debug!(request, %error, "write timed out");
             outbox.push(Action::Reply {
                 request,
                 result: Err(error),
@@ -337,46 +358,46 @@ impl Requests {
         }
     }
 
-    /// Removes the writes that waited too long, and returns the errors for users. `unreachable` is the name of the
+    /// Removes the writes that have timed out, and returns the errors for users. `unreachable` is the name of the
     /// holder if this node cannot reach it.
-    fn expired(&mut self, unreachable: Option<&str>, now: Time) -> Vec<(RequestId, WriteError)> {
+    fn take_expired(
+        &mut self,
+        unreachable: Option<&str>,
+        now: Time,
+    ) -> Vec<(RequestId, WriteError)> {
         let is_quorum_lost = self.are_refused(now);
-        let is_expired = |waiting: &PendingWrite| {
-            let was_begun = waiting.is_in_doubt || waiting.sent.is_some();
-            now.since(waiting.since) >= REQUEST_TIMEOUT || is_quorum_lost && !was_begun
-        };
-        let expired: Vec<u64> = self
+        let expired: Vec<_> = self
             .waiting
-            .iter()
-            .filter(|(_, waiting)| is_expired(waiting))
-            .map(|(&number, _)| number)
+            .extract_if(.., |_, waiting| waiting.is_expired(is_quorum_lost, now))
             .collect();
-        let expired = expired
-            .into_iter()
-            .filter_map(|number| self.waiting.remove(&number));
-        let answer = |waiting: PendingWrite| {
-            let cause = match unreachable {
-                _ if self.quorum_lost.is_some() => {
-                    "a majority of the voters cannot be reached; running tasks go on".to_owned()
-                }
-                Some(holder) => {
-                    format!("failed to reach {holder}, which orders writes, through any manager")
-                }
-                None => "no manager that may order writes has answered".to_owned(),
-            };
-            // A write is reported as refused only if that is certain. If a holder has begun it, a majority may have
-            // stored it.
-            let outcome = if waiting.is_in_doubt || waiting.sent.is_some() {
-                "the write may still take effect"
-            } else {
-                "writes are refused until that changes, and this one will not happen"
-            };
-            Some((
-                waiting.request?,
-                WriteError::NoQuorum(format!("{cause}; {outcome}")),
-            ))
+
+        let mut errors = Vec::new();
+        for (_, waiting) in expired {
+            if let Some(request) = waiting.request {
+                errors.push((request, self.timeout_error(&waiting, unreachable)));
+            }
+        }
+        errors
+    }
+
+    /// Returns the error for a write that has timed out.
+    fn timeout_error(&self, waiting: &PendingWrite, unreachable: Option<&str>) -> WriteError {
+        let cause = if self.quorum_lost.is_some() {
+            "a majority of the voters cannot be reached; running tasks go on".to_owned()
+        } else if let Some(holder) = unreachable {
+            format!("failed to reach {holder}, which orders writes, through any manager")
+        } else {
+            "no manager that may order writes has answered".to_owned()
         };
-        expired.filter_map(answer).collect()
+
+        // A write is reported as refused only if that is certain. If a holder has started it, a majority may have
+        // stored it.
+        let outcome = if waiting.may_have_started() {
+            "the write may still take effect"
+        } else {
+            "writes are refused until that changes, and this one will not happen"
+        };
+        WriteError::NoQuorum(format!("{cause}; {outcome}"))
     }
 }
 
@@ -423,19 +444,19 @@ mod tests {
             1,
             "no answer came"
         );
-        requests.returned(A.0, A.1, FIRST);
+        requests.mark_returned(A.0, A.1, FIRST);
         assert!(
             requests.take_due(B, B.0, Time(2_400)).is_empty(),
             "somebody else returned it"
         );
-        requests.returned(B.0, B.1, FIRST);
+        requests.mark_returned(B.0, B.1, FIRST);
         assert_eq!(
             requests.take_due(B, B.0, Time(2_400)).len(),
             1,
             "it was returned"
         );
         assert_eq!(
-            requests.answered(A.0, A.1, FIRST),
+            requests.complete(A.0, A.1, FIRST),
             None,
             "that node was asked no more"
         );
@@ -444,17 +465,17 @@ mod tests {
             ..FIRST
         };
         assert_eq!(
-            requests.answered(B.0, B.1, earlier),
+            requests.complete(B.0, B.1, earlier),
             None,
             "the daemon was started again since"
         );
         assert_eq!(
-            requests.answered(B.0, B.1 - 1, FIRST),
+            requests.complete(B.0, B.1 - 1, FIRST),
             None,
             "it was denied under an earlier epoch, and sent again since"
         );
-        assert_eq!(requests.answered(B.0, B.1, FIRST), Some(7));
-        assert_eq!(requests.answered(B.0, B.1, FIRST), None);
+        assert_eq!(requests.complete(B.0, B.1, FIRST), Some(7));
+        assert_eq!(requests.complete(B.0, B.1, FIRST), None);
     }
 
     #[test]
@@ -476,7 +497,7 @@ mod tests {
         }
         assert_eq!(next_hop(&requests, &nodes), Some(3));
         requests.take_due(A, NodeId(3), Time(0));
-        requests.returned(NodeId(3), A.1, FIRST);
+        requests.mark_returned(NodeId(3), A.1, FIRST);
         assert_eq!(
             next_hop(&requests, &nodes),
             Some(4),
@@ -497,7 +518,7 @@ mod tests {
             let mut requests = with_request();
             lost.into_iter()
                 .for_each(|ms| requests.set_quorum(false, Time(now - ms)));
-            let expired = requests.expired(None, Time(now));
+            let expired = requests.take_expired(None, Time(now));
             assert_eq!(!expired.is_empty(), refused, "{name}");
         }
     }
@@ -508,7 +529,7 @@ mod tests {
             let mut requests = with_request();
             requests.set_quorum(false, Time(0));
             prepare(&mut requests);
-            let expired = requests.expired(None, Time(20_000));
+            let expired = requests.take_expired(None, Time(20_000));
             let text = expired[0].1.to_string();
             (
                 text.contains("writes are refused"),
@@ -522,13 +543,13 @@ mod tests {
         );
         let returned = |requests: &mut Requests| {
             requests.take_due(A, A.0, Time(0));
-            requests.returned(A.0, A.1, FIRST);
+            requests.mark_returned(A.0, A.1, FIRST);
         };
         assert_eq!(outcome(&returned), (true, false));
         let replaced = |requests: &mut Requests| {
             requests.take_due(A, A.0, Time(0));
             requests.take_due(B, B.0, Time(1));
-            requests.returned(B.0, B.1, FIRST);
+            requests.mark_returned(B.0, B.1, FIRST);
         };
         assert_eq!(
             outcome(&replaced),

@@ -1,9 +1,9 @@
-//! The writes that the holder of the catalog lease makes as time passes: the steps of schedules and of rebalancings.
+//! The time-driven writes of the catalog lease's holder: the steps of scheduled jobs and of rebalancing.
 
 use std::time::Duration;
 
 use shoal_protocol::write::Write;
-use shoal_protocol::{Level, NodeId, Time, WallTime};
+use shoal_protocol::{Level, NodeId, ServiceId, Time, WallTime};
 
 use super::requests::Requests;
 use crate::rebalance::Rebalancer;
@@ -15,8 +15,8 @@ use crate::view::Health;
 /// Shortest time between two passes over the services.
 const PASS_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Upper bound on the writes of each kind in one pass. The next pass follows their answers, so that users' writes get
-/// their turn when many jobs are due at midnight.
+/// Upper bound on the writes of each kind in one pass. The next pass waits for their responses, so that users' writes
+/// are not starved when many jobs are due at midnight.
 const WRITES_MAX: usize = 32;
 
 /// The state between two passes. It is dropped with the lease.
@@ -38,47 +38,45 @@ impl TimedWrites {
         requests: &mut Requests,
         now: Time,
     ) {
-        let is_step = |write: &Write| {
-            matches!(
-                write,
-                Write::AdvanceSchedule { .. }
-                    | Write::RunForFrontDoors { .. }
-                    | Write::Rebalance { .. }
-            )
-        };
-        if now < self.next_pass || requests.has_waiting(is_step) {
+        if now < self.next_pass || requests.has_waiting(is_timed_write) {
             return;
         }
         self.next_pass = now + PASS_INTERVAL;
 
-        for write in self
-            .front_doors
-            .poll(store, &health, now)
-            .into_iter()
-            .take(WRITES_MAX)
-        {
+        let runs = self.front_doors.poll(store, &health, now);
+        for write in runs.into_iter().take(WRITES_MAX) {
             requests.add_internal(write, now);
         }
 
-        let is_down = |node| health(node).is_gone();
-        let jobs = store
-            .services()
-            .filter_map(|(id, object, _)| Some((object.runs.as_ref()?.handled_until, id)));
-        // The job that has waited longest goes first, so that frequent ones cannot starve it.
-        let mut jobs: Vec<_> = jobs.collect();
-        jobs.sort_unstable();
-        let due = jobs
-            .into_iter()
-            .filter(|(_, id)| schedule::advance(*id, store, is_down, agreed, 0).is_some());
-        due.take(WRITES_MAX).for_each(|(_, id)| {
-            requests.add_internal(Write::AdvanceSchedule { id, now: agreed }, now)
+        let due_jobs = jobs_by_wait(store).filter(|&id| {
+            schedule::advance(id, store, |node| health(node).is_gone(), agreed, 0).is_some()
         });
+        for id in due_jobs.take(WRITES_MAX) {
+            requests.add_internal(Write::AdvanceSchedule { id, now: agreed }, now);
+        }
+
         if store.level() >= Level::REBALANCING {
             let steps = self.rebalancer.poll(store, cluster, now);
-            steps
-                .into_iter()
-                .take(WRITES_MAX)
-                .for_each(|write| requests.add_internal(write, now));
+            for write in steps.into_iter().take(WRITES_MAX) {
+                requests.add_internal(write, now);
+            }
         }
     }
+}
+
+fn is_timed_write(write: &Write) -> bool {
+    matches!(
+        write,
+        Write::AdvanceSchedule { .. } | Write::RunForFrontDoors { .. } | Write::Rebalance { .. }
+    )
+}
+
+/// Returns the scheduled jobs. The one that has waited longest comes first, so that frequent ones cannot starve it.
+fn jobs_by_wait(store: &Store) -> impl Iterator<Item = ServiceId> {
+    let mut jobs: Vec<_> = store
+        .services()
+        .filter_map(|(id, object, _)| Some((object.runs.as_ref()?.handled_until, id)))
+        .collect();
+    jobs.sort_unstable();
+    jobs.into_iter().map(|(_, id)| id)
 }

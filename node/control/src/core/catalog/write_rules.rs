@@ -34,12 +34,12 @@ use updates::History;
 /// Upper bound on the services of a cluster. Further ones are refused.
 pub const SERVICES_MAX: usize = 10_000;
 
-/// The records to write for one request, and the answer once they are decided.
+/// The records to write for one request, and the response once they are decided.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PlannedWrite {
     /// New values by key; `None` removes the object.
     pub changes: Vec<(Key, Option<Value>)>,
-    /// The answer for the user.
+    /// The response for the user.
     pub written: Written,
     /// True if these changes only prepare the write, which has to be checked again after them.
     pub is_first_step: bool,
@@ -58,22 +58,24 @@ impl PlannedWrite {
         }
     }
 
-    /// Lists a node as an owner of the managers' key before it becomes a manager. The key then has to be replaced when
-    /// the node is no manager any more.
+    /// Lists a node as an owner of the managers' key before it becomes a manager. The key then has to be rotated when
+    /// the node stops being a manager.
     fn with_key_owner(mut self, node: NodeId, store: &Store, at: WriteVersion) -> Self {
-        if let Some(cluster) = store
-            .cluster()
-            .filter(|cluster| !cluster.keys.contains_key(&node))
-        {
-            let mut cluster = ClusterObject {
-                index: at.index,
-                updated: at.wall,
-                ..cluster.clone()
-            };
-            cluster.keys.insert(node, Vec::new());
-            self.changes
-                .push((Key::Cluster, Some(Value::Cluster(cluster))));
+        let Some(cluster) = store.cluster() else {
+            return self;
+        };
+        if cluster.keys.contains_key(&node) {
+            return self;
         }
+
+        let mut cluster = ClusterObject {
+            index: at.index,
+            updated: at.wall,
+            ..cluster.clone()
+        };
+        cluster.keys.insert(node, Vec::new());
+        self.changes
+            .push((Key::Cluster, Some(Value::Cluster(cluster))));
         self
     }
 
@@ -82,7 +84,7 @@ impl PlannedWrite {
         self
     }
 
-    /// Returns the decision for a write that changes nothing.
+    /// Returns the plan of a write that changes nothing.
     fn unchanged(index: u64) -> Self {
         Self {
             changes: Vec::new(),
@@ -104,14 +106,14 @@ pub struct WriteVersion {
     pub wall: WallTime,
 }
 
-/// Checks a write and returns the records that carry it out. `is_down` returns whether a node has failed or left.
+/// Validates a write and returns the records that it changes. `is_down` reports whether a node has failed or left.
 pub fn plan_write(
     write: &Write,
     store: &Store,
     is_down: impl Fn(NodeId) -> bool,
     at: WriteVersion,
 ) -> Result<PlannedWrite, WriteError> {
-    // The node that took the request made the same check, but may run another version.
+    // The node that accepted the request ran the same check, but may run another version.
     write.check()?;
 
     match write {
@@ -272,56 +274,40 @@ fn update_service(
     let current = store
         .service(id)
         .ok_or_else(|| missing_object(&Key::Service(id), "service", id, store))?;
-    let json = match (rollback, &current.previous_spec) {
-        (false, _) => json,
-        (true, Some(previous)) => previous,
-        (true, None) => {
-            // These are Docker's words, from which people find out what to do.
-            let text = format!("service {id} does not have a previous spec");
-            let why =
-                "its last update was rolled back already; to try that again, use 'service update'";
-            return Err(WriteError::Precondition(if current.rolled_back {
-                format!("{text}: {why}")
-            } else {
-                text
-            }));
-        }
+    let json = if rollback {
+        rollback_target(id, current)?
+    } else {
+        json
     };
     if current.index != version {
         return Err(WriteError::OutOfSequence);
     }
+
     let spec = read_service_spec(json)?;
     if let Some(before) = store.service_spec(id) {
-        if before.name != spec.name {
-            return Err(WriteError::Invalid(
-                "renaming services is not supported".to_owned(),
-            ));
-        }
-        if before.mode.kind().name() != spec.mode.kind().name() {
-            return Err(WriteError::Invalid(
-                "service mode change is not allowed".to_owned(),
-            ));
-        }
+        check_immutable_fields(before, &spec)?;
     }
+
     let credentials = if rollback {
         &CredentialsChange::Previous
     } else {
         credentials
     };
     let credentials = credentials::changed(id, current, credentials)?;
+
     objects::check_used(&spec, store)?;
     let warnings = conflicts::check_service(id, &spec, store)?;
     volumes::check_service(id, &spec, store)?;
     let ports = allocate_ports(id, &spec, &current.ports, store)?;
+
     let History {
         previous_spec,
         previous_credentials,
         rolled_back,
         update,
     } = updates::history(id, current, &spec, rollback, store);
-    let index = at.index;
     let service = ServiceObject {
-        index,
+        index: at.index,
         created: current.created,
         updated: at.wall,
         spec: json.to_owned(),
@@ -336,6 +322,37 @@ fn update_service(
         front_doors: Vec::new(),
     };
     Ok(schedules::with_runs(id, service, &spec, store, at)?.with_warnings(warnings))
+}
+
+/// Returns the JSON of the spec that a rollback restores.
+fn rollback_target(id: ServiceId, current: &ServiceObject) -> Result<&str, WriteError> {
+    if let Some(previous) = &current.previous_spec {
+        return Ok(previous);
+    }
+
+    // This is Docker's message, from which users can find out what to do.
+    let mut text = format!("service {id} does not have a previous spec");
+    if current.rolled_back {
+        let why =
+            "its last update was rolled back already; to try that again, use 'service update'";
+        text = format!("{text}: {why}");
+    }
+    Err(WriteError::Precondition(text))
+}
+
+/// Refuses an update that changes the name or the mode of a service.
+fn check_immutable_fields(before: &ServiceSpec, after: &ServiceSpec) -> Result<(), WriteError> {
+    if before.name != after.name {
+        return Err(WriteError::Invalid(
+            "renaming services is not supported".to_owned(),
+        ));
+    }
+    if before.mode.kind().name() != after.mode.kind().name() {
+        return Err(WriteError::Invalid(
+            "service mode change is not allowed".to_owned(),
+        ));
+    }
+    Ok(())
 }
 
 /// Removes a service, even if its record cannot be read.
@@ -353,20 +370,21 @@ fn allocate_ports(
     before: &[PortConfig],
     store: &Store,
 ) -> Result<Vec<PortConfig>, WriteError> {
+    // A service that this version cannot read keeps the ports of its tasks.
     let unreadable: Vec<(ServiceId, String, Vec<PortConfig>)> = store
         .unreadable_services()
         .map(|service| (service, service.to_string(), store.ports_of_tasks(service)))
         .collect();
-    let others: BTreeMap<ServiceId, (&str, &[PortConfig])> = store
-        .services()
-        .map(|(other, object, spec)| (other, (spec.name.as_str(), object.ports.as_slice())))
-        .chain(
-            unreadable
-                .iter()
-                .map(|(other, name, ports)| (*other, (name.as_str(), ports.as_slice()))),
-        )
-        .filter(|(other, _)| *other != id)
-        .collect();
+
+    let mut others: BTreeMap<ServiceId, (&str, &[PortConfig])> = BTreeMap::new();
+    for (other, object, spec) in store.services() {
+        others.insert(other, (&spec.name, &object.ports));
+    }
+    for (other, name, ports) in &unreadable {
+        others.insert(*other, (name, ports));
+    }
+    others.remove(&id);
+
     allocator::allocate(&spec.endpoint_spec.ports, before, &others)
         .map_err(|error| WriteError::Invalid(error.to_string()))
 }
@@ -384,34 +402,32 @@ fn admit_node(
         )));
     }
     if let Some(existing) = store.node(id) {
-        let same = store.node_spec(id).is_some_and(|spec| spec.role == role);
-        return if same {
-            Ok(PlannedWrite::unchanged(existing.index))
-        } else {
-            Err(WriteError::Conflict(format!(
+        let has_same_role = store.node_spec(id).is_some_and(|spec| spec.role == role);
+        if !has_same_role {
+            return Err(WriteError::Conflict(format!(
                 "node {id} is a member with another role"
-            )))
-        };
+            )));
+        }
+        return Ok(PlannedWrite::unchanged(existing.index));
     }
+
     let spec = NodeSpec {
         role,
         availability,
         ..NodeSpec::default()
     };
-    let spec =
-        serde_json::to_string(&spec).map_err(|error| WriteError::Invalid(error.to_string()))?;
     let node = NodeObject {
         index: at.index,
         created: at.wall,
         updated: at.wall,
-        spec,
+        spec: encode_node_spec(&spec)?,
     };
-    let decision = PlannedWrite::one(Key::Node(id), Some(Value::Node(node)), at.index);
-    Ok(if role == Role::Manager {
-        decision.with_key_owner(id, store, at)
-    } else {
-        decision
-    })
+
+    let mut planned = PlannedWrite::one(Key::Node(id), Some(Value::Node(node)), at.index);
+    if role == Role::Manager {
+        planned = planned.with_key_owner(id, store, at);
+    }
+    Ok(planned)
 }
 
 fn update_node(
@@ -429,6 +445,7 @@ fn update_node(
     if current.index != version {
         return Err(WriteError::OutOfSequence);
     }
+
     conflicts::check_node(id, &spec, store)?;
     let is_demoted = store
         .node_spec(id)
@@ -436,21 +453,22 @@ fn update_node(
     if is_demoted {
         check_managers_without(id, "demote", store, is_down)?;
     }
-    let index = at.index;
-    let spec_json =
-        serde_json::to_string(&spec).map_err(|error| WriteError::Invalid(error.to_string()))?;
+
     let node = NodeObject {
-        index,
+        index: at.index,
         created: current.created,
         updated: at.wall,
-        spec: spec_json,
+        spec: encode_node_spec(&spec)?,
     };
-    let decision = PlannedWrite::one(Key::Node(id), Some(Value::Node(node)), index);
-    Ok(if spec.role == Role::Manager {
-        decision.with_key_owner(id, store, at)
-    } else {
-        decision
-    })
+    let mut planned = PlannedWrite::one(Key::Node(id), Some(Value::Node(node)), at.index);
+    if spec.role == Role::Manager {
+        planned = planned.with_key_owner(id, store, at);
+    }
+    Ok(planned)
+}
+
+fn encode_node_spec(spec: &NodeSpec) -> Result<String, WriteError> {
+    serde_json::to_string(spec).map_err(|error| WriteError::Invalid(error.to_string()))
 }
 
 /// Drains a node at its own request, or undoes that.
@@ -463,14 +481,16 @@ fn set_self_drain(
     let current = store
         .node(id)
         .ok_or_else(|| missing_object(&Key::Node(id), "node", id, store))?;
-    let ask = if is_back {
+
+    let request = if is_back {
         DrainRequest::Resume
     } else {
         DrainRequest::Drain
     };
-    let Some(spec) = drain::updated_spec(ask, &current.spec, current.index, at.index) else {
+    let Some(spec) = drain::updated_spec(request, &current.spec, current.index, at.index) else {
         return Ok(PlannedWrite::unchanged(current.index));
     };
+
     let node = NodeObject {
         index: at.index,
         created: current.created,
@@ -496,11 +516,12 @@ fn remove_node(
     if !store.is_listed(id) {
         return Err(not_found("node", id));
     }
+
     let is_worker = store
         .node_spec(id)
         .is_some_and(|spec| spec.role == Role::Worker);
     if !force && !is_down(id) && !is_worker {
-        // These are Docker's words, from which clients know what to do.
+        // This is Docker's message, from which clients know what to do.
         let text = format!(
             "node {id} is a cluster manager and is a member of the raft cluster. It must be demoted to worker before \
              removal"
@@ -515,18 +536,19 @@ fn remove_node(
     if is_worker {
         return Ok(PlannedWrite::one(Key::Node(id), None, 0));
     }
+
     check_managers_without(id, "remove", store, &is_down)?;
     let (Some(node), Some(spec)) = (store.node(id), store.node_spec(id)) else {
         // No manager can read the node's record, so it cannot be demoted first.
         return Ok(PlannedWrite::one(Key::Node(id), None, 0));
     };
+
     let spec = NodeSpec {
         role: Role::Worker,
         ..spec.clone()
     };
-    let spec =
-        serde_json::to_string(&spec).map_err(|error| WriteError::Invalid(error.to_string()))?;
-    let demotion = update_node(id, node.index, &spec, store, is_down, at)?;
+    let json = encode_node_spec(&spec)?;
+    let demotion = update_node(id, node.index, &json, store, is_down, at)?;
     Ok(PlannedWrite {
         is_first_step: true,
         ..demotion
@@ -537,26 +559,25 @@ fn remove_node(
 /// form a majority.
 fn check_managers_without(
     id: NodeId,
-    what: &str,
+    verb: &str,
     store: &Store,
     is_down: impl Fn(NodeId) -> bool,
 ) -> Result<(), WriteError> {
-    let others = || {
-        store
-            .nodes()
-            .filter(|(other, _, spec)| *other != id && spec.role == Role::Manager)
-    };
-    let text = if others().next().is_none() {
-        format!("attempting to {what} the last manager of the swarm")
-    } else if !others().any(|(other, ..)| !is_down(other)) {
+    let others = other_managers(id, store);
+    let text = if others.is_empty() {
+        format!("attempting to {verb} the last manager of the swarm")
+    } else if others.iter().all(|&other| is_down(other)) {
         format!(
             "node {id} is the last manager that is not down: promote another node, or bring a manager back"
         )
-    } else if !others().any(|(other, ..)| !is_down(other) && has_key(other, store)) {
+    } else if !others
+        .iter()
+        .any(|&other| !is_down(other) && has_key(other, store))
+    {
         format!("node {id} is the only manager with the keys of the cluster: try again in a moment")
-    } else if let Some((alive, voters)) = minority_without(id, store, is_down) {
+    } else if let Some((alive, voters)) = minority_among(&others, store, is_down) {
         format!(
-            "failed to {what} node {id}: {alive} of the {voters} managers that would vote then are up, which is no \
+            "failed to {verb} node {id}: {alive} of the {voters} managers that would vote then are up, which is no \
              majority; remove or demote managers that are down first"
         )
     } else {
@@ -565,23 +586,29 @@ fn check_managers_without(
     Err(WriteError::Precondition(text))
 }
 
-/// Returns the numbers of live voters and of all voters that there would be without a manager. Returns `None` if the
-/// live ones would be a majority.
-fn minority_without(
-    id: NodeId,
+/// Returns all managers except `id`.
+fn other_managers(id: NodeId, store: &Store) -> BTreeSet<NodeId> {
+    store
+        .nodes()
+        .filter(|(other, _, spec)| *other != id && spec.role == Role::Manager)
+        .map(|(other, ..)| other)
+        .collect()
+}
+
+/// Returns the numbers of live voters and of all voters that there would be with only these `managers`. Returns `None`
+/// if the live ones would be a majority.
+fn minority_among(
+    managers: &BTreeSet<NodeId>,
     store: &Store,
     is_down: impl Fn(NodeId) -> bool,
 ) -> Option<(usize, usize)> {
-    let managers = store
-        .nodes()
-        .filter(|(other, _, spec)| *other != id && spec.role == Role::Manager);
-    let managers: BTreeSet<NodeId> = managers.map(|(other, ..)| other).collect();
     let alive = managers
         .iter()
         .copied()
         .filter(|other| !is_down(*other))
         .collect();
-    let voters = lease::desired_voters(store.voters()?, &alive, &managers, &BTreeSet::new());
+    let voters = lease::desired_voters(store.voters()?, &alive, managers, &BTreeSet::new());
+
     let present = voters.iter().filter(|voter| alive.contains(voter)).count();
     (present * 2 <= voters.len()).then_some((present, voters.len()))
 }
@@ -635,9 +662,8 @@ fn update_cluster(
         ));
     }
 
-    let index = at.index;
     let cluster = ClusterObject {
-        index,
+        index: at.index,
         created: current.created,
         updated: at.wall,
         ..cluster.clone()
@@ -645,7 +671,7 @@ fn update_cluster(
     Ok(PlannedWrite::one(
         Key::Cluster,
         Some(Value::Cluster(cluster)),
-        index,
+        at.index,
     ))
 }
 
@@ -673,7 +699,7 @@ fn check_new_key_owners(cluster: &ClusterObject, store: &Store) -> Result<(), Wr
         ));
     }
 
-    // A demoted node votes until it is replaced, but hands the key to nobody: all secrets would be lost.
+    // A demoted node votes until it is replaced, but does not pass the key on, so all secrets would be lost.
     if count_key_owners(cluster, &managers) == 0 {
         return Err(WriteError::Precondition(
             "the managers that would get the new keys were demoted meanwhile; create the keys again".to_owned(),
@@ -682,7 +708,7 @@ fn check_new_key_owners(cluster: &ClusterObject, store: &Store) -> Result<(), Wr
     Ok(())
 }
 
-/// Returns for how many of `nodes` the cluster object has a copy of the key.
+/// Returns the number of `nodes` for which the cluster object has a copy of the key.
 fn count_key_owners(cluster: &ClusterObject, nodes: &[NodeId]) -> usize {
     nodes
         .iter()

@@ -9,7 +9,7 @@ use shoal_protocol::{Key, NodeId, Now, Stamp};
 use crate::core::Control;
 use crate::core::catalog::acceptor;
 use crate::core::catalog::origin::Origin;
-use crate::core::catalog::proposer::Answer;
+use crate::core::catalog::proposer::Response;
 use crate::core::membership::roles::Roles;
 use crate::core::replication::anti_entropy::{self, PeerSummary};
 use crate::core::shard::lease_handover;
@@ -386,7 +386,7 @@ impl Control {
         }
     }
 
-    fn handle_write_reply(&mut self, origin: Origin, result: Option<Answer>) {
+    fn handle_write_reply(&mut self, origin: Origin, result: Option<Response>) {
         let roles = Roles::new(self.replica.store(), &self.nodes, self.leadership.voters());
         self.requests.handle_reply(
             origin,

@@ -412,7 +412,8 @@ impl Control {
             now,
         );
         for (origin, answer) in answers {
-            self.requests.answer(origin, Some(answer), &mut self.outbox);
+            self.requests
+                .respond(origin, Some(answer), &mut self.outbox);
         }
         self.send_proposal(now);
         has_finished || has_changed
@@ -431,7 +432,8 @@ impl Control {
         if let Some((origin, answer)) =
             decided.commit(&mut self.replica, &self.nodes, &mut self.outbox)
         {
-            self.requests.answer(origin, Some(answer), &mut self.outbox);
+            self.requests
+                .respond(origin, Some(answer), &mut self.outbox);
         }
         true
     }

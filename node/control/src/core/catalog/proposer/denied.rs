@@ -7,12 +7,11 @@ use shoal_protocol::write::WriteError;
 
 use crate::core::catalog::origin::Origin;
 
-/// Requests that this holder denied. A request that arrives again gets the same answer, even if it would succeed by
-/// now.
+/// Requests that this holder denied. A duplicate gets the same error, even if it would succeed by now.
 #[derive(Debug, Default)]
 pub(super) struct DeniedRequests {
-    /// The answers, by node, incarnation and request number.
-    answers: BTreeMap<(NodeId, u64, u64), WriteError>,
+    /// The errors, by node, incarnation and request number.
+    errors: BTreeMap<(NodeId, u64, u64), WriteError>,
     /// For each node, its incarnation and the lowest request number that it still waits for.
     waits_from: BTreeMap<NodeId, (u64, u64)>,
 }
@@ -22,14 +21,15 @@ impl DeniedRequests {
         let Origin { node, request, .. } = origin;
         let waits_from = self.waits_from.entry(node).or_default();
         *waits_from = (*waits_from).max((request.incarnation, request.waits_from));
-        self.answers.retain(|(other, incarnation, number), _| {
+
+        self.errors.retain(|(other, incarnation, number), _| {
             *other != node || (*incarnation, *number) >= *waits_from
         });
-        self.answers
+        self.errors
             .insert((node, request.incarnation, request.number), error);
     }
 
-    /// Returns whether the node that sent a request has its answer. Another copy may still arrive through a third
+    /// Returns whether the sender of a request already has its response. Another copy may still arrive through a third
     /// manager.
     pub(super) fn is_no_longer_awaited(&self, origin: &Origin) -> bool {
         let waits_from = self.waits_from.get(&origin.node);
@@ -38,9 +38,9 @@ impl DeniedRequests {
         })
     }
 
-    /// Returns the answer to a request that was denied.
+    /// Returns the error with which a request was denied.
     pub(super) fn get(&self, origin: &Origin) -> Option<&WriteError> {
-        self.answers.get(&(
+        self.errors.get(&(
             origin.node,
             origin.request.incarnation,
             origin.request.number,
@@ -92,6 +92,6 @@ mod tests {
             denied.is_no_longer_awaited(&origin(1, 9, 8)),
             "the daemon was started again since"
         );
-        assert_eq!(denied.answers.len(), 1);
+        assert_eq!(denied.errors.len(), 1);
     }
 }

@@ -1,4 +1,4 @@
-//! The proposal that the voters are storing, and their answers.
+//! The proposal that the voters are storing, and their responses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,24 +11,24 @@ use shoal_protocol::{NodeId, Time};
 
 use crate::core::catalog::origin::Origin;
 
-/// Time after which a voter that did not answer is asked again.
+/// Time after which the proposal is sent again to a voter that has not stored it.
 const RESEND_AFTER: Duration = Duration::from_millis(500);
 
 /// The reason for a proposal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Purpose {
-    /// A request, with the answer for its user once it is decided.
+    /// A request, with the response that its user gets once it is decided.
     Request(Origin, Written),
     /// A change that has to be decided before a write, such as the demotion of a manager before its removal.
     FirstStep(Origin, Write),
     /// Refuses a request because too few voters have space for it. An empty proposal replaces the request. Once that is
-    /// decided, the request can never be carried out.
+    /// decided, the request can never take effect.
     Refusal(Origin, String),
     /// A proposal of an earlier holder, which may have been decided.
     Inherited,
-    /// The first write of this holder, which claims the lease. It takes requests only after this is decided.
+    /// The first write of this holder, which claims the lease. It accepts requests only after this is decided.
     Claim,
-    /// A change that the holder makes by itself, such as new address shares.
+    /// A change that the holder makes on its own, such as new address shares.
     Maintenance,
 }
 
@@ -62,7 +62,7 @@ pub(super) enum Outcome {
     Waiting,
     /// A majority of the voters has it on disk.
     Decided,
-    /// So many voters have no space that there is no majority at present. The text is the error of one of them.
+    /// Too many voters are out of disk space for a majority to store it. Contains the error of one of them.
     DisksFull(String),
 }
 
@@ -77,16 +77,16 @@ impl InFlight {
         }
     }
 
-    /// Forgets all answers, because other voters decide now.
+    /// Discards all responses, because the voters have changed.
     pub(super) fn restart(&mut self) {
         self.stored.clear();
         self.refused.clear();
         self.sent_at = None;
     }
 
-    /// Notes a voter's answer.
-    pub(super) fn handle_appended(&mut self, from: NodeId, answer: Appended) {
-        match answer.result {
+    /// Records a voter's response.
+    pub(super) fn handle_appended(&mut self, from: NodeId, response: Appended) {
+        match response.result {
             Ok(()) => {
                 self.stored.insert(from);
                 self.refused.remove(&from);
@@ -94,7 +94,7 @@ impl InFlight {
             Err(AppendError::Storage(error)) => {
                 self.refused.insert(from, error);
             }
-            // The voter is catching up, or this node is about to lose the lease. It is asked again in either case.
+            // The voter is catching up, or this node is about to lose the lease. The proposal is resent in either case.
             Err(AppendError::Behind | AppendError::Fenced) => {}
         }
     }
@@ -104,8 +104,9 @@ impl InFlight {
         if self.stored.len() >= voters.majority() {
             return Outcome::Decided;
         }
+
         let possible = voters.members.len() - self.refused.len();
-        // An inherited proposal is never replaced, because a user may have been told that it is done.
+        // An inherited proposal is never replaced, because a user may have been told that it succeeded.
         let is_replaceable = matches!(self.purpose, Purpose::Request(..) | Purpose::FirstStep(..));
         match self.refused.values().next() {
             Some(error) if possible < voters.majority() && is_replaceable => {
@@ -115,14 +116,15 @@ impl InFlight {
         }
     }
 
-    /// Returns the voters to ask now: those that have not stored the proposal, if it is time to ask them.
+    /// Returns the voters to send the proposal to now: those that have not stored it, if a resend is due.
     pub(super) fn due(&mut self, voters: &VoterSet, now: Time) -> Vec<NodeId> {
         if self
             .sent_at
-            .is_some_and(|asked| now.since(asked) < RESEND_AFTER)
+            .is_some_and(|sent_at| now.since(sent_at) < RESEND_AFTER)
         {
             return Vec::new();
         }
+
         self.sent_at = Some(now);
         voters
             .members

@@ -194,10 +194,10 @@ fn each_copy_of_a_request_gets_the_same_answer() {
     assert_eq!(holder.propose_write(), Some(Dequeued::Proposed));
     assert_eq!(holder.propose_write(), None, "one after the other");
     let proposal = holder.proposed(0);
-    let (to, done) = holder.store(&proposal).answer.unwrap();
+    let (to, done) = holder.store(&proposal).response.unwrap();
     assert!(to == origin(1) && done.is_ok(), "{done:?}");
 
-    let Some(Dequeued::Answered(_, refused)) = holder.propose_write() else {
+    let Some(Dequeued::Resolved(_, refused)) = holder.propose_write() else {
         panic!("the name is taken")
     };
     assert!(refused.is_err());
@@ -215,7 +215,7 @@ fn each_copy_of_a_request_gets_the_same_answer() {
             }
             (taken, want) => assert_eq!(
                 taken,
-                want.map(|answer| Dequeued::Answered(origin(number), answer))
+                want.map(|response| Dequeued::Resolved(origin(number), response))
             ),
         }
     }
@@ -258,13 +258,13 @@ fn a_write_without_room_is_refused_once_that_is_certain() {
     );
     let refused = Err(WriteError::Storage("full".to_owned()));
     assert_eq!(
-        holder.store(&empty).answer,
+        holder.store(&empty).response,
         Some((origin(1), refused.clone()))
     );
     holder.proposer.enqueue(origin(1), create(1, "web"));
     assert_eq!(
         holder.propose_write(),
-        Some(Dequeued::Answered(origin(1), refused)),
+        Some(Dequeued::Resolved(origin(1), refused)),
         "also when there is room again"
     );
 }

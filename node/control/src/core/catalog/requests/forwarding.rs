@@ -44,7 +44,7 @@ impl Requests {
         }
     }
 
-    /// Makes the checks that need no word from the holder of the catalog lease.
+    /// Runs the checks that do not need the holder of the catalog lease.
     fn check_locally(
         &self,
         write: &Write,
@@ -64,7 +64,7 @@ impl Requests {
             return Err(WriteError::Storage(refusal.to_owned()));
         }
 
-        // The holder would check the same, but a version that does not know this request could not answer.
+        // The holder would run the same check, but a version that does not know this request could not respond.
         if let Write::RaiseLevel { to } = write {
             level::check(*to, store)?;
         }
@@ -86,7 +86,7 @@ impl Requests {
             return;
         }
 
-        // Without a known holder, or without a way to it, the writes keep waiting.
+        // Without a known holder, or without a route to it, the writes stay pending.
         let (holder, epoch, via) = match leadership.writable_epoch(LeaseId::CATALOG, store, now) {
             Some(epoch) => (self.me, epoch, self.me),
             None => {
@@ -111,7 +111,7 @@ impl Requests {
                     epoch,
                 };
                 if !proposer.enqueue(origin, write) {
-                    self.returned(node, epoch, request);
+                    self.mark_returned(node, epoch, request);
                 }
             } else {
                 let message = PeerMessage::Write {
@@ -134,7 +134,7 @@ impl Requests {
         outbox: &mut Outbox,
     ) {
         if !proposer.enqueue(origin, write) {
-            self.answer(origin, None, outbox);
+            self.respond(origin, None, outbox);
         }
     }
 
@@ -171,22 +171,24 @@ impl Requests {
             };
             outbox.send(holder, message);
         } else {
-            self.answer(origin, None, outbox);
+            self.respond(origin, None, outbox);
         }
     }
 
     /// Ends the proposer's term because the catalog lease is lost, and returns its queued writes to their managers.
     pub(crate) fn handle_lease_lost(&mut self, proposer: &mut Proposer, outbox: &mut Outbox) {
         let (in_flight, queued) = proposer.end_term();
-        if let Some(origin) = in_flight.filter(|origin| origin.node == self.me) {
+        if let Some(origin) = in_flight
+            && origin.node == self.me
+        {
             self.mark_in_doubt(origin.request);
         }
         for origin in queued {
-            self.answer(origin, None, outbox);
+            self.respond(origin, None, outbox);
         }
     }
 
-    /// Handles the answer to a write of this node, or forwards the answer to the manager that waits for it.
+    /// Handles the response to a write of this node, or forwards the response to the manager that waits for it.
     pub(crate) fn handle_reply(
         &mut self,
         origin: Origin,
@@ -202,30 +204,30 @@ impl Requests {
             request,
             epoch,
         } = origin;
+
         if node != self.me {
             if roles.is_manager(from) {
-                outbox.send(
+                let reply = PeerMessage::WriteReply {
                     node,
-                    PeerMessage::WriteReply {
-                        node,
-                        request,
-                        epoch,
-                        result,
-                    },
-                );
+                    request,
+                    epoch,
+                    result,
+                };
+                outbox.send(node, reply);
             }
             return;
         }
+
         let holder = leases.holder(LeaseId::CATALOG);
         if result.is_some() && holder.is_some_and(|(holder, _)| holder != from) {
             // The holder cannot reach this node, so the written records have to come from the manager that sent the
-            // answer.
+            // response.
             sessions.request(from);
         }
-        self.handle_answer(from, epoch, request, result, outbox);
+        self.handle_response(from, epoch, request, result, outbox);
     }
 
-    /// Adds members again that have a valid certificate but are missing in the state. That happens after a recovery
+    /// Readmits members that have a valid certificate but are missing from the state. That happens after a recovery
     /// from an older state.
     pub(crate) fn readmit_members(
         &mut self,

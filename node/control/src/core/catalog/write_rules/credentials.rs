@@ -35,13 +35,14 @@ pub(super) fn changed(
         ),
         CredentialsChange::Previous => Ok(current.previous_credentials.clone()),
         CredentialsChange::Set(credentials) => {
-            check(credentials.as_ref()).map(|()| credentials.clone())
+            check(credentials.as_ref())?;
+            Ok(credentials.clone())
         }
     }
 }
 
-/// Replaces the credentials of a service by the same ones, encrypted with a later key. The service keeps its index, so
-/// clients that read it before can still update it, and no task is replaced.
+/// Replaces the credentials of a service with the same ones, encrypted with a newer key. The service keeps its index,
+/// so clients that read it before can still update it, and no task is replaced.
 pub(super) fn reseal(
     id: ServiceId,
     version: u64,
@@ -53,28 +54,20 @@ pub(super) fn reseal(
     if current.index != version {
         return Err(WriteError::OutOfSequence); // the credentials may have changed since
     }
-    let pairs = [
-        (&current.credentials, credentials),
-        (&current.previous_credentials, previous),
-    ];
-    let is_same = |(old, new): &(&Option<Sealed>, &Option<Sealed>)| match (old, new) {
-        (Some(old), Some(new)) => old.data.len() == new.data.len(),
-        (None, None) => true,
-        (Some(_), None) | (None, Some(_)) => false,
-    };
-    if !pairs.iter().all(is_same) {
+
+    if !has_same_size(&current.credentials, credentials)
+        || !has_same_size(&current.previous_credentials, previous)
+    {
         return Err(WriteError::Invalid(format!(
             "the resealed credentials of service {id} do not match the present ones"
         )));
     }
-    let is_older = |(old, new): &(&Option<Sealed>, &Option<Sealed>)| {
-        old.as_ref()
-            .zip(new.as_ref())
-            .is_some_and(|(old, new)| old.key_generation < new.key_generation)
-    };
-    if !pairs.iter().any(is_older) {
+    if !has_newer_key(&current.credentials, credentials)
+        && !has_newer_key(&current.previous_credentials, previous)
+    {
         return Ok(PlannedWrite::unchanged(version));
     }
+
     let service = ServiceObject {
         credentials: credentials.clone(),
         previous_credentials: previous.clone(),
@@ -85,6 +78,20 @@ pub(super) fn reseal(
         Some(Value::Service(service)),
         version,
     ))
+}
+
+/// Returns whether both credentials have the same size, or both are absent.
+fn has_same_size(old: &Option<Sealed>, new: &Option<Sealed>) -> bool {
+    match (old, new) {
+        (Some(old), Some(new)) => old.data.len() == new.data.len(),
+        (None, None) => true,
+        (Some(_), None) | (None, Some(_)) => false,
+    }
+}
+
+/// Returns whether `new` is encrypted with a later key generation than `old`.
+fn has_newer_key(old: &Option<Sealed>, new: &Option<Sealed>) -> bool {
+    matches!((old, new), (Some(old), Some(new)) if old.key_generation < new.key_generation)
 }
 
 #[cfg(test)]

@@ -26,20 +26,20 @@ pub(super) fn raise(
 /// Refuses a level that some member cannot read, or may not be able to read. Nodes that are down count too, as they
 /// will come back.
 pub(in crate::core) fn check(to: Level, store: &Store) -> Result<(), WriteError> {
-    let behind = store.listed().filter_map(|node| {
+    let mut behind = Vec::new();
+    for node in store.listed() {
         let name = store.hostname_or_id(node);
-        match store.node_status(node).map(|status| {
-            (
-                status.version.as_str(),
-                Level::from_version(&status.version),
-            )
-        }) {
-            Some((_, Some(level))) if level >= to => None,
-            Some((version, Some(_))) => Some(format!("{name} runs {version}")),
-            Some((_, None)) | None => Some(format!("the version of {name} is not known")),
+        if let Some(status) = store.node_status(node)
+            && let Some(level) = Level::from_version(&status.version)
+        {
+            if level < to {
+                behind.push(format!("{name} runs {}", status.version));
+            }
+        } else {
+            behind.push(format!("the version of {name} is not known"));
         }
-    });
-    let behind: Vec<String> = behind.collect();
+    }
+
     if behind.is_empty() {
         return Ok(());
     }

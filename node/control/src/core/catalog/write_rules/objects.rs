@@ -29,7 +29,7 @@ pub const OBJECTS_MAX: usize = 10_000;
 /// Upper bound on the bytes of data of all objects together, because every node keeps them in memory and on disk.
 pub const DATA_BYTES_TOTAL_MAX: usize = 64 << 20;
 
-/// Checks and carries out the creation of an object.
+/// Validates and plans the creation of an object.
 pub(super) fn create(
     kind: Kind,
     id: ObjectId,
@@ -39,19 +39,10 @@ pub(super) fn create(
     store: &Store,
     at: WriteVersion,
 ) -> Result<PlannedWrite, WriteError> {
+    let (name, network) =
+        parse_spec(kind, spec, data).map_err(|error| WriteError::Invalid(error.to_string()))?;
+
     let key = Key::Object(kind, id);
-    let invalid = |error: SpecError| WriteError::Invalid(error.to_string());
-    let (name, network) = match kind {
-        Kind::Secret | Kind::Config => {
-            let sealing = if kind == Kind::Secret { SEAL_BYTES } else { 0 };
-            object::check_data(kind, data.len().saturating_sub(sealing)).map_err(invalid)?;
-            (FileSpec::parse(kind, spec).map_err(invalid)?.name, None)
-        }
-        Kind::Network => {
-            let spec = NetworkSpec::parse(spec).map_err(invalid)?;
-            (spec.name.clone(), Some(spec))
-        }
-    };
     if store.stamp(&key).is_some() {
         return Err(WriteError::Conflict(format!(
             "{} {id} already exists or was removed",
@@ -64,15 +55,16 @@ pub(super) fn create(
             Kind::Network => format!("network with name {name} already exists"),
         }));
     }
-    let warnings = network
-        .as_ref()
-        .map(|spec| host_overlap_warnings(spec, store))
-        .unwrap_or_default();
-    let data = match network {
-        None => data.to_vec(),
-        Some(spec) => allocate(&spec, id, store)?,
+
+    let (data, warnings) = match &network {
+        Some(spec) => (
+            allocate(spec, id, store)?,
+            host_overlap_warnings(spec, store),
+        ),
+        None => (data.to_vec(), Vec::new()),
     };
     check_limits(kind, data.len(), store)?;
+
     let key_generation = if kind == Kind::Secret {
         key_generation
     } else {
@@ -86,9 +78,27 @@ pub(super) fn create(
         name,
         spec: spec.to_owned(),
     };
-    let mut planned = PlannedWrite::one(key, Some(Value::Object(Object { head, data })), at.index);
-    planned.written.warnings = warnings;
-    Ok(planned)
+    let value = Value::Object(Object { head, data });
+    Ok(PlannedWrite::one(key, Some(value), at.index).with_warnings(warnings))
+}
+
+/// Validates the spec and the data of a new object. Returns its name and, for a network, the parsed spec.
+fn parse_spec(
+    kind: Kind,
+    json: &str,
+    data: &[u8],
+) -> Result<(String, Option<NetworkSpec>), SpecError> {
+    match kind {
+        Kind::Secret | Kind::Config => {
+            let overhead = if kind == Kind::Secret { SEAL_BYTES } else { 0 };
+            object::check_data(kind, data.len().saturating_sub(overhead))?;
+            Ok((FileSpec::parse(kind, json)?.name, None))
+        }
+        Kind::Network => {
+            let spec = NetworkSpec::parse(json)?;
+            Ok((spec.name.clone(), Some(spec)))
+        }
+    }
 }
 
 fn is_reserved(kind: Kind, name: &str) -> bool {
@@ -98,23 +108,22 @@ fn is_reserved(kind: Kind, name: &str) -> bool {
 /// Allocates the addresses of a network and encodes them.
 fn allocate(spec: &NetworkSpec, id: ObjectId, store: &Store) -> Result<Vec<u8>, WriteError> {
     let settings = settings(store)?;
-    let pools = (settings.pools(), settings.pool_prefix);
-    let taken = taken(id, store)?;
-    let allocate = |taken: &[Subnet]| {
-        allocator::allocate_blocks(&spec.blocks, &pools.0, pools.1, taken, &in_use(store))
-    };
-    let with_host_subnets: Vec<Subnet> = taken
-        .iter()
-        .copied()
-        .chain(host_subnets(store).map(|(range, _)| range))
-        .collect();
+    let (pools, prefix) = (settings.pools(), settings.pool_prefix);
+    let taken = taken_subnets(id, store)?;
+    let in_use = addresses_in_use(store);
+
+    let mut with_host_subnets = taken.clone();
+    with_host_subnets.extend(host_subnets(store).map(|(range, _)| range));
+
     // If the pools have no space outside the hosts' subnets, overlap them. Containers then cannot reach those hosts.
-    let blocks = allocate(&with_host_subnets).or_else(|_| allocate(&taken));
-    let blocks = blocks.map_err(|error| WriteError::Precondition(error.to_string()))?;
+    let blocks =
+        allocator::allocate_blocks(&spec.blocks, &pools, prefix, &with_host_subnets, &in_use)
+            .or_else(|_| allocator::allocate_blocks(&spec.blocks, &pools, prefix, &taken, &in_use))
+            .map_err(|error| WriteError::Precondition(error.to_string()))?;
     codec::encode(&NetworkState { blocks }).map_err(|error| WriteError::Invalid(error.to_string()))
 }
 
-/// Returns the ranges of addresses that the nodes' machines use, each with the node's host name.
+/// Returns the address ranges that the nodes' machines use, each with the node's host name.
 fn host_subnets(store: &Store) -> impl Iterator<Item = (Subnet, &str)> {
     let statuses = store.listed().filter_map(|node| store.node_status(node));
     statuses.flat_map(|status| {
@@ -127,43 +136,42 @@ fn host_subnets(store: &Store) -> impl Iterator<Item = (Subnet, &str)> {
 
 /// Returns a warning for each requested subnet that overlaps a subnet of a host.
 fn host_overlap_warnings(spec: &NetworkSpec, store: &Store) -> Vec<String> {
-    let warn = |Block { subnet, .. }: &Block| {
-        let (range, hostname) = host_subnets(store).find(|(range, _)| range.overlaps(*subnet))?;
-        Some(format!(
+    let mut warnings = Vec::new();
+    for Block { subnet, .. } in &spec.blocks {
+        let Some((range, hostname)) =
+            host_subnets(store).find(|(range, _)| range.overlaps(*subnet))
+        else {
+            continue;
+        };
+        warnings.push(format!(
             "{subnet} overlaps with {range}, which the machine of node {hostname} uses: containers in the network do \
              not reach machines with addresses in {subnet}"
-        ))
-    };
-    spec.blocks.iter().filter_map(warn).collect()
+        ));
+    }
+    warnings
 }
 
 /// Returns the subnets of all networks except `id`. Fails if those of any network cannot be read.
-fn taken(id: ObjectId, store: &Store) -> Result<Vec<Subnet>, WriteError> {
+fn taken_subnets(id: ObjectId, store: &Store) -> Result<Vec<Subnet>, WriteError> {
     let mut taken = vec![settings(store)?.ingress()];
-    for (other, head, _) in store
-        .objects(Kind::Network)
-        .filter(|(other, ..)| *other != id)
-    {
-        let unknown = || {
-            WriteError::Precondition(format!(
+    for (other, head, _) in store.objects(Kind::Network) {
+        if other == id {
+            continue;
+        }
+
+        let Some(state) = store.network(other) else {
+            return Err(WriteError::Precondition(format!(
                 "failed to read the addresses of network {}",
                 head.name
-            ))
+            )));
         };
-        taken.extend(
-            store
-                .network(other)
-                .ok_or_else(unknown)?
-                .blocks
-                .into_iter()
-                .map(|block| block.subnet),
-        );
+        taken.extend(state.blocks.into_iter().map(|block| block.subnet));
     }
     Ok(taken)
 }
 
-/// Returns the addresses of tasks that have not ended, also those in networks that were removed.
-fn in_use(store: &Store) -> BTreeSet<Ipv4Addr> {
+/// Returns the addresses of tasks that have not terminated, including those in networks that were removed.
+fn addresses_in_use(store: &Store) -> BTreeSet<Ipv4Addr> {
     let reports = store.listed().flat_map(|node| store.reports_of(node));
     let running = reports.filter(|(_, report)| !report.state.is_terminal());
     running
@@ -172,12 +180,12 @@ fn in_use(store: &Store) -> BTreeSet<Ipv4Addr> {
 }
 
 fn settings(store: &Store) -> Result<&ClusterSettings, WriteError> {
-    let unknown =
-        || WriteError::Precondition("the cluster's settings have not arrived yet".to_owned());
-    store
-        .cluster()
-        .map(|cluster| &cluster.settings)
-        .ok_or_else(unknown)
+    match store.cluster() {
+        Some(cluster) => Ok(&cluster.settings),
+        None => Err(WriteError::Precondition(
+            "the cluster's settings have not arrived yet".to_owned(),
+        )),
+    }
 }
 
 fn check_limits(kind: Kind, bytes: usize, store: &Store) -> Result<(), WriteError> {
@@ -187,6 +195,7 @@ fn check_limits(kind: Kind, bytes: usize, store: &Store) -> Result<(), WriteErro
             "the cluster has {OBJECTS_MAX} {kind}s, which is the limit"
         )));
     }
+
     let used: usize = Kind::ALL
         .iter()
         .flat_map(|kind| store.objects(*kind))
@@ -201,7 +210,7 @@ fn check_limits(kind: Kind, bytes: usize, store: &Store) -> Result<(), WriteErro
     Ok(())
 }
 
-/// Checks and carries out the replacement of an object's labels.
+/// Validates and plans the replacement of an object's labels.
 pub(super) fn update(
     kind: Kind,
     id: ObjectId,
@@ -220,30 +229,32 @@ pub(super) fn update(
     if kind == Kind::Network {
         return Err(WriteError::Invalid("networks cannot be updated".to_owned()));
     }
+
     let wanted =
         FileSpec::parse(kind, spec).map_err(|error| WriteError::Invalid(error.to_string()))?;
     let was_template = FileSpec::read(&current.head.spec).is_ok_and(|spec| spec.is_template());
     if (&wanted.name, wanted.is_template()) != (&current.head.name, was_template) {
         return Err(WriteError::Invalid(KnownError::ImmutableData.to_string()));
     }
-    let index = at.index;
+
     let head = ObjectHead {
-        index,
+        index: at.index,
         updated: at.wall,
         spec: spec.to_owned(),
         ..current.head
     };
+    let object = Object {
+        head,
+        data: current.data,
+    };
     Ok(PlannedWrite::one(
         key,
-        Some(Value::Object(Object {
-            head,
-            data: current.data,
-        })),
-        index,
+        Some(Value::Object(object)),
+        at.index,
     ))
 }
 
-/// Replaces the data of a secret by the same data, encrypted with a later key. The secret keeps its index, so clients
+/// Replaces the data of a secret with the same data, encrypted with a newer key. The secret keeps its index, so clients
 /// that read it before can still update it.
 pub(super) fn reseal(
     id: ObjectId,
@@ -256,6 +267,7 @@ pub(super) fn reseal(
     let current = store
         .object_with_data(kind, id)
         .ok_or_else(|| not_found(kind.name(), id))?;
+
     let index = current.head.index;
     if current.head.key_generation >= key_generation {
         return Ok(PlannedWrite::unchanged(index));
@@ -265,67 +277,90 @@ pub(super) fn reseal(
             "the resealed data of secret {id} does not match the present data"
         )));
     }
+
     let head = ObjectHead {
         key_generation,
         ..current.head
     };
-    Ok(PlannedWrite::one(
-        key,
-        Some(Value::Object(Object {
-            head,
-            data: data.to_vec(),
-        })),
-        index,
-    ))
+    let object = Object {
+        head,
+        data: data.to_vec(),
+    };
+    Ok(PlannedWrite::one(key, Some(Value::Object(object)), index))
 }
 
-/// Checks and carries out the removal of an object.
+/// Validates and plans the removal of an object.
 pub(super) fn remove(kind: Kind, id: ObjectId, store: &Store) -> Result<PlannedWrite, WriteError> {
     let key = Key::Object(kind, id);
     if store.is_removed(&key) || store.stamp(&key).is_none() {
         return Err(not_found(kind.name(), id));
     }
-    if kind == Kind::Network {
-        let service = store.services().find(|(_, _, spec)| uses(spec, kind, id));
-        let user = match service {
-            Some((service, ..)) => Some(format!("service {service}")),
-            None => store.listed().find_map(|node| {
-                let name =
-                    standalone::running(store, node, id).find_map(|(_, names)| names.first())?;
-                let hostname = store.hostname(node).unwrap_or("");
-                Some(format!("container {name} on node {hostname}"))
-            }),
-        };
-        return match user {
-            None => Ok(PlannedWrite::one(key, None, 0)),
-            Some(user) => Err(WriteError::Precondition(format!(
-                "network {id} is in use by {user}"
-            ))),
-        };
+
+    match kind {
+        Kind::Network => check_network_unused(id, store)?,
+        Kind::Secret | Kind::Config => check_file_unused(kind, id, store)?,
     }
-    let name = store
-        .object(kind, id)
-        .map_or_else(|| id.to_string(), |object| object.name.clone());
-    let settings = store
-        .cluster()
-        .filter(|_| kind == Kind::Secret)
-        .map(ClusterObject::shown)
-        .unwrap_or_default();
-    if let Some((flag, _)) = settings.secrets().find(|(_, used)| *used == name) {
+    Ok(PlannedWrite::one(key, None, 0))
+}
+
+/// Fails if a service or a standalone container uses a network.
+fn check_network_unused(id: ObjectId, store: &Store) -> Result<(), WriteError> {
+    match find_network_user(id, store) {
+        Some(user) => Err(WriteError::Precondition(format!(
+            "network {id} is in use by {user}"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Describes a service that uses a network, or else a standalone container that does.
+fn find_network_user(id: ObjectId, store: &Store) -> Option<String> {
+    for (service, _, spec) in store.services() {
+        if uses(spec, Kind::Network, id) {
+            return Some(format!("service {service}"));
+        }
+    }
+
+    for node in store.listed() {
+        if let Some(name) =
+            standalone::running(store, node, id).find_map(|(_, names)| names.first())
+        {
+            let hostname = store.hostname(node).unwrap_or("");
+            return Some(format!("container {name} on node {hostname}"));
+        }
+    }
+    None
+}
+
+/// Fails if a service or a cluster setting uses a secret or config.
+fn check_file_unused(kind: Kind, id: ObjectId, store: &Store) -> Result<(), WriteError> {
+    let name = match store.object(kind, id) {
+        Some(object) => object.name.clone(),
+        None => id.to_string(),
+    };
+
+    if kind == Kind::Secret
+        && let Some(cluster) = store.cluster()
+        && let Some((flag, _)) = cluster.shown().secrets().find(|(_, used)| *used == name)
+    {
         return Err(WriteError::Invalid(format!(
             "secret '{name}' is in use by the cluster's setting {flag}"
         )));
     }
-    let is_for_tls = |spec: &ServiceSpec| {
-        kind == Kind::Secret && labels::secrets(&spec.labels).any(|it| it == name)
-    };
-    let users = store
-        .services()
-        .filter(|(_, _, spec)| uses(spec, kind, id) || is_for_tls(spec));
-    let users: Vec<&str> = users.map(|(_, _, spec)| spec.name.as_str()).collect();
-    if users.is_empty() {
-        return Ok(PlannedWrite::one(key, None, 0));
+
+    let mut users = Vec::new();
+    for (_, _, spec) in store.services() {
+        // Route labels refer to the secrets with their certificates by name.
+        if uses(spec, kind, id)
+            || (kind == Kind::Secret && labels::secrets(&spec.labels).any(|secret| secret == name))
+        {
+            users.push(spec.name.as_str());
+        }
     }
+    if users.is_empty() {
+        return Ok(());
+    }
+
     let services = if users.len() == 1 {
         "service"
     } else {
@@ -338,22 +373,22 @@ pub(super) fn remove(kind: Kind, id: ObjectId, store: &Store) -> Result<PlannedW
     )))
 }
 
-/// Checks that the secrets exist which the cluster's settings begin to name.
+/// Checks that the secrets exist that the `new` cluster settings refer to and the `old` ones did not.
 pub(super) fn check_named(
     new: &ClusterObject,
     old: &ClusterObject,
     store: &Store,
 ) -> Result<(), WriteError> {
     let old = old.shown();
-    for (flag, name) in new
-        .shown()
-        .secrets()
-        .filter(|named| old.secrets().all(|before| before != *named))
-    {
-        if !store
+    for (flag, name) in new.shown().secrets() {
+        if old.secrets().any(|before| before == (flag, name)) {
+            continue;
+        }
+
+        let exists = store
             .objects(Kind::Secret)
-            .any(|(_, head, _)| head.name == name)
-        {
+            .any(|(_, head, _)| head.name == name);
+        if !exists {
             // The value is not quoted, because the user may have given the secret's content.
             let text = format!(
                 "{flag} takes the name of a secret, and there is none of that name; see 'shoal secret create'"
@@ -375,55 +410,66 @@ fn used(spec: &ServiceSpec) -> impl Iterator<Item = (Kind, &str, Option<&str>)> 
         .container_spec
         .files()
         .map(|file| (file.kind, file.id, Some(file.name)));
-    files.chain(
-        spec.networks()
-            .iter()
-            .map(|network| (Kind::Network, network.target.as_str(), None)),
-    )
+    let networks = spec
+        .networks()
+        .iter()
+        .map(|network| (Kind::Network, network.target.as_str(), None));
+    files.chain(networks)
 }
 
 /// Checks that all objects that a service uses exist, under the names that its spec has for them.
 pub(super) fn check_used(spec: &ServiceSpec, store: &Store) -> Result<(), WriteError> {
-    let exists = |kind: Kind, text: &str, name: Option<&str>| {
-        let object = text.parse().ok().and_then(|id| store.object(kind, id));
-        object.is_some_and(|object| name.is_none_or(|name| object.name == name))
-    };
-    for kind in [Kind::Secret, Kind::Config] {
-        let missing: Vec<&str> = used(spec)
-            .filter(|(used, text, name)| *used == kind && !exists(kind, text, *name))
-            .filter_map(|(_, _, name)| name)
-            .collect();
-        if !missing.is_empty() {
-            let plural = if missing.len() == 1 { "" } else { "s" };
-            return Err(WriteError::Invalid(format!(
-                "{}{plural} not found: {}",
-                kind.name(),
-                missing.join(", ")
-            )));
-        }
+    check_files_exist(Kind::Secret, spec, store)?;
+    check_files_exist(Kind::Config, spec, store)?;
+    check_networks(spec, store)
+}
+
+/// Checks that all secrets or configs that a service uses exist.
+fn check_files_exist(kind: Kind, spec: &ServiceSpec, store: &Store) -> Result<(), WriteError> {
+    let missing: Vec<&str> = used(spec)
+        .filter(|(used, id, name)| *used == kind && !exists(kind, id, *name, store))
+        .filter_map(|(_, _, name)| name)
+        .collect();
+    if missing.is_empty() {
+        return Ok(());
     }
-    let targets = spec
+
+    let plural = if missing.len() == 1 { "" } else { "s" };
+    Err(WriteError::Invalid(format!(
+        "{}{plural} not found: {}",
+        kind.name(),
+        missing.join(", ")
+    )))
+}
+
+/// Checks that all cluster networks that a service uses exist, and that none of them is the ingress network.
+fn check_networks(spec: &ServiceSpec, store: &Store) -> Result<(), WriteError> {
+    let targets: Vec<&str> = spec
         .networks()
         .iter()
-        .map(|network| network.target.as_str());
-    let networks: Vec<&str> = targets
+        .map(|network| network.target.as_str())
         .filter(|target| NodeNetwork::named(target).is_none())
         .collect();
-    if networks.iter().any(|text| {
-        text.parse()
-            .ok()
-            .is_some_and(|id: ObjectId| Some(id) == store.ingress())
-    }) {
+
+    if let Some(ingress) = store.ingress()
+        && targets.iter().any(|target| target.parse() == Ok(ingress))
+    {
         let text = "Service cannot be explicitly attached to the ingress network \"ingress\"";
         return Err(WriteError::Invalid(text.to_owned()));
     }
-    match networks
-        .iter()
-        .find(|text| !exists(Kind::Network, text, None))
-    {
-        Some(missing) => Err(not_found("network", missing)),
-        None => Ok(()),
+
+    for target in targets {
+        if !exists(Kind::Network, target, None, store) {
+            return Err(not_found("network", target));
+        }
     }
+    Ok(())
+}
+
+/// Returns whether an object with this ID exists and, if a `name` is given, has that name.
+fn exists(kind: Kind, id: &str, name: Option<&str>, store: &Store) -> bool {
+    let object = id.parse().ok().and_then(|id| store.object(kind, id));
+    object.is_some_and(|object| name.is_none_or(|name| object.name == name))
 }
 
 #[cfg(test)]

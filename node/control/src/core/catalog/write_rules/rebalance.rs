@@ -1,4 +1,4 @@
-//! The write of a rebalancing's next step.
+//! Writes the next step of a service's rebalancing.
 
 use shoal_protocol::value::{Rebalance, ServiceObject, Value};
 use shoal_protocol::write::WriteError;
@@ -7,7 +7,7 @@ use shoal_protocol::{Key, ServiceId};
 use super::{PlannedWrite, missing_object};
 use crate::store::Store;
 
-/// Stores a step, provided that the service and its last step are still those from which it was decided.
+/// Stores a step, provided that neither the service nor its last step has changed since the step was decided.
 pub(super) fn compare_and_set(
     id: ServiceId,
     version: u64,
@@ -21,6 +21,7 @@ pub(super) fn compare_and_set(
     if current.index != version || current.rebalance.as_ref() != before {
         return Err(WriteError::OutOfSequence);
     }
+
     let service = ServiceObject {
         rebalance: Some(after.clone()),
         ..current.clone()

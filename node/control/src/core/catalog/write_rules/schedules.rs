@@ -1,6 +1,6 @@
 //! Writes that concern the runs of scheduled jobs.
 //!
-//! A run leaves the service's `Version.Index` as it is, so it cannot make a deployment fail as out of sequence.
+//! A run does not change the service's `Version.Index`, so it cannot make a deployment fail as out of sequence.
 
 use std::net::IpAddr;
 
@@ -14,10 +14,10 @@ use super::{PlannedWrite, WriteVersion, missing_object};
 use crate::schedule::is_suspended;
 use crate::store::Store;
 
-/// Number of coming times that the answer to a write names.
+/// Number of upcoming run times that the response to a write lists.
 const TIMES_SHOWN: usize = 3;
 
-/// Returns the write of a service whose spec a user has set, with the runs that go with that spec.
+/// Plans the write of a service whose spec a user has set, with the runs that belong to that spec.
 pub(super) fn with_runs(
     id: ServiceId,
     mut service: ServiceObject,
@@ -45,12 +45,13 @@ pub(super) fn with_runs(
         Err(error) if is_new => return Err(WriteError::Invalid(error.to_string())),
         Err(error) => Some(format!("{} has no schedule: {error}", spec.name)),
     };
+
     let mut planned = PlannedWrite::one(Key::Service(id), Some(Value::Service(service)), at.index);
     planned.written.warnings.extend(warning);
     Ok(planned)
 }
 
-/// Returns the runs so far. A run in progress goes on, also one from before the job had a schedule.
+/// Returns the runs so far. A run in progress continues, even one from before the job had a schedule.
 fn carry_over(
     id: ServiceId,
     spec: &ServiceSpec,
@@ -58,26 +59,13 @@ fn carry_over(
     store: &Store,
     now: WallTime,
 ) -> Runs {
-    let current = store.service(id);
-    let mut runs = current
-        .and_then(|current| current.runs.clone())
-        .unwrap_or_else(|| {
-            let started = current.filter(|_| {
-                store
-                    .slots(id)
-                    .any(|(_, slot)| slot.current().next().is_some())
-            });
-            Runs {
-                last: started.map(|current| Run::new(current.index, current.updated)),
-                ..Runs::default()
-            }
-        });
-    let is_kept = |label| {
-        store
-            .service_spec(id)
-            .is_some_and(|old| old.labels.get(label) == spec.labels.get(label))
-    };
-    if runs.handled_until.is_none() || !is_kept(SCHEDULE) || !is_kept(ZONE) {
+    let mut runs = current_runs(id, store);
+
+    let is_schedule_unchanged = store.service_spec(id).is_some_and(|old| {
+        old.labels.get(SCHEDULE) == spec.labels.get(SCHEDULE)
+            && old.labels.get(ZONE) == spec.labels.get(ZONE)
+    });
+    if runs.handled_until.is_none() || !is_schedule_unchanged {
         // This node's clock may be wrong, so its time is only shown until the voters' time replaces it.
         runs.handled_until = None;
         runs.next = schedule.next_after(now);
@@ -85,6 +73,25 @@ fn carry_over(
     runs
 }
 
+/// Returns the stored runs of a job. If it has none, its current tasks count as a run.
+fn current_runs(id: ServiceId, store: &Store) -> Runs {
+    let Some(current) = store.service(id) else {
+        return Runs::default();
+    };
+    if let Some(runs) = &current.runs {
+        return runs.clone();
+    }
+
+    let has_tasks = store
+        .slots(id)
+        .any(|(_, slot)| slot.current().next().is_some());
+    Runs {
+        last: has_tasks.then(|| Run::new(current.index, current.updated)),
+        ..Runs::default()
+    }
+}
+
+/// Returns the notice that tells the user when a job runs next.
 fn announcement(spec: &ServiceSpec, schedule: &Schedule, now: WallTime) -> String {
     let name = &spec.name;
     if is_suspended(spec.mode.kind()) {
@@ -93,6 +100,7 @@ fn announcement(spec: &ServiceSpec, schedule: &Schedule, now: WallTime) -> Strin
     if schedule.follows_front_doors() {
         return format!("{name} runs in a moment, and whenever the healthy front doors change");
     }
+
     let times = std::iter::successors(schedule.next_after(now), |time| schedule.next_after(*time));
     let times: Vec<String> = times
         .take(TIMES_SHOWN)
@@ -104,7 +112,7 @@ fn announcement(spec: &ServiceSpec, schedule: &Schedule, now: WallTime) -> Strin
     )
 }
 
-/// Takes the step of a schedule that is due at `now`, unless it was taken already.
+/// Executes the step of a schedule that is due at `now`, unless it was already executed.
 pub(super) fn advance(
     id: ServiceId,
     now: Option<WallTime>,
@@ -112,13 +120,11 @@ pub(super) fn advance(
     is_down: impl Fn(NodeId) -> bool,
     at: WriteVersion,
 ) -> PlannedWrite {
-    match store
-        .service(id)
-        .zip(crate::schedule::advance(id, store, is_down, now, at.index))
-    {
-        Some((service, runs)) => store_runs(id, service, runs, at),
-        None => PlannedWrite::unchanged(0),
-    }
+    let runs = crate::schedule::advance(id, store, is_down, now, at.index);
+    let (Some(service), Some(runs)) = (store.service(id), runs) else {
+        return PlannedWrite::unchanged(0);
+    };
+    store_runs(id, service, runs, at)
 }
 
 /// Starts a run at a user's request.
@@ -127,9 +133,10 @@ pub(super) fn run_now(
     store: &Store,
     at: WriteVersion,
 ) -> Result<PlannedWrite, WriteError> {
-    let found = store.service(id).zip(store.service_spec(id));
-    let (service, spec) =
-        found.ok_or_else(|| missing_object(&Key::Service(id), "service", id, store))?;
+    let (Some(service), Some(spec)) = (store.service(id), store.service_spec(id)) else {
+        return Err(missing_object(&Key::Service(id), "service", id, store));
+    };
+
     let name = &spec.name;
     let refusal = match &service.runs {
         None => format!("{name} has no schedule; 'shoal restart {name}' starts its tasks again"),
@@ -153,29 +160,32 @@ pub(super) fn run_now(
     Err(WriteError::Precondition(refusal))
 }
 
-/// Starts a run with these addresses, unless one has begun or the job has lost its label since that was decided.
+/// Starts a run with these addresses, unless a run has started or the job has lost its label in the meantime.
 pub(super) fn run_for_front_doors(
     id: ServiceId,
     addresses: &[IpAddr],
     store: &Store,
     at: WriteVersion,
 ) -> PlannedWrite {
-    if let Some((service, spec)) = store.service(id).zip(store.service_spec(id))
-        && let Some(runs) = &service.runs
-        && runs.active().is_none()
-        && spec.labels.contains_key(ON)
-    {
-        let runs = Runs {
-            last: Some(Run::new(at.index, at.wall)),
-            ..runs.clone()
-        };
-        let service = ServiceObject {
-            front_doors: addresses.to_vec(),
-            ..service.clone()
-        };
-        return store_runs(id, &service, runs, at);
+    let (Some(service), Some(spec)) = (store.service(id), store.service_spec(id)) else {
+        return PlannedWrite::unchanged(0);
+    };
+    let Some(runs) = &service.runs else {
+        return PlannedWrite::unchanged(0);
+    };
+    if runs.active().is_some() || !spec.labels.contains_key(ON) {
+        return PlannedWrite::unchanged(0);
     }
-    PlannedWrite::unchanged(0)
+
+    let runs = Runs {
+        last: Some(Run::new(at.index, at.wall)),
+        ..runs.clone()
+    };
+    let service = ServiceObject {
+        front_doors: addresses.to_vec(),
+        ..service.clone()
+    };
+    store_runs(id, &service, runs, at)
 }
 
 fn store_runs(

@@ -27,6 +27,7 @@ pub(super) fn update(
         if store.tls_version(*key) != *expected {
             return Err(WriteError::OutOfSequence);
         }
+
         planned.changes.push((*key, record.clone().map(Value::Tls)));
     }
     Ok(planned)

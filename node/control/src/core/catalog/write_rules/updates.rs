@@ -23,7 +23,8 @@ pub(super) struct History {
     pub(super) update: Option<u64>,
 }
 
-/// Returns the history of a service after a write of `spec`. `rollback` tells that this is the previous spec, restored.
+/// Returns the history of a service after a write of `spec`. `rollback` is true if the write restores the previous
+/// spec.
 pub(super) fn history(
     id: ServiceId,
     current: &ServiceObject,
@@ -31,7 +32,7 @@ pub(super) fn history(
     rollback: bool,
     store: &Store,
 ) -> History {
-    if let Some(unfinished) = unfinished(id, current, spec, store).filter(|_| !rollback) {
+    if !rollback && let Some(unfinished) = unfinished(id, current, spec, store) {
         return History {
             previous_spec: unfinished.previous,
             previous_credentials: current.previous_credentials.clone(),
@@ -39,9 +40,10 @@ pub(super) fn history(
             update: Some(current.update_index()),
         };
     }
+
     let credentials = current.credentials.clone();
-    let (previous_spec, previous_credentials) = match (is_known_good(id, current, store), rollback)
-    {
+    let is_known_good = is_known_good(id, current, store);
+    let (previous_spec, previous_credentials) = match (is_known_good, rollback) {
         (true, _) => (Some(current.spec.clone()), credentials),
         // The tasks that the rollback replaces may still need their credentials.
         (false, true) => (None, credentials),
@@ -50,6 +52,7 @@ pub(super) fn history(
             None => (Some(current.spec.clone()), credentials),
         },
     };
+
     History {
         previous_spec,
         previous_credentials,
@@ -64,10 +67,8 @@ fn is_known_good(id: ServiceId, current: &ServiceObject, store: &Store) -> bool 
     let Some(spec) = store.service_spec(id).filter(|spec| !spec.mode.is_job()) else {
         return true;
     };
-    match current
-        .progress_of_update(store.progress(id))
-        .map(|progress| progress.state)
-    {
+
+    match update_state(id, current, store) {
         Some(UpdateState::Completed | UpdateState::RollbackCompleted) => true,
         Some(UpdateState::Paused | UpdateState::RollbackPaused) => false,
         Some(UpdateState::Updating | UpdateState::RollbackStarted) => current.rolled_back,
@@ -76,16 +77,16 @@ fn is_known_good(id: ServiceId, current: &ServiceObject, store: &Store) -> bool 
                 .previous_spec
                 .as_deref()
                 .and_then(|previous| ServiceSpec::read(previous).ok());
-            let replaces = previous.is_some_and(|previous| !spec.has_same_tasks(&previous));
-            current.rolled_back || !replaces || !has_older_tasks(id, current, store)
+            let replaces_tasks = previous.is_some_and(|previous| !spec.has_same_tasks(&previous));
+            current.rolled_back || !replaces_tasks || !has_older_tasks(id, current, store)
         }
     }
 }
 
-/// An update that a write of its service leaves unfinished: it goes on, or stays paused.
+/// An update that a write of its service leaves unfinished: it continues, or stays paused.
 struct Unfinished {
     /// Spec that a rollback restores: the tasks from before the update, with the other settings of the write. `None` if
-    /// the update is itself a rollback from a version that did not run well.
+    /// the update is itself a rollback from an unhealthy version.
     previous: Option<String>,
 }
 
@@ -100,19 +101,20 @@ fn unfinished(
     if spec.mode.is_job() || !spec.has_same_tasks(store.service_spec(id)?) {
         return None;
     }
+
     let previous = match &current.previous_spec {
-        Some(previous) => Some(
-            ServiceSpec::read(previous)
-                .ok()
-                .filter(|previous| !spec.has_same_tasks(previous))?,
-        ),
+        Some(json) => {
+            let previous = ServiceSpec::read(json).ok()?;
+            if spec.has_same_tasks(&previous) {
+                return None;
+            }
+            Some(previous)
+        }
         None if current.rolled_back => None,
         None => return None, // the service was never changed
     };
-    match current
-        .progress_of_update(store.progress(id))
-        .map(|progress| progress.state)
-    {
+
+    match update_state(id, current, store) {
         Some(UpdateState::Completed | UpdateState::RollbackCompleted) => return None,
         Some(
             UpdateState::Updating
@@ -124,9 +126,16 @@ fn unfinished(
         None if has_older_tasks(id, current, store) => {}
         None => return None,
     }
+
     Some(Unfinished {
         previous: previous.map(|previous| spec.clone().with_tasks_of(previous).to_json()),
     })
+}
+
+/// Returns the state of a service's last update, or `None` if no progress is recorded for it.
+fn update_state(id: ServiceId, current: &ServiceObject, store: &Store) -> Option<UpdateState> {
+    let progress = current.progress_of_update(store.progress(id))?;
+    Some(progress.state)
 }
 
 /// Returns whether a task from before a service's last update is meant to run.

@@ -20,6 +20,7 @@ pub(super) fn update(
     at: WriteVersion,
 ) -> Result<PlannedWrite, WriteError> {
     check_level(store)?;
+
     let mut planned = PlannedWrite::unchanged(at.index);
     for VolumeChange { from, to } in changes {
         let Some(name) = to.as_ref().or(from.as_ref()).map(|record| &record.name) else {
@@ -28,6 +29,7 @@ pub(super) fn update(
         if store.volume(name) != from.as_ref() {
             return Err(WriteError::OutOfSequence);
         }
+
         planned
             .changes
             .push((Key::volume(name), to.clone().map(Value::Volume)));
@@ -45,24 +47,28 @@ pub(super) fn check_service(
     check_standby(id, spec, store)
 }
 
-/// Refuses a second, unrelated writer. Services whose constraints keep them apart have a volume each.
+/// Refuses a second, unrelated writer. Services whose constraints keep them on different nodes have a volume each.
 fn check_ownership(id: ServiceId, spec: &ServiceSpec, store: &Store) -> Result<(), WriteError> {
-    let may_meet = |other: &ServiceSpec| {
-        let requests = [spec, other].map(|spec| Request::new(id, &spec.task_template, &[]));
-        store.nodes().any(|(id, _, node)| {
-            let node = Node::new(node, store.node_status(id));
-            requests
-                .iter()
-                .all(|request| request.matches_node(id, &node))
-        })
-    };
-    let deployed = Vec::from_iter(store.services().map(|(_, _, spec)| spec));
-    volume_sharing::check_ownership(spec, &deployed, may_meet)
-        .map_err(|error| WriteError::Conflict(error.to_string()))
+    let deployed: Vec<_> = store.services().map(|(_, _, spec)| spec).collect();
+    volume_sharing::check_ownership(spec, &deployed, |other| {
+        may_share_node(id, [spec, other], store)
+    })
+    .map_err(|error| WriteError::Conflict(error.to_string()))
+}
+
+/// Returns whether any node satisfies the placement rules of both services.
+fn may_share_node(id: ServiceId, specs: [&ServiceSpec; 2], store: &Store) -> bool {
+    let requests = specs.map(|spec| Request::new(id, &spec.task_template, &[]));
+    store.nodes().any(|(node_id, _, node_spec)| {
+        let node = Node::new(node_spec, store.node_status(node_id));
+        requests
+            .iter()
+            .all(|request| request.matches_node(node_id, &node))
+    })
 }
 
 fn check_standby(id: ServiceId, spec: &ServiceSpec, store: &Store) -> Result<(), WriteError> {
-    // An earlier version took the label with any value. Such a service can be updated as long as the label stays.
+    // An earlier version accepted the label with any value. Such a service can be updated if the label is unchanged.
     let is_inherited = store.service_spec(id).is_some_and(|before| {
         let is_idle = before.standby().is_none() || store.level() < Level::STANDBY;
         is_idle && before.labels.get(STANDBY) == spec.labels.get(STANDBY)
@@ -75,23 +81,22 @@ fn check_standby(id: ServiceId, spec: &ServiceSpec, store: &Store) -> Result<(),
     if !has_label && !promotes && spec.mounted_copies().is_empty() {
         return Ok(());
     }
+
     check_level(store)?;
     spec.check_standby()
         .map_err(|error| WriteError::Invalid(error.to_string()))?;
+
     let others = store
         .services()
         .filter(|(other, ..)| *other != id)
         .map(|(_, _, other)| other);
-    let mounts = others
+    let volumes: BTreeSet<_> = others
         .chain([spec])
         .filter(|spec| spec.standby().is_some())
-        .flat_map(ServiceSpec::common_mounts);
-    if mounts
+        .flat_map(ServiceSpec::common_mounts)
         .map(|mount| &mount.source)
-        .collect::<BTreeSet<_>>()
-        .len()
-        > STANDBY_VOLUMES_MAX
-    {
+        .collect();
+    if volumes.len() > STANDBY_VOLUMES_MAX {
         return Err(WriteError::Precondition(format!(
             "at most {STANDBY_VOLUMES_MAX} volumes can have a standby"
         )));

@@ -1,7 +1,7 @@
-//! The decisions of one node as a whole: takes events, returns actions.
+//! The top-level state machine of a node: consumes events and produces actions.
 //!
-//! [`Control`] routes between parts that each own their state and make their own decisions. A part gets the parts that
-//! it depends on as arguments, and puts its output into the outbox.
+//! [`Control`] routes between parts, each of which owns its state and makes its own decisions. A part receives the
+//! parts that it depends on as arguments, and writes its output to the outbox.
 //!
 //! | module | subject |
 //! | --- | --- |
@@ -87,7 +87,7 @@ pub use membership::roles::Roles;
 pub use secret_access::AccessError;
 pub use telemetry::{ChangeFeed, Counts, Notice, TelemetryBatch};
 
-/// The decisions of one node.
+/// The state machine that makes all decisions of one node.
 #[derive(Debug)]
 pub struct Control {
     me: NodeId,
@@ -109,7 +109,7 @@ pub struct Control {
     status: LocalStatus,
     rollback: RollbackDetector,
 
-    // The leases and what this node does under them: it orders users' writes, plans services and replaces keys.
+    // The leases and what this node does under them: it orders users' writes, plans services and rotates keys.
     leadership: Leadership,
     proposer: Proposer,
     timed_writes: TimedWrites,
@@ -125,7 +125,7 @@ pub struct Control {
     volumes: volumes::VolumeTracker,
     fencing: Fencing,
     provisional: Provisional,
-    /// Throttles updates of routes and links. The flag is set while an update waits for it.
+    /// Throttles updates of routes and links. `is_update_deferred` is set while an update waits for it.
     throttle: Throttle,
     is_update_deferred: bool,
 
@@ -141,7 +141,7 @@ pub struct Control {
 }
 
 impl Control {
-    /// Starts the decisions of a node that is a member of a cluster.
+    /// Creates the state machine of a node that is a member of a cluster.
     pub fn new(boot: Boot, now: Now) -> Self {
         let replica = Replica::new(&boot);
         let mut control = Self {
@@ -173,7 +173,7 @@ impl Control {
             key_rotation: KeyRotation::default(),
             requests: Requests::new(boot.me, boot.incarnation),
             traffic: Traffic::new(boot.me, boot.serves_host_ports, now.time),
-            volumes: Default::default(),
+            volumes: volumes::VolumeTracker::default(),
             fencing: Fencing::new(boot.me, now.time),
             provisional: Provisional::new(boot.incarnation, now.time),
             throttle: Throttle::default(),
@@ -184,30 +184,28 @@ impl Control {
             departure: None,
             unsettled: 0,
         };
-        let voters = control
-            .leadership
-            .voters()
-            .members
-            .iter()
-            .copied()
-            .collect();
+
+        control.start(now);
         control
-            .nodes
+    }
+
+    /// Passes the state from disk to the parts that depend on it, and publishes this node's first records.
+    fn start(&mut self, now: Now) {
+        let voters = self.leadership.voters().members.iter().copied().collect();
+        self.nodes
             .handle_view_event(view::Event::Voters(voters), now.time);
-        control
-            .nodes
-            .update_heartbeat(control.replica.store(), now.time);
-        if control.rollback.is_unverified() {
-            control
-                .leadership
+        self.nodes.update_heartbeat(self.replica.store(), now.time);
+        if self.rollback.is_unverified() {
+            self.leadership
                 .handle_lease_event(lease::Event::DiskTrust(DiskTrust::Unverified), now.time);
         }
+
         // A full disk may have stored the voters in the lease state, but not their record.
-        control.publish_voters(control.leadership.voters().clone());
-        control.publish_status();
-        control.detect_rollback(now);
-        control.settle(now);
-        control
+        self.publish_voters(self.leadership.voters().clone());
+        self.publish_status();
+
+        self.detect_rollback(now);
+        self.settle(now);
     }
 
     /// Processes one event. The resulting actions are returned by [`Control::poll_action`].
@@ -215,6 +213,7 @@ impl Control {
         if self.is_removed {
             return;
         }
+
         self.nodes.handle_timeout(now.time);
         // An idle node pings whenever it wakes for its leases. That aligns the two timers and saves wake-ups.
         if self.is_idle(now.time)
@@ -226,11 +225,13 @@ impl Control {
             self.nodes.handle_view_event(view::Event::Tick, now.time);
             self.next_tick = now.time;
         }
+
         if !event.is_routine() {
             self.nodes
                 .handle_view_event(view::Event::Activity, now.time);
             self.next_tick = self.next_tick.min(now.time + view::TICK_EVERY);
         }
+
         self.route_event(event, now);
         if self.next_tick <= now.time {
             self.tick(now);
@@ -238,31 +239,40 @@ impl Control {
         self.settle(now);
     }
 
-    /// Returns the next action to carry out.
+    /// Returns the next action to execute.
     pub fn poll_action(&mut self) -> Option<Action> {
         self.outbox.pop()
     }
 
     /// Returns the time at which the next [`Event::Tick`] is due.
     pub fn poll_timeout(&self) -> Time {
-        let parts = [
+        // The planner does not run without a majority.
+        let next_plan = if self.nodes.hears_majority() {
+            self.planner.poll_timeout()
+        } else {
+            None
+        };
+        // An idle node does not wake for `next_tick`, which can wait for the view's tick.
+        let next_tick = if self.is_idle(self.next_tick) {
+            None
+        } else {
+            Some(self.next_tick)
+        };
+
+        let deadlines = [
             self.nodes.poll_timeout(),
             self.leadership.poll_timeout(),
             self.tasks.poll_timeout(),
-            self.planner
-                .poll_timeout()
-                .filter(|_| self.nodes.hears_majority()),
+            next_plan,
             self.relay.poll_timeout(),
             self.fencing.holder.poll_timeout(),
             self.is_update_deferred.then_some(self.throttle.until()),
             self.outbox.poll_timeout(),
+            next_tick,
         ];
-        // An idle node does not wake for `next_tick`, which can wait for the view's tick.
-        let is_idle = self.is_idle(self.next_tick);
-        parts
+        deadlines
             .into_iter()
             .flatten()
-            .chain((!is_idle).then_some(self.next_tick))
             .min()
             .unwrap_or(self.next_tick)
     }
@@ -360,6 +370,7 @@ impl Control {
     /// Runs the periodic work of all parts.
     fn tick(&mut self, now: Now) {
         self.next_tick = now.time + self.nodes.tick_period(now.time);
+
         self.leadership
             .handle_lease_event(lease::Event::Tick, now.time);
         self.tasks.handle_timeout(now);
@@ -369,33 +380,13 @@ impl Control {
         self.relay.expire(now.time);
         self.provisional.mark_stale();
         self.topology.watch_hubs(&self.nodes, now.time);
+
         self.track_majority(now);
         self.review_stray_lineages(now);
         self.start_sync_sessions(now);
-        let holder = self
-            .leadership
-            .leases()
-            .holder(LeaseId::CATALOG)
-            .map(|(holder, _)| holder);
-        self.requests.expire(
-            holder,
-            self.replica.store(),
-            &self.nodes,
-            now.time,
-            &mut self.outbox,
-        );
-        if !self.proposer.is_busy() {
-            if self
-                .leadership
-                .decides_alone(self.replica.store(), now.time)
-                && self.strays.take_lineage_request(now.time)
-            {
-                self.outbox.push(Action::BeginLineage);
-            }
-            let is_alone = !self.strays.to_supersede().is_empty();
-            self.leadership
-                .propose_voters(self.replica.store(), &self.nodes, is_alone, now.time);
-        }
+
+        self.expire_requests(now);
+        self.review_voters(now);
         self.requests.readmit_members(
             &self.leadership,
             self.replica.store(),
@@ -403,6 +394,7 @@ impl Control {
             now.time,
         );
         self.request_timed_writes(now);
+
         self.persist_incarnation(now);
         self.garbage_collector.sweep(
             &mut self.leadership,
@@ -414,30 +406,58 @@ impl Control {
         );
     }
 
+    /// Fails the pending writes that have timed out.
+    fn expire_requests(&mut self, now: Now) {
+        let holder = self.leadership.leases().holder(LeaseId::CATALOG);
+        self.requests.expire(
+            holder.map(|(node, _)| node),
+            self.replica.store(),
+            &self.nodes,
+            now.time,
+            &mut self.outbox,
+        );
+    }
+
+    /// Requests a new lineage and proposes a new voter set, if either is due and no proposal is in flight.
+    fn review_voters(&mut self, now: Now) {
+        if self.proposer.is_busy() {
+            return;
+        }
+
+        let store = self.replica.store();
+        if self.leadership.decides_alone(store, now.time)
+            && self.strays.take_lineage_request(now.time)
+        {
+            self.outbox.push(Action::BeginLineage);
+        }
+
+        let is_alone = !self.strays.to_supersede().is_empty();
+        self.leadership
+            .propose_voters(store, &self.nodes, is_alone, now.time);
+    }
+
     /// Tracks whether the majority is still alive, and publishes a change.
     fn track_majority(&mut self, now: Now) {
         let before = self.strays.quorum_since();
+
+        let store = self.replica.store();
         let leases = self.leadership.leases();
-        if !self.contacts_voters() {
+        if self.contacts_voters() {
+            let has_quorum = self.has_quorum(now.time);
+            let responding = leases.answering(now.time).count();
+            self.strays
+                .track_as_manager(store, &self.clocks, has_quorum, responding, now);
+        } else {
             self.strays.track_as_worker(
                 leases.voters(),
                 |node| {
                     self.nodes.health(node) == Health::Alive
-                        && crate::fitness::can_vote(self.replica.store(), node)
+                        && crate::fitness::can_vote(store, node)
                 },
                 now,
             );
-        } else {
-            let has_quorum = self.has_quorum(now.time);
-            let answering = leases.answering(now.time).count();
-            self.strays.track_as_manager(
-                self.replica.store(),
-                &self.clocks,
-                has_quorum,
-                answering,
-                now,
-            );
         }
+
         if self.strays.quorum_since() != before {
             self.publish_status();
         }
@@ -446,12 +466,11 @@ impl Control {
     /// Reviews the lineages that this node ignores, and publishes a change.
     fn review_stray_lineages(&mut self, now: Now) {
         let role = self.roles().local_role();
-        if self
-            .strays
-            .review(self.replica.store(), &self.clocks, role, now, |node| {
-                self.sessions.request(node)
-            })
-        {
+        let store = self.replica.store();
+        let has_changed = self.strays.review(store, &self.clocks, role, now, |node| {
+            self.sessions.request(node)
+        });
+        if has_changed {
             self.publish_status();
         }
     }
@@ -460,15 +479,16 @@ impl Control {
     fn start_sync_sessions(&mut self, now: Now) {
         let store = self.replica.store();
         let roles = Roles::new(store, &self.nodes, self.leadership.voters());
-        self.leadership
-            .waiting_for()
-            .into_iter()
-            .for_each(|node| self.sessions.request(node));
+
+        for node in self.leadership.waiting_for() {
+            self.sessions.request(node);
+        }
         self.catch_up.request_syncs(
             &roles.connected_managers(),
             store.voters(),
             &mut self.sessions,
         );
+
         anti_entropy::start_sessions(
             &mut self.sessions,
             store,
@@ -490,14 +510,16 @@ impl Control {
             self.catch_up.is_synced(),
             now.time,
         );
-        if let Some(incarnation) = due {
-            let batch = PersistBatch {
-                incarnation: Some(incarnation),
-                ..PersistBatch::default()
-            };
-            self.outbox
-                .persist(batch, AfterPersist::Incarnation(incarnation));
-        }
+        let Some(incarnation) = due else {
+            return;
+        };
+
+        let batch = PersistBatch {
+            incarnation: Some(incarnation),
+            ..PersistBatch::default()
+        };
+        self.outbox
+            .persist(batch, AfterPersist::Incarnation(incarnation));
     }
 
     /// Resumes the work that waited for a batch to reach the disk.
@@ -505,19 +527,18 @@ impl Control {
         let Some(after) = self.outbox.handle_persisted(token) else {
             return;
         };
+
         match after {
             AfterPersist::Leases(token) => self
                 .leadership
                 .handle_lease_event(lease::Event::Persisted(token), now.time),
             AfterPersist::Append { to, voters, ballot } => {
-                self.answer_append(
-                    to,
-                    Appended {
-                        voters,
-                        ballot,
-                        result: Ok(()),
-                    },
-                );
+                let response = Appended {
+                    voters,
+                    ballot,
+                    result: Ok(()),
+                };
+                self.respond_to_append(to, response);
             }
             AfterPersist::Vote { version } => {
                 self.leadership
@@ -537,36 +558,35 @@ impl Control {
         }
     }
 
-    /// Handles the report that the disk refused a batch.
+    /// Handles a batch that the disk failed to write.
     fn handle_persist_failed(&mut self, token: u64, error: String, now: Now) {
         let Some((after, keys)) = self.outbox.handle_persist_failed(token, &error, now.time) else {
             return;
         };
+
         // Everything that waited for the batch has failed, but its records still have to reach the disk.
         self.replica.requeue_for_disk(keys, &mut self.outbox);
+
         match after {
             AfterPersist::Append { to, voters, ballot } => {
-                let result = Err(AppendError::Storage(error));
-                self.answer_append(
-                    to,
-                    Appended {
-                        voters,
-                        ballot,
-                        result,
-                    },
-                );
+                let response = Appended {
+                    voters,
+                    ballot,
+                    result: Err(AppendError::Storage(error)),
+                };
+                self.respond_to_append(to, response);
             }
             AfterPersist::Leases(token) => self
                 .leadership
                 .handle_lease_event(lease::Event::PersistFailed(token), now.time),
             AfterPersist::Incarnation(_) => self.rollback.handle_persist_failed(),
             AfterPersist::Background => self.outbox.persist_slots(),
-            // The lease module asks again for what this node lacks to vote.
+            // The lease module repeats its request for the state that this node needs before it can vote.
             AfterPersist::Vote { .. } | AfterPersist::Tombstones { .. } | AfterPersist::Slots => {}
         }
     }
 
-    /// Stops the decisions, because this node was removed from its cluster.
+    /// Stops processing events, because this node was removed from its cluster.
     fn handle_removal(&mut self) {
         self.is_removed = true;
         self.outbox.push(Action::Removed);
@@ -574,10 +594,12 @@ impl Control {
 
     fn peer_up(&mut self, node: NodeId, granted: RoleGrant, now: Now) {
         self.nodes.connect(node, granted, now.time);
+
         // Otherwise the peer would treat the closing connection as a failure.
         if let Some(departure) = &self.departure {
             self.outbox.send(node, departure.clone());
         }
+
         if granted.role == Role::Manager {
             self.sessions.manager_connected(node);
         }
@@ -602,6 +624,7 @@ impl Control {
         if granted.role == Role::Manager {
             self.replica.keep_rejected();
         }
+
         self.leadership.mark_candidates();
         self.leadership.mark_voters();
         self.start_sync_sessions(now);
@@ -617,6 +640,7 @@ impl Control {
             self.replica.store().level(),
         );
         let address = status.address;
+
         if let Some(stamp) = self.status.status_stamp(self.rollback.is_unverified()) {
             let value = Value::NodeStatus(status);
             self.replica.write(
@@ -626,6 +650,7 @@ impl Control {
                 &mut self.outbox,
             );
         }
+
         if let Some(address) = address {
             self.nodes.set_local_address(address);
         }

@@ -1,6 +1,6 @@
 //! Routes messages, changed records, actions and queries between the parts of [`super::Control`].
 //!
-//! Only `core.rs` and these modules use the fields of `Control`. They fix the order in which the parts run.
+//! Only `core.rs` and these modules use the fields of `Control`. They determine the order in which the parts run.
 
 mod audit;
 mod changes;

@@ -1,6 +1,7 @@
 //! Compares the cached tables with a fresh computation.
 //!
-//! A part recomputes its table only after a `mark_…` call. The simulator runs this audit, so a missing call fails a test.
+//! A part recomputes its table only after a `mark_…` call. The simulator runs this audit, so a missing call fails a
+//! test.
 
 use crate::core::Control;
 

@@ -11,7 +11,7 @@ use crate::lease;
 use crate::stale_state::disk_rollback::DetectedRollback;
 
 impl Control {
-    /// Marks the parts that depend on records that have changed. Returns whether any have.
+    /// Marks the parts that depend on changed records as stale. Returns whether any record has changed.
     pub(in crate::core) fn mark_dependents(&mut self, now: Now) -> bool {
         let changed = self.replica.take_changes();
         for key in &changed {
@@ -32,6 +32,7 @@ impl Control {
                 self.relay.mark_status(*key);
             }
         }
+
         if changed.contains(&Key::NodeStatus(self.me)) {
             self.detect_rollback(now);
         }
@@ -43,20 +44,21 @@ impl Control {
             self.tasks.report_again();
             self.topology.mark_members();
         }
-        // The paths of packets depend on the members, the level and the key generation.
+        // Packet paths depend on the members, the level and the key generation.
         if changed
             .iter()
             .any(|key| matches!(*key, Key::Node(_) | Key::LEVEL | Key::Cluster))
         {
             self.traffic.mark_stale();
         }
+
         !changed.is_empty()
     }
 
     fn mark_dependents_on(&mut self, key: Key) {
         match key {
             Key::Requests(_) => {}
-            // Tasks may be waiting for their template. Plans are not: a holder writes templates before their slots.
+            // Tasks may be waiting for their template. Plans are not, as a holder writes templates before their slots.
             Key::Other { .. } if key.template_of().is_some() => {
                 self.tasks.mark_stale();
                 self.traffic.mark_stale();
@@ -67,13 +69,13 @@ impl Control {
                 self.planner.mark_all();
                 self.topology.mark_links();
             }
-            // Its slots change if the tasks count.
+            // The affected slots are marked as changed if these provisional tasks count.
             Key::Other { .. } if key.provisional_of().is_some() => {}
             // The nodes to admit depend on the cluster's level.
             Key::Other { .. } => self.topology.mark_links(),
             // Claims of this lineage may have been ignored until now.
             Key::Lineage => self.leadership.mark_all_claims(),
-            // A task that waits for a secret or config asks for it again by itself.
+            // A task that waits for a secret or config retries on its own.
             Key::Object(..) => {
                 self.key_rotation.mark_stale();
                 self.proposer.mark_shares();
@@ -157,16 +159,19 @@ impl Control {
         let Some(DetectedRollback { trust, incarnation }) = detected else {
             return;
         };
+
         self.leadership
             .handle_lease_event(lease::Event::DiskTrust(trust), now.time);
         if let Some(warning) = self.rollback.warning() {
             self.outbox.notify(Notice::Warning(warning));
         }
+
         let Some(incarnation) = incarnation else {
             return;
         };
         self.status.set_incarnation(incarnation);
         self.requests.set_incarnation(incarnation);
+
         self.publish_status();
         self.tasks.report_again();
         if let Some(demand) = self.replica.store().demand(self.me).cloned() {

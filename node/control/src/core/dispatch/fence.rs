@@ -1,4 +1,4 @@
-//! Carries the leases of volumes between their holder, their grantors and the watchdog: see [`crate::volumes::fence`].
+//! Passes volume leases between their holder, their grantors and the watchdog: see [`crate::volumes::fence`].
 
 use shoal_protocol::fence::FenceMessage;
 use shoal_protocol::lease::SetVersion;
@@ -10,12 +10,12 @@ use crate::core::Control;
 use crate::core::event::Action;
 use crate::volumes::fence::{Grant, Grantor, Holder, VolumeLeases};
 
-/// This node's two parts in the leases of volumes.
+/// This node's two roles for volume leases: holder and grantor.
 #[derive(Debug)]
 pub(in crate::core) struct Fencing {
     pub(in crate::core) holder: Holder,
     grantor: Grantor,
-    /// The leases that the watchdog has.
+    /// The leases that were last sent to the watchdog.
     sent: VolumeLeases,
     is_stale: bool,
 }
@@ -30,22 +30,23 @@ impl Fencing {
         }
     }
 
-    /// Notes that a record has changed.
+    /// Marks the leases as stale if they depend on the record that has changed.
     pub(super) fn mark(&mut self, key: Key, me: NodeId) {
-        self.is_stale |= matches!(
+        let is_volume = matches!(
             key,
             Key::Other {
                 tag: VOLUME_TAG,
                 ..
             }
-        ) || key == Key::NodeStatus(me);
+        );
+        self.is_stale |= is_volume || key == Key::NodeStatus(me);
     }
 }
 
 impl Control {
-    /// Renews this node's leases, and tells the watchdog of them.
+    /// Renews this node's volume leases, and passes them to the watchdog.
     ///
-    /// This does not wait for the managers: a primary and its standby go on without them, also after a restart.
+    /// This does not wait for the managers: a primary and its standby keep running without them, even after a restart.
     pub(super) fn run_fence(&mut self, now: Time) {
         self.note_expired_leases(now);
         self.fencing.grantor.set_voters(self.voting_set(), now);
@@ -60,22 +61,19 @@ impl Control {
             .holder
             .take_requests(self.leadership.voters(), now);
         for (node, claims) in requests {
-            self.send_fence_message(
-                node,
-                FenceMessage::Request {
-                    sent_ms: now.0,
-                    claims,
-                },
-                now,
-            );
+            let request = FenceMessage::Request {
+                sent_ms: now.0,
+                claims,
+            };
+            self.send_fence_message(node, request, now);
         }
 
         let is_complete = self.catch_up.is_synced();
-        if !std::mem::take(&mut self.fencing.is_stale)
-            && self.fencing.sent.is_complete == is_complete
-        {
+        let was_stale = std::mem::take(&mut self.fencing.is_stale);
+        if !was_stale && self.fencing.sent.is_complete == is_complete {
             return;
         }
+
         self.volumes.set_contested(self.fencing.holder.contested());
         let leases = self.fencing.holder.leases(is_complete);
         if leases != self.fencing.sent {
@@ -84,7 +82,7 @@ impl Control {
         }
     }
 
-    /// Tells the agent if the watchdog has reason to kill writers now.
+    /// Notifies the agent if a lease has expired, in which case the watchdog kills the volume's writers.
     pub(in crate::core) fn note_expired_leases(&mut self, now: Time) {
         if self.fencing.sent.has_expired(now) {
             self.tasks.note_expired_lease(now);
@@ -99,15 +97,13 @@ impl Control {
                 grantor.set_voters(voters, now);
                 let claims =
                     grantor.grant(from, claims, self.replica.store(), self.status.get(), now);
-                self.send_fence_message(
-                    from,
-                    FenceMessage::Grant {
-                        sent_ms,
-                        voters,
-                        claims,
-                    },
-                    now,
-                );
+
+                let grant = FenceMessage::Grant {
+                    sent_ms,
+                    voters,
+                    claims,
+                };
+                self.send_fence_message(from, grant, now);
             }
             FenceMessage::Grant {
                 sent_ms,
@@ -138,8 +134,8 @@ impl Control {
         }
     }
 
-    /// Returns the voter set under which this node's grants count; 0 if its records may be from before a promotion
-    /// that it knew of, or if other voters may have taken over.
+    /// Returns the version of the voter set under which this node's grants count. Returns 0 if its records may predate
+    /// a promotion that it once knew of, or if other voters may have taken over.
     fn voting_set(&self) -> SetVersion {
         let leases = self.leadership.leases();
         if self.catch_up.is_synced() && leases.is_ready() && !leases.is_sealed() {

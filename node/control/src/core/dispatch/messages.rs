@@ -1,10 +1,10 @@
-//! Passes the messages of other nodes to the parts that they are for.
+//! Routes the messages of other nodes to the parts that handle them.
 
 use shoal_protocol::lease::{LeaseId, LeaseMessage};
 use shoal_protocol::message::{Append, Appended, PeerMessage, SyncMessage};
 use shoal_protocol::record::Record;
 use shoal_protocol::write::Write;
-use shoal_protocol::{Key, NodeId, Now, Stamp};
+use shoal_protocol::{Key, NodeId, Now, Stamp, WallTime};
 
 use crate::core::Control;
 use crate::core::catalog::acceptor;
@@ -25,9 +25,9 @@ fn needs_manager(message: &PeerMessage) -> bool {
         | PeerMessage::Absent { .. }
         | PeerMessage::Inherited { .. }
         | PeerMessage::Removed => true,
-        // A proposal of another node gets an answer that says why it was refused.
+        // A proposal from any other node gets a response that says why it was refused.
         PeerMessage::Append(_)
-        // Each record is checked for itself, because workers may send their own statuses.
+        // Each record is checked individually, because workers may send their own statuses.
         | PeerMessage::Delta(_)
         | PeerMessage::Sync(_)
         // These are replies from peers that this node chose to query.
@@ -50,32 +50,31 @@ fn needs_manager(message: &PeerMessage) -> bool {
 }
 
 impl Control {
-    /// Handles a message of another node.
+    /// Handles a message from another node, unless that node may not send it.
     pub(in crate::core) fn handle_message(&mut self, from: NodeId, message: PeerMessage, now: Now) {
         if self.replica.store().is_banned(from) {
-            return self.outbox.send(from, PeerMessage::Removed);
+            self.outbox.send(from, PeerMessage::Removed);
+            return;
         }
         if !self.nodes.is_connected(from) {
             return;
         }
+
         self.nodes
             .handle_view_event(view::Event::FrameReceived { node: from }, now.time);
-        if needs_manager(&message) && !self.roles().is_manager(from)
-            || self.strays.is_ignored(from, &message)
-        {
+
+        if needs_manager(&message) && !self.roles().is_manager(from) {
             return;
         }
+        if self.strays.is_ignored(from, &message) {
+            return;
+        }
+        self.route_message(from, message, now);
+    }
+
+    fn route_message(&mut self, from: NodeId, message: PeerMessage, now: Now) {
         match message {
-            PeerMessage::Ping { digest, clock } => {
-                self.clocks.heard(from, clock, now);
-                self.handle_digest(from, digest, now);
-                self.outbox.send(
-                    from,
-                    PeerMessage::Pong {
-                        digest: self.replica.store().digest(),
-                    },
-                );
-            }
+            PeerMessage::Ping { digest, clock } => self.handle_ping(from, digest, clock, now),
             PeerMessage::Pong { digest } => self.handle_pong(from, digest, now),
             // The runtime passes these to gossip and to the link-state table instead.
             PeerMessage::Gossip(_) | PeerMessage::LinkReport(_) => {}
@@ -93,7 +92,7 @@ impl Control {
             PeerMessage::Delta(records) => self.handle_delta(from, &records, now),
             PeerMessage::Sync(message) => self.handle_sync(from, message, now),
             PeerMessage::Append(append) => self.handle_append(from, append),
-            PeerMessage::Appended(answer) => self.proposer.handle_appended(from, answer),
+            PeerMessage::Appended(response) => self.proposer.handle_appended(from, response),
             PeerMessage::Decided { at, .. }
                 if at.stamp.lineage != self.replica.store().lineage_id() => {}
             PeerMessage::Decided { after, at, records } => {
@@ -114,16 +113,13 @@ impl Control {
                 epoch,
                 write,
             } => {
-                self.handle_write(
-                    Origin {
-                        node,
-                        via: from,
-                        request,
-                        epoch,
-                    },
-                    write,
-                    now,
-                );
+                let origin = Origin {
+                    node,
+                    via: from,
+                    request,
+                    epoch,
+                };
+                self.handle_write(origin, write, now);
             }
             PeerMessage::WriteReply {
                 node,
@@ -131,15 +127,13 @@ impl Control {
                 epoch,
                 result,
             } => {
-                self.handle_write_reply(
-                    Origin {
-                        node,
-                        via: from,
-                        request,
-                        epoch,
-                    },
-                    result,
-                );
+                let origin = Origin {
+                    node,
+                    via: from,
+                    request,
+                    epoch,
+                };
+                self.handle_write_reply(origin, result);
             }
             PeerMessage::Probe { request, target } => {
                 self.nodes.probe_for(
@@ -186,18 +180,24 @@ impl Control {
                 self.garbage_collector.handle_confirmation(from, &held)
             }
             PeerMessage::Departure { restarting } => {
-                self.nodes.handle_view_event(
-                    view::Event::Departure {
-                        node: from,
-                        restarting,
-                    },
-                    now.time,
-                );
+                let event = view::Event::Departure {
+                    node: from,
+                    restarting,
+                };
+                self.nodes.handle_view_event(event, now.time);
             }
-            // Only a record can remove this node. If there is one, anti-entropy brings it; otherwise the message was a
+            // Only a record can remove this node. If there is one, anti-entropy fetches it; otherwise the message was a
             // mistake.
             PeerMessage::Removed => self.sessions.request(from),
         }
+    }
+
+    fn handle_ping(&mut self, from: NodeId, digest: u128, clock: WallTime, now: Now) {
+        self.clocks.heard(from, clock, now);
+        self.handle_digest(from, digest, now);
+
+        let digest = self.replica.store().digest();
+        self.outbox.send(from, PeerMessage::Pong { digest });
     }
 
     fn handle_pong(&mut self, from: NodeId, digest: u128, now: Now) {
@@ -208,24 +208,26 @@ impl Control {
     }
 
     fn handle_digest(&mut self, from: NodeId, digest: u128, now: Now) {
-        if !self.strays.ignores(from) {
-            let store = self.replica.store();
-            anti_entropy::handle_digest(
-                from,
-                digest,
-                store,
-                &self.nodes,
-                &mut self.sessions,
-                &mut self.outbox,
-                now.time,
-            );
+        if self.strays.ignores(from) {
+            return;
         }
+
+        anti_entropy::handle_digest(
+            from,
+            digest,
+            self.replica.store(),
+            &self.nodes,
+            &mut self.sessions,
+            &mut self.outbox,
+            now.time,
+        );
     }
 
     fn handle_delta(&mut self, from: NodeId, records: &[Record], now: Now) {
         if self.rejects_lineage(from, records, now) {
             return;
         }
+
         let voters = self.leadership.voters();
         anti_entropy::merge_delta(
             from,
@@ -235,15 +237,11 @@ impl Control {
             voters,
             &mut self.outbox,
         );
+
         let has_status = records
             .iter()
             .any(|record| record.key == Key::NodeStatus(from));
-        if let Some(status) = self
-            .replica
-            .store()
-            .node_status(from)
-            .filter(|_| has_status)
-        {
+        if has_status && let Some(status) = self.replica.store().node_status(from) {
             self.strays.handle_status(from, status);
         }
     }
@@ -259,21 +257,18 @@ impl Control {
                 more,
                 applied,
             } => {
-                self.handle_summary(
-                    from,
-                    PeerSummary {
-                        buckets,
-                        records,
-                        more,
-                        applied,
-                    },
-                    now,
-                );
+                let summary = PeerSummary {
+                    buckets,
+                    records,
+                    more,
+                    applied,
+                };
+                self.handle_summary(from, summary, now);
             }
             SyncMessage::Exchange { records, wanted } => {
                 self.handle_records(from, records, now);
-                if let Some(answer) = self.replica.answer_exchange(&wanted) {
-                    self.outbox.send_sync(from, answer);
+                if let Some(response) = self.replica.answer_exchange(&wanted) {
+                    self.outbox.send_sync(from, response);
                 }
             }
             SyncMessage::Records(records) => {
@@ -283,7 +278,7 @@ impl Control {
         }
     }
 
-    /// Answers a summary. If that completes the session, notifies the parts that wait for the peer's state.
+    /// Responds to a summary. If that completes the session, notifies the parts that wait for the peer's state.
     fn handle_summary(&mut self, from: NodeId, summary: PeerSummary, now: Now) {
         let voters = self.leadership.voters();
         let is_complete = anti_entropy::handle_summary(
@@ -295,6 +290,7 @@ impl Control {
             &mut self.outbox,
             now,
         );
+
         if let Some(session_id) = self.sessions.handle_summary(from, !is_complete) {
             let is_manager = self.roles().is_manager(from);
             self.catch_up.handle_synced(
@@ -311,8 +307,10 @@ impl Control {
         // The record of the lineage comes first, because it decides which of the others are accepted.
         records.sort_by_key(|record| record.key != Key::Lineage);
         if self.rejects_lineage(from, &records, now) {
-            return self.sessions.forget(from);
+            self.sessions.forget(from);
+            return;
         }
+
         anti_entropy::merge_records(
             from,
             &records,
@@ -353,24 +351,25 @@ impl Control {
             &mut self.outbox,
         );
         if let Some(refusal) = refusal {
-            self.answer_append(from, refusal);
+            self.respond_to_append(from, refusal);
         }
     }
 
-    /// Sends a voter's answer to the holder, which may be this node.
-    pub(in crate::core) fn answer_append(&mut self, to: NodeId, answer: Appended) {
+    /// Sends a voter's response to the holder, which may be this node.
+    pub(in crate::core) fn respond_to_append(&mut self, to: NodeId, response: Appended) {
         if to == self.me {
-            self.proposer.handle_appended(to, answer);
+            self.proposer.handle_appended(to, response);
         } else {
-            self.outbox.send(to, PeerMessage::Appended(answer));
+            self.outbox.send(to, PeerMessage::Appended(response));
         }
     }
 
-    /// Routes another manager's write to this node's proposer, or on to the holder.
+    /// Passes another manager's write to this node's proposer, or forwards it to the holder.
     fn handle_write(&mut self, origin: Origin, write: Write, now: Now) {
         if origin.node == self.me {
             return;
         }
+
         // A delayed copy must not be applied in a later epoch, because its sender may have abandoned it.
         if self.writable_epoch(LeaseId::CATALOG, now.time) == Some(origin.epoch) {
             self.requests

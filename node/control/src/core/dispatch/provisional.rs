@@ -9,7 +9,7 @@ use crate::core::Control;
 use crate::core::shard::planner;
 use crate::provisional::{Presence, RESTART_AFTER, Situation, Starter, acceptance, withdrawal};
 
-/// Interval at which a node without a quorum looks through all slots.
+/// Interval at which a node without a quorum scans all slots.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state of the decisions about provisional tasks.
@@ -34,12 +34,12 @@ impl Provisional {
         }
     }
 
-    /// Notes that records or the health of a node have changed, or that time has passed.
+    /// Schedules an update, because records or the health of a node have changed, or time has passed.
     pub(in crate::core) fn mark_stale(&mut self) {
         self.is_stale = true;
     }
 
-    /// Has the record written again, as this node has a new incarnation.
+    /// Schedules a rewrite of this node's record, because the node has a new incarnation.
     pub(in crate::core) fn publish_again(&mut self) {
         self.must_publish = true;
         self.is_stale = true;
@@ -52,6 +52,7 @@ impl Control {
         if !std::mem::take(&mut self.provisional.is_stale) {
             return;
         }
+
         let has_quorum = self.has_quorum(now.time);
         let store = self.replica.store();
         let presence = &mut self.provisional.presence;
@@ -62,11 +63,14 @@ impl Control {
             .cloned()
             .unwrap_or_default();
         let is_idle = has_quorum && !store.has_stand_ins() && !reported.lacks_quorum;
-        if is_idle && !self.provisional.must_publish || store.level() < Level::PEERS {
-            return presence.forget_nodes();
+        if (is_idle && !self.provisional.must_publish) || store.level() < Level::PEERS {
+            presence.forget_nodes();
+            return;
         }
+
         let members = store.listed().map(|node| (node, self.nodes.health(node)));
-        presence.observe_nodes(members, &Vec::from_iter(self.nodes.reached_by_others()));
+        let reached_by_others: Vec<_> = self.nodes.reached_by_others().collect();
+        presence.observe_nodes(members, &reached_by_others);
         if self.nodes.set_lost(presence.lost_without_quorum()) {
             self.traffic.mark_stale();
         }
@@ -79,6 +83,7 @@ impl Control {
         }
     }
 
+    /// Decides which of the provisional tasks that nodes report count on this node.
     fn count_stand_ins(&mut self, now: Now) {
         let counted = acceptance::counted(Situation {
             store: self.replica.store(),
@@ -89,6 +94,7 @@ impl Control {
         self.replica.set_stand_ins(counted);
     }
 
+    /// Returns this node's next report, after withdrawing provisional tasks and starting those that are due.
     fn next_provisional_tasks(
         &mut self,
         mut report: ProvisionalTasks,

@@ -1,4 +1,4 @@
-//! The public queries of [`Control`], each answered by the part that owns the data.
+//! The public queries of [`Control`], each delegated to the part that owns the data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -77,8 +77,8 @@ impl Control {
         self.unsettled
     }
 
-    /// Returns whether a majority of the voters was reachable recently. A node that does not contact the voters
-    /// decides by which of them are alive.
+    /// Returns whether a majority of the voters was reachable recently. A node that does not contact the voters relies
+    /// on their health instead.
     pub fn has_quorum(&self, now: Time) -> bool {
         if self.disks_prevent_quorum() {
             return false;
@@ -100,7 +100,7 @@ impl Control {
         self.role() == Role::Manager && !self.nodes.is_spoke()
     }
 
-    /// Returns a copy of all that a forecast needs, which takes too long for the event loop.
+    /// Returns a snapshot of the inputs of a forecast, because a forecast takes too long for the event loop.
     pub fn scene(&self, now: Now) -> Scene {
         Scene {
             store: self.store().clone(),
@@ -119,15 +119,13 @@ impl Control {
             .writable_epoch(lease, self.replica.store(), now)
     }
 
-    /// Returns the median of the voters' clocks, which a minority of wrong ones does not move.
+    /// Returns the median of the voters' clocks, which a minority of wrong clocks cannot skew.
     pub fn cluster_time(&self, now: Now) -> WallTime {
-        let mut times = Vec::from_iter(
-            self.leases()
-                .voters()
-                .members
-                .iter()
-                .map(|it| self.clocks.time_of(*it, now.wall)),
-        );
+        let voters = &self.leases().voters().members;
+        let mut times: Vec<_> = voters
+            .iter()
+            .map(|voter| self.clocks.time_of(*voter, now.wall))
+            .collect();
         times.sort();
         times.get(times.len() / 2).copied().unwrap_or(now.wall)
     }
@@ -157,13 +155,13 @@ impl Control {
     }
 
     /// Returns the addresses that are reserved for a standalone container, or the reason why it has to wait. `None` if
-    /// there is no reservation, or not any more.
+    /// the reservation does not exist, or no longer does.
     pub fn reserved(&self, id: TaskId) -> Option<&Result<Vec<Attachment>, String>> {
         self.tasks.reserved(id)
     }
 
-    /// Returns the state with which this node would continue alone. `answering` are the nodes that were dialled for
-    /// this and answered: a daemon that has just started has not heard from anybody yet.
+    /// Returns the state with which this node would continue alone. `answering` are the nodes that responded when they
+    /// were dialled for this purpose, which is needed because a daemon that has just started has no contact yet.
     pub fn recover(
         &self,
         answering: &BTreeSet<NodeId>,
@@ -194,6 +192,7 @@ impl Control {
                 "failed to start a new lineage: this node no longer orders writes alone".to_owned(),
             ));
         }
+
         recovery::begin_lineage(
             &self.replica,
             self.leases(),
@@ -204,8 +203,8 @@ impl Control {
         )
     }
 
-    /// Returns the facts that decide whether this node is drained before it stops, and whether that is complete. Its
-    /// tasks and the other nodes are only counted if it is `leaving`, because this is called after every event.
+    /// Returns the facts that decide whether this node is drained before it stops, and whether the drain is complete.
+    /// Its tasks and the other nodes are only counted if it is `leaving`, because this is called after every event.
     pub fn drain_status(&self, leaving: bool) -> DrainStatus {
         drain_status::compute(
             self.store(),
@@ -230,7 +229,7 @@ impl Control {
         keys::is_key_lost(self.store(), &self.nodes)
     }
 
-    /// Returns whether keys have to be replaced, or a live member still has a certificate of a former root.
+    /// Returns whether keys have to be rotated, or a live member still has a certificate of a former root.
     pub fn is_rotation_under_way(&self) -> bool {
         keys::is_rotation_under_way(self.store(), &self.nodes)
     }
@@ -241,7 +240,7 @@ impl Control {
             .overdue_rotation(self.store(), self.leases(), now)
     }
 
-    /// Returns what happened since the last call.
+    /// Returns the telemetry that was collected since the last call.
     pub fn take_telemetry(&mut self) -> TelemetryBatch {
         let mut telemetry = std::mem::take(&mut self.outbox.telemetry);
         telemetry.counts.renewals = self.leadership.take_renewals();
@@ -262,29 +261,31 @@ impl Control {
     pub fn findings(&self) -> Findings {
         let store = self.store();
         let mut findings = Findings::default();
-        findings.local(
-            "vote",
-            self.rollback
-                .warning()
-                .or_else(|| diagnostics::lagging_voter(self.leases())),
-        );
+
+        let vote_warning = self
+            .rollback
+            .warning()
+            .or_else(|| diagnostics::lagging_voter(self.leases()));
+        findings.local("vote", vote_warning);
         findings.local("disk", self.outbox.disk_errors().warning());
         findings.local("values", self.replica.refused_values());
-        diagnostics::unreadable_records(store)
-            .for_each(|message| findings.problem("records", message));
+        for message in diagnostics::unreadable_records(store) {
+            findings.problem("records", message);
+        }
+
         for node in self.nodes.reached_by_others() {
             findings.problem(
                 format!("node/{node}"),
                 diagnostics::unreachable_node(node, store),
             );
         }
-        self.clocks
-            .differences(self.me, store)
-            .into_iter()
-            .for_each(|message| findings.problem("clocks", message));
-        self.strays
-            .warnings(store)
-            .for_each(|message| findings.problem("lineages", message));
+        for message in self.clocks.differences(self.me, store) {
+            findings.problem("clocks", message);
+        }
+
+        for message in self.strays.warnings(store) {
+            findings.problem("lineages", message);
+        }
         findings.local("lost-changes", self.replica.lineage_switch().warning());
         findings
     }

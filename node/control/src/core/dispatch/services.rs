@@ -1,4 +1,4 @@
-//! Gives schedules and rebalancing what they need of the other parts: the lease, the voters' time and the nodes.
+//! Supplies schedules and rebalancing with their inputs from other parts: the lease, the voters' time and the nodes.
 
 use shoal_protocol::docker_api::RebalanceStatus;
 use shoal_protocol::lease::LeaseId;
@@ -18,7 +18,7 @@ impl Control {
         })
     }
 
-    /// Adds what `shoal status` has to say about schedules, the spread of replicas, and alerts.
+    /// Adds the findings of `shoal status` about schedules, the spread of replicas, and alerts.
     pub fn check_services(&self, now: Now, findings: &mut Findings) {
         schedule::check(self.store(), now.wall, findings);
         rebalance::check(
@@ -35,11 +35,16 @@ impl Control {
             self.timed_writes = TimedWrites::default();
             return;
         }
+
         let store = self.replica.store();
-        let cluster = || planner::cluster(store, &self.nodes);
-        let health = |node| self.nodes.health(node);
         let agreed = self.clocks.agreed(self.me, self.leadership.voters(), now);
-        self.timed_writes
-            .request(store, cluster, health, agreed, &mut self.requests, now.time);
+        self.timed_writes.request(
+            store,
+            || planner::cluster(store, &self.nodes),
+            |node| self.nodes.health(node),
+            agreed,
+            &mut self.requests,
+            now.time,
+        );
     }
 }

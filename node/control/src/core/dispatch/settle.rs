@@ -28,7 +28,7 @@ const ROUNDS_MAX: usize = 8;
 impl Control {
     /// Runs rounds until nothing changes, then flushes the outgoing records.
     pub(in crate::core) fn settle(&mut self, now: Now) {
-        // This ends, because each round uses up its causes and the replicated state only moves forward.
+        // This converges, because each round consumes its causes and the replicated state only moves forward.
         let is_settled = (0..ROUNDS_MAX).any(|_| !self.run_round(now));
         if !is_settled {
             self.unsettled += 1;
@@ -38,15 +38,15 @@ impl Control {
         }
 
         let roles = Roles::new(self.replica.store(), &self.nodes, self.leadership.voters());
-        let is_trusted = |node| roles.is_manager(node) && !self.strays.ignores(node);
         self.follower.update(
             &self.nodes,
-            is_trusted,
+            |node| roles.is_manager(node) && !self.strays.ignores(node),
             &mut self.random,
             &mut self.sessions,
             &mut self.outbox,
             now.time,
         );
+
         self.update_shells(now);
         self.outbox.flush(self.nodes.connected(), now.time);
         self.relay.flush(
@@ -84,7 +84,7 @@ impl Control {
             has_changed = true;
         }
 
-        // What follows from changed records. Provisional tasks both depend on records and change them.
+        // The effects of changed records. Provisional tasks both depend on records and change them.
         has_changed |= self.mark_dependents(now);
         self.run_provisional(now);
         has_changed |= self.mark_dependents(now);
@@ -114,6 +114,7 @@ impl Control {
             &mut self.outbox,
             now,
         );
+
         has_changed
     }
 
@@ -147,12 +148,13 @@ impl Control {
 
         let store = self.replica.store();
         self.throttle.delay_after_scan(store.len(), now.time);
+
         let overlay = self
             .traffic
             .update_overlay(store, &self.nodes, &self.tasks, now);
         let routes = self.traffic.update_routes(store, &self.nodes);
         let http = self.traffic.update_http(store, &self.nodes);
-        for action in overlay.into_iter().chain(routes).chain(http) {
+        for action in [overlay, routes, http].into_iter().flatten() {
             self.outbox.push(action);
         }
 
@@ -170,14 +172,11 @@ impl Control {
         while let Some(action) = self.nodes.poll_action(now) {
             match action {
                 view::Action::Ping { node } => {
-                    let digest = self.replica.store().digest();
-                    self.outbox.send(
-                        node,
-                        PeerMessage::Ping {
-                            digest,
-                            clock: now.wall,
-                        },
-                    );
+                    let ping = PeerMessage::Ping {
+                        digest: self.replica.store().digest(),
+                        clock: now.wall,
+                    };
+                    self.outbox.send(node, ping);
                 }
                 view::Action::Probe {
                     node,
@@ -197,13 +196,11 @@ impl Control {
                     self.outbox.push(Action::MeasurePath { node, address });
                 }
                 view::Action::IndirectProbe { via, node, request } => {
-                    self.outbox.send(
-                        via,
-                        PeerMessage::Probe {
-                            request,
-                            target: node,
-                        },
-                    );
+                    let probe = PeerMessage::Probe {
+                        request,
+                        target: node,
+                    };
+                    self.outbox.send(via, probe);
                 }
                 view::Action::ReportSilent { node } => {
                     self.outbox
@@ -244,7 +241,7 @@ impl Control {
 
         let topology = self.nodes.topology();
         if health == Health::Failed && topology.is_hub(node) && topology.is_hub(self.me) {
-            // The spokes that follow that manager would hear of it only when their own links time out.
+            // Otherwise the spokes that follow that manager would learn of it only when their own links time out.
             self.outbox.broadcast(
                 self.nodes.connected().keys().copied(),
                 PeerMessage::Silent { node },
@@ -255,7 +252,7 @@ impl Control {
             .set_quorum(self.has_quorum(now.time), now.time);
     }
 
-    /// Lets this node vote and send writes once its disk is known to be current. Returns whether that just happened.
+    /// Lets this node vote and send writes once its disk is known to be up to date. Returns whether that just happened.
     fn verify_disk(&mut self, now: Now) -> bool {
         let is_verified = self
             .rollback
@@ -263,7 +260,7 @@ impl Control {
         if is_verified {
             self.leadership
                 .handle_lease_event(lease::Event::DiskTrust(DiskTrust::Trusted), now.time);
-            // The new stamp distinguishes this start from a forgotten one with the same incarnation.
+            // The new stamp distinguishes this start from one with the same incarnation that a disk rollback erased.
             self.publish_status();
         }
         is_verified
@@ -309,15 +306,7 @@ impl Control {
                             .handle_lease_lost(&mut self.proposer, &mut self.outbox);
                     }
                 }
-                lease::Action::VotersChanged(voters) => {
-                    debug!(version = voters.version, members = ?voters.members, "voters changed");
-                    self.proposer.restart_read();
-                    self.topology.mark_members();
-                    let members = voters.members.iter().copied().collect();
-                    self.nodes
-                        .handle_view_event(view::Event::Voters(members), now.time);
-                    self.publish_voters(voters);
-                }
+                lease::Action::VotersChanged(voters) => self.handle_voters_changed(voters, now),
                 lease::Action::CatchUp {
                     version,
                     from,
@@ -337,7 +326,18 @@ impl Control {
         has_changed
     }
 
-    /// Adds a decided voter set to the replicated state. Every node that learns of it does so with an identical record,
+    fn handle_voters_changed(&mut self, voters: VoterSet, now: Now) {
+        debug!(version = voters.version, members = ?voters.members, "voters changed");
+        self.proposer.restart_read();
+        self.topology.mark_members();
+
+        let members = voters.members.iter().copied().collect();
+        self.nodes
+            .handle_view_event(view::Event::Voters(members), now.time);
+        self.publish_voters(voters);
+    }
+
+    /// Adds a decided voter set to the replicated state. Every node that learns of the set writes an identical record,
     /// whose author is the first voter.
     pub(in crate::core) fn publish_voters(&mut self, voters: VoterSet) {
         let stamp = voters_stamp(&voters);
@@ -385,25 +385,27 @@ impl Control {
 
     /// Sends users' writes to the holder of the catalog lease.
     fn send_requests(&mut self, now: Now) {
-        // A forgotten start may have used the same request numbers.
-        if !self.rollback.is_unverified() {
-            let store = self.replica.store();
-            self.requests.send_due(
-                &self.leadership,
-                store,
-                &self.nodes,
-                &mut self.proposer,
-                &mut self.outbox,
-                now.time,
-            );
+        // A start that a disk rollback erased may have used the same request numbers.
+        if self.rollback.is_unverified() {
+            return;
         }
+
+        self.requests.send_due(
+            &self.leadership,
+            self.replica.store(),
+            &self.nodes,
+            &mut self.proposer,
+            &mut self.outbox,
+            now.time,
+        );
     }
 
-    /// Runs the proposer, and routes its answers and its proposal. Returns whether anything changed.
+    /// Runs the proposer, and routes its responses and its proposal. Returns whether anything changed.
     fn run_proposer(&mut self, now: Now) -> bool {
         self.proposer.set_voters(self.leadership.voters());
         let has_finished = self.finish_proposal(now);
-        let (has_changed, answers) = self.proposer.propose_next(
+
+        let (has_changed, responses) = self.proposer.propose_next(
             &self.leadership,
             &self.replica,
             &self.nodes,
@@ -411,10 +413,11 @@ impl Control {
             &mut self.outbox,
             now,
         );
-        for (origin, answer) in answers {
+        for (origin, response) in responses {
             self.requests
-                .respond(origin, Some(answer), &mut self.outbox);
+                .respond(origin, Some(response), &mut self.outbox);
         }
+
         self.send_proposal(now);
         has_finished || has_changed
     }
@@ -425,15 +428,16 @@ impl Control {
             let is_held = self.leases().held(LeaseId::CATALOG, now.time).is_some();
             return is_held && self.proposer.abort_if_disks_full(&self.replica);
         };
+
         if decided.is_claim {
             self.leadership.set_catalog_ready();
             self.key_rotation.mark_stale();
         }
-        if let Some((origin, answer)) =
+        if let Some((origin, response)) =
             decided.commit(&mut self.replica, &self.nodes, &mut self.outbox)
         {
             self.requests
-                .respond(origin, Some(answer), &mut self.outbox);
+                .respond(origin, Some(response), &mut self.outbox);
         }
         true
     }
@@ -465,6 +469,7 @@ impl Control {
             &mut self.outbox,
             now,
         );
+
         for write in rollbacks {
             self.requests.add_internal(write, now.time);
         }

@@ -1,7 +1,7 @@
 //! Leadership: the leases that this node holds, and whether it has caught up enough to write under them.
 //!
-//! [`crate::lease`] wins and loses leases without knowing the replicated state or the health of nodes. This part tells
-//! it which managers are fit to hold leases, who should vote, and what the replicated state says about other holders.
+//! [`crate::lease`] acquires and loses leases without knowing the replicated state or the health of nodes. This part
+//! tells it which managers are fit to hold leases, who should vote, and which holders the replicated state names.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -37,18 +37,18 @@ pub(super) struct Leadership {
     terms: Terms,
     /// Time after which a voter that is down loses its vote to another manager.
     voter_timeout: Duration,
-    /// True if this node is about to stop, so that it takes no more leases.
+    /// True if this node is about to stop, so that it acquires no more leases.
     is_leaving: bool,
-    /// Leases whose holder may be another one according to the replicated state.
+    /// Leases for which the replicated state may name a new holder.
     changed_claims: BTreeSet<LeaseId>,
-    /// True if the replicated state may name other voters.
+    /// True if the replicated state may name new voters.
     are_voters_stale: bool,
-    /// True if other managers may be fit to hold leases.
+    /// True if the set of managers that are fit to hold leases may have changed.
     are_candidates_stale: bool,
 }
 
 impl Leadership {
-    /// Continues with the lease state that is on disk.
+    /// Resumes from the lease state that is on disk.
     pub(super) fn new(boot: &Boot, now: Time) -> Self {
         let durable = boot.leases.clone().unwrap_or_default();
         Self {
@@ -100,22 +100,22 @@ impl Leadership {
         self.leases.take_renewals()
     }
 
-    /// Notes that the replicated state may name another holder of a lease.
+    /// Records that the replicated state may name a new holder of a lease.
     pub(super) fn mark_claim(&mut self, lease: LeaseId) {
         self.changed_claims.insert(lease);
     }
 
-    /// Notes that the replicated state may name other holders of all leases.
+    /// Records that the replicated state may name new holders of all leases.
     pub(super) fn mark_all_claims(&mut self) {
         self.changed_claims.extend(LeaseId::all());
     }
 
-    /// Notes that the replicated state may name other voters.
+    /// Records that the replicated state may name new voters.
     pub(super) fn mark_voters(&mut self) {
         self.are_voters_stale = true;
     }
 
-    /// Notes that the managers, their health or their certificates may have changed.
+    /// Records that the managers, their health or their certificates may have changed.
     pub(super) fn mark_candidates(&mut self) {
         self.are_candidates_stale = true;
     }
@@ -126,34 +126,41 @@ impl Leadership {
         if !std::mem::take(&mut self.are_candidates_stale) {
             return false;
         }
-        let roles = Roles::new(store, nodes, self.leases.voters());
-        let is_eligible = |node: &NodeId| {
-            roles.is_manager(*node)
-                && roles.is_wanted_as_manager(*node)
-                && nodes.health(*node) == Health::Alive
-                && !nodes.topology().is_spoke(*node)
-                && !(*node == self.me && self.is_leaving)
-        };
+
         let known: BTreeSet<NodeId> = nodes.managers().chain([self.me]).collect();
         let eligible: Vec<NodeId> = known
             .into_iter()
-            .filter(|node| store.node_spec(*node).is_some())
-            .filter(is_eligible)
+            .filter(|node| self.is_eligible(*node, store, nodes))
             .collect();
         let eligible = self.without_unfit(eligible, store, nodes);
-        let is_stable =
-            |node: &NodeId| now.since(nodes.alive_since(*node).unwrap_or(now)) >= STABLE_AFTER;
-        let settled = eligible.iter().copied().filter(is_stable).collect();
+        let settled = eligible
+            .iter()
+            .copied()
+            .filter(|node| now.since(nodes.alive_since(*node).unwrap_or(now)) >= STABLE_AFTER)
+            .collect();
+
         self.leases
             .handle_event(lease::Event::Candidates { eligible, settled }, now);
         true
     }
 
-    /// Removes the unfit candidates, if another one could take their leases. That takes a majority of voters that can
-    /// store a grant.
+    /// Returns whether a node may be a candidate for leases.
+    fn is_eligible(&self, node: NodeId, store: &Store, nodes: &Nodes) -> bool {
+        let roles = Roles::new(store, nodes, self.leases.voters());
+        store.node_spec(node).is_some()
+            && roles.is_manager(node)
+            && roles.is_wanted_as_manager(node)
+            && nodes.health(node) == Health::Alive
+            && !nodes.topology().is_spoke(node)
+            && !(node == self.me && self.is_leaving)
+    }
+
+    /// Removes the unfit candidates, if another one could acquire their leases. That requires a majority of voters that
+    /// can store a grant.
     fn without_unfit(&self, candidates: Vec<NodeId>, store: &Store, nodes: &Nodes) -> Vec<NodeId> {
-        let lacks_granters =
-            fitness::disks_prevent_quorum(store, self.leases.voters(), |it| nodes.is_alive(it));
+        let lacks_granters = fitness::disks_prevent_quorum(store, self.leases.voters(), |voter| {
+            nodes.is_alive(voter)
+        });
 
         let mut fit = candidates.clone();
         fit.retain(|node| fitness::impairment(store, *node).is_none());
@@ -166,12 +173,15 @@ impl Leadership {
     /// Tells the lease module the voters in the replicated state, if they may have changed. Returns whether it was
     /// told.
     pub(super) fn update_voters(&mut self, store: &Store, now: Time) -> bool {
-        let is_stale = std::mem::take(&mut self.are_voters_stale);
-        let Some(voters) = store.voters().filter(|_| is_stale).cloned() else {
+        if !std::mem::take(&mut self.are_voters_stale) {
+            return false;
+        }
+        let Some(voters) = store.voters() else {
             return false;
         };
+
         self.leases
-            .handle_event(lease::Event::VotersSeen(voters), now);
+            .handle_event(lease::Event::VotersSeen(voters.clone()), now);
         true
     }
 
@@ -181,9 +191,8 @@ impl Leadership {
         let lineage = self.leases.voters().lineage();
         let mut has_changed = false;
         for lease in std::mem::take(&mut self.changed_claims) {
-            if let Some((stamp, claim)) = store
-                .claim(lease)
-                .filter(|(stamp, _)| stamp.lineage == lineage)
+            if let Some((stamp, claim)) = store.claim(lease)
+                && stamp.lineage == lineage
             {
                 let event = lease::Event::ClaimSeen {
                     lease,
@@ -197,8 +206,8 @@ impl Leadership {
         has_changed
     }
 
-    /// Proposes other voters if the managers or their health have changed, as the holder of the catalog lease. If this
-    /// node `is_alone`, it has to be the only voter.
+    /// Proposes a new voter set if this node holds the catalog lease and the managers or their health have changed. If
+    /// `is_alone` is true, this node has to become the only voter.
     pub(super) fn propose_voters(
         &mut self,
         store: &Store,
@@ -210,10 +219,11 @@ impl Leadership {
             return;
         }
         if is_alone {
-            return self
-                .leases
+            self.leases
                 .handle_event(lease::Event::ProposeVoters(vec![self.me]), now);
+            return;
         }
+
         let managers = store
             .nodes()
             .filter(|(_, _, spec)| spec.role == Role::Manager)
@@ -227,17 +237,16 @@ impl Leadership {
             .copied()
             .filter(|node| roles.is_manager(*node) && nodes.is_alive(*node))
             .collect();
-        let is_lost = |node: &NodeId| {
-            nodes
-                .gone_since(*node)
-                .is_some_and(|since| now.since(since) >= self.voter_timeout)
-        };
-        let lost: BTreeSet<NodeId> = listed.iter().copied().filter(is_lost).collect();
-        let is_failing_over = |node: &NodeId| {
-            let since = nodes.away_since(*node).unwrap_or(now);
-            fence::needs_same_voters(store, *node, now.since(since))
-        };
-        if lost.iter().any(is_failing_over) {
+
+        let lost: BTreeSet<NodeId> = listed
+            .iter()
+            .copied()
+            .filter(|node| self.has_timed_out(*node, nodes, now))
+            .collect();
+        if lost
+            .iter()
+            .any(|node| is_failing_over(*node, store, nodes, now))
+        {
             return;
         }
 
@@ -248,20 +257,28 @@ impl Leadership {
         }
     }
 
+    /// Returns whether a node has been down for so long that it loses its vote.
+    fn has_timed_out(&self, node: NodeId, nodes: &Nodes, now: Time) -> bool {
+        nodes
+            .gone_since(node)
+            .is_some_and(|since| now.since(since) >= self.voter_timeout)
+    }
+
     /// Returns whether a write has to wait because it removes a demoted manager that still votes, or may do so again
     /// while the voters change.
     pub(super) fn delays(&self, write: &Write, store: &Store, nodes: &Nodes) -> bool {
         let Write::RemoveNode { id, .. } = write else {
             return false;
         };
+
         let is_worker = store
             .node_spec(*id)
             .is_some_and(|spec| spec.role == Role::Worker);
-        let is_voter = || Roles::new(store, nodes, self.leases.voters()).is_voter(*id);
-        is_worker && (is_voter() || self.leases.is_changing_voters())
+        let roles = Roles::new(store, nodes, self.leases.voters());
+        is_worker && (roles.is_voter(*id) || self.leases.is_changing_voters())
     }
 
-    /// Notes that this node has everything that another node had when the session with this ID began.
+    /// Records that this node has everything that another node had when the session with this ID began.
     pub(super) fn handle_synced(&mut self, node: NodeId, session_id: u64) {
         self.terms.merged(node, session_id);
     }
@@ -286,8 +303,8 @@ impl Leadership {
         self.terms.has_unready()
     }
 
-    /// Returns whether this node may make proposals for the catalog: it holds the lease and has caught up. Before it
-    /// takes requests, a first write has to be decided; then comes [`Leadership::set_catalog_ready`].
+    /// Returns whether this node may make proposals for the catalog: it holds the lease and has caught up. It accepts
+    /// requests only after its first write is decided: see [`Leadership::set_catalog_ready`].
     pub(super) fn may_propose(&self, store: &Store, now: Time) -> bool {
         let majority = self.leases.voters().majority();
         let epoch = self
@@ -298,7 +315,7 @@ impl Leadership {
             && self.is_same_lineage(store)
     }
 
-    /// Notes that the first write of this node's term was decided, so that it may use the catalog lease.
+    /// Records that the first write of this node's term was decided, so that it may use the catalog lease.
     pub(super) fn set_catalog_ready(&mut self) {
         self.terms.catalog_ready();
     }
@@ -311,11 +328,10 @@ impl Leadership {
 
     /// Returns the epoch of a lease if this node holds it and has caught up, so that it may write under the lease.
     pub(super) fn writable_epoch(&self, lease: LeaseId, store: &Store, now: Time) -> Option<u64> {
-        let epoch = self
-            .terms
-            .ready(lease)
-            .filter(|_| self.is_same_lineage(store));
-        epoch.filter(|epoch| self.leases.held(lease, now) == Some(*epoch))
+        let epoch = self.terms.ready(lease)?;
+        let is_writable =
+            self.is_same_lineage(store) && self.leases.held(lease, now) == Some(epoch);
+        is_writable.then_some(epoch)
     }
 
     /// Returns whether this node is the only voter and orders writes, so that it has every decided write.
@@ -354,4 +370,10 @@ impl Leadership {
         self.mark_candidates();
         self.leases.handle_event(lease::Event::Leave, now);
     }
+}
+
+/// Returns whether a change of voters would delay the failover of a lost node's volumes.
+fn is_failing_over(node: NodeId, store: &Store, nodes: &Nodes, now: Time) -> bool {
+    let since = nodes.away_since(node).unwrap_or(now);
+    fence::needs_same_voters(store, node, now.since(since))
 }

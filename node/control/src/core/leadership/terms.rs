@@ -14,7 +14,7 @@ pub(super) struct Terms {
     terms: BTreeMap<LeaseId, Term>,
 }
 
-/// The time from winning a lease to losing it.
+/// The period from acquiring a lease to losing it.
 #[derive(Debug)]
 struct Term {
     epoch: u64,
@@ -30,27 +30,24 @@ struct Term {
 
 impl Term {
     fn has_caught_up(&self, me: NodeId, majority: usize, granters: &[NodeId]) -> bool {
-        granters
+        let merged = granters
             .iter()
-            .filter(|node| **node == me || self.merged.contains(node))
-            .count()
-            >= majority
+            .filter(|node| **node == me || self.merged.contains(node));
+        merged.count() >= majority
     }
 }
 
 impl Terms {
     /// Begins the term of a lease that was just acquired. `session_id` is the ID of the next session.
     pub(super) fn begin(&mut self, lease: LeaseId, epoch: u64, session_id: u64) {
-        self.terms.insert(
-            lease,
-            Term {
-                epoch,
-                session_id,
-                merged: BTreeSet::new(),
-                is_ready: false,
-                seq: 0,
-            },
-        );
+        let term = Term {
+            epoch,
+            session_id,
+            merged: BTreeSet::new(),
+            is_ready: false,
+            seq: 0,
+        };
+        self.terms.insert(lease, term);
     }
 
     /// Ends the term of a lease that this node no longer holds.
@@ -58,38 +55,39 @@ impl Terms {
         self.terms.remove(&lease);
     }
 
-    /// Notes that this node has everything that `node` had when the session with this ID began.
+    /// Records that this node has everything that `node` had when the session with this ID began.
     pub(super) fn merged(&mut self, node: NodeId, session_id: u64) {
-        for term in self
-            .terms
-            .values_mut()
-            .filter(|term| term.session_id <= session_id)
-        {
-            term.merged.insert(node);
+        for term in self.terms.values_mut() {
+            if term.session_id <= session_id {
+                term.merged.insert(node);
+            }
         }
     }
 
-    /// Returns the nodes whose state still has to be merged before all leases can be used. The catalog lease
-    /// needs that again when other voters grant it.
+    /// Returns the nodes whose state still has to be merged before all leases can be used. The catalog lease needs
+    /// another merge when different voters grant it.
     pub(super) fn waiting_for(
         &self,
         me: NodeId,
         majority: usize,
         granters: impl Fn(LeaseId) -> Vec<NodeId>,
     ) -> BTreeSet<NodeId> {
-        let unready = self.terms.iter().filter(|(lease, term)| {
-            !term.is_ready
-                || **lease == LeaseId::CATALOG
-                    && !term.has_caught_up(me, majority, &granters(**lease))
-        });
-        unready
-            .flat_map(|(&lease, term)| {
-                granters(lease)
-                    .into_iter()
-                    .filter(|node| !term.merged.contains(node))
-            })
-            .filter(|node| *node != me)
-            .collect()
+        let mut waiting_for = BTreeSet::new();
+        for (&lease, term) in &self.terms {
+            let needs_merge = !term.is_ready
+                || (lease == LeaseId::CATALOG
+                    && !term.has_caught_up(me, majority, &granters(lease)));
+            if !needs_merge {
+                continue;
+            }
+
+            for node in granters(lease) {
+                if node != me && !term.merged.contains(&node) {
+                    waiting_for.insert(node);
+                }
+            }
+        }
+        waiting_for
     }
 
     /// Marks shard leases as ready once this node has the state of `majority` voters that granted them. Returns those

@@ -18,25 +18,25 @@ use crate::volumes::fence;
 /// Upper bound on simultaneous probes for other nodes. Further requests are ignored, which counts as no information.
 const PROBES_MAX: usize = 64;
 
-/// What this node knows of the others without the replicated state. Includes its own certificate.
+/// What this node knows about the other nodes apart from the replicated state. Includes its own certificate.
 #[derive(Debug)]
 pub struct Nodes {
     me: NodeId,
     view: View,
     local_certificate: RoleGrant,
-    /// The connected nodes, with the certificates that they showed.
+    /// The connected nodes, with the certificates that they presented.
     connected: BTreeMap<NodeId, RoleGrant>,
-    /// Those of them whose certificates are those of managers.
+    /// The connected nodes that have a manager's certificate.
     managers: BTreeSet<NodeId>,
     /// The addresses at which nodes were last reached. Includes this node's own address.
     addresses: BTreeMap<NodeId, BTreeSet<SocketAddr>>,
     alive_since: BTreeMap<NodeId, Time>,
     failed_since: BTreeMap<NodeId, Time>,
-    /// The last announcement of each node that has announced a restart and is not back yet.
+    /// For each node that is restarting, the time of its last announcement of that.
     restarting_since: BTreeMap<NodeId, Time>,
     /// The nodes that have been silent for so long, without a quorum, that others cover for them.
     lost: BTreeSet<NodeId>,
-    /// Probes made for other nodes, by their number here.
+    /// Probes made for other nodes, by their local request ID.
     probes: BTreeMap<u64, IndirectProbe>,
     last_probe: u64,
 }
@@ -45,21 +45,19 @@ pub struct Nodes {
 #[derive(Debug)]
 struct IndirectProbe {
     target: NodeId,
-    /// The node that asked and its number of the probe; `None` once it has its answer.
-    asker: Option<(NodeId, u64)>,
+    /// The requesting node and its request ID; `None` once the response is sent.
+    requester: Option<(NodeId, u64)>,
 }
 
 impl IndirectProbe {
-    fn answer(&mut self, alive: bool, outbox: &mut Outbox) {
-        if let Some((asker, request)) = self.asker.take() {
-            outbox.send(
-                asker,
-                PeerMessage::Probed {
-                    request,
-                    target: self.target,
-                    alive,
-                },
-            );
+    fn respond(&mut self, alive: bool, outbox: &mut Outbox) {
+        if let Some((requester, request)) = self.requester.take() {
+            let response = PeerMessage::Probed {
+                request,
+                target: self.target,
+                alive,
+            };
+            outbox.send(requester, response);
         }
     }
 }
@@ -117,7 +115,7 @@ impl Nodes {
         &self.connected
     }
 
-    /// Returns the connected nodes whose certificates are those of managers.
+    /// Returns the connected nodes that have a manager's certificate.
     pub fn managers(&self) -> impl Iterator<Item = NodeId> {
         self.managers.iter().copied()
     }
@@ -146,8 +144,8 @@ impl Nodes {
         self.view.health(node)
     }
 
-    /// Returns the health of a node for routes, names and listings. Without a quorum nobody is declared failed, so a
-    /// node counts as failed here once others cover for it.
+    /// Returns the health of a node for routing, service discovery and listings. Without a quorum no node is declared
+    /// failed, so a node counts as failed here once others cover for it.
     pub fn reachability(&self, node: NodeId) -> Health {
         match self.health(node) {
             Health::Suspect | Health::Unknown if self.lost.contains(&node) => Health::Failed,
@@ -165,12 +163,12 @@ impl Nodes {
         has_changed
     }
 
-    /// Returns for how long a node may be silent before unanswered probes make it fail.
+    /// Returns how long a node may be silent before unanswered probes mark it as failed.
     pub fn patience(&self, node: NodeId, now: Time) -> Duration {
         self.view.patience(node, now)
     }
 
-    /// Returns for how long a silent link to a node stays open.
+    /// Returns how long a silent link to a node stays open.
     pub fn link_timeout(&self, node: NodeId, now: Time) -> Duration {
         self.view.link_timeout(node, now)
     }
@@ -204,7 +202,7 @@ impl Nodes {
         restarting.or_else(|| self.gone_since(node))
     }
 
-    /// Returns whether this node hears a majority of the voters. Only then may it declare other nodes failed.
+    /// Returns whether this node reaches a majority of the voters. Only then may it declare other nodes failed.
     pub fn hears_majority(&self) -> bool {
         self.view.reaches_majority()
     }
@@ -262,36 +260,41 @@ impl Nodes {
     pub(crate) fn poll_action(&mut self, now: Now) -> Option<view::Action> {
         let action = self.view.poll_action()?;
         if let view::Action::Health { node, health } = action {
-            match health {
-                Health::Alive => {
-                    self.alive_since.entry(node).or_insert(now.time);
-                    self.failed_since.remove(&node);
-                    self.restarting_since.remove(&node);
-                }
-                Health::Failed | Health::Left => {
-                    self.alive_since.remove(&node);
-                    self.failed_since.entry(node).or_insert(now.time);
-                }
-                Health::Restarting { .. } => {
-                    self.restarting_since.insert(node, now.time);
-                }
-                Health::Incompatible => {
-                    self.restarting_since.remove(&node);
-                }
-                Health::Unknown | Health::Suspect => {}
-            }
+            self.record_health_change(node, health, now.time);
         }
         Some(action)
     }
 
-    /// Notes the address at which another node was just reached. Returns whether it changed.
+    /// Updates the times since which a node has been alive, failed or restarting.
+    fn record_health_change(&mut self, node: NodeId, health: Health, now: Time) {
+        match health {
+            Health::Alive => {
+                self.alive_since.entry(node).or_insert(now);
+                self.failed_since.remove(&node);
+                self.restarting_since.remove(&node);
+            }
+            Health::Failed | Health::Left => {
+                self.alive_since.remove(&node);
+                self.failed_since.entry(node).or_insert(now);
+            }
+            Health::Restarting { .. } => {
+                self.restarting_since.insert(node, now);
+            }
+            Health::Incompatible => {
+                self.restarting_since.remove(&node);
+            }
+            Health::Unknown | Health::Suspect => {}
+        }
+    }
+
+    /// Records the address at which another node was just reached. Returns whether it changed.
     pub(crate) fn learn_address(&mut self, node: NodeId, address: SocketAddr) -> bool {
-        // The latest address replaces earlier ones, so that a node that moved is not looked for at its old address.
+        // The latest address replaces earlier ones, so that a node that moved is not dialled at its old address.
         let latest = BTreeSet::from([address]);
         self.addresses.insert(node, latest.clone()) != Some(latest)
     }
 
-    /// Notes the address of this node.
+    /// Records the address of this node.
     pub(crate) fn set_local_address(&mut self, address: SocketAddr) {
         self.addresses.insert(self.me, BTreeSet::from([address]));
     }
@@ -311,7 +314,7 @@ impl Nodes {
     /// works behind NAT. A stalled node declines, as its result would be unreliable.
     pub(in crate::core) fn probe_for(
         &mut self,
-        asker: NodeId,
+        requester: NodeId,
         request: u64,
         node: NodeId,
         store: &Store,
@@ -324,39 +327,38 @@ impl Nodes {
         {
             return;
         }
+
         // These probe IDs have the highest bit set, so they never collide with those of the view.
         self.last_probe += 1;
-        let own = self.last_probe | 1 << 63;
-        self.probes.insert(
-            own,
-            IndirectProbe {
-                target: node,
-                asker: Some((asker, request)),
-            },
-        );
+        let local_id = self.last_probe | 1 << 63;
+        let probe = IndirectProbe {
+            target: node,
+            requester: Some((requester, request)),
+        };
+        self.probes.insert(local_id, probe);
+
         outbox.push(Action::Probe {
             node,
             address: self.address_of(node, store),
-            request: own,
+            request: local_id,
             timeout: PROBE_TIMEOUT,
         });
         if self.is_connected(node) {
-            outbox.send(
-                node,
-                PeerMessage::Ping {
-                    digest: store.digest(),
-                    clock: now.wall,
-                },
-            );
+            let ping = PeerMessage::Ping {
+                digest: store.digest(),
+                clock: now.wall,
+            };
+            outbox.send(node, ping);
         }
     }
 
-    /// Answers the peers that have asked about a node, which was just heard.
+    /// Responds to the peers that requested a probe of `node`, from which data has just arrived.
     pub(in crate::core) fn confirm_alive(&mut self, node: NodeId, outbox: &mut Outbox) {
-        self.probes
-            .values_mut()
-            .filter(|probe| probe.target == node)
-            .for_each(|probe| probe.answer(true, outbox));
+        for probe in self.probes.values_mut() {
+            if probe.target == node {
+                probe.respond(true, outbox);
+            }
+        }
     }
 
     /// Passes the result of a probe to the view, or to the peer that asked for it.
@@ -368,19 +370,16 @@ impl Nodes {
         outbox: &mut Outbox,
         now: Time,
     ) {
-        match self.probes.remove(&request) {
-            Some(mut probe) => probe.answer(
-                outcome == ProbeOutcome::Answered || self.view.vouches_for(node, now),
-                outbox,
-            ),
-            None => self.view.handle_event(
-                view::Event::ProbeResult {
-                    node,
-                    request,
-                    outcome,
-                },
-                now,
-            ),
+        if let Some(mut probe) = self.probes.remove(&request) {
+            let is_alive = outcome == ProbeOutcome::Answered || self.view.vouches_for(node, now);
+            probe.respond(is_alive, outbox);
+        } else {
+            let event = view::Event::ProbeResult {
+                node,
+                request,
+                outcome,
+            };
+            self.view.handle_event(event, now);
         }
     }
 
@@ -392,35 +391,37 @@ impl Nodes {
             listed = self.addresses.keys().copied().collect();
         }
         listed.remove(&self.me);
+
         let topology = self.topology();
         let far: BTreeSet<NodeId> = listed
             .difference(&fence::partners(store, self.me))
             .copied()
             .filter(|node| !topology.are_linked(self.me, *node))
             .collect();
-        let known = listed.into_iter().map(|node| {
-            let reported = store.node_status(node).and_then(|status| status.address);
-            // A far node is dialled only once, while a client waits, so an earlier address must not be in the way.
-            let reached = self
-                .addresses
-                .get(&node)
-                .filter(|_| reported.is_none() || !far.contains(&node));
-            (
-                node,
-                reached
-                    .into_iter()
-                    .flatten()
-                    .copied()
-                    .chain(reported)
-                    .collect(),
-            )
-        });
-        let known = known.collect();
+        let known = listed
+            .into_iter()
+            .map(|node| (node, self.dial_addresses(node, far.contains(&node), store)))
+            .collect();
+
         Action::Peers {
             known,
             far,
             is_star: topology.is_star(),
             banned: store.banned().collect(),
         }
+    }
+
+    /// Returns the addresses to dial for a node: the one that it reports, and those at which it was reached.
+    fn dial_addresses(&self, node: NodeId, is_far: bool, store: &Store) -> BTreeSet<SocketAddr> {
+        let reported = store.node_status(node).and_then(|status| status.address);
+
+        // A far node is dialled only once, while a client waits, so an outdated address must not get in the way.
+        if is_far && let Some(address) = reported {
+            return BTreeSet::from([address]);
+        }
+
+        let mut addresses = self.addresses_of(node);
+        addresses.extend(reported);
+        addresses
     }
 }

@@ -3,20 +3,18 @@
 //! A node acts as a manager if both its certificate and its record in the replicated state say so. Users change the
 //! record; the node then gets a matching certificate. There are two exceptions:
 //!
-//! - A manager that was demoted continues until the voters have been replaced without it, because its vote is needed
-//!   for that.
-//! - A certificate that is newer than the known record of its node counts alone. Otherwise a node that was away while
+//! - A demoted manager remains one until it has been replaced as a voter, because its vote is needed for that change.
+//! - A certificate that is newer than the known record of its node decides alone. Otherwise a node that was away while
 //!   all managers were replaced would trust none of them.
 //!
 //! A certificate that a former root signed proves no role, because that root's key may be known to others. A listed
 //! member is still admitted with such a certificate, as its own key proves its identity. Its role then depends on its
 //! record alone.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_protocol::NodeId;
-use shoal_protocol::lease::VoterSet;
-use shoal_protocol::spec::NodeSpec;
+use shoal_protocol::lease::{SetVersion, VoterSet};
 use shoal_protocol::token::{Role, RoleGrant};
 use shoal_protocol::write::WriteError;
 
@@ -26,7 +24,7 @@ use crate::stale_state::stray_lineages::LocalRole;
 use crate::store::Store;
 
 /// The roles of all nodes, as this node sees them. They follow from the replicated state, the certificates that nodes
-/// have shown, and the voters.
+/// have presented, and the voters.
 #[derive(Debug, Clone, Copy)]
 pub struct Roles<'a> {
     store: &'a Store,
@@ -43,7 +41,7 @@ impl<'a> Roles<'a> {
         }
     }
 
-    /// Returns the role in which a node acts, according to the last certificate that it showed.
+    /// Returns the role in which a node acts, according to the last certificate that it presented.
     pub fn role_of(self, node: NodeId) -> Role {
         if self.is_manager(node) {
             Role::Manager
@@ -52,7 +50,7 @@ impl<'a> Roles<'a> {
         }
     }
 
-    /// Returns whether a node acts as a manager, according to the last certificate that it showed.
+    /// Returns whether a node acts as a manager, according to the last certificate that it presented.
     pub fn is_manager(self, node: NodeId) -> bool {
         self.nodes
             .certificate(node)
@@ -91,16 +89,18 @@ impl<'a> Roles<'a> {
             .is_some_and(|granted| self.desired_role(node, granted) == Role::Manager)
     }
 
-    /// Returns the role that users gave a node. Its record tells the role, unless its certificate is newer than the
+    /// Returns the role that users assigned to a node: the role in its record, unless its certificate is newer than the
     /// record.
     fn desired_role(self, node: NodeId, granted: RoleGrant) -> Role {
-        let is_former = self
+        let has_former_root = self
             .store
             .cluster()
             .is_some_and(|cluster| granted.key_generation < cluster.key_generation);
         match (self.store.node(node), self.store.node_spec(node)) {
-            (Some(record), Some(spec)) if is_former || record.index >= granted.index => spec.role,
-            (None, _) | (_, None) if is_former => Role::Worker,
+            (Some(record), Some(spec)) if has_former_root || record.index >= granted.index => {
+                spec.role
+            }
+            (None, _) | (_, None) if has_former_root => Role::Worker,
             _ => granted.role,
         }
     }
@@ -113,17 +113,22 @@ impl<'a> Roles<'a> {
 
     /// Returns whether a majority of the voters has reported that it caught up with the previous voters.
     fn are_voters_in_place(self) -> bool {
-        let is_ready = |voter: &&NodeId| {
-            let reported = self
-                .store
-                .node_status(**voter)
-                .map_or(0, |status| status.votes);
-            reported >= self.voters.version
-        };
-        self.voters.members.iter().filter(is_ready).count() >= self.voters.majority()
+        let ready = self
+            .voters
+            .members
+            .iter()
+            .filter(|voter| self.reported_voter_set(**voter) >= self.voters.version);
+        ready.count() >= self.voters.majority()
     }
 
-    /// Returns whether this node needs another certificate: for another role, or from a later root.
+    /// Returns the voter set under which a node reports that it is ready to vote; 0 if there is none.
+    fn reported_voter_set(self, node: NodeId) -> SetVersion {
+        self.store
+            .node_status(node)
+            .map_or(0, |status| status.votes)
+    }
+
+    /// Returns whether this node needs a new certificate: for a different role, or from a newer root.
     pub fn is_outdated(self) -> bool {
         let granted = self.nodes.local_certificate();
         let key_generation = self
@@ -148,13 +153,13 @@ impl<'a> Roles<'a> {
     /// Returns the number of the unlock key with which this node should encrypt its keys on disk, or `None` if it
     /// should not. Only managers encrypt them.
     pub fn wanted_lock(self) -> Option<u64> {
-        self.store
-            .cluster()
-            .filter(|_| self.wanted() == Role::Manager)?
-            .wanted_lock()
+        if self.wanted() != Role::Manager {
+            return None;
+        }
+        self.store.cluster()?.wanted_lock()
     }
 
-    /// Returns the error for a request that only managers take, with the addresses of the live managers.
+    /// Returns the error for a request that only managers accept, with the addresses of the live managers.
     pub fn not_manager(self) -> WriteError {
         let managers = self
             .store
@@ -170,18 +175,17 @@ impl<'a> Roles<'a> {
 
     /// Returns the rules for admitting nodes.
     pub(crate) fn trust(self) -> Trust {
-        let role = |node, spec: &NodeSpec| {
-            if self.is_voter(node) {
+        let mut listed = BTreeMap::new();
+        for (node, _, spec) in self.store.nodes() {
+            // A demoted manager keeps its role for as long as its vote is needed.
+            let role = if self.is_voter(node) {
                 Role::Manager
             } else {
                 spec.role
-            }
-        };
-        let listed = self
-            .store
-            .nodes()
-            .map(|(node, _, spec)| (node, role(node, spec)))
-            .collect();
+            };
+            listed.insert(node, role);
+        }
+
         match self.store.cluster() {
             None => Trust {
                 listed,
@@ -199,13 +203,14 @@ impl<'a> Roles<'a> {
     }
 }
 
-/// Returns whether a node that is listed as a manager shows a worker's certificate of an unknown root. It was
-/// demoted while this node was away then, and may be the only one that can vouch for the current root. Believing
-/// it gives it no more power than it has: in a certificate that cannot be verified, it could claim any role.
+/// Returns whether a node that is listed as a manager presents a worker's certificate from an unknown root. In that
+/// case it was demoted while this node was away, and may be the only node that can vouch for the current root. Trusting
+/// it gives it no additional power, because it could claim any role in a certificate that cannot be verified.
 pub(crate) fn vouches_for_root(store: &Store, nodes: &Nodes, node: NodeId) -> bool {
-    let is_unverified_worker =
-        |granted: RoleGrant| granted.key_generation == 0 && granted.role == Role::Worker;
-    nodes.certificate(node).is_some_and(is_unverified_worker)
+    let is_unverified_worker = nodes
+        .certificate(node)
+        .is_some_and(|granted| granted.key_generation == 0 && granted.role == Role::Worker);
+    is_unverified_worker
         && store
             .node_spec(node)
             .is_some_and(|spec| spec.role == Role::Manager)

@@ -24,15 +24,15 @@ pub(crate) struct TopologyTracker {
     mesh_limit: usize,
     /// The hubs of the star; empty if the cluster is small enough for a mesh.
     hubs: BTreeSet<NodeId>,
-    /// The time since which this node has heard none of them.
+    /// The time since which none of the hubs has been alive.
     hubs_lost_at: Option<Time>,
     /// True while this node links to all others for that reason.
     is_falling_back: bool,
-    /// The last [`Trust`] that the shells got.
+    /// The last [`Trust`] that was sent to the shells.
     trust: Trust,
-    /// True if the view may have to learn of other members.
+    /// True if the view's list of members may be out of date.
     are_members_stale: bool,
-    /// True if the shells may have to connect to other nodes, or admit others.
+    /// True if the shells' lists of nodes to connect to and to admit may be out of date.
     are_links_stale: bool,
 }
 
@@ -59,11 +59,17 @@ impl TopologyTracker {
         self.are_links_stale = true;
     }
 
-    /// Notes whether this node hears a hub, and schedules the change between star and mesh that follows from it.
+    /// Tracks whether this node reaches any hub, and schedules the resulting change between star and mesh.
     pub(crate) fn watch_hubs(&mut self, nodes: &Nodes, now: Time) {
-        let is_heard = |hub: &NodeId| nodes.health(*hub) == Health::Alive;
-        let are_lost = !self.hubs.is_empty() && !self.hubs.iter().any(is_heard);
-        self.hubs_lost_at = are_lost.then(|| self.hubs_lost_at.unwrap_or(now));
+        let is_any_alive = self
+            .hubs
+            .iter()
+            .any(|hub| nodes.health(*hub) == Health::Alive);
+        if self.hubs.is_empty() || is_any_alive {
+            self.hubs_lost_at = None;
+        } else {
+            self.hubs_lost_at.get_or_insert(now);
+        }
 
         let is_falling_back = self
             .hubs_lost_at
@@ -117,6 +123,7 @@ impl TopologyTracker {
         if !std::mem::take(&mut self.are_links_stale) {
             return;
         }
+
         outbox.push(nodes.peers_action(store));
         let trust = Roles::new(store, nodes, voters).trust();
         if trust != self.trust {
@@ -143,17 +150,20 @@ impl TopologyTracker {
         None
     }
 
-    /// Returns the mesh or star that the replicated state asks for.
+    /// Returns the mesh or star that follows from the replicated state.
     fn plan(&self, store: &Store, nodes: &Nodes, voters: &VoterSet) -> Topology {
         let roles = Roles::new(store, nodes, voters);
         let members: BTreeSet<NodeId> = store.listed().chain([nodes.me()]).collect();
 
         let mut hubs = BTreeSet::new();
         for &node in &members {
-            let is_named = store
+            let has_manager_spec = store
                 .node_spec(node)
                 .is_some_and(|spec| spec.role == Role::Manager);
-            if is_named || roles.is_voter(node) || node == nodes.me() && roles.is_manager(node) {
+            if has_manager_spec
+                || roles.is_voter(node)
+                || (node == nodes.me() && roles.is_manager(node))
+            {
                 hubs.insert(node);
             }
         }
@@ -170,7 +180,7 @@ impl TopologyTracker {
         )
     }
 
-    /// Replaces a star whose hubs are lost by a mesh, if the cluster is small enough.
+    /// Replaces a star whose hubs are lost with a mesh, if the cluster is small enough.
     fn with_fallback(&self, topology: Topology, store: &Store) -> Topology {
         if self.is_falling_back && topology.size() <= FALLBACK_MESH_MAX && store.covers_lost_nodes()
         {

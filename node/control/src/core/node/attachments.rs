@@ -27,16 +27,16 @@ const ALLOCATION_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct Attachments {
     me: NodeId,
     assigned: AssignedAddresses,
-    resting: Quarantine,
+    quarantine: Quarantine,
     /// The time since which a container has waited for an address while others are in cooldown.
     waits_since: Option<Time>,
     standalones: Standalones,
 }
 
-/// The changes that result from giving tasks their addresses.
+/// The changes that result from assigning addresses to tasks.
 #[derive(Debug, Default)]
 pub(crate) struct Attached {
-    /// True if a container has other addresses than before.
+    /// True if the addresses of any container have changed.
     pub(crate) is_changed: bool,
     /// The addresses that this node needs, if it has not reported them yet.
     pub(crate) demand: Option<Demand>,
@@ -44,12 +44,10 @@ pub(crate) struct Attached {
 
 impl Attachments {
     pub(crate) fn new(me: NodeId) -> Self {
-        let assigned = AssignedAddresses::default();
-        let resting = Quarantine::default();
         Self {
             me,
-            assigned,
-            resting,
+            assigned: AssignedAddresses::default(),
+            quarantine: Quarantine::default(),
             waits_since: None,
             standalones: Standalones::default(),
         }
@@ -60,12 +58,12 @@ impl Attachments {
         &self.assigned
     }
 
-    /// Notes the addresses of a task's container that existed before the daemon was started.
+    /// Records the addresses of a task's container that existed before the daemon was started.
     pub(crate) fn adopt(&mut self, task: TaskId, addresses: &BTreeMap<ObjectId, Ipv4Addr>) {
         self.assigned.adopt(task, addresses);
     }
 
-    /// Updates the standalone containers that the engine has. Returns the attachments of those that run.
+    /// Updates the engine's standalone containers. Returns the attachments of those that are running.
     pub(crate) fn found_standalone(
         &mut self,
         found: BTreeMap<TaskId, Standalone>,
@@ -99,7 +97,7 @@ impl Attachments {
             .is_some_and(|since| now >= since + ALLOCATION_TIMEOUT)
     }
 
-    /// Returns whether any task with an address has ended, so that the address is free.
+    /// Returns whether any task with an address has terminated, so that the address is free.
     pub(crate) fn have_ended(&self, agent: &Agent) -> bool {
         self.assigned
             .tasks()
@@ -123,7 +121,7 @@ impl Attachments {
         )
     }
 
-    /// Gives addresses to the tasks that should run on this node, as far as there are any.
+    /// Assigns addresses, as far as they are available, to the tasks that should run on this node.
     pub(crate) fn attach(
         &mut self,
         wanted: &mut BTreeMap<TaskId, Assignment>,
@@ -134,93 +132,116 @@ impl Attachments {
         if !agent.is_listed() {
             return Attached::default(); // the addresses of existing containers are not known yet
         }
+
         let before = self.assigned.clone();
-        self.assigned.retain(|id| {
-            self.standalones.contains(id) || agent.may_run(id).unwrap_or(wanted.contains_key(&id))
+        self.release_unused(wanted, agent, store, now);
+        let missing = self.assign_addresses(wanted, agent, store);
+        self.quarantine.record(&self.assigned, |task| {
+            wanted.get(&task).map(|assignment| assignment.service)
         });
-        let is_allocation_overdue = self.is_allocation_overdue(now);
-        self.resting.update(
-            &self.assigned,
-            |network| !is_allocation_overdue && may_cool_down(store, network),
-            now,
-        );
-        let me = self.me;
-        let resting = &self.resting;
-        let mut assigner = Assigner {
-            store,
-            me,
-            assigned: &mut self.assigned,
-            resting,
-            missing: BTreeMap::new(),
-        };
-        for (task, wanted) in wanted
-            .iter_mut()
-            .filter(|(_, wanted)| wanted.desired <= TaskState::Running)
-        {
-            if let Ok(template) = &wanted.template
-                && !wanted.fenced
-                // A task that already has a container keeps its addresses and gets no others.
-                && !agent.is_prepared(*task)
-            {
-                wanted.attachments = assigner.attach(*task, wanted.service, &template.networks);
-            }
-        }
-        self.standalones
-            .assign_reserved(|id, network| assigner.assign(id, None, network));
-        let missing = assigner.missing;
-        self.resting.record(&self.assigned, |task| {
-            wanted.get(&task).map(|wanted| wanted.service)
-        });
+
         let is_blocked_by_cooldown = missing
             .keys()
-            .any(|network| self.resting.count(*network) > 0);
-        self.waits_since = is_blocked_by_cooldown.then(|| self.waits_since.unwrap_or(now));
+            .any(|network| self.quarantine.count(*network) > 0);
+        if is_blocked_by_cooldown {
+            self.waits_since.get_or_insert(now);
+        } else {
+            self.waits_since = None;
+        }
+
         let demand = self.demand(&missing, store);
-        let is_new = store
-            .demand(self.me)
-            .map_or(!demand.networks.is_empty(), |reported| *reported != demand);
+        let is_new = match store.demand(self.me) {
+            Some(reported) => *reported != demand,
+            None => !demand.networks.is_empty(),
+        };
         Attached {
             is_changed: self.assigned != before,
             demand: is_new.then_some(demand),
         }
     }
 
-    fn demand(&self, missing: &BTreeMap<ObjectId, u32>, store: &Store) -> Demand {
-        let reported = store
-            .demand(self.me)
-            .into_iter()
-            .flat_map(|demand| demand.networks.keys());
-        // A node may have spare addresses in a network in which it runs nothing.
-        let all = store.objects(Kind::Network).map(|(network, ..)| network);
-        let with_shares = all.filter(|network| {
-            store
-                .shares(*network)
-                .is_some_and(|shares| !shares.of_node(self.me).is_empty())
+    /// Releases the addresses of containers that no longer need them, and updates the addresses in cooldown.
+    fn release_unused(
+        &mut self,
+        wanted: &BTreeMap<TaskId, Assignment>,
+        agent: &Agent,
+        store: &Store,
+        now: Time,
+    ) {
+        self.assigned.retain(|id| {
+            self.standalones.contains(id) || agent.may_run(id).unwrap_or(wanted.contains_key(&id))
         });
-        let networks: BTreeSet<ObjectId> = self
-            .assigned
-            .networks()
-            .chain(with_shares)
-            .chain(missing.keys().chain(reported).copied())
-            .collect();
-        let demand = |network| {
-            (
-                network,
-                self.demand_in(network, missing.get(&network).copied().unwrap_or(0), store),
-            )
-        };
-        let demands = networks
-            .into_iter()
-            .map(demand)
-            .filter(|(_, demand)| *demand != NetworkDemand::default());
-        Demand {
-            networks: demands.collect(),
-        }
+
+        let is_allocation_overdue = self.is_allocation_overdue(now);
+        self.quarantine.update(
+            &self.assigned,
+            |network| !is_allocation_overdue && may_cool_down(store, network),
+            now,
+        );
     }
 
+    /// Assigns addresses to tasks and to reservations. Returns the number of addresses missing in each network.
+    fn assign_addresses(
+        &mut self,
+        wanted: &mut BTreeMap<TaskId, Assignment>,
+        agent: &Agent,
+        store: &Store,
+    ) -> BTreeMap<ObjectId, u32> {
+        let mut assigner = Assigner {
+            store,
+            me: self.me,
+            assigned: &mut self.assigned,
+            quarantine: &self.quarantine,
+            missing: BTreeMap::new(),
+        };
+
+        for (task, assignment) in wanted {
+            if assignment.desired <= TaskState::Running
+                && let Ok(template) = &assignment.template
+                && !assignment.fenced
+                // A task that already has a container keeps its addresses and gets no others.
+                && !agent.is_prepared(*task)
+            {
+                assignment.attachments =
+                    assigner.attach(*task, assignment.service, &template.networks);
+            }
+        }
+        self.standalones
+            .assign_reserved(|id, network| assigner.assign(id, None, network));
+        assigner.missing
+    }
+
+    /// Returns the addresses that this node needs in all networks.
+    fn demand(&self, missing: &BTreeMap<ObjectId, u32>, store: &Store) -> Demand {
+        let mut candidates: BTreeSet<ObjectId> = self.assigned.networks().collect();
+        candidates.extend(missing.keys());
+        if let Some(reported) = store.demand(self.me) {
+            candidates.extend(reported.networks.keys());
+        }
+        // A node may have spare addresses in a network in which it runs nothing.
+        for (network, ..) in store.objects(Kind::Network) {
+            if let Some(shares) = store.shares(network)
+                && !shares.of_node(self.me).is_empty()
+            {
+                candidates.insert(network);
+            }
+        }
+
+        let mut networks = BTreeMap::new();
+        for network in candidates {
+            let missing = missing.get(&network).copied().unwrap_or(0);
+            let demand = self.demand_in(network, missing, store);
+            if demand != NetworkDemand::default() {
+                networks.insert(network, demand);
+            }
+        }
+        Demand { networks }
+    }
+
+    /// Returns the addresses that this node needs in a network, and the shares that it releases.
     fn demand_in(&self, network: ObjectId, missing: u32, store: &Store) -> NetworkDemand {
         let used = self.assigned.in_network(network).map_or(0, BTreeMap::len)
-            + self.resting.count(network);
+            + self.quarantine.count(network);
         let addresses = used as u32 + missing;
         let standalone = self.standalones.in_network(network);
         let mut demand = NetworkDemand {
@@ -228,69 +249,70 @@ impl Attachments {
             standalone,
             ..NetworkDemand::default()
         };
-        let record = store
-            .shares(network)
-            .zip(store.stamp(&Key::Shares(network)));
+
+        let shares = store.shares(network);
+        let stamp = store.stamp(&Key::Shares(network));
         let block = store.network(network).and_then(NetworkState::block_in_use);
-        if let Some(((shares, stamp), block)) = record.zip(block) {
-            let kept = usable(store, self.me, network);
-            // A share that was given back is not used again, because another node may have it already.
-            demand.returned = shares
-                .of_node(self.me)
-                .iter()
-                .filter(|share| !kept.contains(share))
-                .copied()
-                .collect();
-            if is_nearly_full(&block, shares) {
-                demand.returned.extend(self.assigned.unused_shares(
-                    network,
-                    &kept,
-                    addresses.into(),
-                ));
-            }
-            if !demand.returned.is_empty() {
-                demand.seen = stamp;
-            }
+        let (Some(shares), Some(stamp), Some(block)) = (shares, stamp, block) else {
+            return demand;
+        };
+
+        // A released share is not used again, because another node may have it already.
+        let kept = usable_shares(store, self.me, network);
+        demand.returned = shares
+            .of_node(self.me)
+            .iter()
+            .filter(|share| !kept.contains(share))
+            .copied()
+            .collect();
+        if is_nearly_full(&block, shares) {
+            let unused = self
+                .assigned
+                .unused_shares(network, &kept, addresses.into());
+            demand.returned.extend(unused);
+        }
+
+        if !demand.returned.is_empty() {
+            demand.seen = stamp;
         }
         demand
     }
 }
 
-/// Gives addresses to the tasks of a node, one task after the other.
+/// Assigns addresses to the tasks of a node, one task at a time.
 struct Assigner<'a> {
     store: &'a Store,
     me: NodeId,
     assigned: &'a mut AssignedAddresses,
-    resting: &'a Quarantine,
+    quarantine: &'a Quarantine,
     /// The number of addresses that are missing in each network.
     missing: BTreeMap<ObjectId, u32>,
 }
 
 impl Assigner<'_> {
-    /// Returns a task's addresses in networks of the cluster, or the reason why it has to wait.
+    /// Returns a task's addresses in the cluster's networks, or the reason why it has to wait.
     fn attach(
         &mut self,
         task: TaskId,
         service: ServiceId,
         networks: &[NetworkAttachment],
     ) -> Result<Vec<Attachment>, String> {
-        let networks = networks
-            .iter()
-            .filter(|network| NodeNetwork::named(&network.target).is_none());
         // All networks are tried before the first error is returned, so that all missing addresses are requested at
         // once.
-        let id = |target: &str| {
-            target
-                .parse()
-                .map_err(|_| format!("network {target} not found"))
-        };
-        let places: Vec<_> = networks
-            .map(|network| self.assign(task, Some(service), id(&network.target)?))
-            .collect();
-        places.into_iter().collect()
+        let mut results = Vec::new();
+        for NetworkAttachment { target, .. } in networks {
+            if NodeNetwork::named(target).is_some() {
+                continue;
+            }
+            results.push(match target.parse() {
+                Ok(network) => self.assign(task, Some(service), network),
+                Err(_) => Err(format!("network {target} not found")),
+            });
+        }
+        results.into_iter().collect()
     }
 
-    /// Assigns an address in a network to a container. Without a service, it is a standalone container.
+    /// Assigns an address in a network to a container. `service` is `None` for a standalone container.
     fn assign(
         &mut self,
         task: TaskId,
@@ -298,45 +320,46 @@ impl Assigner<'_> {
         id: ObjectId,
     ) -> Result<Attachment, String> {
         let block = self.store.network(id).and_then(NetworkState::block_in_use);
-        let known = self.store.object(Kind::Network, id).zip(block);
-        let (head, block) =
-            known.ok_or_else(|| format!("the record of network {id} has not arrived yet"))?;
-        let may_have = |address| self.resting.is_free(id, address, service);
-        let Some(address) =
-            self.assigned
-                .assign(id, task, &usable(self.store, self.me, id), may_have)
-        else {
-            *self.missing.entry(id).or_default() += 1;
-            let shares = self.store.shares(id).cloned().unwrap_or_default();
-            let reason = if count_free(&block, &shares).0 == 0 {
-                "no address is free"
-            } else {
-                "waiting for an address"
-            };
-            return Err(format!(
-                "{reason} in network {} ({})",
-                head.name, block.subnet
-            ));
+        let (Some(head), Some(block)) = (self.store.object(Kind::Network, id), block) else {
+            return Err(format!("the record of network {id} has not arrived yet"));
         };
-        attachment(self.store, id, address)
+
+        let usable = usable_shares(self.store, self.me, id);
+        let assigned = self.assigned.assign(id, task, &usable, |address| {
+            self.quarantine.is_free(id, address, service)
+        });
+        if let Some(address) = assigned {
+            return attachment(self.store, id, address);
+        }
+
+        *self.missing.entry(id).or_default() += 1;
+        let shares = self.store.shares(id).cloned().unwrap_or_default();
+        let reason = if count_free(&block, &shares).0 == 0 {
+            "no address is free"
+        } else {
+            "waiting for an address"
+        };
+        Err(format!(
+            "{reason} in network {} ({})",
+            head.name, block.subnet
+        ))
     }
 }
 
 /// Returns whether released addresses may cool down: the network has spare ones, and managers allocate them.
 fn may_cool_down(store: &Store, network: ObjectId) -> bool {
     let block = store.network(network).and_then(NetworkState::block_in_use);
-    let shares = store.shares(network);
-    store.level() >= Level::NETWORKS
-        && block
-            .zip(shares)
-            .is_some_and(|(block, shares)| !is_nearly_full(&block, shares))
+    let (Some(block), Some(shares)) = (block, store.shares(network)) else {
+        return false;
+    };
+    store.level() >= Level::NETWORKS && !is_nearly_full(&block, shares)
 }
 
 /// Returns the attachment to a network for an address in it.
 fn attachment(store: &Store, id: ObjectId, address: Ipv4Addr) -> Result<Attachment, String> {
-    let known = store.object(Kind::Network, id).zip(store.network(id));
-    let (head, state) =
-        known.ok_or_else(|| format!("the record of network {id} has not arrived yet"))?;
+    let (Some(head), Some(state)) = (store.object(Kind::Network, id), store.network(id)) else {
+        return Err(format!("the record of network {id} has not arrived yet"));
+    };
     let Block {
         subnet, gateway, ..
     } = state
@@ -345,39 +368,33 @@ fn attachment(store: &Store, id: ObjectId, address: Ipv4Addr) -> Result<Attachme
         .find(|block| block.subnet.contains(address))
         .ok_or("")?;
     let spec = NetworkRequest::read(&head.spec).map_err(|error| error.to_string())?;
-    let mtu = spec.mtu().unwrap_or(MTU_DEFAULT);
-    let name = head.name.clone();
-    let ipv6 = spec.ipv6(id);
-    let is_internal = spec.internal;
+
     Ok(Attachment {
         network: id,
-        name,
+        name: head.name.clone(),
         address,
         subnet,
         gateway,
-        ipv6,
-        mtu,
-        is_internal,
+        ipv6: spec.ipv6(id),
+        mtu: spec.mtu().unwrap_or(MTU_DEFAULT),
+        is_internal: spec.internal,
     })
 }
 
-/// Returns the address shares of a node that it has not given back.
-fn usable(store: &Store, me: NodeId, network: ObjectId) -> Vec<Share> {
-    let reported = store
-        .demand(me)
-        .and_then(|demand| demand.networks.get(&network));
-    let reported =
-        reported.filter(|demand| Some(demand.seen) == store.stamp(&Key::Shares(network)));
-    let is_returned =
-        |share: &Share| reported.is_some_and(|demand| demand.returned.contains(share));
-    let shares = store
-        .shares(network)
-        .map_or(&[][..], |shares| shares.of_node(me));
-    shares
-        .iter()
-        .filter(|share| !is_returned(share))
-        .copied()
-        .collect()
+/// Returns the address shares of a node that it has not released.
+fn usable_shares(store: &Store, me: NodeId, network: ObjectId) -> Vec<Share> {
+    let Some(shares) = store.shares(network) else {
+        return Vec::new();
+    };
+
+    let mut usable = shares.of_node(me).to_vec();
+    if let Some(demand) = store.demand(me)
+        && let Some(reported) = demand.networks.get(&network)
+        && Some(reported.seen) == store.stamp(&Key::Shares(network))
+    {
+        usable.retain(|share| !reported.returned.contains(share));
+    }
+    usable
 }
 
 #[cfg(test)]

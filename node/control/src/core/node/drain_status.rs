@@ -26,6 +26,7 @@ pub(crate) fn compute(
             others: false,
         };
     }
+
     let tasks = store.slots_on(nodes.me()).filter(|(_, _, task)| {
         match store.report(nodes.me(), task.id) {
             Some(report) => !report.state.is_terminal(),
@@ -33,6 +34,7 @@ pub(crate) fn compute(
             None => task.desired <= TaskState::Running,
         }
     });
+
     // Without a quorum, no manager could drain this node. A daemon that has just started has none for a moment,
     // which does not count.
     let others = !is_quorum_lost
@@ -41,6 +43,7 @@ pub(crate) fn compute(
                 && spec.availability == Availability::Active
                 && nodes.health(node) == Health::Alive
         });
+
     DrainStatus {
         availability,
         is_marked,

@@ -1,4 +1,4 @@
-//! Counts the tasks that a machine which shuts down still has to hand over to other nodes.
+//! Counts the tasks that a machine still has to hand over to other nodes while it shuts down.
 
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::validate;
@@ -37,7 +37,7 @@ fn is_pending(
         return false;
     }
 
-    // No other node takes the successor, so waiting would not help.
+    // No other node can run the replacement, so waiting would not help.
     if slot.current().any(|task| task.node.is_none()) {
         return false;
     }

@@ -51,7 +51,7 @@ impl LocalStatus {
     }
 
     /// Returns the status to publish, without the fields that the cluster's `level` lacks. `votes` is the voter set in
-    /// which this node is ready to vote, and `granted` what its certificate proves.
+    /// which this node is ready to vote, and `granted` is what its certificate proves.
     pub(crate) fn report(
         &mut self,
         votes: SetVersion,
@@ -65,6 +65,7 @@ impl LocalStatus {
             granted,
             ..self.status.clone()
         };
+
         if level < Level::NETWORKS {
             status.ranges.clear();
         }
@@ -80,6 +81,7 @@ impl LocalStatus {
         if level < Level::GUARDED_UPDATES {
             status.verdicts.clear();
         }
+
         if level >= Level::FITNESS {
             status.impairment = self.fitness.impairment().cloned();
         }
@@ -101,6 +103,7 @@ impl LocalStatus {
         if is_unverified && self.written == lowest {
             return None;
         }
+
         self.written = if is_unverified {
             lowest
         } else {

@@ -24,7 +24,7 @@ use crate::task::{
 };
 use crate::view::Health;
 
-/// The tasks of this node, and its standalone containers as far as they need addresses.
+/// The tasks of this node, and those of its standalone containers that need addresses.
 #[derive(Debug)]
 pub(crate) struct Tasks {
     me: NodeId,
@@ -35,23 +35,22 @@ pub(crate) struct Tasks {
     /// True if the agent's list of desired tasks may be out of date.
     is_stale: bool,
     is_synced: bool,
-    /// The tasks that wait for word from the managers before they start: see [`Assignment::fenced`].
+    /// The tasks that wait for confirmation from the managers before they start: see [`Assignment::fenced`].
     fenced: BTreeSet<TaskId>,
-    /// The provisional tasks that this daemon has decided on, which need no such word.
+    /// The provisional tasks that this daemon has created, which need no confirmation.
     released: BTreeSet<TaskId>,
     faults: Faults,
 }
 
 impl Tasks {
-    /// Starts with the tasks that had ended before the daemon was started.
+    /// Starts with the tasks that had terminated before the daemon was started.
     pub(crate) fn new(boot: &Boot, store: &Store) -> Self {
         let mut agent = Agent::new(NodeIdentity::new(boot.me, boot.cluster, &boot.status));
-        let reports = store.reports_of(boot.me);
-        agent.restore_reports(
-            reports
-                .map(|(task, report)| (task, report.clone()))
-                .collect(),
-        );
+        let reports = store
+            .reports_of(boot.me)
+            .map(|(task, report)| (task, report.clone()));
+        agent.restore_reports(reports.collect());
+
         Self {
             me: boot.me,
             agent,
@@ -65,29 +64,30 @@ impl Tasks {
         }
     }
 
-    /// Notes that records have changed on which the wanted tasks depend.
+    /// Schedules an update, because records that the desired tasks depend on have changed.
     pub(crate) fn mark_stale(&mut self) {
         self.is_stale = true;
     }
 
-    /// Takes the containers that the driver found when the daemon started.
+    /// Adopts the containers that the driver found when the daemon started.
     pub(crate) fn handle_found(&mut self, found: Vec<FoundContainer>, now: Now) {
-        // Addresses of ended containers may belong to others by now, so ended containers are left out. Running
-        // containers come last: their addresses count, not those of containers that never started.
+        // Exited containers are skipped, because their addresses may belong to others by now. Running containers come
+        // last, so that their addresses take precedence over those of containers that never started.
         let created = found
             .iter()
             .filter(|found| matches!(found.state, FoundState::Created));
         let running = found
             .iter()
             .filter(|found| matches!(found.state, FoundState::Running(_)));
-        created
-            .chain(running)
-            .for_each(|found| self.attachments.adopt(found.task, &found.networks));
+        for container in created.chain(running) {
+            self.attachments.adopt(container.task, &container.networks);
+        }
+
         self.agent.found(found, now);
         self.mark_stale();
     }
 
-    /// Takes the standalone containers that the engine has. Returns the networks to prepare for those that run, because
+    /// Updates the engine's standalone containers. Returns the networks to prepare for those that are running, because
     /// they may have been started before this daemon.
     pub(crate) fn found_standalone(
         &mut self,
@@ -136,7 +136,7 @@ impl Tasks {
         self.agent.is_listed()
     }
 
-    /// Returns the tasks that wait for word from the managers before they start.
+    /// Returns the tasks that wait for confirmation from the managers before they start.
     pub(crate) fn fenced(&self) -> &BTreeSet<TaskId> {
         &self.fenced
     }
@@ -155,8 +155,8 @@ impl Tasks {
         self.attachments.plan(store, &self.templates, health)
     }
 
-    /// Tells the agent which tasks to run, if that may have changed. `is_synced` tells whether this node has synced
-    /// with a majority of the voters since it started: before that, no task is started or removed.
+    /// Tells the agent which tasks to run, if that may have changed. `is_synced` is true once this node has synced with
+    /// a majority of the voters since it started. Before that, no task is started or removed.
     pub(crate) fn update(&mut self, store: &Store, is_synced: bool, now: Now) -> Attached {
         if is_synced && !self.is_synced {
             tracing::debug!("synced with the voters; tasks may be started and removed");
@@ -165,7 +165,7 @@ impl Tasks {
             self.agent.sync_complete(now);
         }
 
-        // The addresses of ended tasks are free, even if the end does not change the report of a task.
+        // The addresses of terminated tasks are free, even if the termination does not change a task's report.
         self.is_stale |= self.attachments.have_ended(&self.agent);
         if !std::mem::take(&mut self.is_stale) {
             return Attached::default();
@@ -207,8 +207,8 @@ impl Tasks {
         None
     }
 
-    /// Republishes all task reports, because the earlier ones lost against those of a forgotten start, or lack the
-    /// fields of a new level.
+    /// Republishes all task reports, because the earlier ones lack the fields of a new level, or were superseded by
+    /// those of a start that a disk rollback erased.
     pub(crate) fn report_again(&mut self) {
         self.agent.report_again();
     }
@@ -267,14 +267,11 @@ impl Tasks {
             return Some(cached);
         }
         let json = store.template(service, task)?;
-        Some(
-            plan::read(json)
-                .map(Arc::new)
-                .map_err(|error| error.to_string()),
-        )
+        let template = plan::read(json).map_err(|error| error.to_string());
+        Some(template.map(Arc::new))
     }
 
-    /// Returns whether a task must not be started yet. A container that runs already keeps running.
+    /// Returns whether a task must not be started yet. A container that is already running keeps running.
     fn is_fenced(&self, store: &Store, service: ServiceId, slot: SlotName, task: TaskId) -> bool {
         if store.is_provisional(service, slot, task) {
             return !self.released.contains(&task);
@@ -303,33 +300,37 @@ impl Tasks {
     }
 }
 
-/// Returns the name and labels that a task takes from its service. The service's record must not be older than the task,
-/// as the labels may have been different.
+/// Returns the name and labels that a task inherits from its service. The service's record must not be older than the
+/// task, as the labels may have been different.
 fn annotations(
     store: &Store,
     service: ServiceId,
     slot: SlotName,
     task: &SlotTask,
 ) -> Result<ServiceAnnotations, String> {
-    match (store.service(service), store.service_spec(service)) {
-        (Some(object), Some(spec)) if object.covers(task.index) => Ok(ServiceAnnotations {
+    if let Some(object) = store.service(service)
+        && let Some(spec) = store.service_spec(service)
+        && object.covers(task.index)
+    {
+        return Ok(ServiceAnnotations {
             name: spec.name.clone(),
             labels: spec.labels.clone(),
             routed_ports: routed_ports(service, spec, task, store),
             expected_port: expected_port(store, service, slot, task),
             sharing: spec.sharing(),
-        }),
-        _ => Err(match store.unreadable(&Key::Service(service)) {
-            Some(error) => {
-                format!("this node cannot read the record of the task's service: {error}")
-            }
-            None => "the record of the task's service has not arrived yet".to_owned(),
-        }),
+        });
     }
+
+    Err(match store.unreadable(&Key::Service(service)) {
+        Some(error) => {
+            format!("this node cannot read the record of the task's service: {error}")
+        }
+        None => "the record of the task's service has not arrived yet".to_owned(),
+    })
 }
 
 /// Returns a published TCP port of a task that starts beside an older one of the same version, as after a node's loss.
-/// Without a health check, nothing else tells when it can take over.
+/// Without a health check, nothing else indicates when it can take over.
 fn expected_port(
     store: &Store,
     service: ServiceId,
@@ -347,7 +348,7 @@ fn expected_port(
         .then_some(port.target_port)
 }
 
-/// Removes the delays before a task of the node `me` stops if no other task of its service is there to get connections.
+/// Removes the delays before a task of the node `me` stops, if no other task of its service can accept connections.
 /// Waiting would only lengthen the outage. Requests on HTTP routes always get time to finish.
 ///
 /// A replacement may be running before its report arrives here, so another task counts unless it is known to have
@@ -375,8 +376,8 @@ pub(crate) fn skip_drain_if_last(
         PreStop::default()
     };
 
-    // A front door closes its idle connections, so those that remain carry requests, which get time to finish. Without
-    // another task that time is capped, as new requests wait for the next task meanwhile.
+    // An ingress node closes its idle connections, so the remaining ones carry requests, which get time to finish.
+    // Without another task that time is capped, as new requests wait for the next task meanwhile.
     if let Some(service) = service
         && let Some(spec) = store.service_spec(service)
         && !routes_of(spec, store).is_empty()
@@ -387,6 +388,7 @@ pub(crate) fn skip_drain_if_last(
             grace.min(plan::DRAIN_MAX)
         };
     }
+
     DriverCall::Stop {
         task,
         grace,
@@ -394,7 +396,7 @@ pub(crate) fn skip_drain_if_last(
     }
 }
 
-/// Returns whether a task of a service other than `stopping` may get connections.
+/// Returns whether any task of a service other than `stopping` may receive connections.
 fn has_other_task(
     service: ServiceId,
     stopping: TaskId,

@@ -21,7 +21,7 @@ use crate::store::Store;
 /// Time for which a node that was just started waits for the task reports of other nodes.
 const REPORTS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The tables that the shells have, and whether they may be out of date.
+/// The tables that were last sent to the shells, and whether they may be out of date.
 #[derive(Debug)]
 pub(crate) struct Traffic {
     me: NodeId,
@@ -38,8 +38,7 @@ pub(crate) struct Traffic {
 }
 
 impl Traffic {
-    /// Starts without routes. `serves_host_ports` tells whether shoal forwards the ports that tasks publish on this
-    /// node only.
+    /// Starts without routes. `serves_host_ports` is true if shoal forwards the host-mode ports of tasks.
     pub(crate) fn new(me: NodeId, serves_host_ports: bool, now: Time) -> Self {
         Self {
             me,
@@ -55,19 +54,19 @@ impl Traffic {
         }
     }
 
-    /// Notes that records, the health of a node or the addresses of containers have changed.
+    /// Marks all tables as stale, because records, the health of a node or the addresses of containers have changed.
     pub(crate) fn mark_stale(&mut self) {
         self.is_http_stale = true;
         self.are_routes_stale = true;
         self.is_overlay_stale = true;
     }
 
-    /// Notes that certificates, the cluster's settings or the labels of nodes have changed.
+    /// Marks the HTTP routes as stale, because certificates, cluster settings or node labels have changed.
     pub(crate) fn mark_http_stale(&mut self) {
         self.is_http_stale = true;
     }
 
-    /// Notes that the verdicts of a node may have changed. They only matter while a routed service is updated.
+    /// Records that the verdicts of a node may have changed. They only matter while a routed service is updated.
     pub(crate) fn mark_verdicts(&mut self) {
         let mut routes = self.http.iter().flat_map(|table| &table.routes);
         self.is_http_stale |= routes.any(|(_, upstream)| !upstream.rollouts.is_empty());
@@ -163,6 +162,7 @@ impl Traffic {
                 return Some("host ports");
             }
         }
+
         if !self.is_http_stale && self.http.as_deref() != Some(&self.http_table(store, nodes)) {
             return Some("HTTP routes");
         }
@@ -183,11 +183,12 @@ impl Traffic {
         http_table(store, self.me, isolation, |node| nodes.reachability(node))
     }
 
-    /// Returns the ports that tasks publish on this node only, if shoal forwards them instead of the engine.
+    /// Returns the routes of this node's host-mode ports, if shoal forwards them instead of the engine.
     fn host_routes(&self, store: &Store) -> BTreeMap<PublishedPort, SocketAddr> {
         if !self.serves_host_ports {
             return BTreeMap::new();
         }
+
         let mut ports = BTreeMap::new();
         for (_, _, task) in store.slots_on(self.me) {
             let report = store
@@ -196,12 +197,12 @@ impl Traffic {
             let Some(address) = report.and_then(|report| report.address) else {
                 continue;
             };
-            for port in task
-                .ports
-                .iter()
-                .filter(|port| port.publish_mode == PublishMode::Host)
-            {
-                if task.desired <= TaskState::Running && port.published_port != 0 {
+            if task.desired > TaskState::Running {
+                continue;
+            }
+
+            for port in &task.ports {
+                if port.publish_mode == PublishMode::Host && port.published_port != 0 {
                     ports.insert(port.published(), SocketAddr::new(address, port.target_port));
                 }
             }

@@ -1,7 +1,7 @@
 //! Anti-entropy: compares this node's replicated state with that of others, and merges what either of them lacks.
 //!
-//! One session is up to four messages: the digests of the node that begins, a summary of the records in all parts
-//! that differ, then in both directions the records that the other one lacks.
+//! A session has up to four messages: the initiator's digests, a summary of the records in all buckets that differ,
+//! and then, in both directions, the records that the other side lacks.
 
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -47,14 +47,13 @@ pub(crate) fn handle_digest(
     if nodes.is_spoke() || nodes.topology().is_spoke(from) {
         sessions.debounce_difference(from, (theirs, mine), now);
     }
+
     if theirs != mine && roles::vouches_for_root(store, nodes, from) {
-        outbox.send_sync(
-            from,
-            SyncMessage::Exchange {
-                records: Vec::new(),
-                wanted: vec![Key::Cluster],
-            },
-        );
+        let request = SyncMessage::Exchange {
+            records: Vec::new(),
+            wanted: vec![Key::Cluster],
+        };
+        outbox.send_sync(from, request);
     }
 }
 
@@ -74,18 +73,20 @@ pub(crate) fn start_sessions(
     } else {
         roles.connected_managers()
     };
+
     let random = random.random::<u32>() as usize;
-    for node in sessions.start_due(&eligible, nodes.is_spoke(), now, |count| {
+    let due = sessions.start_due(&eligible, nodes.is_spoke(), now, |count| {
         random % count.max(1)
-    }) {
+    });
+    for node in due {
         if nodes.is_connected(node) {
             outbox.send_sync(node, SyncMessage::Digest(store.buckets()));
         }
     }
 }
 
-/// Answers a peer's summary with the records that it lacks and the keys that this node lacks. Returns whether this node
-/// has all that it needs from the peer.
+/// Responds to a peer's summary with the records that the peer lacks and the keys that this node lacks. Returns whether
+/// this node has everything that it needs from the peer.
 pub(crate) fn handle_summary(
     from: NodeId,
     summary: PeerSummary,
@@ -102,6 +103,7 @@ pub(crate) fn handle_summary(
         applied,
     } = summary;
     let role = Roles::new(replica.store(), nodes, voters).role_of(from);
+
     replica.drop_collected(role, applied, &buckets, &mut records, outbox);
     if role == Role::Manager && !Roles::new(replica.store(), nodes, voters).is_manager(nodes.me()) {
         replica.drop_rejected(
@@ -112,20 +114,28 @@ pub(crate) fn handle_summary(
             outbox,
         );
     }
+
     let exchange = replica.answer_summary(&buckets, &records, (from, role));
-    // A spoke gets the statuses of others a moment later than managers, so it always lacks some.
-    let is_needed =
-        |key: &Key| !nodes.is_spoke() || key.status_of().is_none_or(|node| node == nodes.me());
-    let needs_records = matches!(&exchange, Some(SyncMessage::Exchange { wanted, .. }) if wanted.iter().any(is_needed));
+    let needs_records = matches!(
+        &exchange,
+        Some(SyncMessage::Exchange { wanted, .. }) if wanted.iter().any(|key| is_needed(key, nodes))
+    );
     let is_complete = !more && !needs_records;
     if is_complete && role == Role::Manager {
         replica.caught_up(applied, outbox);
         replica.finish_lineage_switch(applied, now, outbox);
     }
+
     if let Some(exchange) = exchange {
         outbox.send_sync(from, exchange);
     }
     is_complete
+}
+
+/// Returns whether a session is incomplete while this node lacks the record of `key`.
+fn is_needed(key: &Key, nodes: &Nodes) -> bool {
+    // A spoke gets the statuses of other nodes a moment later than managers, so it always lacks some.
+    !nodes.is_spoke() || key.status_of().is_none_or(|node| node == nodes.me())
 }
 
 /// Merges the records that a peer pushed outside a session.
@@ -166,6 +176,7 @@ pub(crate) fn merge_records(
             replace_fenced(record.key, leadership, replica, outbox);
             continue;
         }
+
         // Records that were merged before may have changed the role of the sender.
         let store = replica.store();
         let vouches = record.key == Key::Cluster && roles::vouches_for_root(store, nodes, from);
@@ -174,14 +185,15 @@ pub(crate) fn merge_records(
         } else {
             Roles::new(store, nodes, leadership.voters()).role_of(from)
         };
+
         let is_new = replica.receive(record, from, role, outbox);
         outbox.telemetry.counts.repair_records_received += 1;
         outbox.telemetry.counts.repair_records_new += u64::from(is_new);
     }
 }
 
-/// Replaces a record of an earlier holder that other nodes still have, if this node holds the lease of the shard.
-/// Writes this node's value of the key again, or a tombstone if it has none.
+/// Supersedes a record of an earlier holder that other nodes still have, if this node holds the lease of the shard.
+/// Rewrites this node's value of the key, or writes a tombstone if it has none.
 fn replace_fenced(
     key: Key,
     leadership: &mut Leadership,
@@ -193,12 +205,16 @@ fn replace_fenced(
     let is_holder = store
         .claim(lease)
         .is_some_and(|(_, claim)| claim.holder == replica.me());
-    let Some(epoch) = leadership.ready_epoch(lease).filter(|_| is_holder) else {
+    if !is_holder {
+        return;
+    }
+    let Some(epoch) = leadership.ready_epoch(lease) else {
         return;
     };
     if store.stamp(&key).is_some_and(|stamp| stamp.epoch >= epoch) {
         return; // this node's record is newer and replaces theirs anyway
     }
+
     let value = match key {
         Key::Slot(service, name) => store.written_slot(service, name).cloned().map(Value::Slot),
         Key::Progress(service) => store.progress(service).cloned().map(Value::Progress),

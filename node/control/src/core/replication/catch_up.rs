@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use shoal_protocol::catalog::HistoryReport;
 use shoal_protocol::lease::{SetVersion, VoterSet};
 use shoal_protocol::{NodeId, Time};
+use tracing::debug;
 
 use super::replica::Replica;
 use super::sync_sessions::SyncSessions;
@@ -18,7 +19,7 @@ use crate::core::outbox::{AfterPersist, Outbox};
 #[derive(Debug)]
 pub(crate) struct CatchUp {
     me: NodeId,
-    /// Managers whose records this node has all received since its start. Only used until `is_synced`.
+    /// Managers whose records this node has fully merged since its start. Only used until `is_synced`.
     compared: BTreeSet<NodeId>,
     is_synced: bool,
     joining: BTreeMap<SetVersion, Joining>,
@@ -27,12 +28,12 @@ pub(crate) struct CatchUp {
 /// A voter set that this node joins once it has merged the state of enough members of the previous set.
 #[derive(Debug)]
 struct Joining {
-    /// Rounds of anti-entropy with this number or a higher one count.
+    /// Anti-entropy sessions with this ID or a higher one count.
     session_id: u64,
     from: BTreeSet<NodeId>,
     need: usize,
     done: BTreeSet<NodeId>,
-    /// What the other nodes tell about their histories of the catalog.
+    /// The other nodes' reports of their catalog histories.
     read: QuorumRead,
 }
 
@@ -53,13 +54,13 @@ impl CatchUp {
         }
     }
 
-    /// Returns whether this node has all that a majority of the voters had when it started. Before that, it cannot know
-    /// which tasks on its disk were replaced, or whether anything is not wanted any more.
+    /// Returns whether this node has everything that a majority of the voters had when it started. Before that, it
+    /// cannot know which tasks on its disk were replaced, or whether anything is no longer wanted.
     pub(crate) fn is_synced(&self) -> bool {
         self.is_synced
     }
 
-    /// Notes that this node has the state of a majority, as it may use a lease.
+    /// Records that this node has the state of a majority, which it needed in order to use a lease.
     pub(crate) fn set_synced(&mut self) {
         self.is_synced = true;
     }
@@ -77,9 +78,9 @@ impl CatchUp {
         sessions: &mut SyncSessions,
     ) {
         if !self.is_synced {
-            managers
-                .difference(&self.compared)
-                .for_each(|manager| sessions.request(*manager));
+            for manager in managers.difference(&self.compared) {
+                sessions.request(*manager);
+            }
         }
         self.check(voters);
     }
@@ -88,11 +89,12 @@ impl CatchUp {
     /// changed.
     ///
     /// One manager is not enough: after a power failure of all machines, its disk may be as far behind as this one.
-    /// Slots go to the disks in the background, so even a majority may lack those of the last moments.
+    /// Slots are persisted in the background, so even a majority may lack the most recent ones.
     fn check(&mut self, voters: Option<&VoterSet>) {
         if self.is_synced || self.compared.is_empty() {
             return;
         }
+
         self.is_synced = voters.is_none_or(|voters| {
             let compared = voters
                 .members
@@ -102,7 +104,7 @@ impl CatchUp {
         });
     }
 
-    /// Notes that this node has everything that another node had when the round of anti-entropy with this number began.
+    /// Records that this node has everything that another node had when the session with this ID began.
     pub(crate) fn handle_synced(
         &mut self,
         node: NodeId,
@@ -114,12 +116,11 @@ impl CatchUp {
             self.compared.insert(node);
             self.check(voters);
         }
-        for joining in self
-            .joining
-            .values_mut()
-            .filter(|joining| joining.session_id <= session_id)
-        {
-            joining.done.insert(node);
+
+        for joining in self.joining.values_mut() {
+            if joining.session_id <= session_id {
+                joining.done.insert(node);
+            }
         }
     }
 
@@ -134,9 +135,10 @@ impl CatchUp {
         sessions: &mut SyncSessions,
     ) {
         let session_id = sessions.next_session_id();
-        from.iter()
-            .filter(|node| **node != self.me)
-            .for_each(|node| sessions.request(*node));
+        for node in from.iter().filter(|node| **node != self.me) {
+            sessions.request(*node);
+        }
+
         match self.joining.get_mut(&version) {
             // Earlier sessions count only for the same `need` and while all nodes asked before are still in the
             // list. A single voter that is enough alone may have learned of more since.
@@ -144,26 +146,23 @@ impl CatchUp {
                 joining.from = from
             }
             Some(_) | None => {
-                let done = BTreeSet::from([self.me]);
-                self.joining.insert(
-                    version,
-                    Joining {
-                        session_id,
-                        from,
-                        need,
-                        done,
-                        read,
-                    },
-                );
+                let joining = Joining {
+                    session_id,
+                    from,
+                    need,
+                    done: BTreeSet::from([self.me]),
+                    read,
+                };
+                self.joining.insert(version, joining);
             }
         }
     }
 
     /// Adds a node's report if it belongs to one of the quorum reads.
     pub(crate) fn handle_report(&mut self, from: NodeId, number: u64, report: &HistoryReport) {
-        self.joining
-            .values_mut()
-            .for_each(|joining| joining.read.handle_report(from, number, report));
+        for joining in self.joining.values_mut() {
+            joining.read.handle_report(from, number, report);
+        }
     }
 
     /// Makes this node a voter of a new set once it has everything that the previous voters had, and that is on its
@@ -181,7 +180,14 @@ impl CatchUp {
             let from: Vec<NodeId> = joining.from.iter().copied().chain([self.me]).collect();
             let asked = (&from[..], joining.need + 1);
             let next = joining.read.advance(asked, replica, sessions, outbox, now);
-            if let (true, TakeoverStep::Finish(candidate)) = (joining.is_complete(), next) {
+
+            if joining.is_complete()
+                && let TakeoverStep::Finish(candidate) = next
+            {
+                debug!(
+                    version,
+                    "caught up with the previous voters; persisting their state before voting"
+                );
                 replica.inherit(candidate, outbox);
                 outbox.persist_now(AfterPersist::Vote { version }, SpaceNeeded::ForRecords);
             } else {

@@ -16,7 +16,7 @@ use crate::core::shard::writer::ShardWriter;
 use crate::store::Tombstones;
 use crate::store::key_kinds::{is_catalog, lease_of};
 
-/// Interval at which records that are not needed any more are removed.
+/// Interval at which records that are no longer needed are removed.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The time of the next sweep, and the nodes that have confirmed tombstones since the last one.
@@ -24,7 +24,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 pub(crate) struct GarbageCollector {
     next: Time,
     tombstones: Tombstones,
-    /// The templates that no slot named at the last sweep.
+    /// The templates that no slot referred to at the last sweep.
     unreferenced: BTreeSet<Key>,
 }
 
@@ -56,6 +56,7 @@ impl GarbageCollector {
             return;
         }
         self.next = now.time + SWEEP_INTERVAL;
+
         replica.prune(outbox);
         self.remove_templates(leadership, replica, outbox, now.time);
         self.collect_tombstones(leadership, replica, proposer, nodes, outbox, now);
@@ -74,6 +75,7 @@ impl GarbageCollector {
             &mut self.unreferenced,
             replica.store().unreferenced_templates(),
         );
+
         for key in previous.intersection(&self.unreferenced) {
             let Some(lease) = lease_of(key) else { continue };
             let Some(epoch) = leadership.writable_epoch(lease, replica.store(), now) else {
@@ -83,7 +85,7 @@ impl GarbageCollector {
         }
     }
 
-    /// Marks tombstones as collected that all listed nodes have confirmed, and asks the nodes about the others. Only
+    /// Collects the tombstones that all listed nodes have confirmed, and asks the nodes to confirm the others. Only
     /// handles keys that this node may write as a lease holder.
     fn collect_tombstones(
         &mut self,
@@ -95,12 +97,16 @@ impl GarbageCollector {
         now: Now,
     ) {
         let store = replica.store();
-        let uses = |key: &Key| leadership.writable_epoch(lease_of(key)?, store, now.time);
-        let mine: Vec<(Key, Stamp)> = store
+        let owned: Vec<(Key, Stamp)> = store
             .tombstones()
-            .filter(|(key, _)| uses(key).is_some())
+            .filter(|(key, _)| {
+                lease_of(key).is_some_and(|lease| {
+                    leadership.writable_epoch(lease, store, now.time).is_some()
+                })
+            })
             .collect();
         let others: BTreeSet<NodeId> = store.listed().filter(|node| *node != nodes.me()).collect();
+
         for key in self.tombstones.ready(&others) {
             let Some(lease) = lease_of(&key) else {
                 continue;
@@ -108,18 +114,20 @@ impl GarbageCollector {
             let Some(epoch) = leadership.writable_epoch(lease, replica.store(), now.time) else {
                 continue;
             };
-            if !mine.iter().any(|(tombstone, _)| *tombstone == key) {
+            if !owned.iter().any(|(tombstone, _)| *tombstone == key) {
                 continue;
             }
+
             if is_catalog(&key) {
                 proposer.collect(key);
-                continue;
+            } else {
+                let stamp = leadership.next_stamp(lease, epoch, replica.store());
+                replica.collect(key, stamp, outbox);
             }
-            let stamp = leadership.next_stamp(lease, epoch, replica.store());
-            replica.collect(key, stamp, outbox);
         }
+
         for node in others {
-            let asked = self.tombstones.unconfirmed_by(node, mine.iter().copied());
+            let asked = self.tombstones.unconfirmed_by(node, owned.iter().copied());
             if !asked.is_empty() && nodes.is_connected(node) {
                 outbox.send_bulk(node, PeerMessage::Tombstones { asked });
             }

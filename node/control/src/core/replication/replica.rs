@@ -8,6 +8,7 @@ use shoal_protocol::record::Record;
 use shoal_protocol::token::Role;
 use shoal_protocol::value::Value;
 use shoal_protocol::{Key, NodeId, Now, ServiceId, Stamp};
+use tracing::debug;
 
 use crate::catalog::History;
 use crate::core::boot::Boot;
@@ -44,6 +45,7 @@ impl Replica {
             store.merge(record);
         }
         store.take_dirty();
+
         Self {
             me: boot.me,
             store,
@@ -107,21 +109,20 @@ impl Replica {
             Err(PutError::Superseded { .. }) => {}
             // The old value stays. Usually the new one is too large for a record.
             Err(error @ (PutError::Value(_) | PutError::Codec(_) | PutError::Record(_))) => {
-                outbox.telemetry.notices.extend(self.refused.record_refusal(
-                    key,
-                    error.to_string(),
-                    &self.store,
-                ));
+                let notice = self
+                    .refused
+                    .record_refusal(key, error.to_string(), &self.store);
+                outbox.telemetry.notices.extend(notice);
             }
         }
     }
 
-    /// Returns descriptions for operators of the values that could not be written.
+    /// Returns a warning for each value that this node failed to write.
     pub(crate) fn refused_values(&self) -> impl Iterator<Item = String> {
         self.refused.describe(&self.store)
     }
 
-    /// Adds a value that all nodes write alike, with the same `author`. Returns the record if it is new.
+    /// Adds a value that all nodes write identically, with the same `author`. Returns the record if it is new.
     pub(crate) fn put_deterministic(
         &mut self,
         key: Key,
@@ -143,6 +144,7 @@ impl Replica {
         let Some(lease) = lease_of(&record.key) else {
             return false;
         };
+
         let lineage = record.stamp.lineage;
         let epoch = record.stamp.epoch;
         self.store
@@ -150,7 +152,7 @@ impl Replica {
             .is_some_and(|(stamp, _)| (lineage, epoch) < (stamp.lineage, stamp.epoch))
     }
 
-    /// Merges a record of another node, which has this role, if that node may send it. Returns whether the state
+    /// Merges a record from the node `from`, which has `role`, if that node may send it. Returns whether the state
     /// changed.
     pub(crate) fn receive(
         &mut self,
@@ -166,15 +168,19 @@ impl Replica {
         {
             return false;
         }
+
         let is_replaced = role == Role::Manager && self.rejected.take_abandoned(&key);
         let merged = if is_replaced {
             self.store.replace(record)
         } else {
             self.store.merge(record)
         };
+
         match merged {
             Merged::New { .. } => {
-                if let Some(record) = self.store.record(&key).filter(|_| key.is_durable()) {
+                if key.is_durable()
+                    && let Some(record) = self.store.record(&key)
+                {
                     outbox.queue_for_disk(record);
                 }
                 true
@@ -215,56 +221,55 @@ impl Replica {
             .records
             .iter()
             .any(|record| disk_full::record_needs_space(record, &self.store));
+
         let (decided, result) = self.history.append(proposal);
         for record in decided {
             self.apply_record(record, outbox);
         }
         outbox.save_report(self.history.report());
-        result.map(|()| {
-            if is_growth {
-                SpaceNeeded::ForGrowth
-            } else {
-                SpaceNeeded::Reserve
-            }
-        })
+
+        result?;
+        if is_growth {
+            Ok(SpaceNeeded::ForGrowth)
+        } else {
+            Ok(SpaceNeeded::Reserve)
+        }
     }
 
-    /// Takes over what the previous voters may have decided, before this node votes under a new set.
+    /// Adopts the proposal that the previous voters may have decided, before this node votes under a new set.
     pub(crate) fn inherit(&mut self, candidate: Option<Proposal>, outbox: &mut Outbox) {
         self.history.inherit(candidate);
         outbox.save_report(self.history.report());
     }
 
-    /// Notes that this node has every write of the catalog up to `applied`.
+    /// Records that this node has every write of the catalog up to `applied`.
     pub(crate) fn caught_up(&mut self, applied: Position, outbox: &mut Outbox) {
         if self.history.caught_up(applied) {
             outbox.save_report(self.history.report());
         }
     }
 
-    /// Queues records for the disk again that it failed to store, as they will not arrive again.
+    /// Requeues records that the disk failed to store, because they will not arrive again.
     pub(crate) fn requeue_for_disk(&self, keys: BTreeSet<Key>, outbox: &mut Outbox) {
         outbox.save_report(self.history.report());
-        keys.iter()
-            .filter_map(|key| self.store.record(key))
-            .for_each(|record| outbox.queue_for_disk(record));
+        for record in keys.iter().filter_map(|key| self.store.record(key)) {
+            outbox.queue_for_disk(record);
+        }
     }
 
-    /// Returns the answer to the digests of another node.
+    /// Returns the response to the digests of another node.
     pub(crate) fn answer_digest(&mut self, buckets: &[u64]) -> SyncMessage {
         let applied = self.history.applied();
-        let nothing = SyncMessage::Summary {
+        let empty = SyncMessage::Summary {
             buckets: Vec::new(),
             records: Vec::new(),
             more: false,
             applied,
         };
-        self.store
-            .answer_digest(buckets, applied)
-            .unwrap_or(nothing)
+        self.store.answer_digest(buckets, applied).unwrap_or(empty)
     }
 
-    /// Returns the answer to the list of another node's records, or `None` if the two states agree.
+    /// Returns the response to the summary of another node's records, or `None` if the two states agree.
     pub(crate) fn answer_summary(
         &mut self,
         buckets: &[u16],
@@ -289,11 +294,20 @@ impl Replica {
         now: Now,
         outbox: &mut Outbox,
     ) {
-        let removed = self
+        let rejected = self
             .rejected
             .compare(&self.store, buckets, records, is_gone, now.time);
-        removed.iter().for_each(|key| self.store.forget(key));
-        remove(removed, outbox);
+        if !rejected.is_empty() {
+            debug!(
+                count = rejected.len(),
+                "dropping records that a manager keeps rejecting"
+            );
+        }
+
+        for key in &rejected {
+            self.store.forget(key);
+        }
+        remove_from_disk(rejected, outbox);
     }
 
     /// Keeps all records, because this node is a manager now.
@@ -304,19 +318,16 @@ impl Replica {
     /// Removes tombstones that every node has on disk, and reports of tasks without a slot.
     pub(crate) fn prune(&mut self, outbox: &mut Outbox) {
         let reports = self.store.prune_reports(self.me);
-        let is_saved = |key: &Key| key.is_durable() || key.status_of() == Some(self.me);
-        remove(
-            self.store
-                .collect()
-                .into_iter()
-                .chain(reports)
-                .filter(is_saved)
-                .collect(),
-            outbox,
-        );
+        let tombstones = self.store.collect();
+        let persisted = tombstones
+            .into_iter()
+            .chain(reports)
+            .filter(|key| key.is_durable() || key.status_of() == Some(self.me))
+            .collect();
+        remove_from_disk(persisted, outbox);
     }
 
-    /// Marks a tombstone as collected that every node has on disk.
+    /// Marks a tombstone that every node has on disk as collected.
     pub(crate) fn collect(&mut self, key: Key, stamp: Stamp, outbox: &mut Outbox) {
         if let Ok(record) = self.store.put_collected(key, stamp, self.me) {
             outbox.queue_for_disk(record.clone());
@@ -332,40 +343,38 @@ impl Replica {
         outbox: &mut Outbox,
     ) {
         let held = self.store.confirm(asked);
-        if !held.is_empty() {
-            // The records are written again even if they were written before, because the answer promises that they are
-            // on disk.
-            let records = held
-                .iter()
-                .filter_map(|(key, _)| self.store.record(key))
-                .collect();
-            outbox.persist(
-                PersistBatch {
-                    records,
-                    ..PersistBatch::default()
-                },
-                AfterPersist::Tombstones { to, held },
-            );
+        if held.is_empty() {
+            return;
         }
+
+        // The records are written again even if they were written before, because the response promises that they are
+        // on disk.
+        let records = held
+            .iter()
+            .filter_map(|(key, _)| self.store.record(key))
+            .collect();
+        let batch = PersistBatch {
+            records,
+            ..PersistBatch::default()
+        };
+        outbox.persist(batch, AfterPersist::Tombstones { to, held });
     }
 
     /// Sends a node that just connected all records that only this node can write.
     pub(crate) fn send_local_records(&self, node: NodeId, outbox: &mut Outbox) {
-        let own = self
-            .store
-            .reports_of(self.me)
-            .map(|(task, _)| Key::TaskStatus(self.me, task));
-        let keys = [
+        let node_keys = [
             Key::NodeStatus(self.me),
             Key::Demand(self.me),
             Key::provisional(self.me),
-        ]
-        .into_iter()
-        .chain(own);
-        outbox.send_records(
-            node,
-            keys.filter_map(|key| self.store.record(&key)).collect(),
-        );
+        ];
+        let task_keys = self
+            .store
+            .reports_of(self.me)
+            .map(|(task, _)| Key::TaskStatus(self.me, task));
+
+        let keys = node_keys.into_iter().chain(task_keys);
+        let records = keys.filter_map(|key| self.store.record(&key)).collect();
+        outbox.send_records(node, records);
     }
 
     /// Returns whether a service that still has slots was removed.
@@ -373,8 +382,8 @@ impl Replica {
         collected_records::is_service_gone(&self.store, self.applied(), service)
     }
 
-    /// Removes collected records from the store, and from the summary of a peer that has this role and every write up
-    /// to `applied`.
+    /// Removes collected records from the store and from a peer's summary. The peer has `role`, and every write up to
+    /// `applied`.
     pub(crate) fn drop_collected(
         &mut self,
         role: Role,
@@ -385,8 +394,11 @@ impl Replica {
     ) {
         let collected =
             collected_records::collected_by_peer(&self.store, role, applied, buckets, records);
-        collected.iter().for_each(|key| self.store.forget(key));
-        remove(collected, outbox);
+        for key in &collected {
+            self.store.forget(key);
+        }
+        remove_from_disk(collected, outbox);
+
         records.retain(|record| {
             !collected_records::is_collected(&self.store, self.applied(), &record.key, record.stamp)
         });
@@ -415,7 +427,7 @@ impl Replica {
         }
     }
 
-    /// Ends a switch of lineages, now that this node has all that a manager had up to `applied`.
+    /// Finishes a lineage switch, now that this node has everything that a manager had up to `applied`.
     pub(crate) fn finish_lineage_switch(
         &mut self,
         applied: Position,
@@ -435,27 +447,23 @@ impl Replica {
     }
 
     fn persist_lineage_switch(&self, removed: Vec<Key>, outbox: &mut Outbox) {
-        let lost_changes = self.lineage.lost_changes().cloned();
-        outbox.persist(
-            PersistBatch {
-                removed,
-                lost_changes,
-                ..PersistBatch::default()
-            },
-            AfterPersist::Background,
-        );
+        let batch = PersistBatch {
+            removed,
+            lost_changes: self.lineage.lost_changes().cloned(),
+            ..PersistBatch::default()
+        };
+        outbox.persist(batch, AfterPersist::Background);
     }
 }
 
-/// Removes records from the disk.
-fn remove(removed: Vec<Key>, outbox: &mut Outbox) {
-    if !removed.is_empty() {
-        outbox.persist(
-            PersistBatch {
-                removed,
-                ..PersistBatch::default()
-            },
-            AfterPersist::Background,
-        );
+fn remove_from_disk(removed: Vec<Key>, outbox: &mut Outbox) {
+    if removed.is_empty() {
+        return;
     }
+
+    let batch = PersistBatch {
+        removed,
+        ..PersistBatch::default()
+    };
+    outbox.persist(batch, AfterPersist::Background);
 }

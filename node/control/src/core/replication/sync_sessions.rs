@@ -11,18 +11,17 @@ use shoal_protocol::{NodeId, Time};
 use crate::core::telemetry::Counts;
 use crate::faults::{Fault, Faults};
 
-/// Time for which two states have to differ before they are compared. Records on their way make them differ for
-/// moments.
+/// Time for which two states have to differ before they are compared. Records in flight make them differ briefly.
 const DIFFERENCE_DEBOUNCE: Duration = Duration::from_secs(2);
 
 /// Time for which the states of a spoke and a manager may differ while they keep changing. A busy star always has
-/// records on their way, and a manager could not compare its state with all workers every few seconds.
+/// records in flight, and a manager could not compare its state with all workers every few seconds.
 const DEBOUNCE_MAX: Duration = Duration::from_secs(30);
 
 /// Interval of the sessions that this node starts because of a difference.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time after which a session without an answer is started again.
+/// Time after which a session without a response is restarted.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The sessions with other nodes.
@@ -43,12 +42,28 @@ struct Peer {
     diverged_since: Option<Time>,
     session: Option<Session>,
     is_requested: bool,
-    /// The last pair of its digest and the local one, and the time since which neither has changed.
+    /// The last pair of its digest and the local digest, and the time since which neither has changed.
     stable: Option<((u128, u128), Time)>,
     /// The time of the last session.
     last_session_at: Time,
-    /// True if the next difference counts at once.
+    /// True if the next difference counts immediately.
     skips_debounce: bool,
+}
+
+impl Peer {
+    /// Returns whether a new session may start, because there is none or the last one has timed out.
+    fn is_idle(&self, now: Time) -> bool {
+        self.session
+            .is_none_or(|session| now.since(session.since) >= SESSION_TIMEOUT)
+    }
+
+    /// Returns whether the peer's state has differed for long enough, and a session with it may start.
+    fn needs_repair(&self, now: Time) -> bool {
+        let differs = self
+            .differs_since
+            .is_some_and(|since| now.since(since) >= DIFFERENCE_DEBOUNCE);
+        differs && self.is_idle(now)
+    }
 }
 
 /// A session that this node started.
@@ -66,7 +81,7 @@ impl SyncSessions {
         }
     }
 
-    /// Notes the digest of another node, which comes with a ping, and counts it.
+    /// Records and counts the digest in another node's ping.
     pub(crate) fn handle_digest(
         &mut self,
         node: NodeId,
@@ -92,25 +107,28 @@ impl SyncSessions {
     pub(crate) fn debounce_difference(&mut self, node: NodeId, digests: (u128, u128), now: Time) {
         let peer = self.peers.entry(node).or_default();
         let skips_debounce = std::mem::take(&mut peer.skips_debounce);
-        let (_, stable_since) = *peer.stable.insert(
-            peer.stable
-                .filter(|(last, _)| *last == digests)
-                .unwrap_or((digests, now)),
-        );
-        let Some(since) = peer
-            .diverged_since
-            .map(|since| since.max(peer.last_session_at))
-        else {
+
+        let stable_since = match peer.stable {
+            Some((last, since)) if last == digests => since,
+            Some(_) | None => now,
+        };
+        peer.stable = Some((digests, stable_since));
+
+        let Some(diverged_since) = peer.diverged_since else {
             return;
         };
-        peer.differs_since = match skips_debounce || now.since(since) >= DEBOUNCE_MAX {
-            true => Some(now - DIFFERENCE_DEBOUNCE),
-            false => (now.since(stable_since) >= DIFFERENCE_DEBOUNCE / 2)
-                .then_some(stable_since.max(since)),
+        let since = diverged_since.max(peer.last_session_at);
+        peer.differs_since = if skips_debounce || now.since(since) >= DEBOUNCE_MAX {
+            // Backdate the difference, so that it counts immediately.
+            Some(now - DIFFERENCE_DEBOUNCE)
+        } else if now.since(stable_since) >= DIFFERENCE_DEBOUNCE / 2 {
+            Some(stable_since.max(since))
+        } else {
+            None
         };
     }
 
-    /// Makes the next difference from a peer start a session at once, because records may have been lost.
+    /// Makes the next difference from a peer start a session immediately, because records may have been lost.
     pub(crate) fn skip_next_debounce(&mut self, node: NodeId) {
         self.peers.entry(node).or_default().skips_debounce = true;
     }
@@ -148,7 +166,7 @@ impl SyncSessions {
         self.peers.entry(node).or_default().is_requested = true;
     }
 
-    /// Returns the ID of the next session. Sessions that began before now have lower numbers.
+    /// Returns the ID of the next session. Sessions that began before now have lower IDs.
     pub(crate) fn next_session_id(&self) -> u64 {
         self.last_session_id + 1
     }
@@ -163,35 +181,16 @@ impl SyncSessions {
         now: Time,
         pick: impl Fn(usize) -> usize,
     ) -> Vec<NodeId> {
-        let mut due: Vec<NodeId> = Vec::new();
-        for (&node, peer) in &mut self.peers {
-            let idle = peer
-                .session
-                .is_none_or(|session| now.since(session.since) >= SESSION_TIMEOUT);
-            if peer.is_requested && idle {
-                due.push(node);
-            }
-        }
-        if is_sequential {
-            let wanted = self.peers.values().filter(|peer| peer.is_requested).count();
-            due = if due.len() == wanted && wanted > 0 {
-                vec![due[pick(wanted) % wanted]]
-            } else {
-                Vec::new()
-            };
-        }
+        let mut due = self.due_requests(is_sequential, now, &pick);
+
         if due.is_empty() && self.next_repair <= now && !self.faults.has(Fault::NoRepair) {
             self.next_repair = now + REPAIR_INTERVAL;
             let differing: Vec<NodeId> = eligible
                 .iter()
                 .filter(|node| {
-                    self.peers.get(node).is_some_and(|peer| {
-                        peer.differs_since
-                            .is_some_and(|since| now.since(since) >= DIFFERENCE_DEBOUNCE)
-                            && peer
-                                .session
-                                .is_none_or(|session| now.since(session.since) >= SESSION_TIMEOUT)
-                    })
+                    self.peers
+                        .get(node)
+                        .is_some_and(|peer| peer.needs_repair(now))
                 })
                 .copied()
                 .collect();
@@ -199,6 +198,7 @@ impl SyncSessions {
                 due.push(differing[pick(differing.len()) % differing.len()]);
             }
         }
+
         for node in &due {
             self.last_session_id += 1;
             let session = Session {
@@ -212,21 +212,47 @@ impl SyncSessions {
         due
     }
 
-    /// Notes the summary of another node. `missing` tells whether this node still lacks any of its records. If not,
-    /// returns the number of the session: this node has everything that the other one had when it began.
+    /// Returns the nodes whose requested sessions may start now.
+    fn due_requests(
+        &self,
+        is_sequential: bool,
+        now: Time,
+        pick: impl Fn(usize) -> usize,
+    ) -> Vec<NodeId> {
+        let due: Vec<NodeId> = self
+            .peers
+            .iter()
+            .filter(|(_, peer)| peer.is_requested && peer.is_idle(now))
+            .map(|(node, _)| *node)
+            .collect();
+        if !is_sequential {
+            return due;
+        }
+
+        // A requested session that is not due is still running.
+        let requested = self.peers.values().filter(|peer| peer.is_requested).count();
+        if requested == 0 || due.len() < requested {
+            return Vec::new();
+        }
+        vec![due[pick(requested) % requested]]
+    }
+
+    /// Handles the summary of another node. `missing` is true if this node still lacks any of its records. Otherwise
+    /// returns the session's ID: this node has everything that the other one had when the session began.
     pub(crate) fn handle_summary(&mut self, node: NodeId, missing: bool) -> Option<u64> {
         let peer = self.peers.get_mut(&node)?;
         let session = peer.session?;
         if missing {
             return None;
         }
+
         peer.session = None;
         peer.is_requested = false;
         peer.differs_since = None;
         Some(session.session_id)
     }
 
-    /// Notes that requested records have arrived. If the session was requested with [`SyncSessions::request`], it is
+    /// Handles the arrival of requested records. A session that was requested with [`SyncSessions::request`] is
     /// repeated until nothing is missing.
     pub(crate) fn handle_records(&mut self, node: NodeId) {
         if let Some(peer) = self.peers.get_mut(&node) {

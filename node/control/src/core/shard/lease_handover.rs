@@ -1,9 +1,9 @@
 //! Lease handover: restamps the records of a shard with the epoch of its new holder.
 //!
-//! The records of a shard have to carry the epoch of its current holder. Writing them again would send all
-//! tasks to all nodes, as version 0.1 does with its first plans. So the holder sends the digest of the records,
-//! and each node that has the same ones gives them the new stamp itself. Equal digests mean equal bodies, so there are
-//! never two different records under one stamp. A node with another digest compares its state with the holder's.
+//! The records of a shard have to carry the epoch of its current holder. Rewriting them would send all tasks to all
+//! nodes, as version 0.1 does with its first plans. Instead, the holder sends the digest of the records, and each node
+//! that has the same records restamps them locally. Equal digests mean equal bodies, so there are never two different
+//! records under one stamp. A node with a different digest starts an anti-entropy session with the holder.
 
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::message::PeerMessage;
@@ -11,6 +11,7 @@ use shoal_protocol::record::Record;
 use shoal_protocol::token::Role;
 use shoal_protocol::value::{Claim, TemplateRef, Value};
 use shoal_protocol::{Key, Level, NodeId, Stamp};
+use tracing::debug;
 
 use crate::core::membership::nodes::Nodes;
 use crate::core::outbox::Outbox;
@@ -19,7 +20,7 @@ use crate::core::replication::sync_sessions::SyncSessions;
 use crate::store::Store;
 use crate::store::key_kinds::lease_of;
 
-/// Tells all nodes that this one holds the lease of a shard from now on.
+/// Announces to all nodes that this node holds the lease of a shard from now on.
 pub(crate) fn claim_shard(
     lease: LeaseId,
     epoch: u64,
@@ -33,23 +34,25 @@ pub(crate) fn claim_shard(
         epoch,
         seq: 0,
     };
+
     if store.level() < Level::STAR {
         let claim = Value::Claim(Claim {
             lease,
             holder: replica.me(),
         });
-        return replica.write(Key::Claim(lease), stamp, Some(&claim), outbox);
+        replica.write(Key::Claim(lease), stamp, Some(&claim), outbox);
+        return;
     }
+
     let (keys, digest) = inherited_records(store, lease, stamp);
     restamp(replica.me(), lease, stamp, &keys, replica, outbox);
-    outbox.broadcast(
-        nodes.connected().keys().copied(),
-        PeerMessage::Inherited {
-            lease,
-            stamp,
-            digest,
-        },
-    );
+
+    let message = PeerMessage::Inherited {
+        lease,
+        stamp,
+        digest,
+    };
+    outbox.broadcast(nodes.connected().keys().copied(), message);
 }
 
 /// Handles the claim of another manager.
@@ -67,15 +70,17 @@ pub(crate) fn handle_claim(
     if lease == LeaseId::CATALOG || stamp.lineage != store.lineage_id() || is_outdated {
         return;
     }
-    let (mut keys, own) = inherited_records(store, lease, stamp);
-    if own != digest {
+
+    let (mut keys, local_digest) = inherited_records(store, lease, stamp);
+    if local_digest != digest {
+        debug!(%lease, %holder, "records of the shard differ from those of its new holder; requesting a sync");
         keys.clear();
         sessions.request(holder);
     }
     restamp(holder, lease, stamp, &keys, replica, outbox);
 }
 
-/// Writes the claim of a holder, and gives its stamp to the records of these keys.
+/// Writes the claim of a holder, and applies its stamp to the records of these keys.
 fn restamp(
     holder: NodeId,
     lease: LeaseId,
@@ -84,39 +89,44 @@ fn restamp(
     replica: &mut Replica,
     outbox: &mut Outbox,
 ) {
-    let claim = Store::seal(
-        Key::Claim(lease),
-        stamp,
-        holder,
-        Some(&Value::Claim(Claim { lease, holder })),
-    );
-    let records = keys.iter().filter_map(|key| replica.store().record(key));
-    let records = records.map(|record| Record {
-        stamp,
-        author: holder,
-        ..record
-    });
-    for record in claim.into_iter().chain(records).collect::<Vec<_>>() {
+    let claim = Value::Claim(Claim { lease, holder });
+    let mut records = Vec::new();
+    if let Ok(record) = Store::seal(Key::Claim(lease), stamp, holder, Some(&claim)) {
+        records.push(record);
+    }
+    for record in keys.iter().filter_map(|key| replica.store().record(key)) {
+        records.push(Record {
+            stamp,
+            author: holder,
+            ..record
+        });
+    }
+
+    for record in records {
         replica.receive(&record, holder, Role::Manager, outbox);
     }
 }
 
 /// Returns the keys of a shard's values that were written before `stamp`, and the digest of their records.
 fn inherited_records(store: &Store, lease: LeaseId, stamp: Stamp) -> (Vec<Key>, u128) {
-    let is_earlier =
-        |written: Stamp| written.lineage == stamp.lineage && written.epoch < stamp.epoch;
-    let keys = store
+    let keys: Vec<Key> = store
         .keys()
-        .filter(|key| lease_of(key) == Some(lease) && !store.is_removed(key));
-    let keys = keys.filter(|key| is_complete(store, key));
-    let keys: Vec<Key> = keys
-        .filter(|key| store.stamp(key).is_some_and(is_earlier))
+        .filter(|key| lease_of(key) == Some(lease) && !store.is_removed(key))
+        .filter(|key| is_complete(store, key) && is_of_earlier_epoch(store, key, stamp))
         .copied()
         .collect();
+
     let digest = keys
         .iter()
         .fold(0u128, |sum, key| sum.wrapping_add(store.hash(key)));
     (keys, digest)
+}
+
+/// Returns whether a record has the same lineage as `stamp` and an earlier epoch.
+fn is_of_earlier_epoch(store: &Store, key: &Key, stamp: Stamp) -> bool {
+    store
+        .stamp(key)
+        .is_some_and(|written| written.lineage == stamp.lineage && written.epoch < stamp.epoch)
 }
 
 /// Returns false for a slot that the holder has to write itself: one of its templates is not shared yet, or was lost.
@@ -124,9 +134,12 @@ fn is_complete(store: &Store, key: &Key) -> bool {
     let Key::Slot(service, name) = *key else {
         return true;
     };
-    let mut tasks = store
-        .written_slot(service, name)
-        .into_iter()
-        .flat_map(|slot| &slot.tasks);
-    tasks.all(|task| matches!(task.template, TemplateRef::Hash(hash) if store.shared_template(service, hash).is_some()))
+    let Some(slot) = store.written_slot(service, name) else {
+        return true;
+    };
+
+    slot.tasks.iter().all(|task| match task.template {
+        TemplateRef::Hash(hash) => store.shared_template(service, hash).is_some(),
+        TemplateRef::Inline(_) => false,
+    })
 }

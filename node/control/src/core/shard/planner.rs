@@ -27,10 +27,10 @@ use crate::store::Store;
 use crate::updater;
 use crate::view::Health;
 
-/// Interval at which a rollback is requested until it is carried out.
+/// Interval at which a rollback is requested until it takes effect.
 const ROLLBACK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The services to plan, and what is remembered about them between two plans.
+/// The services to plan, and the state that is kept for them between plans.
 #[derive(Debug)]
 pub(crate) struct Planner {
     marked: BTreeSet<ServiceId>,
@@ -62,12 +62,12 @@ impl Planner {
         }
     }
 
-    /// Notes that the plan of a service may be out of date.
+    /// Marks the plan of a service as stale.
     pub(crate) fn mark(&mut self, service: ServiceId) {
         self.marked.insert(service);
     }
 
-    /// Notes that the plans of all services may be out of date.
+    /// Marks the plans of all services as stale.
     pub(crate) fn mark_all(&mut self) {
         self.is_all_marked = true;
     }
@@ -110,7 +110,7 @@ impl Planner {
         }
         self.throttle.delay_after_scan(store.len(), now.time);
 
-        // All plans share one account of the nodes' resources, so each sees what those before it have placed.
+        // All plans share one view of the nodes' resources, so each sees what the earlier ones have placed.
         let waits_for_data = store.waits_for_data();
         let mut cluster = cluster(store, nodes);
         for (service, epoch) in services {
@@ -167,8 +167,8 @@ impl Planner {
         self.deadlines.remove(&service);
     }
 
-    /// Returns the services that are marked or due, with the epoch of the lease under which they are planned. Removes
-    /// all marks. `held` are the leases that this node uses; other nodes plan the services of other shards.
+    /// Returns the services that are marked or due, with the epoch of the lease under which they are planned. Clears
+    /// all marks. `held` are the leases that this node may write under; other nodes plan the services of other shards.
     fn take_due(
         &mut self,
         store: &Store,
@@ -176,22 +176,26 @@ impl Planner {
         now: Time,
     ) -> Vec<(ServiceId, u64)> {
         let mut services = std::mem::take(&mut self.marked);
-        services.extend(
-            self.deadlines
-                .extract_if(.., |_, at| *at <= now)
-                .map(|(service, _)| service),
-        );
+        let due = self.deadlines.extract_if(.., |_, at| *at <= now);
+        services.extend(due.map(|(service, _)| service));
         if std::mem::take(&mut self.is_all_marked) && !held.is_empty() {
             services.extend(store.services().map(|(service, _, _)| service));
             // Removed services are planned until their last task is gone.
             services.extend(store.all_slots().map(|(service, _, _)| service));
         }
+
         self.memory
             .retain(|service, _| held.contains_key(&LeaseId::of_service(*service)));
         self.deadlines
             .retain(|service, _| held.contains_key(&LeaseId::of_service(*service)));
-        let mine = |service: ServiceId| Some((service, *held.get(&LeaseId::of_service(service))?));
-        services.into_iter().filter_map(mine).collect()
+
+        services
+            .into_iter()
+            .filter_map(|service| {
+                let epoch = held.get(&LeaseId::of_service(service))?;
+                Some((service, *epoch))
+            })
+            .collect()
     }
 }
 
@@ -221,6 +225,7 @@ pub(in crate::core) fn cluster(store: &Store, nodes: &Nodes) -> Cluster {
 /// Returns all listed nodes with their health, but without their tasks.
 fn scheduler_nodes(store: &Store, nodes: &Nodes) -> BTreeMap<NodeId, Node> {
     let is_fault_widespread = fitness::is_widespread(store, |node| nodes.is_alive(node));
+
     let mut all = BTreeMap::new();
     for (id, object, spec) in store.nodes() {
         let status = store.node_status(id);
@@ -253,7 +258,7 @@ fn scheduler_nodes(store: &Store, nodes: &Nodes) -> BTreeMap<NodeId, Node> {
     all
 }
 
-/// Returns what a task reserves; nothing if its template is missing or cannot be read.
+/// Returns the resources that a task reserves; none if its template is missing or unreadable.
 fn read_reservations(store: &Store, service: ServiceId, task: &SlotTask) -> Reservations {
     if let Some(json) = store.template(service, task)
         && let Ok(template) = validate::read_template(json)

@@ -4,7 +4,7 @@
 //! is written without a task, and no local slot lacks its template. Like slots, templates are rewritten in each epoch.
 //! The garbage collector removes those that no slot refers to.
 //!
-//! Tasks name a template by its hash, so 1,000 tasks with a template of 430 bytes take 75 kB, not 475 kB.
+//! Tasks refer to a template by its hash, so 1,000 tasks with a template of 430 bytes take 75 kB, not 475 kB.
 
 use std::collections::BTreeMap;
 
@@ -26,6 +26,7 @@ pub(super) fn share(
     if store.level() < Level::TEMPLATES {
         return (slot, missing);
     }
+
     for task in &mut slot.tasks {
         let hash = match &task.template {
             TemplateRef::Inline(json) => TemplateRef::hash_of(json),
@@ -34,22 +35,23 @@ pub(super) fn share(
         let key = Key::template(service, hash);
         let known = store.shared_template(service, hash);
         let written = store.stamp(&key);
-        let exists = known.is_some() && written >= Some(Stamp { seq: 0, ..stamp });
-        if !exists && !missing.contains_key(&key) {
+
+        let is_current = known.is_some() && written >= Some(Stamp { seq: 0, ..stamp });
+        if !is_current && !missing.contains_key(&key) {
             let json = task
                 .template
                 .json()
                 .or(known)
                 .map(str::to_owned)
                 .or_else(|| derive(store, service, hash));
+            let Some(json) = json else { continue };
             // A template that is too large, or that a later holder has written, is left as it is in the slot.
-            let Some(json) =
-                json.filter(|json| json.len() <= SPEC_BYTES_MAX && written < Some(stamp))
-            else {
+            if json.len() > SPEC_BYTES_MAX || written >= Some(stamp) {
                 continue;
-            };
+            }
             missing.insert(key, json);
         }
+
         task.template = TemplateRef::Hash(hash);
     }
     (slot, missing)

@@ -21,7 +21,7 @@ pub(crate) struct ShardWriter<'a> {
 }
 
 impl<'a> ShardWriter<'a> {
-    /// The caller has checked that this node holds `lease` in `epoch`.
+    /// The caller must have checked that this node holds `lease` in `epoch`.
     pub(crate) fn new(
         lease: LeaseId,
         epoch: u64,
@@ -42,9 +42,10 @@ impl<'a> ShardWriter<'a> {
             .leadership
             .next_stamp(self.lease, self.epoch, self.replica.store());
         let value = match (key, value) {
-            (Key::Slot(service, _), Some(Value::Slot(slot))) => Some(Value::Slot(
-                self.write_templates(service, key, stamp, slot, outbox),
-            )),
+            (Key::Slot(service, _), Some(Value::Slot(slot))) => {
+                let slot = self.write_templates(service, key, stamp, slot, outbox);
+                Some(Value::Slot(slot))
+            }
             (_, value) => value,
         };
         self.replica.write(key, stamp, value.as_ref(), outbox);
@@ -62,22 +63,19 @@ impl<'a> ShardWriter<'a> {
     ) -> Slot {
         let store = self.replica.store();
         let (slot, missing) = shared_templates::share(store, service, slot, stamp);
-        let is_accepted = || {
-            let is_valid = Store::seal(
-                key,
-                stamp,
-                self.replica.me(),
-                Some(&Value::Slot(slot.clone())),
-            )
-            .is_ok();
-            is_valid && store.stamp(&key) < Some(stamp)
-        };
-        if !missing.is_empty() && is_accepted() {
+        if !missing.is_empty() && self.would_accept(key, stamp, &slot) {
             for (template, json) in missing {
                 self.write(template, Some(Value::Template(json)), outbox);
             }
         }
         slot
+    }
+
+    /// Returns whether the store would accept a slot: it is valid, and `stamp` is newer than the stored one.
+    fn would_accept(&self, key: Key, stamp: Stamp, slot: &Slot) -> bool {
+        let value = Value::Slot(slot.clone());
+        let is_valid = Store::seal(key, stamp, self.replica.me(), Some(&value)).is_ok();
+        is_valid && self.replica.store().stamp(&key) < Some(stamp)
     }
 
     /// Writes the changes of a plan. Returns the number of records written.
@@ -88,7 +86,8 @@ impl<'a> ShardWriter<'a> {
         outbox: &mut Outbox,
     ) -> usize {
         let mut writes = plan.slots.len() + usize::from(plan.progress.is_some());
-        // The progress comes first: the holder of the catalog lease must not see an update's tasks and no update.
+
+        // The progress comes first: the holder of the catalog lease must not see an update's tasks without the update.
         if let Some(progress) = plan.progress {
             self.write(
                 Key::Progress(service),
@@ -96,15 +95,25 @@ impl<'a> ShardWriter<'a> {
                 outbox,
             );
         }
+
         for (name, slot) in plan.slots {
             for task in slot.iter().flat_map(|slot| &slot.tasks) {
                 let node = task.node.map(|node| node.to_string());
-                debug!(service = %service.short(), slot = %name, task = %task.id.short(), node, desired = ?task.desired, note = task.note, "planned");
+                debug!(
+                    service = %service.short(),
+                    slot = %name,
+                    task = %task.id.short(),
+                    node,
+                    desired = ?task.desired,
+                    note = task.note,
+                    "planned"
+                );
             }
             self.write(Key::Slot(service, name), slot.map(Value::Slot), outbox);
         }
-        // Records of earlier holders are written again under this epoch. An earlier holder may have written more while
-        // it was cut off, with higher sequence numbers than the records that reached other nodes.
+
+        // Records of earlier holders are rewritten under this epoch. An earlier holder may have written more while it
+        // was partitioned, with higher sequence numbers than the records that reached other nodes.
         for (key, value) in inherited(self.replica.store(), service, self.epoch) {
             self.write(key, Some(value), outbox);
             writes += 1;
@@ -115,18 +124,23 @@ impl<'a> ShardWriter<'a> {
 
 /// Returns the slots and the update progress of a service that earlier holders wrote.
 fn inherited(store: &Store, service: ServiceId, epoch: u64) -> Vec<(Key, Value)> {
-    let is_older = |key: &Key| store.stamp(key).is_some_and(|stamp| stamp.epoch < epoch);
-    let slots = store
-        .written_slots(service)
-        .map(|(name, slot)| (Key::Slot(service, name), slot));
-    let slots = slots
-        .filter(|(key, _)| is_older(key))
-        .map(|(key, slot)| (key, Value::Slot(slot.clone())));
-    let progress = store
-        .progress(service)
-        .map(|progress| (Key::Progress(service), progress));
-    let progress = progress.filter(|(key, _)| is_older(key));
-    slots
-        .chain(progress.map(|(key, progress)| (key, Value::Progress(progress.clone()))))
-        .collect()
+    let mut inherited = Vec::new();
+    for (name, slot) in store.written_slots(service) {
+        let key = Key::Slot(service, name);
+        if is_written_before(store, &key, epoch) {
+            inherited.push((key, Value::Slot(slot.clone())));
+        }
+    }
+
+    let key = Key::Progress(service);
+    if let Some(progress) = store.progress(service)
+        && is_written_before(store, &key, epoch)
+    {
+        inherited.push((key, Value::Progress(progress.clone())));
+    }
+    inherited
+}
+
+fn is_written_before(store: &Store, key: &Key, epoch: u64) -> bool {
+    store.stamp(key).is_some_and(|stamp| stamp.epoch < epoch)
 }

@@ -11,6 +11,7 @@ use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use shoal_protocol::message::{Absence, PeerMessage};
 use shoal_protocol::{NodeId, Time};
+use tracing::debug;
 
 use crate::core::membership::nodes::Nodes;
 use crate::core::outbox::Outbox;
@@ -24,7 +25,7 @@ pub(crate) const FOLLOW_INTERVAL: Duration = Duration::from_secs(3);
 #[derive(Debug, Default)]
 pub(crate) struct Follower {
     upstream: Option<NodeId>,
-    /// Number of the upstream's last list of absent nodes; 0 if none has arrived.
+    /// Sequence number of the upstream's last list of absent nodes; 0 if none has arrived.
     seen: u64,
     renew_at: Time,
 }
@@ -45,6 +46,7 @@ impl Follower {
             *self = Self::default();
             return;
         }
+
         let is_eligible = |node: &NodeId| {
             is_trusted(*node)
                 && nodes.topology().is_hub(*node)
@@ -56,12 +58,16 @@ impl Follower {
                 upstream: eligible.into_iter().choose(random),
                 ..Self::default()
             };
-            // Statuses may have been lost during the change.
-            self.upstream
-                .into_iter()
-                .for_each(|upstream| sessions.skip_next_debounce(upstream));
+            if let Some(upstream) = self.upstream {
+                debug!(%upstream, "following a manager");
+                // Statuses may have been lost during the change.
+                sessions.skip_next_debounce(upstream);
+            }
         }
-        if let Some(upstream) = self.upstream.filter(|_| self.renew_at <= now) {
+
+        if let Some(upstream) = self.upstream
+            && self.renew_at <= now
+        {
             self.renew_at = now + FOLLOW_INTERVAL;
             outbox.send(upstream, PeerMessage::Follow { seen: self.seen });
         }

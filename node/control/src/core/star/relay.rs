@@ -1,6 +1,6 @@
 //! A manager's relay of statuses and health to the spokes that follow it. `follower.rs` is the spoke's side.
 //!
-//! The first update after an idle period is sent at once, further ones in batches.
+//! The first update after an idle period is sent immediately, further ones in batches.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,11 +19,11 @@ const FOLLOWER_TIMEOUT: Duration = FOLLOW_INTERVAL.saturating_mul(3);
 /// The spokes that follow this node, and the updates that are queued for them.
 #[derive(Debug, Default)]
 pub(crate) struct Relay {
-    /// The followers, each with the time at which it last asked.
+    /// The followers, each with the time of its last renewal.
     followers: BTreeMap<NodeId, Time>,
     /// The keys of the statuses that have changed since the last batch.
     statuses: BTreeSet<Key>,
-    /// The last list of absent nodes, and its number, which begins with 1.
+    /// The last list of absent nodes, and its sequence number, which starts at 1.
     absent: BTreeMap<NodeId, Absence>,
     number: u64,
     is_absent_stale: bool,
@@ -33,7 +33,7 @@ pub(crate) struct Relay {
 }
 
 impl Relay {
-    /// Notes that a spoke follows this node, and has the list of absent nodes with the number `seen`.
+    /// Adds or renews the subscription of a spoke, which has the list of absent nodes with the number `seen`.
     pub(crate) fn subscribe(&mut self, node: NodeId, seen: u64, now: Time) {
         // The list is not kept up to date while there is no follower.
         self.is_absent_stale |= self.followers.is_empty();
@@ -42,34 +42,35 @@ impl Relay {
         }
     }
 
-    /// Forgets a node that is not connected any more.
+    /// Forgets a node that is no longer connected.
     pub(crate) fn forget(&mut self, node: NodeId) {
         self.followers.remove(&node);
         self.behind.remove(&node);
     }
 
-    /// Forgets the followers that have gone to another manager.
+    /// Forgets the followers whose subscriptions have expired, as they do when a spoke follows another manager.
     pub(crate) fn expire(&mut self, now: Time) {
         self.followers
-            .retain(|_, asked| now.since(*asked) <= FOLLOWER_TIMEOUT);
+            .retain(|_, renewed_at| now.since(*renewed_at) <= FOLLOWER_TIMEOUT);
     }
 
-    /// Notes that the status of another node has changed.
+    /// Queues the changed status of another node for the next batch.
     pub(crate) fn mark_status(&mut self, key: Key) {
         if !self.followers.is_empty() {
             self.statuses.insert(key);
         }
     }
 
-    /// Notes that the members or their health have changed.
+    /// Marks the list of absent nodes as stale, because the members or their health have changed.
     pub(crate) fn mark_health(&mut self) {
         self.is_absent_stale |= !self.followers.is_empty();
     }
 
     /// Returns the time at which the next batch is due.
     pub(crate) fn poll_timeout(&self) -> Option<Time> {
-        (self.is_absent_stale || !self.statuses.is_empty() || !self.behind.is_empty())
-            .then_some(self.next_batch)
+        let has_updates =
+            self.is_absent_stale || !self.statuses.is_empty() || !self.behind.is_empty();
+        has_updates.then_some(self.next_batch)
     }
 
     /// Sends a batch if one is due.
@@ -78,6 +79,7 @@ impl Relay {
             return;
         }
         self.next_batch = now + STATUS_BATCH_INTERVAL;
+
         let followers: Vec<NodeId> = self.followers.keys().copied().collect();
         if std::mem::take(&mut self.is_absent_stale) {
             let absent = nodes.absent();
@@ -87,11 +89,13 @@ impl Relay {
                 self.behind.extend(&followers);
             }
         }
+
         let message = PeerMessage::Absent {
             number: self.number,
             nodes: self.absent.clone(),
         };
         outbox.broadcast(std::mem::take(&mut self.behind), message);
+
         let records = std::mem::take(&mut self.statuses)
             .into_iter()
             .filter_map(|key| store.record(&key));

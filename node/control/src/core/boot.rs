@@ -1,4 +1,4 @@
-//! The state with which a node starts its decisions.
+//! The initial state of a node's state machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ use crate::faults::Faults;
 use crate::lease;
 use crate::stale_state::lineage_switch::LostChanges;
 
-/// What [`super::Control::new`] needs.
+/// The input of [`super::Control::new`].
 #[derive(Debug, Clone)]
 pub struct Boot {
     /// The ID of this node.
@@ -23,26 +23,26 @@ pub struct Boot {
     pub cluster: ClusterId,
     /// The role and key generation in this node's certificate.
     pub granted: RoleGrant,
-    /// Number of this start of the daemon. It is on disk and grows with every start.
+    /// Sequence number of this start of the daemon. It is persisted, and increases with every start.
     pub incarnation: u64,
     /// The records that are on disk.
     pub records: Vec<Record>,
     /// The lease state on disk; `None` if the node has never voted nor learned of voters.
     pub leases: Option<lease::Durable>,
-    /// This node's position in the catalog's history, with a pending proposal if it stores one; `None` if nothing is on
-    /// disk about it yet.
+    /// This node's position in the catalog's history, with its pending proposal, if any; `None` if the disk has no
+    /// position yet.
     pub catalog: Option<HistoryReport>,
-    /// Changes that this node had and that were lost when the cluster was recovered without it, if there are any.
+    /// The changes that this node had and that were lost when the cluster was recovered without it, if any.
     pub lost_changes: Option<LostChanges>,
-    /// True if this daemon ran as a member before. Then it may have granted leases that have not expired.
+    /// True if this daemon has run as a member before, in which case it may have granted leases that have not expired.
     pub restarted: bool,
     /// Time after which a voter that is down loses its vote to another manager.
     pub voter_timeout: Duration,
-    /// Number of nodes up to which all are linked to each other: see [`crate::topology`].
+    /// Largest cluster size at which all nodes are linked to each other: see [`crate::topology`].
     pub mesh_limit: usize,
     /// The status that this node reports of itself.
     pub status: NodeStatus,
-    /// True if shoal forwards the ports that tasks publish on this node only, false if the container engine does.
+    /// True if shoal forwards the host-mode ports of tasks, false if the container engine does.
     pub serves_host_ports: bool,
     /// The addresses at which members were last reached.
     pub addresses: BTreeMap<NodeId, BTreeSet<SocketAddr>>,

@@ -17,8 +17,8 @@ const FIRST: Stamp = Stamp {
     seq: 1,
 };
 
-/// Returns the first records and the first voter set of a cluster with `me` as its only member. `availability` tells
-/// whether this node takes tasks.
+/// Returns the first records and the first voter set of a cluster with `me` as its only member. `availability`
+/// determines whether this node accepts tasks.
 ///
 /// The records have epoch 0, because the first holder of the catalog lease writes under epoch 1 or higher.
 pub fn first_records(
@@ -28,6 +28,7 @@ pub fn first_records(
     now: WallTime,
 ) -> Result<(Vec<Record>, Durable), CodecError> {
     let leases = Leases::bootstrap(me);
+
     let records = vec![
         record(Key::Cluster, FIRST, me, &Value::Cluster(cluster))?,
         manager(me, availability, now)?,
@@ -43,7 +44,7 @@ pub fn first_records(
     Ok((records, leases))
 }
 
-/// Returns the record of a manager that creates a cluster, or from which a cluster begins again.
+/// Returns the node record of a manager that bootstraps or restores a cluster.
 pub(super) fn manager(
     me: NodeId,
     availability: Availability,
@@ -57,20 +58,23 @@ pub(super) fn manager(
     let spec = serde_json::to_string(&spec).map_err(|error| CodecError::Malformed {
         reason: error.to_string(),
     })?;
-    record(
-        Key::Node(me),
-        FIRST,
-        me,
-        &Value::Node(NodeObject {
-            index: 1,
-            created: now,
-            updated: now,
-            spec,
-        }),
-    )
+
+    let node = NodeObject {
+        index: 1,
+        created: now,
+        updated: now,
+        spec,
+    };
+    record(Key::Node(me), FIRST, me, &Value::Node(node))
 }
 
-fn record(key: Key, stamp: Stamp, author: NodeId, value: &Value) -> Result<Record, CodecError> {
+/// Encodes a value as a record.
+pub(super) fn record(
+    key: Key,
+    stamp: Stamp,
+    author: NodeId,
+    value: &Value,
+) -> Result<Record, CodecError> {
     Ok(Record {
         key,
         stamp,

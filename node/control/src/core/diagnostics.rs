@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use shoal_protocol::{Key, NodeId};
+use shoal_protocol::{Key, NodeId, ServiceId};
 
 use super::telemetry::Notice;
 use crate::lease::Leases;
@@ -11,7 +11,7 @@ use crate::store::Store;
 /// Upper bound on the refused values that are kept. Further ones are only logged.
 const REFUSED_MAX: usize = 64;
 
-/// Upper bound on the unreadable records that are named. A metric counts all of them.
+/// Upper bound on the unreadable records that are listed in warnings. A metric counts all of them.
 const UNREADABLE_MAX: usize = 16;
 
 /// The problems of this node's disk.
@@ -36,7 +36,7 @@ impl DiskErrors {
         notice
     }
 
-    /// Notes that the disk refused a write. Returns a notice if the error is new.
+    /// Records that the disk refused a write. Returns a notice if the error is new.
     pub(super) fn refused(&mut self, error: &str) -> Option<Notice> {
         if self.last.as_deref() == Some(error) {
             return None;
@@ -45,9 +45,9 @@ impl DiskErrors {
         Some(Notice::Warning(format!("the disk refuses writes: {error}")))
     }
 
-    /// Notes that the disk accepted a write.
+    /// Records that the disk accepted a write.
     pub(super) fn accepted(&mut self) {
-        // A write without records may succeed although the disk has no room for records.
+        // A write without records may succeed although the disk has no space for records.
         if self.full.is_none() {
             self.last = None;
         }
@@ -67,7 +67,7 @@ pub(super) struct RefusedValues {
 }
 
 impl RefusedValues {
-    /// Notes that a value was refused. Returns a notice if the reason is new.
+    /// Records that a value was refused. Returns a notice if the reason is new.
     pub(super) fn record_refusal(
         &mut self,
         key: Key,
@@ -77,6 +77,7 @@ impl RefusedValues {
         if self.reasons.get(&key) == Some(&reason) {
             return None;
         }
+
         let notice = Notice::Warning(refusal(&key, &reason, store));
         if self.reasons.len() < REFUSED_MAX || self.reasons.contains_key(&key) {
             self.reasons.insert(key, reason);
@@ -84,12 +85,12 @@ impl RefusedValues {
         Some(notice)
     }
 
-    /// Notes that a value of this key was written.
+    /// Clears the refusal for a key whose value was written.
     pub(super) fn written(&mut self, key: &Key) {
         self.reasons.remove(key);
     }
 
-    /// Returns the descriptions for operators.
+    /// Returns a warning for each refused value.
     pub(super) fn describe(&self, store: &Store) -> impl Iterator<Item = String> {
         self.reasons
             .iter()
@@ -131,16 +132,15 @@ fn refusal(key: &Key, reason: &str, store: &Store) -> String {
 
 /// Describes the subject of a record for operators.
 fn describe(key: &Key, store: &Store) -> String {
-    let name = |service| match store.service_spec(service) {
-        Some(spec) => spec.name.clone(),
-        None => service.to_string(),
-    };
     match *key {
-        Key::Slot(service, slot) => format!("the tasks of service {}, slot {slot}", name(service)),
-        Key::Progress(service) => format!("the update of service {}", name(service)),
+        Key::Slot(service, slot) => format!(
+            "the tasks of service {}, slot {slot}",
+            service_name(service, store)
+        ),
+        Key::Progress(service) => format!("the update of service {}", service_name(service, store)),
         Key::NodeStatus(_) => "the status of this node".to_owned(),
         Key::TaskStatus(_, task) => format!("the status of task {task}"),
-        Key::Service(service) => format!("service {}", name(service)),
+        Key::Service(service) => format!("service {}", service_name(service, store)),
         Key::Node(node) => format!("node {node}"),
         Key::Claim(lease) => format!("the claim of lease {lease}"),
         Key::Cluster => "the cluster".to_owned(),
@@ -152,9 +152,17 @@ fn describe(key: &Key, store: &Store) -> String {
         Key::Demand(_) => "the addresses that this node needs".to_owned(),
         Key::LEVEL => "the cluster's level".to_owned(),
         Key::Other { tag, .. } => match key.template_of() {
-            Some(service) => format!("a template of service {}", name(service)),
+            Some(service) => format!("a template of service {}", service_name(service, store)),
             None => format!("kind {tag}"),
         },
+    }
+}
+
+/// Returns the name of a service, or its ID if its spec is unknown.
+fn service_name(service: ServiceId, store: &Store) -> String {
+    match store.service_spec(service) {
+        Some(spec) => spec.name.clone(),
+        None => service.to_string(),
     }
 }
 

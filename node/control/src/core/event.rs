@@ -1,4 +1,4 @@
-//! The events that a node's decisions take, and the actions that they return.
+//! The events that a node's state machine consumes, and the actions that it produces.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -24,10 +24,10 @@ use crate::stale_state::lineage_switch::LostChanges;
 use crate::task::{DriverCall, DriverReport, FoundContainer};
 use crate::view::{PathSample, ProbeOutcome};
 
-/// The number of a write that waits for its answer. The caller chooses it.
+/// Identifies a write request until its response. The caller chooses it.
 pub type RequestId = u64;
 
-/// An event from outside the decisions.
+/// An input of the state machine.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Event {
     /// Time has passed. Due at [`super::Control::poll_timeout`] at the latest.
@@ -39,7 +39,7 @@ pub enum Event {
         /// The role and key generation in its certificate.
         granted: RoleGrant,
     },
-    /// The connection to a node has ended.
+    /// The connection to a node has closed.
     PeerDown {
         /// The node that disconnected.
         node: NodeId,
@@ -53,12 +53,12 @@ pub enum Event {
     },
     /// A batch is on disk.
     Persisted {
-        /// The number in [`Action::Persist`].
+        /// The token of the [`Action::Persist`].
         token: u64,
     },
-    /// A batch could not be written to disk. Everything that waited for it fails.
+    /// Writing a batch to disk failed. Everything that waited for it fails.
     PersistFailed {
-        /// The number in [`Action::Persist`].
+        /// The token of the [`Action::Persist`].
         token: u64,
         /// The error for users, with the path and what to do.
         error: String,
@@ -67,7 +67,7 @@ pub enum Event {
     Storage(Option<String>),
     /// A user requests a write.
     Request {
-        /// The number to repeat in [`Action::Reply`].
+        /// The ID to echo in [`Action::Reply`].
         request: RequestId,
         /// The write that the user requests.
         write: Write,
@@ -81,18 +81,18 @@ pub enum Event {
     },
     /// The containers that the driver found when the daemon started.
     ContainersFound(Vec<FoundContainer>),
-    /// The standalone containers that the engine has in networks of the cluster. When the daemon starts, this comes
+    /// The standalone containers that the engine has in the cluster's networks. When the daemon starts, this comes
     /// before [`Event::ContainersFound`].
     Standalone(BTreeMap<TaskId, Standalone>),
-    /// A standalone container is about to join these networks and needs an address in each. Without networks, the
-    /// reservation is given up. [`super::Control::reserved`] returns the addresses.
+    /// A standalone container is about to join these networks and needs an address in each. An empty set cancels the
+    /// reservation. [`super::Control::reserved`] returns the addresses.
     Reserve {
         /// Identifies the reservation, as the container has no ID yet.
         id: TaskId,
         /// The networks that the container is about to join.
         networks: BTreeSet<ObjectId>,
     },
-    /// A member answers, but the two nodes have no common version of the protocol. Repeated for as long as that is so.
+    /// A member responds, but shares no protocol version with this node. Repeated for as long as that is the case.
     Incompatible {
         /// The other node.
         node: NodeId,
@@ -101,12 +101,12 @@ pub enum Event {
     Probed {
         /// The node that was probed.
         node: NodeId,
-        /// The number in [`Action::Probe`].
+        /// The request ID of the [`Action::Probe`].
         request: u64,
         /// How the probe ended.
         outcome: ProbeOutcome,
     },
-    /// Bytes that are no complete message arrived from a connected node, on any stream.
+    /// Bytes that do not form a complete message arrived from a connected node, on any stream.
     DataReceived {
         /// The node that sent them.
         from: NodeId,
@@ -127,12 +127,12 @@ pub enum Event {
     },
     /// The status that this node reports of itself has changed.
     Status(Box<NodeStatus>),
-    /// A check of this node's disks and container runtime has ended or timed out; `None` if it has passed. One is due
+    /// A check of this node's disks and container runtime has finished or timed out; `None` if it passed. One is due
     /// every [`crate::fitness::CHECK_INTERVAL`].
     Checked(Option<Impairment>),
-    /// The machine shuts down, so its containers are about to end.
+    /// The machine is shutting down, so its containers are about to exit.
     ShuttingDown,
-    /// This node has a new certificate and shows it to other nodes. A new certificate of another node comes with
+    /// This node has a new certificate and presents it to other nodes. A new certificate of another node comes with
     /// [`Event::PeerUp`].
     CertificateChanged(RoleGrant),
     /// A manager of this cluster, authenticated by its connection, reports that this node was removed.
@@ -145,31 +145,34 @@ pub enum Event {
 }
 
 impl Event {
-    /// Returns whether the event happens in an idle cluster, too. Any other one makes a node tick more often.
+    /// Returns whether the event also occurs in an idle cluster. Any other event makes a node tick more often.
     pub(super) fn is_routine(&self) -> bool {
-        let Self::Message { message, .. } = self else {
+        if let Self::Message { message, .. } = self {
             return matches!(
-                self,
-                Self::Tick
-                    | Self::DataReceived { .. }
-                    | Self::PathMeasured { .. }
-                    | Self::Checked(_)
-                    | Self::ContainersFound(_)
-                    | Self::Standalone(_)
+                message,
+                PeerMessage::Ping { .. }
+                    | PeerMessage::Pong { .. }
+                    | PeerMessage::Follow { .. }
+                    | PeerMessage::Fence(_)
+                    | PeerMessage::Lease(
+                        LeaseMessage::Request { .. } | LeaseMessage::Answers { .. }
+                    )
             );
-        };
+        }
+
         matches!(
-            message,
-            PeerMessage::Ping { .. }
-                | PeerMessage::Pong { .. }
-                | PeerMessage::Follow { .. }
-                | PeerMessage::Fence(_)
-                | PeerMessage::Lease(LeaseMessage::Request { .. } | LeaseMessage::Answers { .. })
+            self,
+            Self::Tick
+                | Self::DataReceived { .. }
+                | Self::PathMeasured { .. }
+                | Self::Checked(_)
+                | Self::ContainersFound(_)
+                | Self::Standalone(_)
         )
     }
 }
 
-/// A command for the shells. What they may log or count is in [`super::TelemetryBatch`] instead.
+/// A command for the shells. Data for logs and metrics is in [`super::TelemetryBatch`] instead.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
     /// Send a message to another node. It may get lost.
@@ -191,19 +194,19 @@ pub enum Action {
     /// Write a batch to disk, then report [`Event::Persisted`] or [`Event::PersistFailed`]. Batches have to reach the
     /// disk in this order.
     Persist {
-        /// The number to repeat in the event.
+        /// The token to echo in the event.
         token: u64,
         /// The data to write.
         batch: Box<PersistBatch>,
     },
-    /// Answer a user's write.
+    /// Respond to a user's write.
     Reply {
-        /// The number in [`Event::Request`].
+        /// The ID of the [`Event::Request`].
         request: RequestId,
         /// The result for the user.
         result: Result<Written, WriteError>,
     },
-    /// Call the driver. Its answer arrives as [`Event::Driver`].
+    /// Call the driver. Its response arrives as [`Event::Driver`].
     Driver {
         /// The task that the call is about.
         task: TaskId,
@@ -221,12 +224,12 @@ pub enum Action {
         node: NodeId,
         /// Its address, if known.
         address: Option<SocketAddr>,
-        /// The number to repeat in the event.
+        /// The request ID to echo in the event.
         request: u64,
-        /// The time after which the probe is given up.
+        /// The time after which the probe is abandoned.
         timeout: Duration,
     },
-    /// Open a new connection to a node, only for the [`Event::PathMeasured`] that follows if it works.
+    /// Open a new connection to a node, only to report [`Event::PathMeasured`] if it succeeds.
     MeasurePath {
         /// The node to connect to.
         node: NodeId,
@@ -246,25 +249,24 @@ pub enum Action {
     Peers {
         /// All members except this node, with their last known addresses.
         known: BTreeMap<NodeId, BTreeSet<SocketAddr>>,
-        /// Those of them that are connected only while there is traffic for them.
+        /// The members that are connected on demand, only while there is traffic for them.
         far: BTreeSet<NodeId>,
         /// True if the cluster is too large for a mesh, and so for gossip.
         is_star: bool,
         /// Removed nodes, which are refused forever.
         banned: BTreeSet<NodeId>,
     },
-    /// Admit only nodes that match this. It replaces the previous one and comes after [`Action::Peers`].
+    /// Admit only nodes that match these rules. They replace the previous ones and come after [`Action::Peers`].
     Trust(Trust),
     /// Create the next key generation (root certificate, managers' key and join secrets) and request a write for it.
     /// Repeated until it is written.
     RotateKeys,
-    /// Encrypt a secret again, with the current managers' key, and request a write for it. Repeated until it is
-    /// written.
+    /// Re-encrypt a secret with the current managers' key, and request a write for it. Repeated until it is written.
     Reseal {
-        /// The secret to encrypt again.
+        /// The secret to re-encrypt.
         secret: ObjectId,
     },
-    /// Encrypt the registry credentials of a service again, like [`Action::Reseal`].
+    /// Re-encrypt the registry credentials of a service, like [`Action::Reseal`].
     ResealCredentials {
         /// The service that has the credentials.
         service: ServiceId,
@@ -273,7 +275,7 @@ pub enum Action {
     Overlay(Box<crate::overlay::Plan>),
     /// Keep volumes and their standby copies according to this plan. It replaces the previous one.
     Volumes(Box<crate::volumes::plan::Plan>),
-    /// Stop the writers of volumes when these leases end, even if the daemon has died by then.
+    /// Stop the writers of volumes when these leases expire, even if the daemon has died by then.
     VolumeLeases(crate::volumes::fence::VolumeLeases),
     /// Prepare the engine's part of these networks, because standalone containers run in them.
     OpenNetworks(Vec<Attachment>),
@@ -331,8 +333,7 @@ pub enum SpaceNeeded {
 }
 
 impl SpaceNeeded {
-    /// Returns whether a disk that is nearly full refuses a batch. `has_records` tells whether the batch has any
-    /// records.
+    /// Returns whether a nearly full disk refuses a batch. `has_records` is true if the batch has any records.
     pub fn is_refused_when_full(self, has_records: bool) -> bool {
         match self {
             Self::ForRecords => has_records,

@@ -1,8 +1,8 @@
 //! Key rotation: replaces the root certificate and the managers' key when a node that knows the key stops being a
 //! manager, or when a user requests it.
 //!
-//! The holder of the catalog lease does this, because its state has every acknowledged change of roles. It looks at the
-//! state rather than at events, so a new holder continues where the last one stopped. It first requests the next key
+//! The holder of the catalog lease does this, because its state has every acknowledged change of roles. It acts on the
+//! state rather than on events, so a new holder continues where the last one stopped. It first requests the next key
 //! generation in a single write. Then it re-encrypts, one at a time, the secrets and registry credentials that use an
 //! older key.
 
@@ -15,6 +15,7 @@ use shoal_protocol::token::Role;
 use shoal_protocol::value::{ClusterObject, ServiceObject};
 use shoal_protocol::write::{Write, WriteError};
 use shoal_protocol::{Key, Kind, NodeId, Now, Time};
+use tracing::debug;
 
 use super::catalog::requests::Requests;
 use super::event::Action;
@@ -42,11 +43,10 @@ pub enum UnlockKeyChange {
 }
 
 impl UnlockKeyChange {
-    /// Decides from whether managers were locked before (`was`), whether they will be (`is`), and whether the user
-    /// asked for a new key.
-    pub fn decide(was: bool, is: bool, rotates: bool) -> Result<Self, WriteError> {
-        match (was, is, rotates) {
-            // Docker's client says the same before it sends the request.
+    /// Derives the change from whether autolock was on, whether it will be on, and whether the user wants a new key.
+    pub fn decide(was_locked: bool, is_locked: bool, rotates: bool) -> Result<Self, WriteError> {
+        match (was_locked, is_locked, rotates) {
+            // Docker's client reports the same error before it sends the request.
             (_, false, true) => Err(WriteError::Precondition(
                 "cannot rotate because autolock is not turned on".to_owned(),
             )),
@@ -60,13 +60,13 @@ impl UnlockKeyChange {
 /// The state between two checks of the keys.
 #[derive(Debug, Default)]
 pub(super) struct KeyRotation {
-    /// True if records have changed on which the keys depend.
+    /// True if records that the keys depend on have changed.
     is_stale: bool,
     retry_at: Option<Time>,
-    /// The time since which the root and the managers' key have to be replaced.
+    /// The time since which the rotation of the root and the managers' key has been due.
     due_since: Option<Time>,
-    /// The last secret or service that was to be encrypted again. The next check goes on after it, so that one that
-    /// cannot be decrypted does not block the others.
+    /// The last secret or service whose re-encryption was requested. The next check continues after it, so that one
+    /// that cannot be decrypted does not block the others.
     resealed: Option<Key>,
 }
 
@@ -83,15 +83,17 @@ impl KeyRotation {
         leases: &Leases,
         now: Time,
     ) -> Option<String> {
-        self.due_since
-            .filter(|since| now.since(*since) >= OVERDUE_AFTER)?;
-        let holder = leases
-            .holder(LeaseId::CATALOG)
-            .map(|(holder, _)| store.hostname_or_id(holder));
-        let cause = holder.map_or_else(
-            || "there is no quorum".to_owned(),
-            |holder| format!("the log of {holder} says why"),
-        );
+        if now.since(self.due_since?) < OVERDUE_AFTER {
+            return None;
+        }
+
+        let cause = match leases.holder(LeaseId::CATALOG) {
+            Some((holder, _)) => {
+                let holder = store.hostname_or_id(holder);
+                format!("the log of {holder} says why")
+            }
+            None => "there is no quorum".to_owned(),
+        };
         Some(format!(
             "the rotation of the cluster's keys is overdue ({cause}): until then earlier join tokens work, and \
              former managers can read secrets"
@@ -108,13 +110,19 @@ impl KeyRotation {
         outbox: &mut Outbox,
         now: Now,
     ) {
-        let again = self.retry_at.is_some_and(|at| at <= now.time);
-        if !std::mem::take(&mut self.is_stale) && !again {
+        let is_retry_due = self.retry_at.is_some_and(|at| at <= now.time);
+        if !std::mem::take(&mut self.is_stale) && !is_retry_due {
             return;
         }
-        let is_due = is_rotation_due(store);
-        self.due_since = is_due.then(|| self.due_since.unwrap_or(now.time));
         self.retry_at = None;
+
+        let is_due = is_rotation_due(store);
+        if is_due {
+            self.due_since.get_or_insert(now.time);
+        } else {
+            self.due_since = None;
+        }
+
         // A holder that was just demoted must not create the next key.
         if !has_manager_spec(store, me)
             || leadership
@@ -126,37 +134,48 @@ impl KeyRotation {
         let Some(cluster) = store.cluster() else {
             return;
         };
-        if let Some(noted) = with_all_managers(store, cluster) {
-            requests.add_internal(
-                Write::UpdateCluster {
-                    cluster: Box::new(noted),
-                },
-                now.time,
+
+        if let Some(updated) = with_all_managers(store, cluster) {
+            debug!("adding managers to the owners of the managers' key");
+            let cluster = Box::new(updated);
+            requests.add_internal(Write::UpdateCluster { cluster }, now.time);
+        } else if is_due {
+            debug!(
+                generation = cluster.key_generation,
+                "requesting a key rotation"
             );
-        } else if is_rotation_due(store) {
             outbox.push(Action::RotateKeys);
-        } else {
-            let old = sealed_before(store, cluster.key_generation);
-            let after = self.resealed.map_or(Bound::Unbounded, Bound::Excluded);
-            let Some(&next) = old.range((after, Bound::Unbounded)).next().or(old.first()) else {
-                return;
-            };
-            self.resealed = Some(next);
-            match next {
+        } else if let Some(key) = self.next_to_reseal(store, cluster.key_generation) {
+            debug!(
+                ?key,
+                "requesting re-encryption with the current managers' key"
+            );
+            self.resealed = Some(key);
+            match key {
                 Key::Service(service) => outbox.push(Action::ResealCredentials { service }),
                 Key::Object(_, secret) => outbox.push(Action::Reseal { secret }),
                 _ => {}
             }
+        } else {
+            return;
         }
         self.retry_at = Some(now.time + RETRY_INTERVAL);
+    }
+
+    /// Returns the next secret or service that uses a key from before `key_generation`, in round-robin order.
+    fn next_to_reseal(&self, store: &Store, key_generation: u64) -> Option<Key> {
+        let outdated = sealed_before(store, key_generation);
+        let after = self.resealed.map_or(Bound::Unbounded, Bound::Excluded);
+        let next = outdated.range((after, Bound::Unbounded)).next();
+        next.or(outdated.first()).copied()
     }
 }
 
 /// Returns whether a node may have the managers' key of the generation that this node knows. The node has to be a
 /// manager, and listed as an owner of that key.
 ///
-/// That is safe even if this node's state is old. A node that a key generation excludes is not listed as its owner. A
-/// listed node that was demoted since could have had the key before; that is why the next generation is on its way.
+/// That is safe even if this node's state is stale. A node that a key generation excludes is not listed as its owner. A
+/// listed node that has since been demoted could have had the key before, which is why a rotation follows.
 pub fn may_have_key(store: &Store, node: NodeId) -> bool {
     store
         .cluster()
@@ -164,17 +183,21 @@ pub fn may_have_key(store: &Store, node: NodeId) -> bool {
         && has_manager_spec(store, node)
 }
 
-/// Returns whether the root and the managers' key have to be replaced.
+/// Returns whether the root and the managers' key have to be rotated.
 pub fn is_rotation_due(store: &Store) -> bool {
-    let is_former_manager = |node: &NodeId| !has_manager_spec(store, *node);
-    store
-        .cluster()
-        .is_some_and(|cluster| cluster.rotate || cluster.keys.keys().any(is_former_manager))
+    let Some(cluster) = store.cluster() else {
+        return false;
+    };
+    cluster.rotate
+        || cluster
+            .keys
+            .keys()
+            .any(|owner| !has_manager_spec(store, *owner))
 }
 
-/// Returns the managers that are to own the next managers' key, with the public keys to encrypt it for. `public_key`
-/// does not know that of a manager which is not connected. Such a one is listed without the key and gets it from
-/// another manager later: otherwise a machine that is down would keep the former keys in force.
+/// Returns the owners of the next managers' key, with the public keys to encrypt it for. `public_key` returns `None`
+/// for a manager that is not connected. That manager is listed without the key and gets it from another manager later;
+/// otherwise a machine that is down would keep the former keys valid.
 pub fn next_owners<T>(
     store: &Store,
     public_key: impl Fn(NodeId) -> Option<T>,
@@ -199,48 +222,51 @@ pub(super) fn is_key_lost(store: &Store, nodes: &Nodes) -> bool {
     let Some(cluster) = store.cluster() else {
         return false;
     };
-    let may_have_it = |node: &NodeId| {
-        let reported = store.node_status(*node);
-        reported.is_none() || !nodes.is_alive(*node) || cluster.is_key_known_to(*node, reported)
-    };
-    let others = cluster
+
+    let mut others = cluster
         .keys
         .keys()
-        .filter(|node| **node != nodes.me() && has_manager_spec(store, **node));
-    !others.into_iter().any(may_have_it)
+        .copied()
+        .filter(|&node| node != nodes.me() && has_manager_spec(store, node));
+    !others.any(|node| {
+        let status = store.node_status(node);
+        status.is_none() || !nodes.is_alive(node) || cluster.is_key_known_to(node, status)
+    })
 }
 
-/// Returns whether keys have to be replaced, or a live member still has a certificate of a former root.
+/// Returns whether keys have to be rotated, or a live member still has a certificate of a former root.
 pub(super) fn is_rotation_under_way(store: &Store, nodes: &Nodes) -> bool {
     let Some(cluster) = store.cluster() else {
         return false;
     };
-    let lags = |node| {
-        store
-            .node_status(node)
-            .is_some_and(|status| status.granted.key_generation < cluster.key_generation)
-    };
-    is_rotation_due(store)
-        || store
-            .nodes()
-            .any(|(node, ..)| nodes.is_alive(node) && lags(node))
+    if is_rotation_due(store) {
+        return true;
+    }
+
+    store
+        .nodes()
+        .filter(|(node, ..)| nodes.is_alive(*node))
+        .filter_map(|(node, ..)| store.node_status(node))
+        .any(|status| status.granted.key_generation < cluster.key_generation)
 }
 
 /// Returns the secrets and services that have data encrypted with a key of an earlier generation.
 fn sealed_before(store: &Store, key_generation: u64) -> BTreeSet<Key> {
     let secrets = store
         .objects(Kind::Secret)
-        .filter(|(_, head, _)| head.key_generation < key_generation);
-    let secrets = secrets.map(|(id, ..)| Key::Object(Kind::Secret, id));
-    let is_old = |service: &ServiceObject| {
-        service
-            .oldest_key_generation()
-            .is_some_and(|oldest| oldest < key_generation)
-    };
-    let services = store.services().filter(|(_, service, _)| is_old(service));
-    secrets
-        .chain(services.map(|(id, ..)| Key::Service(id)))
-        .collect()
+        .filter(|(_, head, _)| head.key_generation < key_generation)
+        .map(|(id, ..)| Key::Object(Kind::Secret, id));
+    let services = store
+        .services()
+        .filter(|(_, service, _)| has_credentials_before(service, key_generation))
+        .map(|(id, ..)| Key::Service(id));
+    secrets.chain(services).collect()
+}
+
+fn has_credentials_before(service: &ServiceObject, key_generation: u64) -> bool {
+    service
+        .oldest_key_generation()
+        .is_some_and(|oldest| oldest < key_generation)
 }
 
 /// Returns the cluster's settings with all managers listed as owners of the key, or `None` if they are listed
@@ -253,11 +279,15 @@ fn with_all_managers(store: &Store, cluster: &ClusterObject) -> Option<ClusterOb
     let missing: Vec<NodeId> = managers
         .filter(|node| !cluster.keys.contains_key(node))
         .collect();
-    let mut noted = (!missing.is_empty()).then(|| cluster.clone())?;
-    noted
-        .keys
-        .extend(missing.into_iter().map(|node| (node, Vec::new())));
-    Some(noted)
+    if missing.is_empty() {
+        return None;
+    }
+
+    let mut updated = cluster.clone();
+    for node in missing {
+        updated.keys.insert(node, Vec::new());
+    }
+    Some(updated)
 }
 
 #[cfg(test)]

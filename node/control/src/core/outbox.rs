@@ -35,7 +35,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 pub(super) enum AfterPersist {
     /// Records that arrived from other nodes. Nothing waits for them.
     Background,
-    /// Slots that the disk refused with other records, and may take into its reserve. Nothing waits for them.
+    /// Slots that the disk refused with other records, and may accept into its reserve. Nothing waits for them.
     Slots,
     /// Lease state. The number is the token of [`crate::lease::Action::Persist`].
     Leases(u64),
@@ -90,7 +90,7 @@ pub(super) struct Outbox {
     /// The time of the next attempt; set while the disk refuses writes.
     retry_at: Option<Time>,
     disk_errors: DiskErrors,
-    /// What happened since the shells last asked. No decision depends on it.
+    /// The telemetry since the shells last took it. No decision depends on it.
     pub(super) telemetry: TelemetryBatch,
 }
 
@@ -127,7 +127,7 @@ impl Outbox {
         });
     }
 
-    /// Sends a message of anti-entropy, and counts it.
+    /// Sends an anti-entropy message, and counts it.
     pub(super) fn send_sync(&mut self, to: NodeId, message: SyncMessage) {
         let counts = &mut self.telemetry.counts;
         match &message {
@@ -153,14 +153,14 @@ impl Outbox {
         self.deltas.push(record);
     }
 
-    /// Sends records to one node at once.
+    /// Sends records to one node immediately.
     pub(super) fn send_records(&mut self, to: NodeId, records: Vec<Record>) {
         for chunk in chunks(records) {
             self.send(to, PeerMessage::Delta(chunk));
         }
     }
 
-    /// Sends records to each of these nodes at once.
+    /// Sends records to each of these nodes immediately.
     pub(super) fn broadcast_records(&mut self, to: &[NodeId], records: Vec<Record>) {
         for chunk in chunks(records) {
             self.broadcast(to.iter().copied(), PeerMessage::Delta(chunk));
@@ -177,34 +177,21 @@ impl Outbox {
         self.unsaved_report = Some(report.clone());
     }
 
-    /// Sends a batch to the disk at once, and remembers its continuation.
+    /// Sends a batch to the disk immediately, and remembers its continuation.
     pub(super) fn persist(&mut self, mut batch: PersistBatch, after: AfterPersist) {
         // Queued records go into the same transaction. But while the disk refuses writes, leases and slots go alone, so
         // that they do not fail because of other records.
-        if self.retry_at.is_none()
-            || !matches!(after, AfterPersist::Leases(_) | AfterPersist::Slots)
-        {
-            batch.catalog = self.unsaved_report.take();
-            let mut waiting = BTreeMap::new();
-            if batch.catalog.is_some() {
-                let unconfirmed = self.in_flight.values().flat_map(|batch| &batch.catalog);
-                waiting.extend(unconfirmed.map(|record| (record.key, record.clone())));
-            }
-            let is_urgent = batch.space == SpaceNeeded::Reserve;
-            waiting.extend(
-                self.unsaved
-                    .extract_if(.., |key, _| !is_urgent || is_catalog(key)),
-            );
-            batch.records.extend(waiting.into_values());
+        let is_isolated = self.retry_at.is_some()
+            && matches!(after, AfterPersist::Leases(_) | AfterPersist::Slots);
+        if !is_isolated {
+            self.add_queued(&mut batch);
         }
-        let bytes: usize = batch
-            .records
-            .iter()
-            .map(|record| record.body.as_ref().map_or(0, Vec::len))
-            .sum();
+
+        let bytes: usize = batch.records.iter().map(body_bytes).sum();
         if batch.space == SpaceNeeded::Reserve && bytes > RESERVE_BYTES_MAX {
             batch.space = SpaceNeeded::ForRecords;
         }
+
         self.last_token += 1;
         let keys = batch.records.iter().map(|record| record.key).collect();
         let catalog = batch
@@ -213,59 +200,73 @@ impl Outbox {
             .filter(|record| is_catalog(&record.key))
             .cloned()
             .collect();
-        self.in_flight.insert(
-            self.last_token,
-            InFlightBatch {
-                after,
-                keys,
-                catalog,
-            },
-        );
+        let in_flight = InFlightBatch {
+            after,
+            keys,
+            catalog,
+        };
+        self.in_flight.insert(self.last_token, in_flight);
+
         self.push(Action::Persist {
             token: self.last_token,
             batch: Box::new(batch),
         });
     }
 
-    /// Sends queued slots to the reserve of a disk that has refused them. They tell where tasks went while the disk was
-    /// full: without them, nodes could start replaced tasks after a power failure.
+    /// Moves the queued catalog position and records into a batch. A batch for the reserve gets only catalog records.
+    fn add_queued(&mut self, batch: &mut PersistBatch) {
+        batch.catalog = self.unsaved_report.take();
+
+        // The position must not reach the disk without the records that it covers, and their batches may still fail.
+        let mut records = BTreeMap::new();
+        if batch.catalog.is_some() {
+            let unconfirmed = self.in_flight.values().flat_map(|batch| &batch.catalog);
+            records.extend(unconfirmed.map(|record| (record.key, record.clone())));
+        }
+
+        let uses_reserve = batch.space == SpaceNeeded::Reserve;
+        let queued = self
+            .unsaved
+            .extract_if(.., |key, _| !uses_reserve || is_catalog(key));
+        records.extend(queued);
+        batch.records.extend(records.into_values());
+    }
+
+    /// Sends queued slots to the reserve of a disk that has refused them. They record where tasks moved while the disk
+    /// was full; without them, nodes could start replaced tasks after a power failure.
     pub(super) fn persist_slots(&mut self) {
         let mut bytes = 0;
         let slots = self.unsaved.extract_if(.., |key, record| {
-            let is_slot = matches!(key, Key::Slot(..));
-            bytes += if is_slot {
-                record.body.as_ref().map_or(0, Vec::len)
-            } else {
-                0
-            };
-            is_slot && bytes <= RESERVE_SLOT_BYTES_MAX
+            if !matches!(key, Key::Slot(..)) {
+                return false;
+            }
+            bytes += body_bytes(record);
+            bytes <= RESERVE_SLOT_BYTES_MAX
         });
         let records: Vec<Record> = slots.map(|(_, record)| record).collect();
-        if !records.is_empty() {
-            self.persist(
-                PersistBatch {
-                    records,
-                    space: SpaceNeeded::Reserve,
-                    ..PersistBatch::default()
-                },
-                AfterPersist::Slots,
-            );
+        if records.is_empty() {
+            return;
         }
+
+        let batch = PersistBatch {
+            records,
+            space: SpaceNeeded::Reserve,
+            ..PersistBatch::default()
+        };
+        self.persist(batch, AfterPersist::Slots);
     }
 
-    /// Sends all queued records to the disk at once. If only the disk's reserve may be used, it sends the records of
-    /// the catalog.
+    /// Sends all queued records to the disk immediately. If only the disk's reserve may be used, it sends only the
+    /// catalog records.
     pub(super) fn persist_now(&mut self, after: AfterPersist, space: SpaceNeeded) {
-        self.persist(
-            PersistBatch {
-                space,
-                ..PersistBatch::default()
-            },
-            after,
-        );
+        let batch = PersistBatch {
+            space,
+            ..PersistBatch::default()
+        };
+        self.persist(batch, after);
     }
 
-    /// Notes that a batch is on disk. Returns its continuation.
+    /// Records that a batch is on disk. Returns its continuation.
     pub(super) fn handle_persisted(&mut self, token: u64) -> Option<AfterPersist> {
         self.disk_errors.accepted();
         let (after, _) = self.take_batch(token)?;
@@ -275,8 +276,8 @@ impl Outbox {
         Some(after)
     }
 
-    /// Notes that the disk refused a batch. Returns its continuation, and the keys of its records, which still have to
-    /// reach the disk.
+    /// Records that the disk refused a batch. Returns its continuation, and the keys of its records, which still have
+    /// to reach the disk.
     pub(super) fn handle_persist_failed(
         &mut self,
         token: u64,
@@ -291,7 +292,7 @@ impl Outbox {
         self.take_batch(token)
     }
 
-    /// Notes whether the disk has space for records. When it has space again, the queued records are written at once.
+    /// Sets whether the disk has space for records. When it has space again, queued records are written immediately.
     pub(super) fn set_storage(&mut self, refusal: Option<String>) {
         if refusal.is_none() {
             self.retry_at = None;
@@ -301,7 +302,7 @@ impl Outbox {
             .extend(self.disk_errors.set_full(refusal));
     }
 
-    /// Returns the problems of the disk that are not solved yet.
+    /// Returns the current problems of the disk.
     pub(super) fn disk_errors(&self) -> &DiskErrors {
         &self.disk_errors
     }
@@ -315,42 +316,42 @@ impl Outbox {
         Some((after, keys))
     }
 
-    /// Sends the queued records. Managers get status records at once, workers get them a little later, several in one
-    /// message.
+    /// Sends the queued records to peers and to the disk. Managers get status records immediately; workers get them a
+    /// little later, in batches.
     pub(super) fn flush(&mut self, peers: &BTreeMap<NodeId, RoleGrant>, now: Time) {
         let deltas = std::mem::take(&mut self.deltas);
-        let status_is_due = self.status_due.is_some_and(|due| due <= now);
-        let status = if status_is_due {
-            std::mem::take(&mut self.status)
-        } else {
-            BTreeMap::new()
-        };
-        self.status_due = match (self.status.is_empty(), self.status_due) {
-            (true, _) => None,
-            (false, Some(due)) if !status_is_due => Some(due),
-            (false, _) => Some(now + STATUS_BATCH_INTERVAL),
-        };
-        if !deltas.is_empty() || !status.is_empty() {
-            let with = |role| -> Vec<NodeId> {
-                peers
-                    .iter()
-                    .filter(|(_, granted)| granted.role == role)
-                    .map(|(node, _)| *node)
-                    .collect()
-            };
+        let statuses = self.take_due_statuses(now);
+        if !deltas.is_empty() || !statuses.is_empty() {
             let desired = deltas
                 .iter()
                 .filter(|record| record.key.status_of().is_none())
                 .cloned();
-            let for_workers = desired.chain(status.into_values()).collect();
-            self.broadcast_records(&with(Role::Manager), deltas);
-            self.broadcast_records(&with(Role::Worker), for_workers);
+            let for_workers = desired.chain(statuses.into_values()).collect();
+            self.broadcast_records(&peers_with_role(peers, Role::Manager), deltas);
+            self.broadcast_records(&peers_with_role(peers, Role::Worker), for_workers);
         }
-        let is_waiting = !self.unsaved.is_empty() || self.unsaved_report.is_some();
-        if !self.is_background_in_flight && is_waiting && self.retry_at.is_none_or(|at| at <= now) {
+
+        let has_unsaved = !self.unsaved.is_empty() || self.unsaved_report.is_some();
+        let is_backing_off = self.retry_at.is_some_and(|at| now < at);
+        if has_unsaved && !self.is_background_in_flight && !is_backing_off {
             self.is_background_in_flight = true;
             self.persist(PersistBatch::default(), AfterPersist::Background);
         }
+    }
+
+    /// Returns the collected status records if their batch is due. Otherwise schedules a batch if there are any.
+    fn take_due_statuses(&mut self, now: Time) -> BTreeMap<Key, Record> {
+        if self.status_due.is_some_and(|due| due <= now) {
+            self.status_due = None;
+            return std::mem::take(&mut self.status);
+        }
+
+        if self.status.is_empty() {
+            self.status_due = None;
+        } else if self.status_due.is_none() {
+            self.status_due = Some(now + STATUS_BATCH_INTERVAL);
+        }
+        BTreeMap::new()
     }
 
     /// Returns the time at which collected status records have to be sent.
@@ -359,19 +360,32 @@ impl Outbox {
     }
 }
 
-/// Divides records into messages that fit into a frame.
+fn peers_with_role(peers: &BTreeMap<NodeId, RoleGrant>, role: Role) -> Vec<NodeId> {
+    peers
+        .iter()
+        .filter(|(_, granted)| granted.role == role)
+        .map(|(node, _)| *node)
+        .collect()
+}
+
+fn body_bytes(record: &Record) -> usize {
+    record.body.as_ref().map_or(0, Vec::len)
+}
+
+/// Splits records into messages that fit into a frame.
 fn chunks(records: Vec<Record>) -> Vec<Vec<Record>> {
     let mut chunks: Vec<Vec<Record>> = Vec::new();
     let mut remaining = 0usize;
     for record in records {
-        let bytes = 128 + record.body.as_ref().map_or(0, Vec::len);
-        let full = chunks
+        let bytes = 128 + body_bytes(&record);
+        let is_full = chunks
             .last()
             .is_none_or(|chunk| chunk.len() >= RECORDS_MAX || bytes > remaining);
-        if full {
+        if is_full {
             chunks.push(Vec::new());
             remaining = DELTA_BYTES_MAX;
         }
+
         remaining = remaining.saturating_sub(bytes);
         if let Some(chunk) = chunks.last_mut() {
             chunk.push(record);

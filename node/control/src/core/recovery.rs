@@ -1,7 +1,7 @@
 //! Disaster recovery: starts a new lineage from one manager's state after a majority of the voters is permanently lost.
 //!
-//! Recovery is a pure transformation of a node's stored state, applied while its decisions are stopped. It is also used
-//! to restore a backup, and by a live majority to supersede a stray lineage (`stale_state/stray_lineages.rs`).
+//! Recovery is a pure transformation of a node's stored state, applied while its state machine is stopped. It is also
+//! used to restore a backup, and by a live majority to supersede a stray lineage (`stale_state/stray_lineages.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,11 +11,11 @@ use shoal_protocol::lease::{LeaseId, VoterSet};
 use shoal_protocol::lineage::Lineage;
 use shoal_protocol::record::Record;
 use shoal_protocol::spec::Availability;
-use shoal_protocol::value::{SCHEMA, Value};
+use shoal_protocol::value::Value;
 use shoal_protocol::write::WriteError;
 use shoal_protocol::{Key, NodeId, Now, Stamp, WallTime};
 
-use super::bootstrap::voters_stamp;
+use super::bootstrap::{record, voters_stamp};
 use super::membership::nodes::Nodes;
 use super::membership::roles::Roles;
 use super::replication::replica::Replica;
@@ -40,8 +40,8 @@ pub struct Recovered {
     pub leases: Durable,
     /// The position at which the history of the catalog continues.
     pub catalog: HistoryReport,
-    /// Descriptions for operators of the changes in the last proposal, if this node did not know whether it was
-    /// decided. They are part of the state now.
+    /// Descriptions, for operators, of the changes in the last proposal if this node did not know whether it was
+    /// decided. These changes are now part of the state.
     pub in_doubt: Vec<String>,
 }
 
@@ -52,13 +52,13 @@ pub struct LineageStart {
     pub now: WallTime,
     /// The time by the clock that is furthest ahead, as far as this node knows.
     pub latest: WallTime,
-    /// Makes sure that two managers that recover at the same moment get different lineages.
+    /// Ensures that two managers that recover at the same moment get different lineages.
     pub random: u64,
     /// The stray lineages that a live majority supersedes with this one; empty if the majority was lost.
     pub strays: BTreeSet<u64>,
 }
 
-/// Fails if this node is no manager, or if a majority of the voters answers.
+/// Fails if this node is not a manager, or if a majority of the voters responds.
 pub(super) fn check_allowed(
     store: &Store,
     nodes: &Nodes,
@@ -88,6 +88,7 @@ pub(super) fn check_allowed(
         );
         return Err(WriteError::Precondition(text));
     }
+
     let voters = leases.voters();
     let reachable: Vec<NodeId> = voters
         .members
@@ -112,16 +113,22 @@ pub(super) fn check_allowed(
 
 /// Returns a voter that would complete a majority if it were upgraded.
 fn incompatible_voter(nodes: &Nodes, voters: &VoterSet) -> Option<NodeId> {
-    let with = |health| {
-        voters
-            .members
-            .iter()
-            .copied()
-            .filter(move |node| nodes.health(*node) == health)
-    };
-    let is_majority =
-        with(Health::Alive).count() + with(Health::Incompatible).count() >= voters.majority();
-    with(Health::Incompatible).next().filter(|_| is_majority)
+    let mut responding = 0;
+    let mut incompatible = None;
+    for &voter in &voters.members {
+        let health = nodes.health(voter);
+        if health == Health::Incompatible {
+            incompatible.get_or_insert(voter);
+        }
+        if matches!(health, Health::Alive | Health::Incompatible) {
+            responding += 1;
+        }
+    }
+
+    if responding < voters.majority() {
+        return None;
+    }
+    incompatible
 }
 
 /// Returns the state with which this node continues as the only voter, in a later lineage than the `strays`.
@@ -144,6 +151,7 @@ pub(super) fn begin_lineage(
         random,
         strays,
     };
+
     recover(replica.me(), records, leases.durable(), catalog, &start)
         .map_err(|error| WriteError::Storage(format!("failed to rewrite the state: {error}")))
 }
@@ -160,6 +168,8 @@ pub fn recover(
         .into_iter()
         .map(|record| (record.key, record))
         .collect();
+
+    // The pending proposal may have been decided, so it becomes part of the state.
     let HistoryReport { applied, pending } = catalog;
     let pending = pending.map(|proposal| proposal.records).unwrap_or_default();
     let in_doubt = pending
@@ -168,83 +178,31 @@ pub fn recover(
         .collect();
     state.extend(pending.into_iter().map(|record| (record.key, record)));
 
-    let last = match state.get(&Key::Lineage).map(Value::from_record) {
-        Some(Ok(Some(Value::Lineage(lineage)))) => Some(lineage),
-        _ => None,
-    };
-    let LineageStart {
-        now,
-        latest,
-        random,
-        ref strays,
-    } = *start;
-    let lineage = Lineage::after(last.as_ref(), applied.index, me, (now, latest), random);
-    let lineage = if strays.is_empty() {
-        lineage
-    } else {
-        lineage.rejecting(strays)
-    };
+    let lineage = next_lineage(&state, applied.index, me, start);
     // These are the upper bits of `random`; the lower ones are in the lineage.
-    let index = applied.index + INDEX_GAP + (random >> 24);
-    let mut epochs: BTreeMap<LeaseId, u64> = leases
-        .grants
-        .iter()
-        .map(|(lease, granted)| (*lease, granted.epoch))
-        .collect();
-    for record in state.values_mut().filter(|record| has_lineage(&record.key)) {
-        let lease = if let Key::Claim(lease) = record.key {
-            Some(lease)
-        } else {
-            lease_of(&record.key)
-        };
-        if let Some(lease) = lease {
-            let epoch = epochs.entry(lease).or_default();
-            *epoch = record.stamp.epoch.max(*epoch);
-        }
-        record.stamp.lineage = lineage.id;
-        // With the new index, the record counts more than any certificate that the lost part of the cluster issued.
-        if let (Key::Node(_), Ok(Some(Value::Node(mut node)))) =
-            (record.key, Value::from_record(record))
-        {
-            node.index = index;
-            record.body = Some(Value::Node(node).encode()?);
-        }
-    }
+    let index = applied.index + INDEX_GAP + (start.random >> 24);
+    let grants = used_epochs(&state, leases);
+    move_to_lineage(&mut state, lineage.id, index)?;
+
     let voters = VoterSet::recovered(lineage.id, me);
     let stamp = Stamp {
         lineage: lineage.id,
         epoch: 0,
         seq: 1,
     };
-    for (key, stamp, value) in [
-        (
-            Key::Voters,
-            voters_stamp(&voters),
-            Value::Voters(voters.clone()),
-        ),
-        (Key::Lineage, stamp, Value::Lineage(lineage)),
-    ] {
-        state.insert(
-            key,
-            Record {
-                key,
-                stamp,
-                author: me,
-                schema: SCHEMA,
-                body: Some(value.encode()?),
-            },
-        );
-    }
-    let granted = |epoch| Granted {
-        epoch,
-        holder: Holder::default(),
-    };
+    let voters_record = record(
+        Key::Voters,
+        voters_stamp(&voters),
+        me,
+        &Value::Voters(voters.clone()),
+    )?;
+    let lineage_record = record(Key::Lineage, stamp, me, &Value::Lineage(lineage))?;
+    state.insert(Key::Voters, voters_record);
+    state.insert(Key::Lineage, lineage_record);
+
     let leases = Durable {
         incarnation: leases.incarnation,
-        grants: epochs
-            .into_iter()
-            .map(|(lease, epoch)| (lease, granted(epoch)))
-            .collect(),
+        grants,
         ready: voters.version,
         voters,
         ..Durable::default()
@@ -264,22 +222,96 @@ pub fn recover(
     })
 }
 
+/// Returns the lineage that follows the one in `state`, whose last decided write has the index `applied`.
+fn next_lineage(
+    state: &BTreeMap<Key, Record>,
+    applied: u64,
+    me: NodeId,
+    start: &LineageStart,
+) -> Lineage {
+    let last = match state.get(&Key::Lineage).map(Value::from_record) {
+        Some(Ok(Some(Value::Lineage(lineage)))) => Some(lineage),
+        _ => None,
+    };
+
+    let lineage = Lineage::after(
+        last.as_ref(),
+        applied,
+        me,
+        (start.now, start.latest),
+        start.random,
+    );
+    if start.strays.is_empty() {
+        lineage
+    } else {
+        lineage.rejecting(&start.strays)
+    }
+}
+
+/// Returns a grant without a holder for each lease, with the highest epoch that this node granted or has a record of.
+fn used_epochs(state: &BTreeMap<Key, Record>, leases: &Durable) -> BTreeMap<LeaseId, Granted> {
+    let mut epochs: BTreeMap<LeaseId, u64> = leases
+        .grants
+        .iter()
+        .map(|(lease, granted)| (*lease, granted.epoch))
+        .collect();
+
+    for record in state.values().filter(|record| has_lineage(&record.key)) {
+        let lease = if let Key::Claim(lease) = record.key {
+            Some(lease)
+        } else {
+            lease_of(&record.key)
+        };
+        if let Some(lease) = lease {
+            let epoch = epochs.entry(lease).or_default();
+            *epoch = record.stamp.epoch.max(*epoch);
+        }
+    }
+
+    let mut grants = BTreeMap::new();
+    for (lease, epoch) in epochs {
+        let holder = Holder::default();
+        grants.insert(lease, Granted { epoch, holder });
+    }
+    grants
+}
+
+/// Stamps the records with a new lineage, and sets the index of all node records.
+fn move_to_lineage(
+    state: &mut BTreeMap<Key, Record>,
+    lineage: u64,
+    index: u64,
+) -> Result<(), CodecError> {
+    for record in state.values_mut().filter(|record| has_lineage(&record.key)) {
+        record.stamp.lineage = lineage;
+
+        // With the new index, the record overrides any certificate that the lost part of the cluster issued.
+        if let Key::Node(_) = record.key
+            && let Ok(Some(Value::Node(mut node))) = Value::from_record(record)
+        {
+            node.index = index;
+            record.body = Some(Value::Node(node).encode()?);
+        }
+    }
+    Ok(())
+}
+
 /// Adds a manager to a state that does not contain it, and lists it as an owner of the managers' key.
 pub fn with_manager(
-    records: Vec<Record>,
+    mut records: Vec<Record>,
     me: NodeId,
     availability: Availability,
     now: WallTime,
 ) -> Result<Vec<Record>, CodecError> {
-    let mut records = records;
     for record in &mut records {
-        if let (Key::Cluster, Ok(Some(Value::Cluster(mut cluster)))) =
-            (record.key, Value::from_record(record))
+        if record.key == Key::Cluster
+            && let Ok(Some(Value::Cluster(mut cluster))) = Value::from_record(record)
         {
             cluster.keys.insert(me, Vec::new());
             record.body = Some(Value::Cluster(cluster).encode()?);
         }
     }
+
     records.push(super::bootstrap::manager(me, availability, now)?);
     Ok(records)
 }

@@ -1,11 +1,11 @@
 //! Access control for secrets, configs and registry credentials that a node requests. The node gets them only for a
 //! task that should run there and uses them.
 //!
-//! A node asks up to three managers. One whose state may lag behind answers "not yet", and the node asks again.
+//! A node asks up to three managers. A manager whose state may lag behind responds "not yet", and the node retries.
 
 use shoal_protocol::object::Sealed;
-use shoal_protocol::record::{Key, SlotName};
-use shoal_protocol::value::{Slot, SlotTask};
+use shoal_protocol::record::Key;
+use shoal_protocol::value::SlotTask;
 use shoal_protocol::{Kind, NodeId, ObjectId, ServiceId, TaskId, TaskState};
 
 use crate::images::spares::Keepers;
@@ -24,9 +24,9 @@ pub enum AccessError {
 }
 
 /// Checks whether `node` may have the secret or config `id` for `task`. A slot has to assign that task to the node, the
-/// task has to be wanted, and its spec has to name the object.
+/// task has to be meant to run, and its spec has to refer to the object.
 ///
-/// The caller has to know `node` from an authenticated connection.
+/// The caller must have authenticated `node` through its connection.
 pub fn authorize(
     store: &Store,
     node: NodeId,
@@ -35,21 +35,23 @@ pub fn authorize(
     id: ObjectId,
 ) -> Result<(), AccessError> {
     let what = kind.name();
-    let (service, wanted) = wanted(store, node, task, || format!("{what} {id}"))?;
+    let (service, wanted) = find_wanted_task(store, node, task, || format!("{what} {id}"))?;
+
     let template = store.template(service, wanted);
     let template = template.ok_or_else(|| {
         AccessError::NotYet(format!("the template of task {task} has not arrived yet"))
     })?;
     let template = plan::read(template).map_err(|error| AccessError::Refused(error.to_string()))?;
-    let names_it = template
+    let uses_object = template
         .container_spec
         .files()
         .any(|file| file.kind == kind && file.id.parse() == Ok(id));
-    if !names_it {
+    if !uses_object {
         return Err(AccessError::Refused(format!(
             "task {task} does not use {what} {id}"
         )));
     }
+
     let key = Key::Object(kind, id);
     match store.object(kind, id) {
         Some(_) => Ok(()),
@@ -63,14 +65,16 @@ pub fn authorize(
 }
 
 /// Returns the encrypted registry credentials with which `node` may pull the image of `task`, or `None` if its service
-/// has none. They belong to the spec from which the task was created. The caller has to know `node` from an
-/// authenticated connection.
+/// has none. They belong to the spec from which the task was created.
+///
+/// The caller must have authenticated `node` through its connection.
 pub fn credentials_for(
     store: &Store,
     node: NodeId,
     task: TaskId,
 ) -> Result<Option<(ServiceId, Sealed)>, AccessError> {
-    let (service, wanted) = wanted(store, node, task, || "registry credentials".to_owned())?;
+    let (service, wanted) =
+        find_wanted_task(store, node, task, || "registry credentials".to_owned())?;
     let object = store.service(service).ok_or_else(|| {
         AccessError::NotYet(format!("service {service} has not arrived yet, or is gone"))
     })?;
@@ -79,26 +83,27 @@ pub fn credentials_for(
             "the spec of task {task} has not arrived yet"
         )));
     }
+
     Ok(object
         .credentials_at(wanted.index)
         .map(|sealed| (service, sealed.clone())))
 }
 
 /// Returns the encrypted registry credentials with which `node` may pull a spare image, or `None` if its service has
-/// none. `task` is a task of that service on another node. The caller has to know `node` from an authenticated
-/// connection.
+/// none. `task` is a task of that service on another node.
+///
+/// The caller must have authenticated `node` through its connection.
 pub fn credentials_for_spare(
     store: &Store,
     keepers: &Keepers<'_>,
     node: NodeId,
     task: TaskId,
 ) -> Result<Option<(ServiceId, Sealed)>, AccessError> {
-    let has_task = |slot: &Slot| {
+    let found = store.all_slots().find(|(_, _, slot)| {
         slot.tasks
             .iter()
             .any(|other| other.id == task && other.node != Some(node))
-    };
-    let found = store.all_slots().find(|(_, _, slot)| has_task(slot));
+    });
     let kept = found
         .map(|(service, ..)| service)
         .filter(|service| keepers.of(*service).contains(&node));
@@ -112,35 +117,34 @@ pub fn credentials_for_spare(
     Ok(sealed.map(|sealed| (service, sealed)))
 }
 
-/// Returns a task that should run on a node, with its service.
-fn wanted(
+/// Returns a task that should run on a node, with its service. `what` names the requested object for the error.
+fn find_wanted_task(
     store: &Store,
     node: NodeId,
     task: TaskId,
     what: impl FnOnce() -> String,
 ) -> Result<(ServiceId, &SlotTask), AccessError> {
-    let Some((service, _, wanted)) = find(store, node, task) else {
+    let found = store
+        .slots_on(node)
+        .find(|(_, _, wanted)| wanted.id == task);
+    let Some((service, _, wanted)) = found else {
         return Err(AccessError::NotYet(format!(
             "no task {task} on node {node} is known to use {}",
             what()
         )));
     };
+
     if wanted.desired > TaskState::Running {
         return Err(AccessError::NotYet(format!("task {task} is shutting down")));
     }
     Ok((service, wanted))
 }
 
-fn find(store: &Store, node: NodeId, task: TaskId) -> Option<(ServiceId, SlotName, &SlotTask)> {
-    store
-        .slots_on(node)
-        .find(|(_, _, wanted)| wanted.id == task)
-}
-
 #[cfg(test)]
 mod tests {
     use shoal_protocol::object::{Object, ObjectHead};
-    use shoal_protocol::value::Value;
+    use shoal_protocol::record::SlotName;
+    use shoal_protocol::value::{Slot, Value};
     use shoal_protocol::{Stamp, WallTime};
 
     use super::*;

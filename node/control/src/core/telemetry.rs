@@ -1,6 +1,6 @@
 //! Telemetry: notices, counters and changed keys for logs, metrics and user events. No decision depends on it.
 //!
-//! Decisions have no clock, so they only count; the event loop measures times around them.
+//! The state machine has no clock, so it only counts; the event loop measures durations around it.
 
 use std::collections::BTreeSet;
 
@@ -48,7 +48,7 @@ pub enum Notice {
         lease: LeaseId,
         /// The epoch under which this node held it.
         epoch: u64,
-        /// True if the lease expired because it could not be renewed, false if this node gave it back.
+        /// True if the lease expired because its renewal failed, false if this node released it.
         expired: bool,
     },
     /// The plan for a service changed some records.
@@ -60,7 +60,7 @@ pub enum Notice {
         /// The number of changed records: slots and the progress of the update.
         writes: usize,
     },
-    /// A problem that an operator has to know about, described for operators. See also [`super::Control::warnings`].
+    /// A description of a problem that an operator has to know about. See also [`super::Control::warnings`].
     Warning(String),
 }
 
@@ -73,9 +73,9 @@ pub struct Counts {
     pub digests_equal: u64,
     /// Digests of other nodes that differed from this node's digest.
     pub digests_different: u64,
-    /// Rounds of anti-entropy that this node began.
+    /// Anti-entropy sessions that this node started.
     pub repairs_begun: u64,
-    /// Records that this node sent in anti-entropy, whichever node began the round.
+    /// Records that this node sent in anti-entropy, whichever node started the session.
     pub repair_records_sent: u64,
     /// Records that this node received in anti-entropy.
     pub repair_records_received: u64,
@@ -95,7 +95,7 @@ pub struct ChangeFeed {
     /// The keys of records that changed, and [`Key::Node`] for nodes whose health changed. Slots and the tasks of other
     /// nodes are left out.
     pub keys: BTreeSet<Key>,
-    /// True if there were too many changes. Then anything may have changed.
+    /// True if there were too many changes to list, in which case anything may have changed.
     pub missed: bool,
 }
 
@@ -105,7 +105,7 @@ impl ChangeFeed {
         self.keys.is_empty() && !self.missed
     }
 
-    /// Notes a change, as seen by the node `me`.
+    /// Records a change, as seen by the node `me`.
     pub(super) fn record(&mut self, key: Key, me: NodeId) {
         match key {
             Key::Other { tag: TLS_TAG, .. } => {}
@@ -128,6 +128,7 @@ impl ChangeFeed {
             | Key::NodeStatus(_)
             | Key::TaskStatus(..) => {}
         }
+
         if self.keys.len() < CHANGES_MAX {
             self.keys.insert(key);
         } else {

@@ -16,14 +16,14 @@ use crate::volumes::{Facts, Liveness, fence, inherited_copies, records};
 /// Interval at which the holder of the catalog lease reviews the records, which also depend on time and health.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Time by which each pair of a record and a node lengthens that interval, so that a large cluster spends a small part
-/// of it on reviews.
+/// Time by which each pair of a record and a node lengthens that interval, so that a large cluster spends only a small
+/// part of its time on reviews.
 const REVIEW_DELAY_PER_PAIR: Duration = Duration::from_micros(10);
 
-/// Upper bound on the writes of one review, so that those of users get their turn when many volumes are registered.
+/// Upper bound on the writes of one review, so that users' writes are not starved when many volumes are registered.
 const WRITES_MAX: usize = 32;
 
-/// The plan that this node's shell has, and the time of the next review.
+/// The plan that was last sent to this node's shell, and the time of the next review.
 #[derive(Debug, Default)]
 pub(crate) struct VolumeTracker {
     plan: Option<Plan>,
@@ -33,9 +33,9 @@ pub(crate) struct VolumeTracker {
 }
 
 impl VolumeTracker {
-    /// Notes that a record has changed.
+    /// Marks the plan as stale if it depends on the record that has changed.
     pub(crate) fn mark(&mut self, key: Key) {
-        self.is_stale |= matches!(
+        let always_matters = matches!(
             key,
             Key::Service(_)
                 | Key::Cluster
@@ -44,8 +44,12 @@ impl VolumeTracker {
                     tag: VOLUME_TAG,
                     ..
                 }
-        ) || matches!(key, Key::TaskStatus(..)) && self.depends_on_tasks()
-            || matches!(key, Key::Node(_) | Key::NodeStatus(_)) && self.is_in_use();
+        );
+        let is_task = matches!(key, Key::TaskStatus(..));
+        let is_node = matches!(key, Key::Node(_) | Key::NodeStatus(_));
+
+        self.is_stale |=
+            always_matters || (is_task && self.depends_on_tasks()) || (is_node && self.is_in_use());
     }
 
     /// Sets [`Plan::contested`].
@@ -54,7 +58,7 @@ impl VolumeTracker {
         self.contested = contested;
     }
 
-    /// The volumes of an image join a standby once a task reports them.
+    /// Returns whether the plan depends on task reports: an image's volumes get a standby once a task reports them.
     fn depends_on_tasks(&self) -> bool {
         self.plan
             .as_ref()
@@ -72,8 +76,13 @@ impl VolumeTracker {
         if !std::mem::take(&mut self.is_stale) && self.plan.is_some() {
             return None;
         }
+
         let plan = Plan::new(store, me, self.contested.clone());
-        (self.plan.as_ref() != Some(&plan)).then(|| self.plan.insert(plan).clone())
+        if self.plan.as_ref() == Some(&plan) {
+            return None;
+        }
+        self.plan = Some(plan.clone());
+        Some(plan)
     }
 
     /// Returns the writes that the holder of the catalog lease has to request now.
@@ -81,6 +90,7 @@ impl VolumeTracker {
         if now.time < self.next_review || !nodes.hears_majority() {
             return Vec::new();
         }
+
         let pairs = store.volumes().count() * store.listed().count();
         let delay = REVIEW_DELAY_PER_PAIR.saturating_mul(u32::try_from(pairs).unwrap_or(u32::MAX));
         self.next_review = now.time + REVIEW_INTERVAL + delay;
@@ -106,25 +116,31 @@ pub fn with_facts<T>(
     now: Time,
     decide: impl FnOnce(Facts<'_>) -> T,
 ) -> T {
-    let away_for = |node| now.since(nodes.away_since(node).unwrap_or(now));
-    let down = |node| Liveness::Down(away_for(node));
-    let liveness = |node| match nodes.health(node) {
-        _ if !store.is_listed(node) => down(node),
-        Health::Failed | Health::Left => down(node),
-        // The lease of a volume runs out during a restart too, and the promotion has to follow that.
+    decide(Facts {
+        store,
+        liveness: &|node| liveness(node, store, nodes, now),
+    })
+}
+
+/// Returns whether a node counts as up or down in decisions about volumes.
+fn liveness(node: NodeId, store: &Store, nodes: &Nodes, now: Time) -> Liveness {
+    let away_for = now.since(nodes.away_since(node).unwrap_or(now));
+    if !store.is_listed(node) {
+        return Liveness::Down(away_for);
+    }
+
+    match nodes.health(node) {
+        Health::Failed | Health::Left => Liveness::Down(away_for),
+        // A volume lease also expires during a restart, and the promotion has to follow that.
         Health::Restarting { .. } | Health::Suspect
-            if away_for(node) >= fence::TERM_MIN
+            if away_for >= fence::TERM_MIN
                 && nodes.reached_by_others().all(|other| other != node) =>
         {
-            down(node)
+            Liveness::Down(away_for)
         }
-        // After a restore, the lost nodes are suspected without ever having been heard.
+        // After a restore, the lost nodes are suspected without ever having been alive.
         Health::Suspect if nodes.alive_since(node).is_none() => Liveness::Unknown,
         Health::Alive | Health::Suspect => Liveness::Up,
         Health::Unknown | Health::Restarting { .. } | Health::Incompatible => Liveness::Unknown,
-    };
-    decide(Facts {
-        store,
-        liveness: &liveness,
-    })
+    }
 }

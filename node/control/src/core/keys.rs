@@ -90,13 +90,13 @@ impl KeyRotation {
         let cause = match leases.holder(LeaseId::CATALOG) {
             Some((holder, _)) => {
                 let holder = store.hostname_or_id(holder);
-                format!("the log of {holder} says why")
+                format!("see the log of {holder} for the cause")
             }
             None => "there is no quorum".to_owned(),
         };
         Some(format!(
-            "the rotation of the cluster's keys is overdue ({cause}): until then earlier join tokens work, and \
-             former managers can read secrets"
+            "the rotation of the cluster's keys is overdue ({cause}); until it completes, earlier join tokens work \
+             and former managers can read secrets"
         ))
     }
 

@@ -78,7 +78,7 @@ pub(super) fn check_allowed(
     let lacks_disks =
         fitness::disks_prevent_quorum(store, leases.voters(), |voter| nodes.is_alive(voter));
     if leases.has_quorum(now.time) && !lacks_disks {
-        let text = "a majority of the managers that vote answers: there is nothing to recover";
+        let text = "there is nothing to recover: a majority of the voting managers responds";
         return Err(WriteError::Precondition(text.to_owned()));
     }
     if let Some(node) = incompatible_voter(nodes, leases.voters()) {
@@ -103,8 +103,8 @@ pub(super) fn check_allowed(
             .map(|voter| store.hostname_or_id(voter))
             .collect();
         return Err(WriteError::Precondition(format!(
-            "there is nothing to recover: {} are reachable, a majority of the managers that vote; if there is no \
-             quorum in a minute, 'shoal status' tells why",
+            "there is nothing to recover: a majority of the voting managers is reachable ({}); if there is still \
+             no quorum in a minute, run 'shoal status' to see why",
             names.join(", ")
         )));
     }

@@ -349,7 +349,7 @@ impl Proposer {
         let next = self.queue.iter().position(|(_, write)| !delayed(write))?;
         let (origin, write) = self.queue.remove(next)?;
         if let Some(outcome) = self.deduplicate(origin, replica.store()) {
-            debug!(from = %origin.node, "skipping a write that was already handled or given up");
+            debug!(from = %origin.node, "skipping a write that was already handled or abandoned");
             return Some(outcome);
         }
 
@@ -379,7 +379,7 @@ impl Proposer {
                     tracing::error!(
                         from = %origin.node,
                         %error,
-                        "failed to log a request; a duplicate of it may be carried out again"
+                        "failed to log a request; a duplicate of it may be executed again"
                     );
                 }
             }
@@ -614,7 +614,7 @@ impl Proposer {
             return false;
         };
 
-        debug!(from = %origin.node, %error, "giving up a write, as too few voters have space for it");
+        debug!(from = %origin.node, %error, "aborting a write because too few voters have disk space for it");
         let after = in_flight.proposal.after;
         let empty = self.next_proposal(replica);
         self.propose(Purpose::Refusal(origin, error), Proposal { after, ..empty });

@@ -383,11 +383,11 @@ impl Requests {
     /// Returns the error for a write that has timed out.
     fn timeout_error(&self, waiting: &PendingWrite, unreachable: Option<&str>) -> WriteError {
         let cause = if self.quorum_lost.is_some() {
-            "a majority of the voters cannot be reached; running tasks go on".to_owned()
+            "failed to reach a majority of the voters; existing tasks keep running".to_owned()
         } else if let Some(holder) = unreachable {
             format!("failed to reach {holder}, which orders writes, through any manager")
         } else {
-            "no manager that may order writes has answered".to_owned()
+            "no manager that may order writes has responded".to_owned()
         };
 
         // A write is reported as refused only if that is certain. If a holder has started it, a majority may have

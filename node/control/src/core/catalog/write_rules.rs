@@ -398,14 +398,14 @@ fn admit_node(
 ) -> Result<PlannedWrite, WriteError> {
     if store.is_banned(id) {
         return Err(WriteError::Conflict(format!(
-            "node {id} was removed from this cluster and cannot come back"
+            "node {id} was removed from this cluster and cannot rejoin it"
         )));
     }
     if let Some(existing) = store.node(id) {
         let has_same_role = store.node_spec(id).is_some_and(|spec| spec.role == role);
         if !has_same_role {
             return Err(WriteError::Conflict(format!(
-                "node {id} is a member with another role"
+                "node {id} is already a member with a different role"
             )));
         }
         return Ok(PlannedWrite::unchanged(existing.index));
@@ -577,8 +577,8 @@ fn check_managers_without(
         format!("node {id} is the only manager with the keys of the cluster: try again in a moment")
     } else if let Some((alive, voters)) = minority_among(&others, store, is_down) {
         format!(
-            "failed to {verb} node {id}: {alive} of the {voters} managers that would vote then are up, which is no \
-             majority; remove or demote managers that are down first"
+            "failed to {verb} node {id}: only {alive} of the {voters} managers that would then vote are up, which is \
+             not a majority; first remove or demote the managers that are down"
         )
     } else {
         return Ok(());
@@ -695,7 +695,7 @@ fn check_new_key_owners(cluster: &ClusterObject, store: &Store) -> Result<(), Wr
         && count_key_owners(cluster, &voters.members) < voters.majority()
     {
         return Err(WriteError::Precondition(
-            "fewer than a majority of the managers that vote would get the new keys; create them again".to_owned(),
+            "fewer than a majority of the voting managers would get the new keys; create them again".to_owned(),
         ));
     }
 

@@ -157,7 +157,7 @@ impl Nodes {
     pub(crate) fn set_lost(&mut self, lost: BTreeSet<NodeId>) -> bool {
         let has_changed = self.lost != lost;
         if has_changed && !lost.is_empty() {
-            tracing::warn!(nodes = ?lost, "there is no quorum, and these silent nodes count as lost");
+            tracing::warn!(nodes = ?lost, "no quorum; treating unresponsive nodes as lost");
         }
         self.lost = lost;
         has_changed

@@ -77,7 +77,7 @@ impl TopologyTracker {
         if is_falling_back != self.is_falling_back {
             tracing::info!(
                 are_lost = is_falling_back,
-                "the hubs of the cluster were lost or found again"
+                "reachability of the cluster's hubs changed"
             );
             self.is_falling_back = is_falling_back;
             self.mark_members();

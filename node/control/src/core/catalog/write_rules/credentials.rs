@@ -59,7 +59,7 @@ pub(super) fn reseal(
         || !has_same_size(&current.previous_credentials, previous)
     {
         return Err(WriteError::Invalid(format!(
-            "the resealed credentials of service {id} do not match the present ones"
+            "the resealed credentials of service {id} do not match the current ones"
         )));
     }
     if !has_newer_key(&current.credentials, credentials)

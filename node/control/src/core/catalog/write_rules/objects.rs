@@ -144,8 +144,8 @@ fn host_overlap_warnings(spec: &NetworkSpec, store: &Store) -> Vec<String> {
             continue;
         };
         warnings.push(format!(
-            "{subnet} overlaps with {range}, which the machine of node {hostname} uses: containers in the network do \
-             not reach machines with addresses in {subnet}"
+            "{subnet} overlaps with {range}, which the machine of node {hostname} uses: containers in the network \
+             cannot reach machines with addresses in {subnet}"
         ));
     }
     warnings
@@ -203,7 +203,7 @@ fn check_limits(kind: Kind, bytes: usize, store: &Store) -> Result<(), WriteErro
         .sum();
     if used.saturating_add(bytes) > DATA_BYTES_TOTAL_MAX {
         return Err(WriteError::Precondition(format!(
-            "secrets and configs have {used} bytes together, and with {bytes} more they would exceed the limit of \
+            "secrets and configs use {used} bytes in total, and {bytes} more would exceed the limit of \
              {DATA_BYTES_TOTAL_MAX}: remove some"
         )));
     }
@@ -274,7 +274,7 @@ pub(super) fn reseal(
     }
     if current.data.len() != data.len() {
         return Err(WriteError::Invalid(format!(
-            "the resealed data of secret {id} does not match the present data"
+            "the resealed data of secret {id} does not match the current data"
         )));
     }
 
@@ -391,7 +391,7 @@ pub(super) fn check_named(
         if !exists {
             // The value is not quoted, because the user may have given the secret's content.
             let text = format!(
-                "{flag} takes the name of a secret, and there is none of that name; see 'shoal secret create'"
+                "{flag} takes the name of a secret, and no secret has that name; see 'shoal secret create'"
             );
             return Err(WriteError::Invalid(text));
         }

@@ -98,7 +98,7 @@ fn announcement(spec: &ServiceSpec, schedule: &Schedule, now: WallTime) -> Strin
         return format!("{name} does not run while it is scaled to 0");
     }
     if schedule.follows_front_doors() {
-        return format!("{name} runs in a moment, and whenever the healthy front doors change");
+        return format!("{name} runs shortly, and whenever the healthy ingress nodes change");
     }
 
     let times = std::iter::successors(schedule.next_after(now), |time| schedule.next_after(*time));
@@ -139,7 +139,7 @@ pub(super) fn run_now(
 
     let name = &spec.name;
     let refusal = match &service.runs {
-        None => format!("{name} has no schedule; 'shoal restart {name}' starts its tasks again"),
+        None => format!("{name} has no schedule; run 'shoal restart {name}' to restart its tasks"),
         Some(runs) if runs.active().is_some() => {
             format!("a run of {name} is in progress; see 'shoal service ps {name}'")
         }
@@ -147,7 +147,7 @@ pub(super) fn run_now(
             format!("{name} is scaled to 0; scale it up first")
         }
         Some(_) if spec.labels.contains_key(ON) && service.front_doors.is_empty() => {
-            format!("{name} runs as soon as a front door is healthy; see 'shoal status'")
+            format!("{name} runs as soon as an ingress node is healthy; see 'shoal status'")
         }
         Some(runs) => {
             let runs = Runs {

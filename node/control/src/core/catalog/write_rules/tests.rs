@@ -298,7 +298,7 @@ fn a_manager_whose_loss_would_end_the_quorum_is_neither_demoted_nor_removed() {
             assert!(
                 result
                     .err()
-                    .is_none_or(|refusal| refusal.contains("no majority")),
+                    .is_none_or(|refusal| refusal.contains("not a majority")),
                 "{name}"
             );
         }

@@ -120,6 +120,7 @@ impl Control {
 
     /// Updates the list of members from the records. Returns whether it did.
     fn refresh_members(&mut self, now: Now) -> bool {
+        let was_star = self.nodes.topology().is_star();
         let is_updated = self.topology.update_members(
             self.replica.store(),
             &mut self.nodes,
@@ -132,6 +133,10 @@ impl Control {
 
         self.relay.mark_health();
         self.leadership.mark_candidates();
+        // The paths of overlay packets differ between a star and a mesh.
+        if self.nodes.topology().is_star() != was_star {
+            self.traffic.mark_stale();
+        }
         if self.replica.store().is_banned(self.me) {
             self.handle_removal();
         }

@@ -1,10 +1,11 @@
 //! Builds the images of a stack with the user's own builder, and sends them to the cluster without a registry.
 //!
-//! A built image is tagged with the start of its ID. So new code changes a service's spec as any other edit does, and a
-//! rollback finds the earlier image.
+//! A built image is tagged with a prefix of its ID. New code therefore changes a service's spec like any other edit,
+//! and a rollback finds the earlier image.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::env::consts::ARCH;
+use std::fmt::Display;
 use std::path::Path;
 
 use shoal_compose::{Build, Stack, StackService};
@@ -30,14 +31,14 @@ mod lookup;
 mod source;
 mod upload;
 
-/// The flags of a deployment that bear on builds.
+/// The flags of a deployment that affect builds.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Mode {
-    /// True to build also the services that have an image already.
+    /// True to also build the services that already have an image.
     pub(crate) rebuild: bool,
     /// True to build nothing that `rebuild` does not ask for.
     pub(crate) dry_run: bool,
-    /// Whether and how a registry is asked for an image that could be built instead.
+    /// Whether and how a registry is queried for an image that could be built instead.
     pub(crate) registry: RegistryArgs,
 }
 
@@ -56,13 +57,15 @@ pub(crate) async fn prepare(
         .map(|old| (&*old.spec.name, &old.spec))
         .collect();
     let sources = choose_sources(client, &stack.services, &running, mode).await?;
+
     let mut images = Images::default();
-    // Services with the same section, such as a web server and its workers, share one build.
+    // Services with the same `build` section, such as a web server and its workers, share one build.
     let mut builds: Vec<(&Build, Vec<&mut ServiceSpec>)> = Vec::new();
     for (service, source) in stack.services.iter_mut().zip(&sources) {
         let Some(build) = &service.build else {
             continue;
         };
+
         let spec = &mut service.spec;
         match source {
             Source::Running => {
@@ -87,19 +90,26 @@ pub(crate) async fn prepare(
             },
         }
     }
+
     build_all(client, builds, &mut images).await?;
-    // A service may take the image of one that has just given up its earlier build for a new one.
+    copy_shared_images(&mut stack.services, &sources);
+    Ok(images)
+}
+
+/// Gives each service with [`Source::SameAs`] the image of the service that builds it.
+fn copy_shared_images(services: &mut [StackService], sources: &[Source]) {
     for follower in 0..sources.len() {
+        // A service may use the image of one that has itself just switched from its earlier build to a new one.
         let mut index = follower;
         while let Source::SameAs(builder) = sources[index] {
             index = builder;
         }
+
         if index != follower {
-            let builder = stack.services[index].spec.clone();
-            copy_image(&mut stack.services[follower].spec, &builder);
+            let builder = services[index].spec.clone();
+            copy_image(&mut services[follower].spec, &builder);
         }
     }
-    Ok(images)
 }
 
 /// Returns the source of each service. As with Compose, an image that the file names is built if it cannot be pulled.
@@ -109,16 +119,18 @@ async fn choose_sources(
     running: &Running<'_>,
     mode: Mode,
 ) -> Result<Vec<Source>, CliError> {
-    let running = |service: &StackService| running.get(&*service.spec.name).copied();
-    let mut own: Vec<Source> = services
-        .iter()
-        .map(|service| source::own(service, running(service), mode.rebuild))
-        .collect();
+    let mut own = Vec::new();
+    for service in services {
+        let old = running.get(&*service.spec.name).copied();
+        own.push(source::own(service, old, mode.rebuild));
+    }
+
     let mut sources = source::share(services, &own);
     for (index, service) in services.iter().enumerate() {
-        // A registry that does not answer is no reason to replace the image that runs.
-        let is_deployed =
-            running(service).is_some_and(|old| source::names_same_image(service, old));
+        // An unreachable registry is no reason to replace the running image.
+        let is_deployed = running
+            .get(&*service.spec.name)
+            .is_some_and(|old| source::names_same_image(service, old));
         if let Some(build) = &service.build
             && sources[index] == Source::Named
             && !is_deployed
@@ -137,7 +149,7 @@ async fn choose_sources(
     Ok(sources)
 }
 
-/// Returns false on a machine that has the Compose file, but not the sources or no builder.
+/// Returns false on a machine that has the Compose file, but lacks the sources or a builder.
 async fn can_build(build: &Build) -> bool {
     let context = Path::new(&build.context);
     let dockerfile = context.join(build.dockerfile.as_deref().unwrap_or("Dockerfile"));
@@ -154,22 +166,22 @@ async fn build_all(
     if builds.is_empty() {
         return Ok(());
     }
+
     let builder = Builder::find().await?;
     let nodes: Vec<Node> = client.get("/nodes").await?;
-    let architectures = nodes
+    let architectures: BTreeSet<&str> = nodes
         .iter()
-        .map(|node| oci_architecture(&node.description.platform.architecture));
-    let architectures: BTreeSet<&str> = architectures.filter(|name| !name.is_empty()).collect();
+        .map(|node| oci_architecture(&node.description.platform.architecture))
+        .filter(|name| !name.is_empty())
+        .collect();
+
     for (build, specs) in builds {
         let image = build_image(&builder, build, specs[0], &architectures).await?;
         let mut names = BTreeSet::new();
         for spec in specs {
             let name = built_name(spec, &image.id)?;
-            set_image(
-                spec,
-                &name,
-                placement_platforms(&nodes, &image.architecture),
-            );
+            let platforms = placement_platforms(&nodes, &image.architecture);
+            set_image(spec, &name, platforms);
             names.insert(name);
         }
         images.add(client, image, names).await?;
@@ -183,44 +195,57 @@ async fn build_image(
     spec: &ServiceSpec,
     architectures: &BTreeSet<&str>,
 ) -> Result<SavedImage, CliError> {
-    let failed = |cause: String| {
-        CliError::Failed(format!(
-            "failed to build the image of {}: {cause}",
-            spec.name
-        ))
-    };
     if !build.unsupported.is_empty() {
         let keys = build.unsupported.join(", ");
-        return Err(failed(format!(
-            "these keys of 'build' are not supported: {keys}; remove them, or build the image yourself and name it in 'image'"
-        )));
+        let cause = format!(
+            "these keys of 'build' are not supported: {keys}; remove them, or build the image yourself and name it in \
+             'image'"
+        );
+        return Err(build_error(spec, cause));
     }
-    let platform = choose_platform(&build.platforms, architectures).map_err(failed)?;
+
+    let platform = choose_platform(&build.platforms, architectures)
+        .map_err(|cause| build_error(spec, cause))?;
     let default = default_platform(*builder, oci_architecture(ARCH), architectures);
     let platform = platform.or(default.as_deref());
+
     eprintln!("Building {} with {builder}", spec.name);
     let file = builder
         .build(build, image_of(spec), platform)
         .await
-        .map_err(failed)?;
-    let image = SavedImage::open(file)
-        .map_err(|error| failed(format!("{builder} saved an unreadable archive: {error}")))?;
-    choose_platform(&[format!("linux/{}", image.architecture)], architectures).map_err(failed)?;
+        .map_err(|error| build_error(spec, error))?;
+    let image = SavedImage::open(file).map_err(|error| {
+        build_error(
+            spec,
+            format!("{builder} saved an unreadable archive: {error}"),
+        )
+    })?;
+
+    let built_for = [format!("linux/{}", image.architecture)];
+    choose_platform(&built_for, architectures).map_err(|cause| build_error(spec, cause))?;
     if architectures.len() > 1 {
         warn(&[format!(
-            "{} is built for {} and runs only on such nodes; for all nodes, push an image of several platforms to a registry",
+            "{} is built for {} and runs only on such nodes; for all nodes, push an image of several platforms to a \
+             registry",
             spec.name, image.architecture
         )]);
     }
     Ok(image)
 }
 
+fn build_error(spec: &ServiceSpec, cause: impl Display) -> CliError {
+    CliError::Failed(format!(
+        "failed to build the image of {}: {cause}",
+        spec.name
+    ))
+}
+
 /// Returns the platform for a service that names none, on a client with the architecture `own`.
 fn default_platform(builder: Builder, own: &str, architectures: &BTreeSet<&str>) -> Option<String> {
-    // Docker's engine may be on another machine. The others build on this one.
-    let fits_by_itself =
+    // Docker's engine may be on another machine. The other builders build on this one.
+    let is_native_build_usable =
         architectures.contains(own) && (!builder.is_docker() || architectures.len() > 1);
-    if fits_by_itself {
+    if is_native_build_usable {
         return None;
     }
     Some(format!("linux/{}", architectures.first()?))
@@ -231,12 +256,13 @@ fn choose_platform<'a>(
     platforms: &'a [String],
     architectures: &BTreeSet<&str>,
 ) -> Result<Option<&'a str>, String> {
-    let runs = |platform: &&String| {
+    let runnable = platforms.iter().find(|platform| {
         platform
             .split('/')
             .any(|part| architectures.contains(oci_architecture(part)))
-    };
-    match (platforms.iter().find(runs), architectures.first()) {
+    });
+
+    match (runnable, architectures.first()) {
         (None, Some(first)) if !platforms.is_empty() => Err(format!(
             "it is for {}, but the nodes are {}; give the service 'platform: linux/{first}'",
             platforms.join(" and "),
@@ -248,10 +274,9 @@ fn choose_platform<'a>(
 
 /// Returns the platforms of the nodes that can run an image, under the names that those nodes report.
 fn placement_platforms(nodes: &[Node], architecture: &str) -> Vec<Platform> {
-    let names = nodes
+    let names: BTreeSet<&String> = nodes
         .iter()
-        .map(|node| &node.description.platform.architecture);
-    let names: BTreeSet<&String> = names
+        .map(|node| &node.description.platform.architecture)
         .filter(|name| oci_architecture(name) == architecture)
         .collect();
     names
@@ -265,13 +290,13 @@ fn placement_platforms(nodes: &[Node], architecture: &str) -> Vec<Platform> {
 
 fn built_name(spec: &ServiceSpec, id: &str) -> Result<String, CliError> {
     let image = image_of(spec);
-    let invalid = || {
-        CliError::Failed(format!(
+    let Some(reference) = Reference::parse(image) else {
+        return Err(CliError::Failed(format!(
             "'{image}' is not a valid image name; set 'image' of {}",
             spec.name
-        ))
+        )));
     };
-    Ok(Reference::parse(image).ok_or_else(invalid)?.built_as(id))
+    Ok(reference.built_as(id))
 }
 
 fn image_of(spec: &ServiceSpec) -> &str {

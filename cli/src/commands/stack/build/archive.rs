@@ -1,8 +1,9 @@
 //! Reads the archive that a builder has saved, and repacks it without the layers that a node has.
 //!
 //! The result is in both formats that `docker save` writes. A node reads `manifest.json` and opens only the layers that
-//! it lacks, and so does Docker Engine with its classic store. With containerd's store, the engine accepts missing layers
-//! only in an OCI layout. Sources: moby, `tarexport.Load`; containerd, `archive.ImportIndex`; OCI image specification 1.1.
+//! it lacks, and so does Docker Engine with its classic store. With containerd's store, the engine accepts missing
+//! layers only in an OCI layout. Sources: moby, `tarexport.Load`; containerd, `archive.ImportIndex`; OCI image
+//! specification 1.1.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -59,6 +60,9 @@ struct Extent {
     bytes: u64,
 }
 
+/// The files of an archive by normalized path.
+struct Members(BTreeMap<PathBuf, Extent>);
+
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Manifest {
@@ -81,33 +85,23 @@ struct RootFs {
 
 impl SavedImage {
     pub(super) fn open(file: File) -> io::Result<Self> {
-        let members = members(&file)?;
-        let find = |name: &str| {
-            members
-                .get(&normalize(Path::new(name)))
-                .copied()
-                .ok_or_else(|| io::Error::other(format!("it lacks {name}")))
-        };
-        let read = |name: &str| {
-            let mut bytes = Vec::new();
-            find(name)?
-                .open(&file)?
-                .take(DOCUMENT_BYTES_MAX)
-                .read_to_end(&mut bytes)
-                .map(|_| bytes)
-        };
-        let [manifest]: [Manifest; 1] = serde_json::from_slice(&read("manifest.json")?)?;
-        let config = read(&manifest.config)?;
+        let members = Members::list(&file)?;
+        let manifest = members.read_document(&file, "manifest.json")?;
+        let [manifest]: [Manifest; 1] = serde_json::from_slice(&manifest)?;
+
+        let config = members.read_document(&file, &manifest.config)?;
         let Config {
             architecture,
             rootfs,
         } = serde_json::from_slice(&config)?;
+
         let layers = manifest
             .layers
             .iter()
             .zip(&rootfs.diff_ids)
-            .map(|(name, diff_id)| Layer::new(&file, find(name)?, name, diff_id))
+            .map(|(name, diff_id)| Layer::new(&file, members.find(name)?, name, diff_id))
             .collect::<io::Result<_>>()?;
+
         Ok(Self {
             id: hex::encode(Sha256::digest(&config)),
             architecture,
@@ -201,10 +195,15 @@ impl Descriptor {
         }
     }
 
-    /// Returns this descriptor with the name of an image, which containerd expects with its registry.
+    /// Returns this descriptor annotated with the name of an image. containerd expects a fully qualified name.
     fn named(&self, name: &str) -> Self {
         let name = match Reference::parse(name) {
-            Some(it) => format!("{}/{}:{}", it.registry(), it.repository(), it.version()),
+            Some(image) => format!(
+                "{}/{}:{}",
+                image.registry(),
+                image.repository(),
+                image.version()
+            ),
             None => name.to_owned(),
         };
         Self {
@@ -232,29 +231,47 @@ fn header(bytes: u64) -> tar::Header {
     header
 }
 
-/// Lists the files of an archive. Docker stores a layer that occurs twice as a symbolic link to the first.
-fn members(file: &File) -> io::Result<BTreeMap<PathBuf, Extent>> {
-    let mut members = BTreeMap::new();
-    let mut links = Vec::new();
-    for entry in tar::Archive::new(file).entries_with_seek()? {
-        let entry = entry?;
-        let path = normalize(&entry.path()?);
-        if let Some(target) = entry.link_name()? {
-            links.push((normalize(&path.with_file_name(&*target)), path));
-        } else {
-            members.insert(
-                path,
-                Extent {
+impl Members {
+    /// Lists the files of an archive. Docker stores a layer that occurs twice as a symbolic link to the first.
+    fn list(file: &File) -> io::Result<Self> {
+        let mut members = BTreeMap::new();
+        let mut links = Vec::new();
+        for entry in tar::Archive::new(file).entries_with_seek()? {
+            let entry = entry?;
+            let path = normalize(&entry.path()?);
+            if let Some(target) = entry.link_name()? {
+                links.push((normalize(&path.with_file_name(&*target)), path));
+            } else {
+                let extent = Extent {
                     offset: entry.raw_file_position(),
                     bytes: entry.size(),
-                },
-            );
+                };
+                members.insert(path, extent);
+            }
         }
+
+        for (target, path) in links {
+            if let Some(&extent) = members.get(&target) {
+                members.insert(path, extent);
+            }
+        }
+        Ok(Self(members))
     }
-    for (target, path) in links {
-        members.extend(members.get(&target).map(|extent| (path, *extent)));
+
+    fn find(&self, name: &str) -> io::Result<Extent> {
+        self.0
+            .get(&normalize(Path::new(name)))
+            .copied()
+            .ok_or_else(|| io::Error::other(format!("it lacks {name}")))
     }
-    Ok(members)
+
+    /// Reads a manifest or a configuration, up to [`DOCUMENT_BYTES_MAX`].
+    fn read_document(&self, file: &File, name: &str) -> io::Result<Vec<u8>> {
+        let content = self.find(name)?.open(file)?;
+        let mut bytes = Vec::new();
+        content.take(DOCUMENT_BYTES_MAX).read_to_end(&mut bytes)?;
+        Ok(bytes)
+    }
 }
 
 fn normalize(path: &Path) -> PathBuf {

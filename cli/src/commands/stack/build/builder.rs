@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 use std::{env, fmt, io};
 
@@ -18,12 +18,30 @@ const BUILDER_VARIABLE: &str = "SHOAL_BUILDER";
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 const NO_CACHE: &str = "--no-cache";
 
-/// A program that builds images.
+/// An error from building or saving an image.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum BuildError {
+    #[error("{builder} did not start: {error}")]
+    Spawn { builder: Builder, error: io::Error },
+    #[error("{builder} ended with {status}; see its output above")]
+    Exited {
+        builder: Builder,
+        status: ExitStatus,
+    },
+    #[error(
+        "{builder} reported no image, so {tag} may be an earlier build; choose a builder that stores its result"
+    )]
+    NoImage { builder: Builder, tag: String },
+    #[error("a temporary file failed: {0}; set TMPDIR to another directory")]
+    TempFile(io::Error),
+}
+
+/// A tool that builds images.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Builder {
     /// Docker's client with the engine that its environment names.
     Docker,
-    /// Docker's client without `DOCKER_HOST`, for users whose `DOCKER_HOST` leads to shoal.
+    /// Docker's client without `DOCKER_HOST`, for users whose `DOCKER_HOST` points to shoal.
     LocalDocker,
     Podman,
     Buildah,
@@ -48,6 +66,7 @@ impl Builder {
                 return Ok(builder);
             }
         }
+
         let cause = match &*chosen {
             "" => "no builder works on this machine".to_owned(),
             chosen => format!("{BUILDER_VARIABLE} is '{chosen}', which is not a working builder"),
@@ -63,6 +82,7 @@ impl Builder {
         if self.is_docker() {
             command.args(["--format", "{{json .Server}}"]);
         }
+
         let Ok(Ok(output)) = tokio::time::timeout(PROBE_TIMEOUT, command.output()).await else {
             return false;
         };
@@ -76,40 +96,46 @@ impl Builder {
         build: &Build,
         tag: &str,
         platform: Option<&str>,
-    ) -> Result<File, String> {
-        let scratch = tempfile::tempdir().map_err(no_file)?;
+    ) -> Result<File, BuildError> {
+        let scratch = tempfile::tempdir().map_err(BuildError::TempFile)?;
         let scratch = scratch.path();
-        let arguments = self.arguments(build, tag, platform);
+        let mut arguments = self.arguments(build, tag, platform);
         let mut id = self.run_build(build, &arguments, scratch).await?;
+
         // Only buildx succeeds without an image, and only it knows `--load`. Source: Docker's manual, "Build drivers".
         if id.is_empty() && self.is_docker() {
             eprintln!("The builder has kept the image in its cache; loading it from there");
-            let mut arguments = arguments;
             arguments.retain(|argument| argument != NO_CACHE);
             arguments.push("--load".to_owned());
             id = self.run_build(build, &arguments, scratch).await?;
         }
         if id.is_empty() {
-            return Err(format!(
-                "{self} reported no image, so {tag} may be an earlier build; choose a builder that stores its result"
-            ));
+            return Err(BuildError::NoImage {
+                builder: self,
+                tag: tag.to_owned(),
+            });
         }
 
         let archive = scratch.join("image.tar");
+        self.run(&mut self.save_command(&id, tag, &archive)).await?;
+        File::open(archive).map_err(BuildError::TempFile)
+    }
+
+    /// Returns the command that writes an image to the file `archive`.
+    fn save_command(self, id: &str, tag: &str, archive: &Path) -> Command {
         let mut command = self.command();
-        let id = id.as_str();
         match self {
             // With containerd's store, the ID that a build reports need not be one that `save` knows.
             Self::Docker | Self::LocalDocker => {
                 let tagged = Reference::parse(tag).and_then(|tag| tag.with_default_tag().tagged());
                 command
                     .args(["save", "--output"])
-                    .arg(&archive)
+                    .arg(archive)
                     .arg(tagged.as_deref().unwrap_or(id))
             }
             Self::Podman => command
                 .args(["save", "--quiet", "--output"])
-                .arg(&archive)
+                .arg(archive)
                 .arg(id),
             Self::Buildah => command.args([
                 "push",
@@ -118,8 +144,7 @@ impl Builder {
                 &format!("docker-archive:{}", archive.display()),
             ]),
         };
-        self.run(&mut command).await?;
-        File::open(archive).map_err(no_file)
+        command
     }
 
     /// Runs one build, and returns the ID of its image; empty if the builder has stored none.
@@ -128,23 +153,24 @@ impl Builder {
         build: &Build,
         arguments: &[String],
         scratch: &Path,
-    ) -> Result<String, String> {
+    ) -> Result<String, BuildError> {
         let id_file = scratch.join("id");
         let mut command = self.command();
         command.args(arguments).arg("--iidfile").arg(&id_file);
         if let Some(text) = &build.dockerfile_inline {
             let dockerfile = scratch.join("Dockerfile");
-            fs::write(&dockerfile, text).map_err(no_file)?;
+            fs::write(&dockerfile, text).map_err(BuildError::TempFile)?;
             command.arg("--file").arg(dockerfile);
         }
         command
             .envs(&build.secret_variables)
             .args(["--", &build.context]);
+
         self.run(&mut command).await?;
         match fs::read_to_string(id_file) {
             Ok(id) => Ok(id.trim().trim_start_matches("sha256:").to_owned()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
-            Err(error) => Err(no_file(error)),
+            Err(error) => Err(BuildError::TempFile(error)),
         }
     }
 
@@ -155,15 +181,13 @@ impl Builder {
             // The OCI format would drop HEALTHCHECK, and without cached layers each build would have a new ID.
             arguments.extend(["--format=docker", "--layers"].map(str::to_owned));
         }
+
         // Builders look for the file in the working directory, unless the context is a URL.
         let context = Path::new(&build.context);
-        let dockerfile = build
-            .dockerfile
-            .as_ref()
-            .map(|file| match context.is_absolute() {
-                true => context.join(file).display().to_string(),
-                false => file.clone(),
-            });
+        let dockerfile = match &build.dockerfile {
+            Some(file) if context.is_absolute() => Some(context.join(file).display().to_string()),
+            file => file.clone(),
+        };
         for (flag, values) in [
             ("file", dockerfile.as_slice()),
             ("target", build.target.as_slice()),
@@ -177,26 +201,28 @@ impl Builder {
         ] {
             arguments.extend(values.iter().map(|value| format!("--{flag}={value}")));
         }
+
         for (flag, pairs) in [
             ("build-arg", &build.args),
             ("label", &build.labels),
             ("build-context", &build.additional_contexts),
         ] {
-            arguments.extend(
-                pairs
-                    .iter()
-                    .map(|(name, value)| format!("--{flag}={name}={value}")),
-            );
+            for (name, value) in pairs {
+                arguments.push(format!("--{flag}={name}={value}"));
+            }
         }
-        arguments.extend(build.no_cache.then(|| NO_CACHE.to_owned()));
-        arguments.extend(build.pull.then(|| {
-            if self.is_docker() {
+
+        if build.no_cache {
+            arguments.push(NO_CACHE.to_owned());
+        }
+        if build.pull {
+            let flag = if self.is_docker() {
                 "--pull"
             } else {
                 "--pull=always"
-            }
-            .to_owned()
-        }));
+            };
+            arguments.push(flag.to_owned());
+        }
         arguments
     }
 
@@ -216,17 +242,19 @@ impl Builder {
     }
 
     /// Runs a command with its output on standard error, as standard output is for the deployment's result.
-    async fn run(self, command: &mut Command) -> Result<(), String> {
+    async fn run(self, command: &mut Command) -> Result<(), BuildError> {
         match command.stdout(io::stderr()).status().await {
             Ok(status) if status.success() => Ok(()),
-            Ok(status) => Err(format!("{self} ended with {status}; see its output above")),
-            Err(error) => Err(format!("{self} did not start: {error}")),
+            Ok(status) => Err(BuildError::Exited {
+                builder: self,
+                status,
+            }),
+            Err(error) => Err(BuildError::Spawn {
+                builder: self,
+                error,
+            }),
         }
     }
-}
-
-fn no_file(error: io::Error) -> String {
-    format!("a temporary file failed: {error}; set TMPDIR to another directory")
 }
 
 #[cfg(test)]

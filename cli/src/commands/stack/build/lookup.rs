@@ -11,11 +11,11 @@ use crate::client::{Client, escape};
 use crate::error::CliError;
 use crate::registry::{self, RegistryArgs};
 
-/// Upper bound on the nodes that are asked at the same time.
+/// Upper bound on the nodes that are queried concurrently.
 const CONCURRENT_NODES_MAX: usize = 16;
 
-/// Returns the registry's error if neither it nor a node has the image of a spec. If the flags forbid the question,
-/// the image counts as present.
+/// Returns the registry's error if neither it nor a node has the image of a spec. If the flags forbid querying the
+/// registry, the image counts as present.
 pub(super) async fn why_missing(
     client: &Client,
     spec: &ServiceSpec,
@@ -24,6 +24,7 @@ pub(super) async fn why_missing(
     let Some(tag) = source::tag(image_of(spec)) else {
         return Ok(None);
     };
+
     let auth = registry::header(&tag, flags).await?;
     let mut template = spec.task_template.clone();
     let Some(unpinned) = registry::Resolver::default()
@@ -32,10 +33,14 @@ pub(super) async fn why_missing(
     else {
         return Ok(None);
     };
-    Ok((!is_on_a_node(client, &tag).await?).then_some(unpinned.cause))
+
+    if is_on_a_node(client, &tag).await? {
+        return Ok(None);
+    }
+    Ok(Some(unpinned.cause))
 }
 
-/// Returns true if a node has an image. A node that does not answer counts as one without it.
+/// Returns true if a node has an image. A node that does not respond counts as not having it.
 pub(crate) async fn is_on_a_node(client: &Client, image: &str) -> Result<bool, CliError> {
     let mut nodes: Vec<Node> = client.get("/nodes").await?;
     nodes.retain(|node| node.status.state == NodeState::Ready);
@@ -49,12 +54,14 @@ pub(crate) async fn is_on_a_node(client: &Client, image: &str) -> Result<bool, C
 async fn has_image(client: &Client, node: &Node, image: &str) -> bool {
     let path = format!("/shoal/images?node={}", escape(&node.id));
     let images: Vec<Image> = client.get(&path).await.unwrap_or_default();
+
     if let Some((_, digest)) = image.split_once('@') {
         let mut names = images
             .iter()
             .flat_map(|image| image.repo_digests.iter().flatten());
         return names.any(|name| name.ends_with(digest));
     }
+
     let tag = source::tag(image);
     let mut names = images.iter().flat_map(|image| &image.repo_tags);
     names.any(|name| source::tag(name) == tag)

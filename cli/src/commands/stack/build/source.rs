@@ -25,6 +25,7 @@ pub(super) fn own(service: &StackService, running: Option<&ServiceSpec>, rebuild
     let Some(build) = &service.build else {
         return Source::Named;
     };
+
     if rebuild || build.is_forced {
         Source::Build
     } else if running.is_some_and(|old| is_built(image_of(old)) && names_same_image(service, old)) {
@@ -41,38 +42,42 @@ pub(super) fn names_same_image(service: &StackService, running: &ServiceSpec) ->
     running.labels.get(IMAGE_LABEL) == service.spec.labels.get(IMAGE_LABEL)
 }
 
-/// Gives a built image to all services that name it, as they find it under its tag on the one machine of Compose.
+/// Gives a built image to all services that name it, because with Compose they would find it under its tag.
 pub(super) fn share(services: &[StackService], sources: &[Source]) -> Vec<Source> {
     let mut builders: BTreeMap<String, usize> = BTreeMap::new();
-    // A new build comes before an earlier one.
+    // A new build takes precedence over an earlier one.
     for wanted in [Source::Build, Source::Running] {
         for (index, service) in services.iter().enumerate() {
-            if let Some(build) = service.build.as_ref().filter(|_| sources[index] == wanted) {
+            if let Some(build) = &service.build
+                && sources[index] == wanted
+            {
                 for tag in tags(build, &service.spec) {
                     builders.entry(tag).or_insert(index);
                 }
             }
         }
     }
-    let shared = |(service, source): (&StackService, &Source)| {
+
+    let mut shared = Vec::new();
+    for (service, source) in services.iter().zip(sources) {
         let builder = tag(image_of(&service.spec)).and_then(|tag| builders.get(&tag).copied());
-        match (*source, builder) {
+        shared.push(match (*source, builder) {
             (Source::Named, Some(builder)) => Source::SameAs(builder),
             (Source::Running, Some(builder)) if sources[builder] == Source::Build => {
                 Source::SameAs(builder)
             }
             (source, _) => source,
-        }
-    };
-    services.iter().zip(sources).map(shared).collect()
+        });
+    }
+    shared
 }
 
 fn tags<'a>(build: &'a Build, spec: &'a ServiceSpec) -> impl Iterator<Item = String> {
-    let further = build.tags.iter().map(String::as_str);
-    further.chain([image_of(spec)]).filter_map(tag)
+    let additional = build.tags.iter().map(String::as_str);
+    additional.chain([image_of(spec)]).filter_map(tag)
 }
 
-/// Returns a name in the one form that all its spellings have; `None` if it has a digest, which no build changes.
+/// Returns the canonical form of an image name; `None` if it has a digest, which no build changes.
 pub(super) fn tag(image: &str) -> Option<String> {
     Reference::parse(image)
         .filter(|reference| reference.digest.is_none())?

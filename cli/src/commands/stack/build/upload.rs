@@ -27,7 +27,7 @@ const CONCURRENT_REQUESTS_MAX: usize = 8;
 #[derive(Debug, Default)]
 pub(crate) struct Images {
     uploads: Vec<Upload>,
-    /// All names of built images, also of those that the manager has.
+    /// The names of all built images, including those that the manager already has.
     names: BTreeSet<String>,
     /// The services whose image a dry run has not built.
     pub(super) unbuilt: Vec<String>,
@@ -50,28 +50,27 @@ impl Images {
         names: BTreeSet<String>,
     ) -> Result<(), CliError> {
         self.names.extend(names.clone());
+
         let mut stored: Vec<Image> = client.get("/images/json").await?;
         if has_all(&stored, &names) {
             return Ok(());
         }
+
         stored.sort_by_key(|image| Reverse(image.created));
         stored.truncate(SEARCHED_IMAGES_MAX);
-        let inspected = stream::iter(&stored).map(|image| layers_of(client, &image.id));
-        let chains: Vec<Vec<String>> = inspected
+        let stored_layers: Vec<Vec<String>> = stream::iter(&stored)
+            .map(|image| layers_of(client, &image.id))
             .buffer_unordered(CONCURRENT_REQUESTS_MAX)
             .collect()
             .await;
-        let chains = chains
+
+        let uploaded_layers = self.uploads.iter().map(|earlier| &earlier.image.diff_ids);
+        let skipped = stored_layers
             .iter()
-            .chain(self.uploads.iter().map(|earlier| &earlier.image.diff_ids));
-        let shared = chains.map(|chain| {
-            chain
-                .iter()
-                .zip(&image.diff_ids)
-                .take_while(|(a, b)| a == b)
-                .count()
-        });
-        let skipped = shared.max().unwrap_or(0);
+            .chain(uploaded_layers)
+            .map(|layers| common_prefix_len(layers, &image.diff_ids))
+            .max()
+            .unwrap_or(0);
         self.uploads.push(Upload {
             image: Arc::new(image),
             names,
@@ -86,20 +85,18 @@ impl Images {
             .unbuilt
             .iter()
             .map(|service| format!("build and send the image of {service}"));
-        unbuilt
-            .chain(
-                self.uploads
-                    .iter()
-                    .map(|upload| format!("send image {}", upload.summary())),
-            )
-            .collect()
+        let uploads = self
+            .uploads
+            .iter()
+            .map(|upload| format!("send image {}", upload.summary()));
+        unbuilt.chain(uploads).collect()
     }
 
     /// Sends the images to all ready nodes. Fails unless the manager has them afterwards.
     pub(crate) async fn send(self, client: &Client) -> Result<(), CliError> {
         for mut upload in self.uploads {
             let mut refusal = upload.send(client).await?;
-            // The lower layers were pruned meanwhile, or the engine's store has them with another compression.
+            // The lower layers were pruned in the meantime, or the engine's store has them with another compression.
             if refusal.is_some() && upload.skipped > 0 {
                 upload.skipped = 0;
                 refusal = upload.send(client).await?;
@@ -111,6 +108,7 @@ impl Images {
                 )));
             }
         }
+
         // Nodes that lacked the lower layers, or that have joined since the upload, get a copy from the manager.
         for name in &self.names {
             let path = format!("/shoal/images/distribute?image={}", escape(name));
@@ -137,40 +135,42 @@ impl Upload {
 
     /// Uploads the archive. Returns the nodes' errors if the manager has not stored the image.
     async fn send(&self, client: &Client) -> Result<Option<String>, CliError> {
-        let failed = |error: io::Error| {
-            CliError::Failed(format!(
-                "failed to pack an image: {error}; set TMPDIR to a directory with free space"
-            ))
-        };
-        // Compressing may take minutes, in which the stack's lock has to be renewed.
+        // Compressing may take minutes, during which the stack's lock has to be renewed.
         let (image, names, skipped) = (self.image.clone(), self.names.clone(), self.skipped);
         let archive = tokio::task::spawn_blocking(move || image.repack(&names, skipped))
             .await
             .unwrap_or_else(|panic| Err(io::Error::other(panic)))
-            .map_err(failed)?;
-        let size = human_size(archive.metadata().map_err(failed)?.len());
+            .map_err(pack_error)?;
+
+        let size = human_size(archive.metadata().map_err(pack_error)?.len());
         print(&format!("Sending image {}: {size}\n", self.summary()))?;
+        let body = tokio::fs::File::from_std(archive);
         let response = client
-            .upload(
-                Method::POST,
-                "/images/load?all=1",
-                tokio::fs::File::from_std(archive),
-            )
+            .upload(Method::POST, "/images/load?all=1", body)
             .await?;
-        if has_all(
-            &client.get::<Vec<Image>>("/images/json").await?,
-            &self.names,
-        ) {
+
+        let stored: Vec<Image> = client.get("/images/json").await?;
+        if has_all(&stored, &self.names) {
             return Ok(None);
         }
-        let messages = serde_json::Deserializer::from_slice(&response)
+
+        let errors: Vec<String> = serde_json::Deserializer::from_slice(&response)
             .into_iter::<Value>()
-            .map_while(Result::ok);
-        let errors: Vec<String> = messages
+            .map_while(Result::ok)
             .filter_map(|message| message["error"].as_str().map(str::to_owned))
             .collect();
         Ok(Some(errors.join("; ")))
     }
+}
+
+fn pack_error(error: io::Error) -> CliError {
+    CliError::Failed(format!(
+        "failed to pack an image: {error}; set TMPDIR to a directory with free space"
+    ))
+}
+
+fn common_prefix_len(one: &[String], other: &[String]) -> usize {
+    one.iter().zip(other).take_while(|(a, b)| a == b).count()
 }
 
 fn has_all(stored: &[Image], names: &BTreeSet<String>) -> bool {
@@ -179,7 +179,7 @@ fn has_all(stored: &[Image], names: &BTreeSet<String>) -> bool {
         .all(|name| stored.iter().any(|image| image.repo_tags.contains(name)))
 }
 
-/// Returns the digests of an image's layers. There are none if the image was removed meanwhile.
+/// Returns the digests of an image's layers. There are none if the image was removed in the meantime.
 async fn layers_of(client: &Client, id: &str) -> Vec<String> {
     let image: Value = client
         .get(&format!("/images/{id}/json"))

@@ -1,8 +1,8 @@
-//! Translates the bind mounts of a Compose file, which assume one machine, into what a cluster has.
+//! Translates the bind mounts of a Compose file, which assume one machine, into objects of the cluster.
 //!
 //! Settings become secrets, since any file may hold a password or a key: one for each file, or the parts of an archive
-//! if they are large or writable. Data become volumes, or directories on one node. Paths that the nodes have stay bind
-//! mounts. Only [`read_sources`], [`local`] and [`archive`] do I/O.
+//! if they are large or writable. Data becomes a volume, or a directory on one node. Paths that exist on the nodes stay
+//! bind mounts. Only [`read_sources`], [`local`] and [`archive`] do I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -34,16 +34,26 @@ mod storage;
 mod tests;
 
 use local::{Entry, EntryKind, join};
+use placement::PlacementError;
 use source::{Source, Sources, mount_points, nested, object_name};
 pub(super) use storage::SOURCE_LABEL;
-use storage::{Edits, Storage, Volume, creates_source, running_mount};
+use storage::{Edits, MountError, Storage, Volume, creates_source, running_mount};
 
 /// Directories of the operating system. A file that mounts one means the node's, so the client's is never sent.
 const SYSTEM_DIRECTORIES: [&str; 5] = ["/boot", "/etc", "/lib", "/usr", "/var"];
 /// A secret cannot be empty, so an empty file is sent as a template that expands to nothing.
 const EMPTY_TEMPLATE: &[u8] = br#"{{""}}"#;
 
-/// What the translated mounts need beside specs and secrets.
+/// An error from translating the bind mounts of a stack.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum BindError {
+    #[error("failed to mount {key}: {cause}")]
+    Mount { key: String, cause: MountError },
+    #[error(transparent)]
+    Placement(#[from] PlacementError),
+}
+
+/// What the translated mounts need besides specs and secrets.
 #[derive(Debug, Default)]
 pub(super) struct Translation {
     pub(super) created: Vec<NewStorage>,
@@ -55,7 +65,7 @@ pub(super) struct Translation {
 }
 
 impl Translation {
-    /// Returns the questions to the scheduler that [`Translation::place`] needs answered.
+    /// Returns the requests to the scheduler whose responses [`Translation::place`] needs.
     pub(super) fn node_requests(&self, stack: &Stack) -> Vec<NodeRequest> {
         self.groups
             .iter()
@@ -63,13 +73,13 @@ impl Translation {
             .collect()
     }
 
-    /// Gives the services and their new storage the nodes that the scheduler has chosen.
+    /// Assigns the services and their new storage to the nodes that the scheduler has chosen.
     pub(super) fn place(
         &mut self,
         stack: &mut Stack,
         choices: &[NodeChoice],
         cluster: &Cluster,
-    ) -> Result<(), String> {
+    ) -> Result<(), BindError> {
         let mut placed: Vec<(String, String)> = Vec::new();
         for (index, group) in std::mem::take(&mut self.groups).into_iter().enumerate() {
             placed.extend(group.pin(stack, choices.get(index))?);
@@ -98,19 +108,20 @@ pub(super) struct NewStorage {
     pub(super) source: String,
     /// `None` for a host directory.
     pub(super) volume: Option<String>,
-    /// Host names of its nodes by ID; empty if the scheduler chooses.
+    /// The hostnames of its nodes by ID; empty if the scheduler chooses.
     pub(super) nodes: BTreeMap<String, String>,
-    /// The first content of a volume. Without any, the first task creates the storage.
+    /// The initial content of a volume. If there is none, the first task creates the storage.
     pub(super) entries: Vec<Entry>,
     /// True if the node of each task merges the client's files into the volume.
     pub(super) is_merged: bool,
 }
 
-/// Collects the sources of a stack's bind mounts, with what this machine has there.
+/// Collects the sources of a stack's bind mounts, and reads their content on this machine.
 pub(super) fn read_sources(stack: &Stack, cluster: &Cluster) -> Sources {
     let mut sources = source::sources(stack);
     let paths: Vec<String> = sources.keys().cloned().collect();
     let excluded = paths.iter().map(String::as_str).collect();
+
     for source in sources.values_mut() {
         let path = Path::new(&source.path);
         let is_system = SYSTEM_DIRECTORIES
@@ -124,47 +135,46 @@ pub(super) fn read_sources(stack: &Stack, cluster: &Cluster) -> Sources {
         }
     }
 
-    if cluster
-        .level
-        .is_some_and(|level| level >= Level::SENT_FILES)
-    {
-        for path in &paths {
-            if sources[path].has_files_to_send() {
-                let packed =
-                    archive::pack(&sources[path], &sources).map_err(|error| error.to_string());
-                sources
-                    .entry(path.clone())
-                    .and_modify(|source| source.archive = Some(packed));
-            }
+    if !cluster.has_level(Level::SENT_FILES) {
+        return sources;
+    }
+
+    for path in &paths {
+        if !sources[path].has_files_to_send() {
+            continue;
+        }
+        let packed = archive::pack(&sources[path], &sources).map_err(|error| error.to_string());
+        if let Some(source) = sources.get_mut(path) {
+            source.archive = Some(packed);
         }
     }
     sources
 }
 
-/// Returns the paths that the nodes have to be asked for: the sources, and those that are mounted in their place now.
+/// Returns the paths to look up on the nodes: the sources, and the paths that are currently mounted in their place.
 pub(super) fn host_paths(stack: &Stack, sources: &Sources, cluster: &Cluster) -> Vec<String> {
-    let running = storage::predecessors(stack, sources, cluster)
-        .into_values()
-        .flatten();
-    let running = running
-        .filter(|mount| mount.kind == MountKind::Bind)
-        .map(|mount| clean_path(&mount.source));
-    // A task gets the daemon's own socket in place of Docker's, and a template is expanded on its node.
-    let written = stack
-        .services
-        .iter()
-        .flat_map(|service| &service.binds)
-        .map(|bind| clean_path(&bind.source));
-    let written = written.filter(|path| !path.ends_with("/docker.sock") && !path.contains("{{"));
-    // Only a node that answers is chosen for the services in the host's network.
-    let any = (host_network::users(stack).len() > 1).then(|| "/".to_owned());
-    running
-        .chain(written)
-        .chain(any)
-        .chain(sources.keys().cloned())
-        .collect::<BTreeSet<_>>()
-        .into_iter()
-        .collect()
+    let mut paths: BTreeSet<String> = sources.keys().cloned().collect();
+
+    let predecessors = storage::predecessors(stack, sources, cluster);
+    for mount in predecessors.into_values().flatten() {
+        if mount.kind == MountKind::Bind {
+            paths.insert(clean_path(&mount.source));
+        }
+    }
+
+    for bind in stack.services.iter().flat_map(|service| &service.binds) {
+        let path = clean_path(&bind.source);
+        // A task gets the daemon's own socket in place of Docker's, and a template is expanded on its node.
+        if !path.ends_with("/docker.sock") && !path.contains("{{") {
+            paths.insert(path);
+        }
+    }
+
+    // Only a node that responds is chosen for the services in the host's network, so at least one path is needed.
+    if host_network::users(stack).len() > 1 {
+        paths.insert("/".to_owned());
+    }
+    paths.into_iter().collect()
 }
 
 /// Rewrites the bind mounts of a stack, and adds the secrets that they need.
@@ -172,9 +182,10 @@ pub(super) fn translate(
     stack: &mut Stack,
     sources: &Sources,
     cluster: &Cluster,
-) -> Result<Translation, String> {
+) -> Result<Translation, BindError> {
     share_named_volumes(stack, cluster);
     let (chosen, warnings) = storage::choose(stack, sources, cluster)?;
+
     let mut rewriter = Rewriter {
         stack: &stack.name,
         sources,
@@ -186,43 +197,22 @@ pub(super) fn translate(
         rewriter.rewrite(&mut service.spec);
     }
     stack.secrets.extend(rewriter.secrets.into_values());
+
     let mut remarks = Remarks {
         warnings,
         ..Remarks::default()
     };
     remarks.extend(explain::explain(stack, sources, &chosen, cluster));
 
-    let mut created: BTreeMap<&str, NewStorage> = BTreeMap::new();
-    for (path, source) in sources {
-        match &chosen[path] {
-            Storage::NewDirectory => {
-                created.insert(
-                    path,
-                    NewStorage {
-                        source: path.clone(),
-                        ..NewStorage::default()
-                    },
-                );
-            }
-            Storage::Volume(volume) if volume.is_new => {
-                let new = NewStorage {
-                    source: source.key.clone(),
-                    volume: Some(volume.name.clone()),
-                    nodes: BTreeMap::new(),
-                    entries: first_content(source, volume, sources),
-                    is_merged: volume.edits == Edits::Merged,
-                };
-                created.insert(&volume.name, new);
-            }
-            Storage::Host(_) | Storage::Secrets | Storage::Copy | Storage::Volume(_) => {}
-        }
-    }
+    let created = new_storage(sources, &chosen);
     let needs_node = created
         .iter()
-        .filter(|(_, new)| new.volume.is_none() || !new.entries.is_empty());
-    let needs_node = needs_node.map(|(name, _)| *name).collect();
+        .filter(|(_, new)| new.volume.is_none() || !new.entries.is_empty())
+        .map(|(name, _)| *name)
+        .collect();
     let together = host_network::sharers(stack, cluster, &mut remarks);
     let groups = placement::group(stack, &needs_node, &together, cluster)?;
+
     Ok(Translation {
         created: created.into_values().collect(),
         remarks,
@@ -231,11 +221,43 @@ pub(super) fn translate(
     })
 }
 
+/// Returns the directories and volumes that do not exist yet, by path or name.
+fn new_storage<'a>(
+    sources: &'a Sources,
+    chosen: &'a BTreeMap<String, Storage>,
+) -> BTreeMap<&'a str, NewStorage> {
+    let mut created: BTreeMap<&str, NewStorage> = BTreeMap::new();
+    for (path, source) in sources {
+        match &chosen[path] {
+            Storage::NewDirectory => {
+                let new = NewStorage {
+                    source: path.clone(),
+                    ..NewStorage::default()
+                };
+                created.insert(path, new);
+            }
+            Storage::Volume(volume) if volume.is_new => {
+                let new = NewStorage {
+                    source: source.key.clone(),
+                    volume: Some(volume.name.clone()),
+                    nodes: BTreeMap::new(),
+                    entries: initial_content(source, volume, sources),
+                    is_merged: volume.edits == Edits::Merged,
+                };
+                created.insert(&volume.name, new);
+            }
+            Storage::Host(_) | Storage::Secrets | Storage::Copy | Storage::Volume(_) => {}
+        }
+    }
+    created
+}
+
 /// Returns what the client copies into a new volume.
-fn first_content(source: &Source, volume: &Volume, sources: &Sources) -> Vec<Entry> {
+fn initial_content(source: &Source, volume: &Volume, sources: &Sources) -> Vec<Entry> {
     if volume.edits == Edits::Merged {
         return Vec::new();
     }
+
     let mut entries = source.entries().to_vec();
     for entry in &mut entries {
         entry.name = join(&volume.subpath, &entry.name);
@@ -247,6 +269,7 @@ fn first_content(source: &Source, volume: &Volume, sources: &Sources) -> Vec<Ent
     entries
 }
 
+/// Replaces the bind mounts of specs with the storage that was chosen for their sources.
 struct Rewriter<'a> {
     stack: &'a str,
     sources: &'a Sources,
@@ -260,53 +283,60 @@ impl Rewriter<'_> {
     fn rewrite(&mut self, spec: &mut ServiceSpec) {
         let container = &mut spec.task_template.container_spec;
         let mounts = std::mem::take(&mut container.mounts);
-        let targets = mounts.iter().map(|mount| clean_path(&mount.target));
-        let targets: BTreeSet<String> = targets
-            .chain(container.files().filter_map(|file| file.path()))
+        let mut targets: BTreeSet<String> = mounts
+            .iter()
+            .map(|mount| clean_path(&mount.target))
             .collect();
+        targets.extend(container.files().filter_map(|file| file.path()));
+
         for mount in mounts {
-            let source = self
-                .sources
-                .get(&clean_path(&mount.source))
-                .filter(|_| mount.kind == MountKind::Bind);
-            let Some(source) = source else {
-                spec.task_template.container_spec.mounts.push(mount);
-                continue;
-            };
-            // The service's other mounts hide the parts of this one that lie below them.
-            let own = clean_path(&mount.target);
-            let inner: Vec<&String> = targets
-                .iter()
-                .filter(|other| other.starts_with(&format!("{own}/")))
-                .collect();
-            let is_visible =
-                |path: &str| !inner.iter().any(|other| Path::new(path).starts_with(other));
-            self.add(spec, source, mount.clone(), &is_visible);
-            if matches!(
-                self.chosen[&source.path],
-                Storage::Secrets | Storage::Copy | Storage::Volume(_)
-            ) {
-                for (name, source) in nested(self.sources, &source.path) {
-                    let mount = Mount {
-                        source: source.path.clone(),
-                        target: join(&own, name),
-                        ..mount.clone()
-                    };
-                    if is_visible(&mount.target) {
-                        self.add(spec, source, mount, &is_visible);
-                    }
+            match self.sources.get(&clean_path(&mount.source)) {
+                Some(source) if mount.kind == MountKind::Bind => {
+                    self.replace_bind(spec, source, &mount, &targets)
                 }
+                Some(_) | None => spec.task_template.container_spec.mounts.push(mount),
             }
         }
     }
 
-    /// Adds what takes the place of one bind mount.
+    /// Replaces a bind mount, including the sources below it. `targets` are all paths that the service mounts.
+    fn replace_bind(
+        &mut self,
+        spec: &mut ServiceSpec,
+        source: &Source,
+        bind: &Mount,
+        targets: &BTreeSet<String>,
+    ) {
+        let target = clean_path(&bind.target);
+        let hidden = HiddenPaths::below(&target, targets);
+        self.add(spec, source, bind.clone(), &hidden);
+
+        if matches!(
+            self.chosen[&source.path],
+            Storage::Host(_) | Storage::NewDirectory
+        ) {
+            return;
+        }
+
+        for (name, inner) in nested(self.sources, &source.path) {
+            let mount = Mount {
+                source: inner.path.clone(),
+                target: join(&target, name),
+                ..bind.clone()
+            };
+            if !hidden.contains(&mount.target) {
+                self.add(spec, inner, mount, &hidden);
+            }
+        }
+    }
+
+    /// Adds the mounts and secrets that provide one source.
     fn add(
         &mut self,
         spec: &mut ServiceSpec,
         source: &Source,
         mut mount: Mount,
-        is_visible: &dyn Fn(&str) -> bool,
+        hidden: &HiddenPaths<'_>,
     ) {
         let mounts = &mut spec.task_template.container_spec.mounts;
         match &self.chosen[&source.path] {
@@ -314,6 +344,7 @@ impl Rewriter<'_> {
                 if *path != source.path {
                     mount.source.clone_from(path);
                 }
+
                 let running = running_mount(self.cluster, &spec.name, &mount.target);
                 if running.is_some_and(|running| {
                     running.source == mount.source && creates_source(running)
@@ -327,28 +358,13 @@ impl Rewriter<'_> {
                 mounts.push(mount);
             }
             Storage::Secrets => {
-                // A bind mount hides the image's files, and may have directories that no secret's path implies.
-                let parents: BTreeSet<&str> = source
-                    .entries()
-                    .iter()
-                    .flat_map(|entry| source::parents(&entry.name))
-                    .collect();
-                let directories = source
-                    .entries()
-                    .iter()
-                    .skip(1)
-                    .filter(|entry| entry.kind == EntryKind::Directory);
-                let empty = directories
-                    .map(|entry| &*entry.name)
-                    .filter(|name| !parents.contains(name));
-                let targets = (!source.is_file()).then_some("").into_iter().chain(empty);
-                let targets = targets.map(|name| join(&mount.target, name));
-                mounts.extend(
-                    targets
-                        .filter(|target| is_visible(target))
-                        .map(empty_directory),
-                );
-                self.add_secrets(spec, source, &mount.target, is_visible);
+                for name in tmpfs_directories(source) {
+                    let target = join(&mount.target, name);
+                    if !hidden.contains(&target) {
+                        mounts.push(empty_directory(target));
+                    }
+                }
+                self.add_secrets(spec, source, &mount.target, hidden);
             }
             Storage::Copy => {
                 mounts.push(volume_mount(mount, "", "", self.archive_labels(source)));
@@ -366,16 +382,17 @@ impl Rewriter<'_> {
                     labels,
                 ));
                 stay_with_volumes(spec);
+
                 match volume.edits {
                     Edits::Never => {}
-                    Edits::Overlaid => self.add_secrets(spec, source, &mount.target, is_visible),
+                    Edits::Overlaid => self.add_secrets(spec, source, &mount.target, hidden),
                     Edits::Merged => self.add_archive(spec, source),
                 }
             }
         }
     }
 
-    /// Adds the parts of a source's archive, unless the service has them for another mount.
+    /// Adds the parts of a source's archive, unless the service already has them for another mount.
     fn add_archive(&mut self, spec: &mut ServiceSpec, source: &Source) {
         let archive = object_name(self.stack, &source.key);
         let references = &mut spec.task_template.container_spec.secrets;
@@ -383,6 +400,7 @@ impl Rewriter<'_> {
             .packed()
             .unwrap_or_default()
             .chunks(DATA_BYTES_LIMIT - 1);
+
         for (number, part) in (1..).zip(parts) {
             let name = suffixed_name(&archive, &format!(".part{number}"));
             if references
@@ -391,6 +409,7 @@ impl Rewriter<'_> {
             {
                 continue;
             }
+
             let labels = self.archive_labels(source);
             self.secrets
                 .entry(name.clone())
@@ -400,6 +419,7 @@ impl Rewriter<'_> {
                     data: Some(STANDARD.encode(part)),
                     ..FileBody::default()
                 });
+
             let file = FileTarget {
                 name: sent_files::part_target(&archive, number),
                 uid: "0".to_owned(),
@@ -414,42 +434,40 @@ impl Rewriter<'_> {
         }
     }
 
+    /// Adds a secret for each file of a source that is visible below `target`.
     fn add_secrets(
         &mut self,
         spec: &mut ServiceSpec,
         source: &Source,
         target: &str,
-        is_visible: &dyn Fn(&str) -> bool,
+        hidden: &HiddenPaths<'_>,
     ) {
         for entry in source.entries() {
             let path = clean_path(&join(target, &entry.name));
-            let (EntryKind::Loaded(data), true) = (&entry.kind, is_visible(&path)) else {
+            let EntryKind::Loaded(data) = &entry.kind else {
                 continue;
             };
+            if hidden.contains(&path) {
+                continue;
+            }
+
             let name = object_name(self.stack, &join(&source.key, &entry.name));
             let labels = self.labels(source);
             self.secrets
                 .entry(name.clone())
-                .or_insert_with(|| FileBody {
-                    name: name.clone(),
-                    labels,
-                    templating: data.is_empty().then(|| Templating {
-                        name: TEMPLATE_DRIVER.to_owned(),
-                        ..Default::default()
-                    }),
-                    data: Some(STANDARD.encode(if data.is_empty() {
-                        EMPTY_TEMPLATE
-                    } else {
-                        data
-                    })),
-                    ..FileBody::default()
-                });
-            // The owner of a file that all may read does not matter, and would differ from client to client.
-            let owner = |id: u32| if entry.mode & 0o004 == 0 { id } else { 0 }.to_string();
+                .or_insert_with(|| file_secret(name.clone(), labels, data));
+
+            // The owner of a world-readable file does not matter, and would differ from client to client.
+            let is_world_readable = entry.mode & 0o004 != 0;
+            let (uid, gid) = if is_world_readable {
+                (0, 0)
+            } else {
+                (entry.uid, entry.gid)
+            };
             let file = FileTarget {
                 name: path,
-                uid: owner(entry.uid),
-                gid: owner(entry.gid),
+                uid: uid.to_string(),
+                gid: gid.to_string(),
                 mode: Some(entry.mode & 0o555),
             };
             let reference = SecretReference {
@@ -479,7 +497,68 @@ impl Rewriter<'_> {
     }
 }
 
-/// Returns the mount of a volume in the place of a bind mount.
+/// The targets of a service's other mounts that lie below one mount, and so hide parts of it.
+struct HiddenPaths<'a>(Vec<&'a String>);
+
+impl<'a> HiddenPaths<'a> {
+    fn below(target: &str, all_targets: &'a BTreeSet<String>) -> Self {
+        let prefix = format!("{target}/");
+        let inner = all_targets
+            .iter()
+            .filter(|other| other.starts_with(&prefix));
+        Self(inner.collect())
+    }
+
+    fn contains(&self, path: &str) -> bool {
+        self.0
+            .iter()
+            .any(|hidden| Path::new(path).starts_with(hidden))
+    }
+}
+
+/// Returns the directories of a source that need a tmpfs if its files are secrets: its root, because a bind mount hides
+/// the image's files, and its empty directories, which no secret's path implies.
+fn tmpfs_directories(source: &Source) -> Vec<&str> {
+    let parents: BTreeSet<&str> = source
+        .entries()
+        .iter()
+        .flat_map(|entry| source::parents(&entry.name))
+        .collect();
+
+    let mut directories = Vec::new();
+    if !source.is_file() {
+        directories.push("");
+    }
+    for entry in source.entries().iter().skip(1) {
+        if entry.kind == EntryKind::Directory && !parents.contains(&*entry.name) {
+            directories.push(&entry.name);
+        }
+    }
+    directories
+}
+
+/// Returns the secret that holds the content of one file.
+fn file_secret(name: String, labels: BTreeMap<String, String>, content: &[u8]) -> FileBody {
+    let (data, templating) = if content.is_empty() {
+        let templating = Templating {
+            name: TEMPLATE_DRIVER.to_owned(),
+            ..Default::default()
+        };
+        (EMPTY_TEMPLATE, Some(templating))
+    } else {
+        (content, None)
+    };
+
+    FileBody {
+        name,
+        labels,
+        templating,
+        data: Some(STANDARD.encode(data)),
+        ..FileBody::default()
+    }
+}
+
+/// Returns the volume mount that replaces a bind mount.
 fn volume_mount(bind: Mount, name: &str, subpath: &str, labels: BTreeMap<String, String>) -> Mount {
     let options = VolumeOptions {
         no_copy: true,
@@ -510,19 +589,20 @@ fn empty_directory(target: String) -> Mount {
     }
 }
 
-/// Keeps replicas on the node of their named volumes. Those that have a volume each already keep their data.
+/// Keeps replicas on the node of their named volumes. Replicas that already have a volume each keep their data.
 fn share_named_volumes(stack: &mut Stack, cluster: &Cluster) {
     if cluster.level.is_some_and(|level| level < Level::DATA_RULES) {
         return;
     }
-    for spec in stack
-        .services
-        .iter_mut()
-        .filter(|service| service.shares_volumes(cluster.spec(&service.spec.name)))
-        .map(|service| &mut service.spec)
-    {
-        let is_split = cluster
-            .spec(&spec.name)
+
+    for service in &mut stack.services {
+        let running = cluster.spec(&service.spec.name);
+        if !service.shares_volumes(running) {
+            continue;
+        }
+
+        let spec = &mut service.spec;
+        let is_split = running
             .is_some_and(|old| !old.shares_volumes() && old.common_mounts().next().is_some());
         if !is_split && !spec.split_volumes().is_empty() {
             spec.labels.insert(
@@ -533,11 +613,12 @@ fn share_named_volumes(stack: &mut Stack, cluster: &Cluster) {
     }
 }
 
-/// Has all replicas see the same files, and never start without them, unless the file says otherwise.
+/// Makes all replicas see the same files, and never start without them, unless the file says otherwise.
 fn stay_with_volumes(spec: &mut ServiceSpec) {
     let Some(tasks) = spec.tasks_at_once() else {
         return;
     };
+
     if tasks > 1 {
         spec.labels
             .entry(volume_sharing::VOLUMES.to_owned())

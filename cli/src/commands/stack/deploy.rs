@@ -1,4 +1,4 @@
-//! The command `shoal stack deploy`: reads the Compose files and the cluster, makes a plan, and carries it out.
+//! The command `shoal stack deploy`: reads the Compose files and the cluster, makes a plan, and executes it.
 
 use shoal_compose::Stack;
 use shoal_protocol::docker_api::Service;
@@ -61,9 +61,10 @@ pub(crate) async fn run(client: &Client, args: DeployArgs) -> Result<(), CliErro
     }
 
     // The lock covers the build too. Otherwise a slow build would be deployed over a later, faster one.
-    let work = async |lock: &Lock<'_>| deploy(client, &args, stack, lock).await;
     args.apply
-        .locked(client, &name, Purpose::Deploy, work)
+        .locked(client, &name, Purpose::Deploy, async |lock| {
+            deploy(client, &args, stack, lock).await
+        })
         .await
 }
 
@@ -109,31 +110,13 @@ async fn deploy(
 
     // A build takes minutes, so the snapshot is read after it.
     let mut cluster = Cluster::read(client, &stack.name).await?;
-    let under_way = migrations::before_deployment(&stack, &cluster);
-    if !under_way.is_empty() && !args.apply.dry_run {
-        migrations::wait(client, &under_way, &cluster, args.apply.wait_limit()).await?;
+    let active = migrations::before_deployment(&stack, &cluster);
+    if !active.is_empty() && !args.apply.dry_run {
+        migrations::wait(client, &active, &cluster, args.apply.wait_limit()).await?;
         cluster = Cluster::read(client, &stack.name).await?;
     }
-    let mut resolver = Resolver::default();
-    for spec in stack.services.iter_mut().map(|service| &mut service.spec) {
-        if !selection.contains(&spec.name) {
-            continue;
-        }
-        let running = cluster.services.get(&spec.name);
-        if images::pin(
-            client,
-            &mut resolver,
-            spec,
-            running,
-            args.resolve_image,
-            args.apply.with_registry_auth,
-        )
-        .await?
-        {
-            cluster.new_images.insert(spec.name.clone());
-        }
-    }
 
+    pin_images(client, args, &mut stack, &selection, &mut cluster).await?;
     let specs = stack.services.iter().map(|service| &service.spec);
     cluster.read_eligible(client, specs.collect()).await?;
     discovery::label(&mut stack, &cluster);
@@ -148,6 +131,7 @@ async fn deploy(
     if options.migrates {
         migrate_data::require_complete(&plan.question)?;
     }
+
     let may_ask = args.migrate_data.is_none() && !args.apply.dry_run;
     if may_ask && migrate_data::ask(&plan.question).await? {
         options.migrates = true;
@@ -168,7 +152,38 @@ async fn deploy(
     .await
 }
 
-/// Plans the deployment of a stack whose images are resolved, and has the daemon review that.
+/// Pins the images of the selected services, and records in `cluster` whose tags resolve to a new image.
+async fn pin_images(
+    client: &Client,
+    args: &DeployArgs,
+    stack: &mut Stack,
+    selection: &Selection,
+    cluster: &mut Cluster,
+) -> Result<(), CliError> {
+    let mut resolver = Resolver::default();
+    for spec in stack.services.iter_mut().map(|service| &mut service.spec) {
+        if !selection.contains(&spec.name) {
+            continue;
+        }
+
+        let running = cluster.services.get(&spec.name);
+        let has_new_image = images::pin(
+            client,
+            &mut resolver,
+            spec,
+            running,
+            args.resolve_image,
+            args.apply.with_registry_auth,
+        )
+        .await?;
+        if has_new_image {
+            cluster.new_images.insert(spec.name.clone());
+        }
+    }
+    Ok(())
+}
+
+/// Plans the deployment of a stack whose images are resolved, and has the daemon review the plan.
 async fn make_plan(
     client: &Client,
     mut stack: Stack,
@@ -186,18 +201,19 @@ async fn make_plan(
         cluster.read_paths(client, &paths).await?;
     }
 
-    let mut binds = binds::translate(&mut stack, &sources, cluster).map_err(CliError::Failed)?;
+    let mut binds = binds::translate(&mut stack, &sources, cluster)
+        .map_err(|error| CliError::Failed(error.to_string()))?;
     let choices = cluster::choose_nodes(client, &binds.node_requests(&stack)).await?;
     binds
         .place(&mut stack, &choices, cluster)
-        .map_err(CliError::Failed)?;
+        .map_err(|error| CliError::Failed(error.to_string()))?;
     binds.remarks.extend(volume_remarks);
     compare_files(client, &stack, cluster).await?;
 
     let mut plan =
         deployment::plan(stack, binds, &renames, options, cluster).map_err(CliError::Failed)?;
-    if let Some(answer) = cluster::review(client, &review::request(&plan, cluster)).await? {
-        review::apply(&mut plan, answer, options.migrates, cluster).map_err(CliError::Failed)?;
+    if let Some(response) = cluster::review(client, &review::request(&plan, cluster)).await? {
+        review::apply(&mut plan, response, options.migrates, cluster).map_err(CliError::Failed)?;
     }
     Ok(plan)
 }
@@ -216,6 +232,7 @@ async fn compare_files(
         .map(|config| &*config.config_name)
         .chain(stack.configs.iter().map(|config| &*config.name));
     cluster.read_configs(client, names.collect()).await?;
+
     let versions = Versions::new(cluster);
     let mut unchanged = Vec::new();
     for (kind, wanted) in versions::defined(stack) {

@@ -113,8 +113,11 @@ impl Fixture {
                     .insert(path.clone(), status);
             }
         }
-        let mut binds = binds::translate(&mut stack, &sources, &self.cluster)?;
-        binds.place(&mut stack, &self.choices, &self.cluster)?;
+        let mut binds = binds::translate(&mut stack, &sources, &self.cluster)
+            .map_err(|error| error.to_string())?;
+        binds
+            .place(&mut stack, &self.choices, &self.cluster)
+            .map_err(|error| error.to_string())?;
         binds.remarks.extend(volume_remarks);
         let stored = Versions::new(&self.cluster);
         let same = versions::defined(&stack).flat_map(|(kind, body)| {

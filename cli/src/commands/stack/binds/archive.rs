@@ -1,6 +1,6 @@
 //! Packs a source for the nodes to unpack: see [`shoal_protocol::spec::sent_files`].
 //!
-//! Any change of the bytes replaces tasks, so an archive leaves out what differs between checkouts of the same files.
+//! Any change of the bytes replaces tasks, so an archive omits what differs between checkouts of the same files.
 
 use std::io::{self, Write};
 
@@ -12,6 +12,7 @@ use shoal_protocol::units::bytes_size;
 use super::local::{self, Entry};
 use super::source::{Source, Sources, base_name, mount_points};
 
+/// Returns the files of a source as a compressed tar archive.
 pub(super) fn pack(source: &Source, sources: &Sources) -> io::Result<Vec<u8>> {
     let mut entries = source.entries().to_vec();
     for entry in &mut entries {
@@ -19,6 +20,7 @@ pub(super) fn pack(source: &Source, sources: &Sources) -> io::Result<Vec<u8>> {
         if source.is_file() {
             base_name(&source.key).clone_into(&mut entry.name);
         }
+
         // If nothing is written, owners matter only where they decide who may read.
         if !source.is_writable {
             entry.mode &= 0o755;
@@ -26,10 +28,12 @@ pub(super) fn pack(source: &Source, sources: &Sources) -> io::Result<Vec<u8>> {
                 (entry.uid, entry.gid) = (0, 0);
             }
         }
+
         if entry.mode == MOUNT_POINT_MODE {
             entry.mode = 0o400;
         }
     }
+
     entries.extend(mount_points(sources, source).map(|entry| Entry {
         mode: MOUNT_POINT_MODE,
         ..entry
@@ -39,7 +43,7 @@ pub(super) fn pack(source: &Source, sources: &Sources) -> io::Result<Vec<u8>> {
     Ok(local::write_tar(&entries, encoder)?.finish()?.0)
 }
 
-/// A buffer that takes no more than an archive may have.
+/// A buffer that rejects writes beyond the maximum size of an archive.
 struct Bounded(Vec<u8>);
 
 impl Write for Bounded {

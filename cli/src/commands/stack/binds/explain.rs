@@ -1,4 +1,4 @@
-//! Tells what becomes of the writes to each mount, and what was guessed from names. Pure.
+//! Explains what happens to the writes to each mount, and what was guessed from names. Pure.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use super::storage::{Edits, Storage, running_mount};
 use crate::commands::stack::cluster::Cluster;
 use crate::commands::stack::remarks::Remarks;
 
-/// Explains the writable sources with files of a stack whose mounts are translated.
+/// Returns remarks on the writable sources that have files. The stack's mounts must be translated already.
 pub(super) fn explain(
     stack: &Stack,
     sources: &Sources,
@@ -24,6 +24,7 @@ pub(super) fn explain(
         if !source.is_writable || source.files().next().is_none() {
             continue;
         }
+
         if storage.has_secret_per_file() {
             remarks.warnings.extend(read_only_warning(source));
         } else if is_newly_mounted(source, stack, cluster) {
@@ -37,6 +38,7 @@ fn read_only_warning(source: &Source) -> Option<String> {
     if source.is_declared_read_only() {
         return None;
     }
+
     let key = &source.key;
     Some(if source.packed().is_some() {
         format!(
@@ -52,7 +54,7 @@ fn read_only_warning(source: &Source) -> Option<String> {
     })
 }
 
-/// Returns true if a service gets a source for the first time, or from another storage.
+/// Returns true if a service mounts a source for the first time, or from different storage.
 fn is_newly_mounted(source: &Source, stack: &Stack, cluster: &Cluster) -> bool {
     source.mounts.iter().any(|(index, bind)| {
         let spec = &stack.services[*index].spec;

@@ -23,17 +23,18 @@ pub(super) fn users(stack: &Stack) -> Vec<&ServiceSpec> {
 pub(super) fn sharers(stack: &Stack, cluster: &Cluster, remarks: &mut Remarks) -> BTreeSet<String> {
     let users = users(stack);
     let eligible = Vec::from_iter(users.iter().map(|spec| cluster.eligible_nodes(spec)));
-    // Constraints that exclude each other are the user's own decision.
-    let may_meet = cluster
+
+    // Mutually exclusive constraints are the user's own decision.
+    let has_common_node = cluster
         .nodes
         .iter()
         .filter(|node| cluster.paths.contains_key(&node.id))
         .any(|node| eligible.iter().all(|nodes| nodes.contains(&node)));
-    if users.len() < 2 || !may_meet {
+    if users.len() < 2 || !has_common_node {
         return BTreeSet::new();
     }
 
-    // Services that were deployed apart may have data on their nodes, and are not moved.
+    // Services that were deployed to separate nodes may have data there, so they are not moved.
     let pins: Vec<Option<&String>> = users
         .iter()
         .filter_map(|spec| cluster.spec(&spec.name))
@@ -44,6 +45,7 @@ pub(super) fn sharers(stack: &Stack, cluster: &Cluster, remarks: &mut Remarks) -
     if pins.len() < 2 || pins.iter().all(|pin| pin.is_some() && *pin == pins[0]) {
         return names.collect();
     }
+
     if eligible.iter().any(|nodes| nodes.len() > 1) {
         remarks.warnings.push(format!(
             "{} use the host's network, but were deployed to run on any node; if they call each other, give them the \
@@ -54,7 +56,7 @@ pub(super) fn sharers(stack: &Stack, cluster: &Cluster, remarks: &mut Remarks) -
     BTreeSet::new()
 }
 
-/// Names the node of these pinned services, if it is new to one of them.
+/// Returns a note that names the node of these pinned services, if that node is new to one of them.
 pub(super) fn note(stack: &Stack, sharers: &BTreeSet<String>, cluster: &Cluster) -> Option<String> {
     let moved = users(stack).into_iter().find(|spec| {
         let old = cluster
@@ -64,6 +66,7 @@ pub(super) fn note(stack: &Stack, sharers: &BTreeSet<String>, cluster: &Cluster)
     })?;
     let id = moved.labels.get(PINNED_LABEL)?;
     let node = cluster.nodes.iter().find(|node| node.id == *id)?;
+
     Some(format!(
         "{} stay on node {}, as they share the host's network; if it is lost, deploy again to move them",
         Vec::from_iter(sharers.iter().map(String::as_str)).join(", "),

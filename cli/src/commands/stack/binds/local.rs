@@ -26,7 +26,7 @@ pub(crate) struct Entry {
     pub(crate) mode: u32,
     pub(crate) uid: u32,
     pub(crate) gid: u32,
-    /// Time of the last write in seconds since 1970.
+    /// The modification time in seconds since the Unix epoch.
     pub(crate) modified: u64,
 }
 
@@ -38,7 +38,7 @@ pub(crate) enum EntryKind {
     Loaded(Vec<u8>),
     /// A file of a source that is too large for secrets, with its path and its size in bytes.
     OnDisk(PathBuf, u64),
-    /// A symbolic link that does not lead to a file of the source, with its target.
+    /// A symbolic link that does not resolve to a file of the source, with its target.
     Link(PathBuf),
 }
 
@@ -48,23 +48,32 @@ pub(super) fn scan(source: &str, excluded: &BTreeSet<&str>) -> io::Result<Vec<En
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         root => root?,
     };
-    let too_large = || {
-        io::Error::other(format!(
-            "it has more than {ENTRIES_MAX} files or {}",
-            bytes_size(UNPACKED_BYTES_MAX)
-        ))
-    };
+
+    let mut entries = walk(&root, source, excluded)?;
+    if entries.is_empty() {
+        return Err(io::Error::other("it is neither a file nor a directory"));
+    }
+
+    entries.sort_by(|a, b| a.name.cmp(&b.name));
+    load_small_files(&mut entries)?;
+    Ok(entries)
+}
+
+/// Lists the entries at and below `root`, which is the canonical path of `source`.
+fn walk(root: &Path, source: &str, excluded: &BTreeSet<&str>) -> io::Result<Vec<Entry>> {
     let mut entries = Vec::new();
     let mut pending = vec![String::new()];
     while let Some(name) = pending.pop() {
-        let Some(entry) = inspect(&root, name)? else {
+        let Some(entry) = inspect(root, name)? else {
             continue;
         };
+
         if entry.kind == EntryKind::Directory {
             for child in fs::read_dir(root.join(&entry.name))? {
                 let child = child?.file_name().into_string();
                 let child = child
                     .map_err(|name| io::Error::other(format!("the name {name:?} is not UTF-8")))?;
+
                 let name = join(&entry.name, &child);
                 if !IGNORED.contains(&&*child) && !excluded.contains(&*join(source, &name)) {
                     pending.push(name);
@@ -76,29 +85,29 @@ pub(super) fn scan(source: &str, excluded: &BTreeSet<&str>) -> io::Result<Vec<En
         }
         entries.push(entry);
     }
-    if entries.is_empty() {
-        return Err(io::Error::other("it is neither a file nor a directory"));
-    }
-    entries.sort_by(|a, b| a.name.cmp(&b.name));
-    let size = |entry: &Entry| {
+    Ok(entries)
+}
+
+/// Reads the files that can become secrets into memory. Fails if the source is too large, or a file is unreadable.
+fn load_small_files(entries: &mut [Entry]) -> io::Result<()> {
+    let mut file_count = 0;
+    let mut total_bytes: u64 = 0;
+    for entry in entries.iter() {
         if let EntryKind::OnDisk(_, bytes) = entry.kind {
-            Some(bytes)
-        } else {
-            None
+            file_count += 1;
+            total_bytes = total_bytes.saturating_add(bytes);
         }
-    };
-    let sizes: Vec<u64> = entries.iter().filter_map(size).collect();
-    let total = sizes
-        .iter()
-        .fold(0, |sum: u64, bytes| sum.saturating_add(*bytes));
-    if total > UNPACKED_BYTES_MAX {
+    }
+    if total_bytes > UNPACKED_BYTES_MAX {
         return Err(too_large());
     }
-    let is_small = sizes.len() <= SETTINGS_FILES_MAX && total <= SETTINGS_BYTES_MAX;
-    for entry in &mut entries {
+
+    let is_small = file_count <= SETTINGS_FILES_MAX && total_bytes <= SETTINGS_BYTES_MAX;
+    for entry in entries {
         let EntryKind::OnDisk(path, bytes) = &entry.kind else {
             continue;
         };
+
         // Large files are opened too, so that an unreadable one is found before anything is changed.
         let file = fs::File::open(path)?;
         if is_small && *bytes < DATA_BYTES_LIMIT as u64 {
@@ -107,11 +116,18 @@ pub(super) fn scan(source: &str, excluded: &BTreeSet<&str>) -> io::Result<Vec<En
             entry.kind = EntryKind::Loaded(data);
         }
     }
-    Ok(entries)
+    Ok(())
 }
 
-/// Describes one entry; `None` for a socket, pipe or device. A link is only followed to a file of the source itself,
-/// so nothing is sent that a bind mount would not show.
+fn too_large() -> io::Error {
+    io::Error::other(format!(
+        "it has more than {ENTRIES_MAX} files or {}",
+        bytes_size(UNPACKED_BYTES_MAX)
+    ))
+}
+
+/// Returns the entry for one path; `None` for a socket, pipe or device. A link is only followed to a file of the source
+/// itself, so nothing is sent that a bind mount would not show.
 fn inspect(root: &Path, name: String) -> io::Result<Option<Entry>> {
     let path = if name.is_empty() {
         root.to_owned()
@@ -122,6 +138,7 @@ fn inspect(root: &Path, name: String) -> io::Result<Option<Entry>> {
         .ok()
         .filter(|real| real.starts_with(root) && real.is_file())
         .unwrap_or(path);
+
     let metadata = fs::symlink_metadata(&path)?;
     let kind = match metadata.file_type() {
         kind if kind.is_dir() => EntryKind::Directory,
@@ -129,6 +146,7 @@ fn inspect(root: &Path, name: String) -> io::Result<Option<Entry>> {
         kind if kind.is_symlink() => EntryKind::Link(fs::read_link(path)?),
         _ => return Ok(None),
     };
+
     let modified = metadata.mtime().try_into().unwrap_or(0);
     Ok(Some(Entry {
         name,
@@ -164,12 +182,14 @@ pub(super) fn write_tar<W: Write>(entries: &[Entry], writer: W) -> io::Result<W>
         } else {
             &entry.name
         };
+
         let mut header = tar::Header::new_gnu();
         header.set_mode(entry.mode);
         header.set_uid(entry.uid.into());
         header.set_gid(entry.gid.into());
         header.set_mtime(entry.modified);
         header.set_size(0);
+
         match &entry.kind {
             EntryKind::Directory => {
                 header.set_entry_type(tar::EntryType::Directory);

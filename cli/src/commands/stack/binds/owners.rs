@@ -1,17 +1,17 @@
 //! Chooses owners for the files of a Mac.
 //!
-//! Docker Desktop lets any user of a container read and write a bind mount, so nobody has made the Mac's owners fit. On
-//! a node they would lock out every program that is not root.
+//! Docker Desktop lets any user of a container read and write a bind mount, so nobody adjusts the owners on a Mac. On a
+//! node, those owners would lock out every process that does not run as root.
 
 use shoal_compose::Stack;
 
 use super::local::EntryKind;
 use super::source::{Content, Source};
 
-/// Gives the files of a source to the user of its containers.
+/// Makes the user of a source's containers the owner of its files.
 ///
-/// The user of an image is not known here. In that case they belong to root, and what services are expected to write is
-/// open to all users of the containers. Settings keep their modes, as programs refuse those that anybody may change.
+/// If that user comes from the image, it is not known here. The files then belong to root, and those that services are
+/// expected to write are open to all users. Settings keep their modes, as programs reject world-writable ones.
 pub(super) fn give_to_containers(source: &mut Source, stack: &Stack) {
     let user = common_user(source, stack);
     let holds_data = source.content() == Content::Data;
@@ -22,13 +22,13 @@ pub(super) fn give_to_containers(source: &mut Source, stack: &Stack) {
 
         let is_written = holds_data || gets_new_files && entry.kind == EntryKind::Directory;
         if user.is_none() && is_written {
-            let of_owner = entry.mode & 0o700;
-            entry.mode = of_owner | (of_owner >> 3) | (of_owner >> 6);
+            let owner_bits = entry.mode & 0o700;
+            entry.mode = owner_bits | (owner_bits >> 3) | (owner_bits >> 6);
         }
     }
 }
 
-/// Returns the user and group if all services that mount a source name the same ones by number.
+/// Returns the user and group if all services that mount a source specify the same numeric IDs.
 fn common_user(source: &Source, stack: &Stack) -> Option<(u32, u32)> {
     let mut users = source.mounts.iter().map(|(index, _)| {
         &stack.services[*index]

@@ -2,7 +2,7 @@
 //!
 //! The scheduler keeps tasks with their volumes, but does not know which node has a directory. So a service with a
 //! directory on one node gets a constraint, and so do the services that share storage or the host's network with it.
-//! This module only narrows the nodes by where the storage is.
+//! This module only narrows down the candidate nodes by where the storage is.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,8 +13,7 @@ use shoal_protocol::spec::mount::{MountKind, clean_path};
 use shoal_protocol::spec::node_loss::NODE;
 use shoal_protocol::spec::{Availability, Mount, ServiceSpec};
 
-use super::source::is_runtime_path;
-use super::source::parents;
+use super::source::{is_runtime_path, parents};
 use super::storage::{SOURCE_LABEL, creates_source, running_mount};
 use crate::commands::stack::cluster::Cluster;
 
@@ -23,10 +22,49 @@ pub(super) const PINNED_LABEL: &str = "shoal.stack.node";
 /// Stands for the host's network among the names of what services share. No volume or path has this name.
 const HOST_NETWORK: &str = "host network";
 
+/// The reason why services cannot be placed with their storage.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PlacementError {
+    #[error(
+        "failed to mount {path} in {service}: node {node} may have its data, but is down or runs an older version; \
+         bring that node back, or create the directory on the node that is to have it"
+    )]
+    NodeUnreachable {
+        path: String,
+        service: String,
+        node: String,
+    },
+    #[error(
+        "failed to mount {path} in {service}: it is on node {node}, which the constraints rule out; change them, or \
+         copy it to a node that they allow"
+    )]
+    NodeExcluded {
+        path: String,
+        service: String,
+        node: String,
+    },
+    #[error(
+        "failed to mount {path} in {service}: no node has it; create it there, or remove the mount"
+    )]
+    PathMissing { path: String, service: String },
+    #[error(
+        "failed to place {services}: the node that had {path} is gone or ruled out; restore the directory on another \
+         node, or create it there to start without its data"
+    )]
+    DirectoryLost { services: String, path: String },
+    #[error(
+        "failed to place {services}: no node satisfies the constraints and has all their directories and volumes; \
+         bring those together, or create the directories on each node that needs its own"
+    )]
+    NoCommonNode { services: String },
+    #[error("failed to place {services}: {refusal}; free a node, or ask for less")]
+    Unschedulable { services: String, refusal: String },
+}
+
 /// Services that share storage or the host's network, and need a node before they are written.
 #[derive(Debug)]
 pub(super) struct Group {
-    /// Positions in the stack's services.
+    /// Indexes into the stack's services.
     services: Vec<usize>,
     /// The directories and volumes that are created for them.
     created: Vec<String>,
@@ -40,9 +78,9 @@ pub(super) struct Group {
 enum Nodes {
     /// Each of these gets storage of its own.
     All(Vec<String>),
-    /// Their data leave no choice.
+    /// Their existing data allows only this node.
     Bound(String),
-    /// The scheduler chooses one from the first list in which any can run them.
+    /// The scheduler chooses from the first list that has a node which can run them.
     Candidates(Vec<Vec<String>>),
 }
 
@@ -52,7 +90,7 @@ pub(super) fn group(
     new: &BTreeSet<&str>,
     together: &BTreeSet<String>,
     cluster: &Cluster,
-) -> Result<Vec<Group>, String> {
+) -> Result<Vec<Group>, PlacementError> {
     let mut directories: BTreeSet<String> = BTreeSet::new();
     for service in &stack.services {
         check_sources(&service.spec, new, cluster)?;
@@ -68,8 +106,8 @@ pub(super) fn group(
         shared.push(names);
     }
 
-    let mut found = Vec::new();
-    for services in groups(shared) {
+    let mut groups = Vec::new();
+    for services in connected_components(shared) {
         let specs: Vec<&ServiceSpec> = services
             .iter()
             .map(|index| &stack.services[*index].spec)
@@ -86,11 +124,11 @@ pub(super) fn group(
         let has_directory = !is_spread && !used.is_disjoint(&directories);
         let needs_pin = has_directory || specs.iter().any(|spec| together.contains(&spec.name));
         if created.is_empty() && !needs_pin {
-            if specs
+            let has_translated_volume = specs
                 .iter()
                 .flat_map(|spec| spec.common_mounts())
-                .any(is_translated)
-            {
+                .any(is_translated);
+            if has_translated_volume {
                 for index in services {
                     keep_requested_node(&mut stack.services[index].spec, cluster);
                 }
@@ -107,18 +145,18 @@ pub(super) fn group(
                 .filter(|node| is_available(node));
             Nodes::All(available.map(|node| node.id.clone()).collect())
         };
-        found.push(Group {
+        groups.push(Group {
             services,
             created,
             needs_pin,
             nodes,
         });
     }
-    Ok(found)
+    Ok(groups)
 }
 
 impl Group {
-    /// Returns the question to the scheduler. A group that has no choice is sent too, as it takes resources.
+    /// Returns the request to the scheduler. A group that has no choice is sent too, as it consumes resources.
     pub(super) fn request(&self, stack: &Stack) -> NodeRequest {
         let specs = self
             .services
@@ -134,13 +172,13 @@ impl Group {
         }
     }
 
-    /// Leads the services to their node, and returns the nodes for each new directory and volume. Without the scheduler's
-    /// `choice`, which a daemon before 0.5 does not give, the first candidate counts.
+    /// Ties the services to their node, and returns the nodes for each new directory and volume. A daemon before 0.5
+    /// gives no `choice`, in which case the first candidate is used.
     pub(super) fn pin(
         self,
         stack: &mut Stack,
         choice: Option<&NodeChoice>,
-    ) -> Result<Vec<(String, String)>, String> {
+    ) -> Result<Vec<(String, String)>, PlacementError> {
         let id = match (&self.nodes, choice) {
             (Nodes::All(nodes), _) => return Ok(self.storage_on(nodes)),
             (Nodes::Bound(node), _) => node.clone(),
@@ -151,11 +189,10 @@ impl Group {
                     .services
                     .iter()
                     .map(|index| &*stack.services[*index].spec.name);
-                return Err(format!(
-                    "failed to place {}: {}; free a node, or ask for less",
-                    Vec::from_iter(names).join(", "),
-                    choice.refusal
-                ));
+                return Err(PlacementError::Unschedulable {
+                    services: Vec::from_iter(names).join(", "),
+                    refusal: choice.refusal.clone(),
+                });
             }
         };
 
@@ -177,6 +214,7 @@ impl Group {
         Ok(self.storage_on(&[id]))
     }
 
+    /// Pairs each new directory and volume with each of these nodes.
     fn storage_on(&self, nodes: &[String]) -> Vec<(String, String)> {
         let mut pairs = Vec::new();
         for name in &self.created {
@@ -186,6 +224,7 @@ impl Group {
     }
 }
 
+/// Returns true for a volume mount that has replaced a bind mount.
 fn is_translated(mount: &Mount) -> bool {
     mount
         .volume_options
@@ -193,7 +232,7 @@ fn is_translated(mount: &Mount) -> bool {
         .is_some_and(|options| options.labels.contains_key(SOURCE_LABEL))
 }
 
-/// Keeps the label that led a service to its pre-filled volume, so that the next deployment finds nothing to change.
+/// Keeps the label that placed a service with its pre-filled volume, so that a redeployment finds nothing to change.
 fn keep_requested_node(spec: &mut ServiceSpec, cluster: &Cluster) {
     if let Some(node) = cluster
         .spec(&spec.name)
@@ -217,42 +256,50 @@ fn binds(spec: &ServiceSpec) -> impl Iterator<Item = Mount> {
     mounts(spec).filter(|mount| mount.kind == MountKind::Bind)
 }
 
-/// Refuses a path that no eligible node has, and a new directory that a node which did not answer may have already.
+/// Rejects a path that no eligible node has, and a new directory that may already exist on an unreachable node.
 fn check_sources(
     spec: &ServiceSpec,
     new: &BTreeSet<&str>,
     cluster: &Cluster,
-) -> Result<(), String> {
-    let name = &spec.name;
-    for mount in binds(spec).filter(|_| spec.tasks_at_once().is_some_and(|tasks| tasks > 0)) {
+) -> Result<(), PlacementError> {
+    if spec.tasks_at_once().is_none_or(|tasks| tasks == 0) {
+        return Ok(());
+    }
+
+    for mount in binds(spec) {
         let path = &mount.source;
         let eligible = cluster.eligible_nodes(spec);
-        let silent = eligible
-            .iter()
-            .find(|node| cluster.has_path(node, path).is_none());
-        if let Some(node) = silent.filter(|_| new.contains(path.as_str())) {
-            return Err(format!(
-                "failed to mount {path} in {name}: node {} may have its data, but is down or runs an older version; \
-                 bring that node back, or create the directory on the node that is to have it",
-                node.description.hostname
-            ));
+
+        if new.contains(path.as_str())
+            && let Some(node) = eligible
+                .iter()
+                .find(|node| cluster.has_path(node, path).is_none())
+        {
+            return Err(PlacementError::NodeUnreachable {
+                path: path.clone(),
+                service: spec.name.clone(),
+                node: node.description.hostname.clone(),
+            });
         }
+
         let all_lack_it = !eligible.is_empty()
             && eligible
                 .iter()
                 .all(|node| cluster.has_path(node, path) == Some(false));
-        if let Some(node) = cluster.nodes_with(path).first().filter(|_| all_lack_it) {
-            return Err(format!(
-                "failed to mount {path} in {name}: it is on node {}, which the constraints rule out; change them, or \
-                 copy it to a node that they allow",
-                node.description.hostname
-            ));
+        if all_lack_it && let Some(node) = cluster.nodes_with(path).first() {
+            return Err(PlacementError::NodeExcluded {
+                path: path.clone(),
+                service: spec.name.clone(),
+                node: node.description.hostname.clone(),
+            });
         }
-        let is_deployed = running_mount(cluster, name, &mount.target).is_some();
+
+        let is_deployed = running_mount(cluster, &spec.name, &mount.target).is_some();
         if all_lack_it && is_runtime_path(path) && !creates_source(&mount) && !is_deployed {
-            return Err(format!(
-                "failed to mount {path} in {name}: no node has it; create it there, or remove the mount"
-            ));
+            return Err(PlacementError::PathMissing {
+                path: path.clone(),
+                service: spec.name.clone(),
+            });
         }
     }
     Ok(())
@@ -262,65 +309,79 @@ fn pinned_node<'a>(spec: &ServiceSpec, cluster: &'a Cluster) -> Option<&'a Strin
     cluster.spec(&spec.name)?.labels.get(PINNED_LABEL)
 }
 
-/// Returns the paths that tie a service to one node. A mount that was deployed without a pin gets none, as that would
-/// replace its tasks.
+/// Returns the paths that tie a service to one node.
 fn pinned_paths(spec: &ServiceSpec, cluster: &Cluster) -> Vec<String> {
-    let was_pinned = pinned_node(spec, cluster).is_some();
-    let pins = |mount: &&Mount| {
-        let path = clean_path(&mount.source);
-        let eligible = cluster.eligible_nodes(spec);
-        let count = |answer| {
-            eligible
-                .iter()
-                .filter(|node| cluster.has_path(node, &path) == Some(answer))
-                .count()
-        };
-        let is_deployed = running_mount(cluster, &spec.name, &mount.target)
-            .is_some_and(|old| old.source == mount.source);
-        let is_on_few = if is_deployed {
-            was_pinned
-        } else {
-            count(true) == 1 && count(false) + 1 == eligible.len()
-        };
-        creates_source(mount) || !mount.read_only && is_on_few && count(false) > 0
-    };
+    if spec.tasks_at_once().is_none() {
+        return Vec::new();
+    }
+
     let mounts = spec.task_template.container_spec.mounts.iter();
-    let binds =
-        mounts.filter(|mount| mount.kind == MountKind::Bind && spec.tasks_at_once().is_some());
-    binds
-        .filter(pins)
+    mounts
+        .filter(|mount| mount.kind == MountKind::Bind && ties_to_one_node(mount, spec, cluster))
         .map(|mount| clean_path(&mount.source))
         .collect()
 }
 
+/// Returns true if a bind mount requires its service to be pinned. A mount that was deployed without a pin gets none,
+/// as that would replace its tasks.
+fn ties_to_one_node(bind: &Mount, spec: &ServiceSpec, cluster: &Cluster) -> bool {
+    if creates_source(bind) {
+        return true;
+    }
+    if bind.read_only {
+        return false;
+    }
+
+    let path = clean_path(&bind.source);
+    let eligible = cluster.eligible_nodes(spec);
+    let mut with_path = 0;
+    let mut without_path = 0;
+    for node in &eligible {
+        match cluster.has_path(node, &path) {
+            Some(true) => with_path += 1,
+            Some(false) => without_path += 1,
+            None => {}
+        }
+    }
+    if without_path == 0 {
+        return false;
+    }
+
+    let is_deployed = running_mount(cluster, &spec.name, &bind.target)
+        .is_some_and(|old| old.source == bind.source);
+    if is_deployed {
+        pinned_node(spec, cluster).is_some()
+    } else {
+        with_path == 1 && without_path + 1 == eligible.len()
+    }
+}
+
 /// Returns the volumes and outermost pinned directories through which a service shares files with others.
 fn shared_storage(spec: &ServiceSpec, directories: &BTreeSet<String>) -> Vec<String> {
-    let outermost = |mount: Mount| {
-        let paths = [&*mount.source].into_iter().chain(parents(&mount.source));
-        paths
-            .filter_map(|path| directories.get(path))
-            .last()
-            .cloned()
-    };
-    let volumes = spec
-        .common_mounts()
-        .filter(|_| spec.shares_volumes())
-        .map(|mount| mount.source.clone());
-    binds(spec)
-        .filter(|_| spec.tasks_at_once().is_some())
-        .filter_map(outermost)
-        .chain(volumes)
-        .collect()
+    let mut names = Vec::new();
+    if spec.tasks_at_once().is_some() {
+        for mount in binds(spec) {
+            let paths = [&*mount.source].into_iter().chain(parents(&mount.source));
+            let outermost = paths.filter_map(|path| directories.get(path)).last();
+            names.extend(outermost.cloned());
+        }
+    }
+
+    if spec.shares_volumes() {
+        names.extend(spec.common_mounts().map(|mount| mount.source.clone()));
+    }
+    names
 }
 
 /// Returns the connected components of services, given the storage that each one uses.
-fn groups(storage: Vec<Vec<String>>) -> Vec<Vec<usize>> {
+fn connected_components(storage: Vec<Vec<String>>) -> Vec<Vec<usize>> {
     let mut users: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
     for (index, names) in storage.iter().enumerate() {
-        names
-            .iter()
-            .for_each(|name| users.entry(name).or_default().push(index));
+        for name in names {
+            users.entry(name).or_default().push(index);
+        }
     }
+
     let mut ungrouped: BTreeSet<usize> = (0..storage.len()).collect();
     let mut groups = Vec::new();
     while let Some(first) = ungrouped.pop_first() {
@@ -339,14 +400,14 @@ fn groups(storage: Vec<Vec<String>>) -> Vec<Vec<usize>> {
     groups
 }
 
-/// Returns the nodes that all services of a group may run on, and that have the storage which exists already.
+/// Returns the nodes on which all services of a group may run, and that have the group's existing storage.
 /// `directories` are those that tie the group to one node.
 fn narrow(
     specs: &[&ServiceSpec],
     new: &BTreeSet<&str>,
     directories: &BTreeSet<String>,
     cluster: &Cluster,
-) -> Result<Nodes, String> {
+) -> Result<Nodes, PlacementError> {
     let names = Vec::from_iter(specs.iter().map(|spec| &*spec.name)).join(", ");
     let binds = specs.iter().flat_map(|spec| binds(spec));
     let paths: BTreeSet<String> = binds.map(|mount| mount.source).collect();
@@ -365,7 +426,7 @@ fn narrow(
         }
     }
 
-    // A node on which the services never got to create their directories does not hold them.
+    // A node on which the services never created their directories does not bind them.
     let pinned = specs.iter().find_map(|spec| pinned_node(spec, cluster));
     let previous = candidates
         .iter()
@@ -382,10 +443,10 @@ fn narrow(
             return Ok(Nodes::Bound(node.id.clone()));
         }
     } else if let Some(path) = lost {
-        return Err(format!(
-            "failed to place {names}: the node that had {path} is gone or ruled out; restore the directory on another \
-             node, or create it there to start without its data"
-        ));
+        return Err(PlacementError::DirectoryLost {
+            services: names,
+            path: path.clone(),
+        });
     }
 
     candidates.retain(|node| cluster.paths.contains_key(&node.id));
@@ -397,16 +458,13 @@ fn narrow(
     }
 
     match candidates[..] {
-        [] => Err(format!(
-            "failed to place {names}: no node satisfies the constraints and has all their directories and volumes; \
-             bring those together, or create the directories on each node that needs its own"
-        )),
+        [] => Err(PlacementError::NoCommonNode { services: names }),
         [node] => Ok(Nodes::Bound(node.id.clone())),
         _ => Ok(Nodes::Candidates(ranked.into_values().collect())),
     }
 }
 
-/// Returns the nodes that are eligible for all services, and that have their existing volumes or did not answer.
+/// Returns the nodes that are eligible for all services, and that have their existing volumes or did not respond.
 fn nodes_with_volumes<'a>(specs: &[&ServiceSpec], cluster: &'a Cluster) -> Vec<&'a Node> {
     let mut nodes: Vec<&Node> = cluster.nodes.iter().collect();
     for spec in specs {
@@ -424,13 +482,13 @@ fn nodes_with_volumes<'a>(specs: &[&ServiceSpec], cluster: &'a Cluster) -> Vec<&
     nodes
 }
 
-/// What speaks against a node, apart from what the scheduler knows. Less is better, and earlier fields weigh more.
+/// The rank of a node by criteria that the scheduler does not know. Lower is better, and earlier fields weigh more.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Preference {
     is_unavailable: bool,
     is_not_pinned: bool,
     is_not_requested: bool,
-    /// The node with most of a path's parents is the one on which a disk for it is mounted.
+    /// The node that has most of a path's parents is the one on which a disk for it is mounted.
     missing_parents: usize,
     has_no_task: bool,
 }
@@ -446,6 +504,7 @@ impl Preference {
         let statuses = paths
             .iter()
             .filter_map(|path| cluster.paths.get(&node.id)?.get(path));
+
         Self {
             is_unavailable: !is_available(node),
             is_not_pinned: specs

@@ -1,7 +1,7 @@
 //! The sources of a stack's bind mounts, and whether each holds settings or data.
 //!
-//! A Compose file does not say which it is, and most files leave out `:ro`, so names have to tell. Data are copied
-//! once and never overwritten, while settings are sent with each deployment. The plan tells of each such guess.
+//! A Compose file does not say which it is, and most files omit `:ro`, so it is guessed from names. Data is copied once
+//! and never overwritten, while settings are sent with each deployment. The plan reports each such guess.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -12,14 +12,14 @@ use shoal_protocol::spec::mount::clean_path;
 use super::local::{Entry, EntryKind};
 use crate::commands::stack::short_hash;
 
-/// Directories of the kernel and of running programs. A source in them always means the node's own.
+/// Directories of the kernel and of running processes. A source in them always means the node's own.
 const RUNTIME_DIRECTORIES: [&str; 5] = ["/dev", "/proc", "/run", "/sys", "/var/run"];
 /// Words in the name of a directory that holds data.
 const DATA_WORDS: [&str; 14] = [
     "backup", "backups", "cache", "data", "database", "db", "log", "logs", "media", "pgdata",
     "state", "storage", "upload", "uploads",
 ];
-/// Endings of the names of files that programs write.
+/// Suffixes of the names of files that programs write.
 const DATA_FILES: [&str; 10] = [
     ".aof",
     ".db",
@@ -32,7 +32,7 @@ const DATA_FILES: [&str; 10] = [
     "acme.json",
     "ibdata1",
 ];
-/// Names of directories that programs only read, and beginnings of such targets.
+/// Names of directories that programs only read.
 const SETTINGS_NAMES: [&str; 9] = [
     "conf",
     "conf.d",
@@ -44,6 +44,7 @@ const SETTINGS_NAMES: [&str; 9] = [
     "templates",
     "www",
 ];
+/// Prefixes of the targets that programs only read.
 const SETTINGS_TARGETS: [&str; 3] = ["/docker-entrypoint", "/etc/", "/usr/"];
 /// Upper bound on the readable part of a generated name. Hash and version have to fit into a secret's 64 characters.
 const NAME_CHARS_MAX: usize = 48;
@@ -64,8 +65,8 @@ pub(crate) struct Source {
     pub(crate) is_writable: bool,
     /// What the client has at the path, or the reason why that cannot be sent.
     pub(crate) local: Result<Vec<Entry>, String>,
-    /// The same as an archive, or the reason why it is too large for one. `None` for data, and while there are nodes
-    /// that cannot unpack one.
+    /// The same as an archive, or the reason why it is too large for one. `None` for data, and while some nodes cannot
+    /// unpack archives.
     pub(crate) archive: Option<Result<Vec<u8>, String>>,
 }
 
@@ -77,7 +78,7 @@ pub(super) enum Content {
     Empty,
     /// Files that are sent with each deployment, and to which services are not expected to add any.
     Settings,
-    /// Files that are sent with each deployment, and beside which services may write others.
+    /// Files that are sent with each deployment, and next to which services may write others.
     Mixed,
     /// Files that services write.
     Data,
@@ -85,7 +86,7 @@ pub(super) enum Content {
     Unsendable,
 }
 
-/// Collects the sources of a stack, with all of them missing on the client.
+/// Collects the sources of a stack without reading them, so all count as missing on the client.
 pub(crate) fn sources(stack: &Stack) -> Sources {
     let mut sources = Sources::new();
     for (index, service) in stack.services.iter().enumerate() {
@@ -94,6 +95,7 @@ pub(crate) fn sources(stack: &Stack) -> Sources {
             if path.contains("{{") || path == "/" || is_runtime_path(&path) && !bind.is_relative {
                 continue;
             }
+
             let key = key(&path, bind, &stack.directory);
             let new = Source {
                 path: path.clone(),
@@ -108,28 +110,31 @@ pub(crate) fn sources(stack: &Stack) -> Sources {
             source.mounts.push((index, bind.clone()));
         }
     }
+
     for path in sources.keys().cloned().collect::<Vec<_>>() {
-        if parents(&path).any(|parent| sources.get(parent).is_some_and(|parent| parent.is_writable))
-        {
-            sources
-                .entry(path)
-                .and_modify(|source| source.is_writable = true);
+        let has_writable_parent = parents(&path)
+            .filter_map(|parent| sources.get(parent))
+            .any(|parent| parent.is_writable);
+        if has_writable_parent && let Some(source) = sources.get_mut(&path) {
+            source.is_writable = true;
         }
     }
     sources
 }
 
-/// Returns true for a path that the kernel or a running program provides, and that is never created or sent.
+/// Returns true for a path that the kernel or a running process provides, and that is never created or sent.
 pub(super) fn is_runtime_path(path: &str) -> bool {
     RUNTIME_DIRECTORIES
         .iter()
         .any(|directory| Path::new(path).starts_with(directory))
 }
 
+/// Returns the [`Source::key`] of a path.
 fn key(path: &str, bind: &Bind, project: &str) -> String {
     if let Some(in_home) = bind.written.strip_prefix('~') {
         return format!("~{}", clean_path(in_home));
     }
+
     let mut directories = Path::new(project).ancestors().enumerate();
     let common = directories
         .find_map(|(up, directory)| Some((up, Path::new(path).strip_prefix(directory).ok()?)));
@@ -148,7 +153,7 @@ pub(super) fn parents(path: &str) -> impl Iterator<Item = &str> {
         .filter(|parent| !parent.is_empty())
 }
 
-/// Returns the sources below a path, each with its path from there.
+/// Returns the sources below a path, each with its relative path.
 pub(super) fn nested<'a>(
     sources: &'a Sources,
     path: &str,
@@ -159,7 +164,7 @@ pub(super) fn nested<'a>(
         .map_while(move |(path, source)| Some((path.strip_prefix(&prefix)?, source)))
 }
 
-/// Returns an empty file or directory for each source below another. A task cannot create these in what it only reads.
+/// Returns an empty file or directory for each source below another. A task cannot create these in a read-only mount.
 pub(super) fn mount_points<'a>(
     sources: &'a Sources,
     source: &Source,
@@ -180,15 +185,13 @@ pub(super) fn mount_points<'a>(
 }
 
 /// Returns the name of the volume or secret for a key. Later deployments find their data by it, so it must never
-/// change. The hash tells `./a/b` from `./a-b`, and `./data` from a volume called `data`.
+/// change. The hash distinguishes `./a/b` from `./a-b`, and `./data` from a volume called `data`.
 pub(super) fn object_name(stack: &str, key: &str) -> String {
-    let words = |text: &str| {
-        let words = text
-            .split(|char: char| !char.is_ascii_alphanumeric())
-            .filter(|word| !word.is_empty());
-        words.collect::<Vec<_>>().join("-")
-    };
-    let readable: String = format!("{stack}_{}", words(key))
+    let words: Vec<&str> = key
+        .split(|char: char| !char.is_ascii_alphanumeric())
+        .filter(|word| !word.is_empty())
+        .collect();
+    let readable: String = format!("{stack}_{}", words.join("-"))
         .chars()
         .take(NAME_CHARS_MAX)
         .collect();
@@ -211,7 +214,7 @@ impl Source {
             .is_some_and(|entry| entry.kind != EntryKind::Directory)
     }
 
-    /// Returns the entries that are no directories.
+    /// Returns the entries that are not directories.
     pub(super) fn files(&self) -> impl Iterator<Item = &Entry> {
         let entries = self.entries().iter();
         entries.filter(|entry| entry.kind != EntryKind::Directory)
@@ -233,7 +236,7 @@ impl Source {
         self.mounts.iter().all(|(_, bind)| bind.read_only)
     }
 
-    /// Returns true if the source has files, and they are not taken for data.
+    /// Returns true if the source has files, and they are not classified as data.
     pub(super) fn has_files_to_send(&self) -> bool {
         self.files().next().is_some() && !(self.is_writable && self.looks_like_data())
     }
@@ -256,7 +259,7 @@ impl Source {
         }
     }
 
-    /// Returns true if the source is so surely settings that what the cluster has in its place counts for nothing.
+    /// Returns true if the source is so clearly settings that the cluster's existing storage for it is ignored.
     pub(super) fn is_plain_settings(&self) -> bool {
         self.content() == Content::Settings && (self.fits_secrets() || !self.is_writable)
     }
@@ -271,17 +274,12 @@ impl Source {
     }
 
     fn looks_like_data(&self) -> bool {
-        let is_data_file = |name: &str| DATA_FILES.iter().any(|ending| name.ends_with(ending));
         if self.is_file() {
-            // People create an empty file so that Docker does not make a directory of it.
+            // Users create an empty file so that Docker does not create a directory in its place.
             let is_empty = self.entries()[0].kind == EntryKind::Loaded(Vec::new());
             return is_empty || is_data_file(&self.path);
         }
-        let has_data_word = |path| {
-            base_name(path)
-                .split(['-', '_', '.'])
-                .any(|word| DATA_WORDS.contains(&word))
-        };
+
         self.files().any(|file| is_data_file(&file.name))
             || self.targets().any(has_data_word)
             || has_data_word(&self.key) && !self.looks_like_settings()
@@ -297,6 +295,16 @@ impl Source {
     fn targets(&self) -> impl Iterator<Item = &str> {
         self.mounts.iter().map(|(_, bind)| &*bind.target)
     }
+}
+
+fn is_data_file(name: &str) -> bool {
+    DATA_FILES.iter().any(|suffix| name.ends_with(suffix))
+}
+
+fn has_data_word(path: &str) -> bool {
+    base_name(path)
+        .split(['-', '_', '.'])
+        .any(|word| DATA_WORDS.contains(&word))
 }
 
 pub(super) fn base_name(path: &str) -> &str {

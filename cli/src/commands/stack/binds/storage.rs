@@ -1,7 +1,7 @@
 //! Chooses where the source of each bind mount is stored in the cluster. Pure.
 //!
-//! Data that the cluster already has come first, whichever client deploys and whatever it has at the path. Then come
-//! paths that the nodes have, and only then the client's files.
+//! Data that the cluster already has comes first, whichever client deploys and whatever it has at the path. Then come
+//! paths that exist on the nodes, and only then the client's files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -15,12 +15,38 @@ use shoal_protocol::spec::mount::{MountKind, clean_path};
 use shoal_protocol::spec::{Mount, ServiceSpec, sent_files};
 use shoal_protocol::units::bytes_size;
 
+use super::BindError;
 use super::local::{SETTINGS_BYTES_MAX, SETTINGS_FILES_MAX};
 use super::source::{Content, Source, Sources, base_name, nested, object_name, parents};
 use crate::commands::stack::cluster::Cluster;
 
 /// The label of a secret that was made from a mounted file. Its value is the key of the source.
 pub(crate) const SOURCE_LABEL: &str = "shoal.stack.source";
+
+/// The reason why a source cannot be mounted.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum MountError {
+    #[error(
+        "the stack has files from it, but {path} does not exist; restore it, or remove the mount"
+    )]
+    Removed { path: String },
+    #[error("it exists neither here nor on a node; create it, or set create_host_path")]
+    Missing,
+    #[error(
+        "its files are sent with each deployment, but it now has data or large files too; move \
+         those out of it"
+    )]
+    GainedData,
+    #[error(
+        "no node has it, and it cannot be sent: {cause}; build it into the image, put it on the nodes, or copy it \
+         once with: tar -cC {tar_arguments} | shoal volume restore {volume}"
+    )]
+    Unsendable {
+        cause: String,
+        tar_arguments: String,
+        volume: String,
+    },
+}
 
 /// Where a source is stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,7 +71,7 @@ pub(super) struct Volume {
     pub(super) is_new: bool,
 }
 
-/// How the edits of the client's files reach a volume.
+/// How edits to the client's files reach a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Edits {
     /// They do not: the files were copied once.
@@ -72,41 +98,21 @@ pub(super) fn choose(
     stack: &Stack,
     sources: &Sources,
     cluster: &Cluster,
-) -> Result<(BTreeMap<String, Storage>, Vec<String>), String> {
-    let running = || {
-        cluster
-            .services_of(&stack.name)
-            .map(|service| &service.spec.task_template.container_spec)
-    };
-    let mounted = running()
-        .flat_map(|container| &container.mounts)
+) -> Result<(BTreeMap<String, Storage>, Vec<String>), BindError> {
+    let mounted = cluster
+        .services_of(&stack.name)
+        .flat_map(|service| &service.spec.task_template.container_spec.mounts)
         .map(|mount| &mount.source);
-    let files = running()
-        .flat_map(|container| container.files())
-        .filter_map(|file| cluster.file(file.kind, file.name));
-    let mut sent = BTreeMap::new();
-    for labels in files.map(|file| &file.spec.labels) {
-        if let Some(key) = labels.get(SOURCE_LABEL) {
-            let is_archive = labels.contains_key(sent_files::LABEL);
-            sent.insert(
-                key,
-                if is_archive {
-                    Sent::AsArchive
-                } else {
-                    Sent::FileByFile
-                },
-            );
-        }
-    }
     let mut chooser = Chooser {
         stack,
         sources,
         cluster,
         volumes: cluster.volumes.keys().chain(mounted).collect(),
-        sent,
+        sent: sent_sources(stack, cluster),
         predecessors: predecessors(stack, sources, cluster),
         warnings: Vec::new(),
     };
+
     let mut chosen = BTreeMap::new();
     for (path, source) in sources {
         let is_in_host_directory = parents(path).any(|parent| match chosen.get(parent) {
@@ -114,17 +120,42 @@ pub(super) fn choose(
             Some(Storage::NewDirectory) => true,
             Some(Storage::Secrets | Storage::Copy | Storage::Volume(_)) | None => false,
         });
-        let storage = chooser.choose(source, is_in_host_directory);
-        chosen.insert(
-            path.clone(),
-            storage.map_err(|reason| format!("failed to mount {}: {reason}", source.key))?,
-        );
+        let storage = chooser
+            .choose(source, is_in_host_directory)
+            .map_err(|cause| BindError::Mount {
+                key: source.key.clone(),
+                cause,
+            })?;
+        chosen.insert(path.clone(), storage);
     }
+
     limit_secrets(stack, sources, &mut chosen);
     Ok((chosen, chooser.warnings))
 }
 
-/// Sends the sources of a service as archives if it would otherwise have more secrets than it may.
+/// Returns the sources that the deployed services of a stack get as secrets, by key.
+fn sent_sources<'a>(stack: &Stack, cluster: &'a Cluster) -> BTreeMap<&'a String, Sent> {
+    let files = cluster
+        .services_of(&stack.name)
+        .flat_map(|service| service.spec.task_template.container_spec.files())
+        .filter_map(|file| cluster.file(file.kind, file.name));
+
+    let mut sent = BTreeMap::new();
+    for labels in files.map(|file| &file.spec.labels) {
+        let Some(key) = labels.get(SOURCE_LABEL) else {
+            continue;
+        };
+        let form = if labels.contains_key(sent_files::LABEL) {
+            Sent::AsArchive
+        } else {
+            Sent::FileByFile
+        };
+        sent.insert(key, form);
+    }
+    sent
+}
+
+/// Sends the sources of a service as archives if it would otherwise exceed the limit on secrets.
 fn limit_secrets(stack: &Stack, sources: &Sources, chosen: &mut BTreeMap<String, Storage>) {
     for service in &stack.services {
         let mut mounted = Vec::new();
@@ -143,6 +174,7 @@ fn limit_secrets(stack: &Stack, sources: &Sources, chosen: &mut BTreeMap<String,
         if files + service.spec.task_template.container_spec.secrets.len() <= FILES_MAX {
             continue;
         }
+
         for source in mounted
             .into_iter()
             .filter(|source| source.packed().is_some())
@@ -171,63 +203,69 @@ pub(super) fn running_mount<'a>(
         .find(|mount| mount.target == target)
 }
 
-/// Returns the deployed mounts whose place each source takes, by its path. If its services or targets were renamed,
-/// these are the writable mounts that have left the file and have the same target or the same service.
+/// Returns the deployed mounts that each source replaces, by its path. If its services or targets were renamed, these
+/// are the writable mounts that are no longer in the file and have the same target or the same service.
 pub(super) fn predecessors<'a>(
     stack: &Stack,
     sources: &'a Sources,
     cluster: &'a Cluster,
 ) -> BTreeMap<&'a str, Vec<&'a Mount>> {
-    fn mounts(spec: &ServiceSpec) -> impl Iterator<Item = ([&str; 2], &Mount)> {
-        spec.task_template
-            .container_spec
+    let dropped = dropped_mounts(stack, cluster);
+
+    let mut predecessors = BTreeMap::new();
+    for (path, source) in sources {
+        let locations: Vec<[&str; 2]> = source
             .mounts
             .iter()
-            .map(|mount| ([&*spec.name, &*mount.target], mount))
+            .map(|(index, bind)| [&*stack.services[*index].spec.name, &*bind.target])
+            .collect();
+        let mut mounts: Vec<&Mount> = locations
+            .iter()
+            .filter_map(|[service, target]| running_mount(cluster, service, target))
+            .collect();
+
+        if mounts.is_empty() {
+            for service_or_target in locations.iter().flatten() {
+                mounts.extend(dropped.get(service_or_target).into_iter().flatten());
+            }
+            mounts.retain(|mount| {
+                mount.kind != MountKind::Bind || base_name(&mount.source) == base_name(&source.key)
+            });
+        }
+        predecessors.insert(path.as_str(), mounts);
     }
+    predecessors
+}
+
+/// Returns the writable mounts that are deployed, but no longer in the file. Each is listed both under the name of its
+/// service and under its target.
+fn dropped_mounts<'a>(stack: &Stack, cluster: &'a Cluster) -> BTreeMap<&'a str, Vec<&'a Mount>> {
     let wanted: BTreeSet<_> = stack
         .services
         .iter()
-        .flat_map(|service| mounts(&service.spec))
-        .map(|(at, _)| at)
+        .flat_map(|service| located_mounts(&service.spec))
+        .map(|(location, _)| location)
         .collect();
     let active = cluster
         .services_of(&stack.name)
         .filter(|service| !stack.inactive.services.contains(&service.spec.name));
+
     let mut dropped: BTreeMap<&str, Vec<&Mount>> = BTreeMap::new();
-    for (at, mount) in active.flat_map(|service| mounts(&service.spec)) {
-        if !wanted.contains(&at) && !mount.read_only {
-            at.into_iter()
-                .for_each(|name| dropped.entry(name).or_default().push(mount));
+    for (location, mount) in active.flat_map(|service| located_mounts(&service.spec)) {
+        if wanted.contains(&location) || mount.read_only {
+            continue;
+        }
+        for service_or_target in location {
+            dropped.entry(service_or_target).or_default().push(mount);
         }
     }
-    let find = |source: &Source| {
-        let places = || {
-            source
-                .mounts
-                .iter()
-                .map(|(index, bind)| [&*stack.services[*index].spec.name, &*bind.target])
-        };
-        let mut found: Vec<&Mount> = places()
-            .filter_map(|[name, target]| running_mount(cluster, name, target))
-            .collect();
-        if found.is_empty() {
-            found.extend(
-                places()
-                    .flatten()
-                    .filter_map(|name| dropped.get(name))
-                    .flatten(),
-            );
-            found.retain(|mount| {
-                mount.kind != MountKind::Bind || base_name(&mount.source) == base_name(&source.key)
-            });
-        }
-        found
-    };
-    sources
-        .iter()
-        .map(|(path, source)| (path.as_str(), find(source)))
-        .collect()
+    dropped
+}
+
+/// Returns the mounts of a spec, each with the name of its service and its target.
+fn located_mounts(spec: &ServiceSpec) -> impl Iterator<Item = ([&str; 2], &Mount)> {
+    let mounts = spec.task_template.container_spec.mounts.iter();
+    mounts.map(|mount| ([&*spec.name, &*mount.target], mount))
 }
 
 pub(super) fn creates_source(mount: &Mount) -> bool {
@@ -250,22 +288,26 @@ struct Chooser<'a> {
     cluster: &'a Cluster,
     /// Volumes that a node has or the stack mounts. The latter may be on a node that is down.
     volumes: BTreeSet<&'a String>,
-    /// The sources that the stack now gets as secrets, by their keys.
+    /// The sources that the stack currently gets as secrets, by key.
     sent: BTreeMap<&'a String, Sent>,
     predecessors: BTreeMap<&'a str, Vec<&'a Mount>>,
     warnings: Vec<String>,
 }
 
 impl Chooser<'_> {
-    fn choose(&mut self, source: &Source, is_in_host_directory: bool) -> Result<Storage, String> {
+    fn choose(
+        &mut self,
+        source: &Source,
+        is_in_host_directory: bool,
+    ) -> Result<Storage, MountError> {
         let content = source.content();
         let was_sent = self.sent.contains_key(&source.key);
         if was_sent && content == Content::Missing {
-            return Err(format!(
-                "the stack has files from it, but {} does not exist; restore it, or remove the mount",
-                source.path
-            ));
+            return Err(MountError::Removed {
+                path: source.path.clone(),
+            });
         }
+
         if let Some(path) = self.path_in_use(source) {
             return Ok(Storage::Host(path));
         }
@@ -275,14 +317,12 @@ impl Chooser<'_> {
         if !was_sent && self.is_on_nodes(source) {
             return Ok(Storage::Host(source.path.clone()));
         }
+
         let is_relative = source.mounts.iter().any(|(_, bind)| bind.is_relative);
         Ok(match content {
-            Content::Unsendable => return Err(self.explain_unsendable(source)),
+            Content::Unsendable => return Err(self.unsendable_error(source)),
             Content::Missing if !source.mounts.iter().any(|(_, bind)| bind.create_host_path) => {
-                return Err(
-                    "it exists neither here nor on a node; create it, or set create_host_path"
-                        .to_owned(),
-                );
+                return Err(MountError::Missing);
             }
             Content::Settings | Content::Mixed => self.storage_for_files(source),
             Content::Missing | Content::Empty if !is_relative || is_in_host_directory => {
@@ -303,6 +343,7 @@ impl Chooser<'_> {
         } else {
             Layout::SentDirectory
         };
+
         let is_archive = self.is_sent_as_archive(source);
         if source.content() == Content::Mixed || is_archive && self.keeps_writes(source) {
             Storage::Volume(self.volume(source, layout))
@@ -313,8 +354,8 @@ impl Chooser<'_> {
         }
     }
 
-    /// Only an archive can be large or writable. Files that are deployed one by one stay so, and thus read-only, until
-    /// the Compose file asks for writes, as the change replaces tasks.
+    /// Returns true if a source is sent as an archive, which alone can be large or writable. Files that were deployed
+    /// one by one stay so, and thus read-only, until the Compose file asks for writes, as the change replaces tasks.
     fn is_sent_as_archive(&self, source: &Source) -> bool {
         if source.packed().is_none() {
             return false;
@@ -325,8 +366,8 @@ impl Chooser<'_> {
             || source.is_writable && !is_deployed_read_only
     }
 
-    /// Returns true if what services write to a source is to outlast their tasks. That ties them to a node, which a
-    /// file or directory of settings should not do only because its mount lacks `:ro`.
+    /// Returns true if the writes of services to a source must outlive their tasks. That ties them to a node, which a
+    /// file or directory of settings should not do just because its mount lacks `:ro`.
     fn keeps_writes(&self, source: &Source) -> bool {
         let is_shared = source
             .mounts
@@ -354,8 +395,8 @@ impl Chooser<'_> {
                 .any(|node| self.cluster.has_path(node, &path) != Some(false))
     }
 
-    /// Returns the path of the nodes that deployed services use for a source, if they are to go on using it. It differs
-    /// from the source's own path if the stack was deployed from another directory.
+    /// Returns the host path that deployed services use for a source, if they should keep using it. It differs from the
+    /// source's own path if the stack was deployed from another directory.
     fn path_in_use(&mut self, source: &Source) -> Option<String> {
         let mut mounts = self.predecessors[&*source.path].clone();
         mounts.retain(|mount| mount.kind == MountKind::Bind && self.may_exist(mount));
@@ -368,15 +409,17 @@ impl Chooser<'_> {
         if !source.is_in_project() || source.is_plain_settings() {
             return None;
         }
-        let tail: Vec<&str> = source
+
+        let relative_path: Vec<&str> = source
             .key
             .split('/')
             .skip_while(|name| [".", "..", "~"].contains(name))
             .collect();
         let old = &mounts
             .iter()
-            .find(|mount| Path::new(&mount.source).ends_with(tail.join("/")))?
+            .find(|mount| Path::new(&mount.source).ends_with(relative_path.join("/")))?
             .source;
+
         let mut statuses = self
             .cluster
             .paths
@@ -385,6 +428,7 @@ impl Chooser<'_> {
         if statuses.any(|status| status.missing_components == 0 && !status.is_empty_directory) {
             return Some(source.path.clone());
         }
+
         self.warnings.push(format!(
             "{} still means {old} on the nodes, where the stack was deployed from before; write that path in the file",
             source.key
@@ -392,13 +436,14 @@ impl Chooser<'_> {
         Some(clean_path(old))
     }
 
-    /// Returns the volume that an earlier deployment made for a source or for a directory above it.
-    fn existing_volume(&mut self, source: &Source) -> Result<Option<Volume>, String> {
+    /// Returns the volume that an earlier deployment created for a source or for a directory above it.
+    fn existing_volume(&mut self, source: &Source) -> Result<Option<Volume>, MountError> {
         let content = source.content();
         if content == Content::Settings && source.is_declared_read_only() {
             return Ok(None);
         }
-        // A file that was missing at first got the volume of a directory, which cannot stand for it.
+
+        // A file that was missing at first got a volume with the layout of a directory, which cannot replace it.
         let layouts: &[Layout] = if source.is_file() {
             &[Layout::File, Layout::SentFile]
         } else if content == Content::Missing {
@@ -411,6 +456,7 @@ impl Chooser<'_> {
         } else {
             &[Layout::Directory, Layout::SentDirectory, Layout::File]
         };
+
         let mut own = layouts.iter().map(|layout| self.volume(source, *layout));
         let volume = match own.find(|volume| !volume.is_new) {
             Some(volume) => volume,
@@ -426,9 +472,7 @@ impl Chooser<'_> {
             (Content::Missing | Content::Empty, _)
             | (Content::Settings | Content::Mixed, Edits::Overlaid | Edits::Merged) => {}
             (Content::Data | Content::Unsendable, Edits::Overlaid | Edits::Merged) => {
-                return Err("its files are sent with each deployment, but it now has data or large files too; move \
-                            those out of it"
-                    .to_owned());
+                return Err(MountError::GainedData);
             }
             (_, Edits::Never) => self.warnings.push(format!(
                 "{} is not sent, as its data are in volume {}; if it holds settings, mount it with :ro",
@@ -438,6 +482,7 @@ impl Chooser<'_> {
         Ok(Some(volume))
     }
 
+    /// Returns the existing volume of the nearest directory above a source.
     fn volume_above(&self, source: &Source) -> Option<Volume> {
         for key in parents(&source.key) {
             for layout in [Layout::Directory, Layout::SentDirectory] {
@@ -469,6 +514,7 @@ impl Chooser<'_> {
             }
             Layout::SentDirectory | Layout::SentFile => Edits::Overlaid,
         };
+
         Volume {
             is_new: !self.volumes.contains(&name),
             name,
@@ -477,7 +523,7 @@ impl Chooser<'_> {
         }
     }
 
-    /// Returns true if a source is a path of the nodes, as it is for Swarm.
+    /// Returns true if a source refers to a path on the nodes, as it does in Swarm.
     fn is_on_nodes(&self, source: &Source) -> bool {
         let specs = source
             .mounts
@@ -486,21 +532,24 @@ impl Chooser<'_> {
         let eligible: Vec<&Node> = specs
             .flat_map(|spec| self.cluster.eligible_nodes(spec))
             .collect();
-        let any = |answer| {
-            eligible
-                .iter()
-                .any(|node| self.cluster.has_path(node, &source.path) == Some(answer))
-        };
+        let presence: Vec<bool> = eligible
+            .iter()
+            .filter_map(|node| self.cluster.has_path(node, &source.path))
+            .collect();
+        let some_have_it = presence.contains(&true);
+        let some_lack_it = presence.contains(&false);
+
         if self.cluster.nodes_with(&source.path).is_empty() {
-            // Daemons before 0.3 do not answer, and the node for a service may not have joined yet.
-            return self.cluster.paths.is_empty() || !source.is_in_project() && !any(false);
+            // Daemons before 0.3 do not report paths, and the node for a service may not have joined yet.
+            return self.cluster.paths.is_empty() || !source.is_in_project() && !some_lack_it;
         }
-        // A client that runs on a node has the project there alone, and the other nodes need its settings too.
-        let is_needed_elsewhere = any(false) && (!source.is_writable || !any(true));
+
+        // If the client runs on a node, only that node has the project, and the others need its settings too.
+        let is_needed_elsewhere = some_lack_it && (!source.is_writable || !some_have_it);
         !(source.is_in_project() && source.content() == Content::Settings && is_needed_elsewhere)
     }
 
-    fn explain_unsendable(&self, source: &Source) -> String {
+    fn unsendable_error(&self, source: &Source) -> MountError {
         let cause = match (&source.local, &source.archive) {
             (Err(cause), _) | (_, Some(Err(cause))) => cause.clone(),
             (Ok(_), Some(Ok(_)) | None) => format!(
@@ -511,15 +560,18 @@ impl Chooser<'_> {
                 bytes_size(SETTINGS_BYTES_MAX)
             ),
         };
-        let (layout, packed) = match source.path.rsplit_once('/').filter(|_| source.is_file()) {
-            Some((directory, name)) => (Layout::File, format!("'{directory}/' '{name}'")),
-            None => (Layout::Directory, format!("'{}' .", source.path)),
+
+        let (layout, tar_arguments) = match source.path.rsplit_once('/') {
+            Some((directory, name)) if source.is_file() => {
+                (Layout::File, format!("'{directory}/' '{name}'"))
+            }
+            Some(_) | None => (Layout::Directory, format!("'{}' .", source.path)),
         };
-        format!(
-            "no node has it, and it cannot be sent: {cause}; build it into the image, put it on the nodes, or copy it \
-             once with: tar -cC {packed} | shoal volume restore {}",
-            self.volume(source, layout).name
-        )
+        MountError::Unsendable {
+            cause,
+            tar_arguments,
+            volume: self.volume(source, layout).name,
+        }
     }
 }
 
@@ -529,7 +581,7 @@ enum Layout {
     Directory,
     /// The source is the only file of the volume.
     File,
-    /// The volume holds what services write beside the files that are sent.
+    /// The volume holds what services write next to the files that are sent.
     SentDirectory,
     /// The only file of the volume is sent, and services write to it.
     SentFile,

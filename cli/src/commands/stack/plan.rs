@@ -1,6 +1,6 @@
-//! The plan of a deployment or rollback: all that it will do, checked against a snapshot of the cluster. Pure.
+//! The plan of a deployment or rollback: everything it will do, checked against a snapshot of the cluster. Pure.
 //!
-//! `--dry-run` prints the plan, and `apply` carries out the same one.
+//! `--dry-run` prints the plan, and `apply` executes the same one.
 
 use shoal_compose::Dependency;
 use shoal_protocol::Kind;
@@ -34,12 +34,12 @@ pub(super) struct Plan {
     pub(super) stack: String,
     /// What the user has to know before anything is changed.
     pub(super) warnings: Vec<String>,
-    /// How the file was understood, where that leads to a change.
+    /// How the file was interpreted, where that leads to a change.
     pub(super) notes: Vec<String>,
     /// True once the daemon has checked the plan, and its warnings are among those above.
     pub(super) is_reviewed: bool,
     pub(super) question: review::Question,
-    /// Names of the services that have left the file, and stay.
+    /// Names of the services that are no longer in the file, but are not pruned.
     pub(super) departed: Vec<String>,
     /// The commit of the project's files; empty if there is none.
     pub(super) commit: String,
@@ -84,16 +84,16 @@ pub(super) struct ServiceStep {
     pub(super) could_inherit: bool,
     /// Names of the services that have to stop first, as this one takes over or copies their data.
     pub(super) stops: Vec<String>,
-    /// The data that are copied once those have stopped.
+    /// The data that is copied once those have stopped.
     pub(super) copies: Vec<DataCopy>,
-    /// Pruned services that have to go first, as this one takes over their ports or data.
+    /// Pruned services that must be removed first, as this one takes over their ports or data.
     pub(super) replaces: Vec<Removal>,
-    /// Services of later steps whose routes this one takes, as they run but without those routes.
+    /// Services of later steps whose routes this one takes over, each with its running spec minus those routes.
     pub(super) takes_routes_of: Vec<ServiceSpec>,
 }
 
 impl ServiceStep {
-    /// Notes that the daemon's previous spec of the service is not the one to write, or will be replaced before.
+    /// Turns a rollback into an update, as the daemon's previous spec is not the one to write, or is replaced earlier.
     fn give_up_previous_spec(&mut self) {
         if self.action == Action::Rollback {
             self.action = Action::Update;
@@ -133,7 +133,7 @@ impl Plan {
         changed_names(&self.services[..done])
     }
 
-    /// Says what the cluster continues and what it does not, if the client ends after `done` steps.
+    /// Describes what the cluster will and will not finish if the client exits after `done` steps.
     pub(super) fn describe_interruption(&self, done: usize) -> Vec<String> {
         let written = self.written(done);
         let mut lines = Vec::new();
@@ -162,50 +162,61 @@ impl Plan {
 
     /// Returns a line for each note and each change. `is_for_people` chooses Compose's terms over those of the API.
     pub(super) fn describe(&self, is_for_people: bool) -> Vec<String> {
-        let remove = |removal: &Removal| format!("remove {} {}", removal.kind, removal.name);
         let mut lines = self.describe_notes();
         for new in &self.networks {
             lines.push(format!("create network {}", new.name));
         }
-        lines.extend(
-            self.new_files
-                .iter()
-                .map(|(kind, body)| format!("create {}", describe_file(*kind, body))),
-        );
+        for (kind, body) in &self.new_files {
+            lines.push(format!("create {}", describe_file(*kind, body)));
+        }
         for (kind, file) in &self.relabelled_files {
             lines.push(format!("update {} {}: Labels", kind.name(), file.spec.name));
         }
-        lines.extend(
-            self.storage
-                .iter()
-                .map(|new| format!("create {}", describe_storage(new))),
-        );
-        for step in &self.services {
-            let name = &step.spec.name;
-            lines.extend(step.stops.iter().map(|old| format!("stop service {old}")));
-            lines.extend(
-                step.replaces
-                    .iter()
-                    .map(|old| format!("{}, whose port or data {name} takes", remove(old))),
-            );
-            for copy in &step.copies {
-                lines.push(format!("copy {}", describe_copy(copy)));
-            }
-            if step.action == Action::Create {
-                lines.push(format!(
-                    "create service {name} from {}",
-                    step.spec.task_template.container_spec.image
-                ));
-            }
-            lines.extend(
-                terms::describe(&step.changes, is_for_people)
-                    .iter()
-                    .map(|change| format!("update service {name}: {change}")),
-            );
+        for new in &self.storage {
+            lines.push(format!("create {}", describe_storage(new)));
         }
-        lines.extend(self.pruned.iter().chain(&self.unused_files).map(remove));
+
+        for step in &self.services {
+            lines.extend(describe_step(step, is_for_people));
+        }
+
+        for removal in self.pruned.iter().chain(&self.unused_files) {
+            lines.push(describe_removal(removal));
+        }
         lines
     }
+}
+
+fn describe_step(step: &ServiceStep, is_for_people: bool) -> Vec<String> {
+    let name = &step.spec.name;
+    let mut lines = Vec::new();
+    for old in &step.stops {
+        lines.push(format!("stop service {old}"));
+    }
+    for old in &step.replaces {
+        lines.push(format!(
+            "{}, whose port or data {name} takes",
+            describe_removal(old)
+        ));
+    }
+    for copy in &step.copies {
+        lines.push(format!("copy {}", describe_copy(copy)));
+    }
+
+    if step.action == Action::Create {
+        lines.push(format!(
+            "create service {name} from {}",
+            step.spec.task_template.container_spec.image
+        ));
+    }
+    for change in terms::describe(&step.changes, is_for_people) {
+        lines.push(format!("update service {name}: {change}"));
+    }
+    lines
+}
+
+fn describe_removal(removal: &Removal) -> String {
+    format!("remove {} {}", removal.kind, removal.name)
 }
 
 fn changed_names(steps: &[ServiceStep]) -> Vec<&str> {
@@ -251,6 +262,7 @@ pub(super) fn describe_storage(new: &NewStorage) -> String {
     let Some(volume) = &new.volume else {
         return format!("directory {}{nodes} (empty)", new.source);
     };
+
     let empty = [EntryKind::Directory, EntryKind::Loaded(Vec::new())];
     let content = if new.is_merged {
         "with your files"

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use shoal_compose::{Stack, StackService};
-use shoal_protocol::docker_api::Service;
+use shoal_protocol::docker_api::{Network, Service};
+use shoal_protocol::object::network::NetworkRequest;
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, WAIT};
 use shoal_protocol::spec::schedule::{self, Schedule};
@@ -41,22 +42,25 @@ pub(crate) fn plan(
     cluster: &Cluster,
 ) -> Result<Plan, String> {
     let departed = renames::departed(&stack, cluster);
-    let listed: Vec<ServiceSpec> = stack.services.iter().map(|it| it.spec.clone()).collect();
+    let listed: Vec<ServiceSpec> = stack
+        .services
+        .iter()
+        .map(|service| service.spec.clone())
+        .collect();
     let mut plan = Plan {
         stack: stack.name.clone(),
         notes: binds.remarks.notes,
         storage: binds.created,
         ..Plan::default()
     };
+
     for service in &stack.services {
-        plan.warnings.extend(
-            cluster
-                .spec(&service.spec.name)
-                .into_iter()
-                .flat_map(|old| service.reinterpreted(old)),
-        );
+        if let Some(old) = cluster.spec(&service.spec.name) {
+            plan.warnings.extend(service.reinterpreted(old));
+        }
     }
     plan.warnings.extend(binds.remarks.warnings);
+
     plan_networks(&stack, cluster, &mut plan);
     let chosen = versions::choose(&stack, cluster, &mut plan);
 
@@ -65,55 +69,96 @@ pub(crate) fn plan(
         if !options.selection.contains(&service.spec.name) {
             continue;
         }
+
         versions::resolve(&mut service.spec, &chosen, cluster);
         let replaced = handover::still_replaced(&service.spec, &listed, cluster);
         service.spec.set_replaced(replaced);
-        let running = cluster.services.get(&service.spec.name);
-        let old = running.map(|running| &running.spec);
-        if schedule::is_changed(&service.spec, old) {
-            Schedule::of(&service.spec)
-                .map_err(|error| format!("service {}: {error}", service.spec.name))?;
-        }
-        plan.warnings.extend(labels::warnings(&service.spec, None));
-        plan.warnings
-            .extend(old.and_then(|old| node_loss_warning(&service.spec, old)));
-        plan.warnings
-            .extend(split_volume_warnings(&service.spec, old));
-        plan.warnings
-            .extend(constraint_warning(&service.spec, cluster));
-        let inherits_swarm_updates = guard::apply(&mut service, old, cluster, &mut plan);
-        let mut step = service_step(service, running, cluster);
-        if inherits_swarm_updates {
-            guard::offer(&mut step, &mut plan);
-        }
-        if let Some(running) = running
-            && !options.runs_old_migrations
-            && old_migrations::hold_back(&mut step, running, cluster, &mut plan)
-        {
-            plan.services.push(step);
-            continue;
-        }
-
-        plan.notes.extend(note_rename(&mut step, renames));
-        if step.action != Action::Keep {
-            changed.push(Previous {
-                name: step.spec.name.clone(),
-                spec: running.map(|running| last_good_spec(running).clone()),
-                runs_once: step.is_one_shot
-                    || step.spec.mode.is_job() && running.and_then(Service::schedule).is_none(),
-            });
-        }
-        if let Some(running) = running {
-            plan_rerun(&mut step, running, cluster);
-            guard::try_new_ports(&mut step, running, cluster);
-        }
-        plan.services.push(step);
+        check_spec(&service.spec, cluster, &mut plan)?;
+        changed.extend(plan_service(service, renames, options, cluster, &mut plan));
     }
-
     options.selection.drop_objects_of_others(&mut plan);
 
+    changed.extend(plan_handovers(&departed, options, cluster, &mut plan)?);
+    routes::release_first(&mut plan, cluster);
+
+    checks::check(&plan, cluster)?;
+    volumes::check_external(&plan, cluster)?;
+    volumes::warn(&mut plan, cluster);
+
+    let record = plan_record(changed, cluster, &mut plan);
+    let needed = needed_specs(&plan, cluster)
+        .into_iter()
+        .chain(record.specs());
+    plan.unused_files = versions::unused(&stack.name, &chosen, needed, cluster);
+    Ok(plan)
+}
+
+/// Adds the warnings about a spec to the plan. Fails if the spec has a new schedule that is invalid.
+fn check_spec(spec: &ServiceSpec, cluster: &Cluster, plan: &mut Plan) -> Result<(), String> {
+    let old = cluster.spec(&spec.name);
+    if schedule::is_changed(spec, old) {
+        Schedule::of(spec).map_err(|error| format!("service {}: {error}", spec.name))?;
+    }
+
+    let warnings = &mut plan.warnings;
+    warnings.extend(labels::warnings(spec, None));
+    warnings.extend(old.and_then(|old| node_loss_warning(spec, old)));
+    warnings.extend(split_volume_warnings(spec, old));
+    warnings.extend(constraint_warning(spec, cluster));
+    Ok(())
+}
+
+/// Adds the step for one service of the file. Returns its entry for the rollback record, if the file changes it.
+fn plan_service(
+    mut service: StackService,
+    renames: &Renames,
+    options: &Options,
+    cluster: &Cluster,
+    plan: &mut Plan,
+) -> Option<Previous> {
+    let running = cluster.services.get(&service.spec.name);
+    let old = running.map(|running| &running.spec);
+    let inherits_swarm_updates = guard::apply(&mut service, old, cluster, plan);
+    let mut step = service_step(service, running, cluster);
+    if inherits_swarm_updates {
+        guard::offer(&mut step, plan);
+    }
+
+    if let Some(running) = running
+        && !options.runs_old_migrations
+        && old_migrations::hold_back(&mut step, running, cluster, plan)
+    {
+        plan.services.push(step);
+        return None;
+    }
+
+    plan.notes.extend(note_rename(&mut step, renames));
+    let previous = (step.action != Action::Keep).then(|| Previous {
+        name: step.spec.name.clone(),
+        spec: running.map(|running| last_good_spec(running).clone()),
+        runs_once: step.is_one_shot
+            || step.spec.mode.is_job() && running.and_then(Service::schedule).is_none(),
+    });
+
+    if let Some(running) = running {
+        plan_rerun(&mut step, running, cluster);
+        guard::try_new_ports(&mut step, running, cluster);
+    }
+    plan.services.push(step);
+    previous
+}
+
+/// Prunes or keeps the `departed` services, and orders each service that gives up ports or data before the one that
+/// takes them. Returns the entries for the rollback record of the departed services that are removed or stopped.
+fn plan_handovers(
+    departed: &[&Service],
+    options: &Options,
+    cluster: &Cluster,
+    plan: &mut Plan,
+) -> Result<Vec<Previous>, String> {
+    let mut changed = Vec::new();
     let mut staying: Vec<&ServiceSpec> = Vec::new();
-    for service in &departed {
+    for service in departed {
         if options.prunes {
             plan.pruned.push(Removal {
                 kind: "service",
@@ -127,17 +172,15 @@ pub(crate) fn plan(
         }
     }
 
-    checks::remove_replaced_first(&mut plan, cluster);
-    handover::order(&mut plan, &staying, cluster)?;
+    checks::remove_replaced_first(plan, cluster);
+    handover::order(plan, &staying, cluster)?;
     if options.migrates {
-        stop_former_names(&mut plan, &staying);
+        stop_former_names(plan, &staying);
     }
+
     for spec in &staying {
-        if plan
-            .services
-            .iter()
-            .any(|step| step.stops.contains(&spec.name))
-        {
+        let mut steps = plan.services.iter();
+        if steps.any(|step| step.stops.contains(&spec.name)) {
             changed.push(Previous {
                 name: spec.name.clone(),
                 spec: Some((*spec).clone()),
@@ -145,31 +188,31 @@ pub(crate) fn plan(
             });
         }
     }
-    handover::name_departed(&mut plan, &staying, cluster);
-    handover::name_abandoned_data(&mut plan, cluster);
 
-    routes::release_first(&mut plan, cluster);
-    checks::check(&plan, cluster)?;
-    volumes::check_external(&plan, cluster)?;
-    volumes::warn(&mut plan, cluster);
+    handover::name_departed(plan, &staying, cluster);
+    handover::name_abandoned_data(plan, cluster);
+    Ok(changed)
+}
 
-    let record = plan_record(changed, cluster, &mut plan);
-    let updated = plan
+/// Returns the current spec of each service in the cluster, and the one to which it can roll back after the plan.
+fn needed_specs<'a>(plan: &Plan, cluster: &'a Cluster) -> Vec<&'a ServiceSpec> {
+    let updated: BTreeSet<&String> = plan
         .services
         .iter()
-        .filter(|step| step.action == Action::Update);
-    let updated: BTreeSet<&String> = updated.map(|step| &step.spec.name).collect();
-    let needed = cluster.services.iter().flat_map(|(name, service)| {
-        let previous = if updated.contains(name) {
-            Some(last_good_spec(service))
+        .filter(|step| step.action == Action::Update)
+        .map(|step| &step.spec.name)
+        .collect();
+
+    let mut specs = Vec::new();
+    for (name, service) in &cluster.services {
+        if updated.contains(name) {
+            specs.push(last_good_spec(service));
         } else {
-            service.previous_spec.as_ref()
-        };
-        previous.into_iter().chain([&service.spec])
-    });
-    plan.unused_files =
-        versions::unused(&stack.name, &chosen, needed.chain(record.specs()), cluster);
-    Ok(plan)
+            specs.extend(&service.previous_spec);
+        }
+        specs.push(&service.spec);
+    }
+    specs
 }
 
 /// Links the step of a renamed service to its former name. Returns a note if it inherits volumes.
@@ -183,7 +226,7 @@ fn note_rename(step: &mut ServiceStep, renames: &Renames) -> Option<String> {
     inherits.then(|| format!("{name} takes over the volumes of {former}"))
 }
 
-/// Stops each renamed service that stays, as its data may be copied.
+/// Stops the former service of each rename unless it is pruned, as its data may be copied.
 fn stop_former_names(plan: &mut Plan, staying: &[&ServiceSpec]) {
     for former in staying {
         let mut steps = plan.services.iter();
@@ -201,32 +244,30 @@ fn plan_networks(stack: &Stack, cluster: &Cluster, plan: &mut Plan) {
             plan.networks.push(wanted.clone());
             continue;
         };
-        let has_subnet = |subnet: &str| {
-            network
-                .ipam
-                .config
-                .iter()
-                .any(|block| block.subnet == subnet)
-        };
+
         if !belongs(&network.labels, &stack.name) {
             plan.warnings.push(format!(
                 "network {name} exists outside of the stack and is used; mark it as external"
             ));
-        } else if (network.internal, network.attachable) != (wanted.internal, wanted.attachable)
-            || !wanted
-                .ipam
-                .config
-                .iter()
-                .all(|block| has_subnet(&block.subnet))
-        {
+        } else if !has_settings(network, wanted) {
             plan.warnings.push(format!(
                 "network {name} keeps its old settings; to change them, give it another name"
             ));
         }
     }
-    // The cluster could otherwise choose a subnet for one network that a later one asks for.
+
+    // The cluster could otherwise assign a subnet to one network that a later one requests.
     plan.networks
         .sort_by_key(|network| network.ipam.config.is_empty());
+}
+
+/// Returns true if an existing network has the flags and subnets that the file requests.
+fn has_settings(network: &Network, wanted: &NetworkRequest) -> bool {
+    let has_subnets = wanted.ipam.config.iter().all(|wanted| {
+        let mut blocks = network.ipam.config.iter();
+        blocks.any(|block| block.subnet == wanted.subnet)
+    });
+    network.internal == wanted.internal && network.attachable == wanted.attachable && has_subnets
 }
 
 fn service_step(
@@ -243,11 +284,13 @@ fn service_step(
         is_one_shot,
         ..
     } = service;
+
     for attachment in &mut spec.task_template.networks {
         if let Some(network) = cluster.networks.get(&attachment.target) {
             attachment.target.clone_from(&network.id);
         }
     }
+
     let mut step = ServiceStep {
         spec,
         after,
@@ -273,7 +316,7 @@ fn service_step(
     step
 }
 
-/// Runs a job again, and retries a service that the cluster has given up on: the cause may have been outside of it.
+/// Reruns a job, and retries a service that the cluster has given up on, as the cause may have been external.
 fn plan_rerun(step: &mut ServiceStep, running: &Service, cluster: &Cluster) {
     if step.spec.mode.is_job() {
         if step.action == Action::Keep && running.schedule().is_none() {
@@ -284,25 +327,27 @@ fn plan_rerun(step: &mut ServiceStep, running: &Service, cluster: &Cluster) {
         }
         return;
     }
-    let is_failure = |state: &TaskState| {
-        *state == TaskState::Failed || step.is_one_shot && *state != TaskState::Complete
-    };
-    let reason = if cluster.final_states(running).iter().any(is_failure) {
-        "it runs again, as it failed last time"
-    } else if matches!(
+
+    let has_failed = cluster.final_states(running).into_iter().any(|state| {
+        state == TaskState::Failed || step.is_one_shot && state != TaskState::Complete
+    });
+    let is_paused = matches!(
         running.update_state(),
         Some(UpdateState::Paused | UpdateState::RollbackPaused)
-    ) {
+    );
+    let reason = if has_failed {
+        "it runs again, as it failed last time"
+    } else if is_paused {
         "its paused update is tried again"
     } else {
         return;
     };
-    if step
+
+    let has_same_tasks = step
         .spec
         .as_shown()
-        .has_same_tasks(&running.spec.as_shown())
-        && !cluster.new_images.contains(&step.spec.name)
-    {
+        .has_same_tasks(&running.spec.as_shown());
+    if has_same_tasks && !cluster.new_images.contains(&step.spec.name) {
         step.action = Action::Update;
         step.spec.task_template.force_update =
             running.spec.task_template.force_update.wrapping_add(1);
@@ -310,7 +355,7 @@ fn plan_rerun(step: &mut ServiceStep, running: &Service, cluster: &Cluster) {
     }
 }
 
-/// Plans the rollback record, and returns the one that counts after the deployment.
+/// Plans the rollback record, and returns the one that is in effect after the deployment.
 fn plan_record(changed: Vec<Previous>, cluster: &Cluster, plan: &mut Plan) -> Record {
     if changed.is_empty() {
         return Record::last(cluster, &plan.stack).unwrap_or_default();
@@ -319,6 +364,7 @@ fn plan_record(changed: Vec<Previous>, cluster: &Cluster, plan: &mut Plan) -> Re
         plan.record = RecordChange::Replace(None);
         return Record::default();
     }
+
     let record = Record::next(cluster, &plan.stack, changed);
     let config = record.to_config(cluster, &plan.stack);
     if config.is_none() {
@@ -329,29 +375,33 @@ fn plan_record(changed: Vec<Previous>, cluster: &Cluster, plan: &mut Plan) -> Re
     record
 }
 
-/// Returns a warning if no node satisfies a service's constraints. It is no error, as a node may get its label later.
+/// Returns a warning if no node satisfies a service's constraints. It is not an error, as a node may be labelled later.
 fn constraint_warning(spec: &ServiceSpec, cluster: &Cluster) -> Option<String> {
     let constraints = spec.task_template.placement.constraints.join(", ");
     let wants_tasks = spec.tasks_at_once().is_some_and(|tasks| tasks > 0);
-    (wants_tasks && !constraints.is_empty() && cluster.eligible_nodes(spec).is_empty()).then(|| {
-        format!(
-            "{} will not start, as no node satisfies {constraints}; label a node, or change that",
-            spec.name
-        )
-    })
+    if !wants_tasks || constraints.is_empty() || !cluster.eligible_nodes(spec).is_empty() {
+        return None;
+    }
+
+    Some(format!(
+        "{} will not start, as no node satisfies {constraints}; label a node, or change that",
+        spec.name
+    ))
 }
 
-/// Returns a warning if a file undoes `--on-node-loss wait` by leaving it out.
+/// Returns a warning if a file undoes `--on-node-loss wait` by omitting it.
 fn node_loss_warning(spec: &ServiceSpec, old: &ServiceSpec) -> Option<String> {
     let waited = old
         .labels
         .get(ON_NODE_LOSS)
         .is_some_and(|policy| policy == WAIT);
-    (waited && !spec.labels.contains_key(ON_NODE_LOSS)).then(|| {
-        format!(
-            "with this file, {} no longer waits for a lost node in any case, but follows the cluster's rule; to keep \
-             that, add 'deploy: {{labels: {{{ON_NODE_LOSS}: {WAIT}}}}}' to it",
-            spec.name
-        )
-    })
+    if !waited || spec.labels.contains_key(ON_NODE_LOSS) {
+        return None;
+    }
+
+    Some(format!(
+        "with this file, {} no longer waits for a lost node in any case, but follows the cluster's rule; to keep \
+         that, add 'deploy: {{labels: {{{ON_NODE_LOSS}: {WAIT}}}}}' to it",
+        spec.name
+    ))
 }

@@ -29,8 +29,7 @@ impl fmt::Display for Change {
     }
 }
 
-/// Returns each setting that differs. Variables come first, and without their values, since plans end up in
-/// the logs of pipelines.
+/// Returns each setting that differs. Variables come first, and without their values, since plans end up in CI logs.
 pub(super) fn changes(old: &ServiceSpec, new: &ServiceSpec) -> Vec<Change> {
     let mut specs = [old.as_shown(), new.as_shown()];
     let [old, new] = specs
@@ -39,6 +38,7 @@ pub(super) fn changes(old: &ServiceSpec, new: &ServiceSpec) -> Vec<Change> {
     let mut changes = Vec::new();
     compare_entries(&variables(old), &variables(new), &mut changes);
     compare_entries(&files(old), &files(new), &mut changes);
+
     for spec in &mut specs {
         let container = &mut spec.task_template.container_spec;
         container.env.clear();
@@ -66,17 +66,12 @@ fn file_names(container: &ContainerSpec) -> BTreeSet<&str> {
 }
 
 fn variables(container: &ContainerSpec) -> BTreeMap<String, &String> {
-    let name = |entry: &str| {
-        format!(
-            "variable {}",
-            entry.split_once('=').map_or(entry, |(name, _)| name)
-        )
-    };
-    container
-        .env
-        .iter()
-        .map(|entry| (name(entry), entry))
-        .collect()
+    let mut variables = BTreeMap::new();
+    for entry in &container.env {
+        let name = entry.split_once('=').map_or(&**entry, |(name, _)| name);
+        variables.insert(format!("variable {name}"), entry);
+    }
+    variables
 }
 
 /// Returns the secrets and configs by what they provide. The parts of an archive count as one.

@@ -1,6 +1,6 @@
-//! Gives a routed, stateless service guarded updates, unless its file or its past says otherwise.
+//! Gives a routed, stateless service guarded updates, unless its file or its deployed spec says otherwise.
 //!
-//! A service with data does not get them by default: its new version may be converting those data when it is stopped.
+//! A stateful service does not get them by default: its new version may be converting the data when it is stopped.
 
 use std::collections::BTreeSet;
 
@@ -16,8 +16,8 @@ use super::{Action, Plan, ServiceStep};
 use crate::commands::stack::cluster::Cluster;
 use crate::commands::stack::outcome;
 
-/// Sets the label and the defaults of a service that has the spec `running` now. Returns true if it keeps Swarm's
-/// settings only because it was deployed with them, and its user has not been told.
+/// Sets the label and the defaults of a service whose current spec is `running`. Returns true if it keeps Swarm's
+/// settings only because it was deployed with them, and the user has not been told yet.
 pub(super) fn apply(
     service: &mut StackService,
     running: Option<&ServiceSpec>,
@@ -82,7 +82,7 @@ fn fill_defaults(service: &mut StackService) {
     }
 }
 
-/// Replaces the tasks of a guarded service whose routes get other ports. Otherwise a mistyped port would apply at once.
+/// Replaces the tasks of a guarded service whose routes get new ports. Otherwise a mistyped port would apply at once.
 pub(super) fn try_new_ports(step: &mut ServiceStep, running: &Service, cluster: &Cluster) {
     let has_new_ports = !routed_ports(&step.spec).is_subset(&routed_ports(&running.spec));
     let has_same_tasks = step
@@ -90,6 +90,7 @@ pub(super) fn try_new_ports(step: &mut ServiceStep, running: &Service, cluster: 
         .as_shown()
         .has_same_tasks(&running.spec.as_shown());
     let is_guarded = step.spec.is_guarded() && running.spec.is_guarded();
+
     if is_guarded && has_new_ports && has_same_tasks && outcome::is_steady(running, cluster) {
         step.spec.task_template.force_update =
             running.spec.task_template.force_update.wrapping_add(1);
@@ -104,7 +105,7 @@ fn routed_ports(spec: &ServiceSpec) -> BTreeSet<u16> {
     routes.iter().map(|route| route.port).collect()
 }
 
-/// Tells of guarded updates with a service's next change, and labels it so that this happens once.
+/// Suggests guarded updates with a service's next change, and labels the service so that this happens only once.
 pub(super) fn offer(step: &mut ServiceStep, plan: &mut Plan) {
     if step.action == Action::Keep {
         return;

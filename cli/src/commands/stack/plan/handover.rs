@@ -1,4 +1,4 @@
-//! Orders the services that write to the same data one after the other, and names those that have left the file.
+//! Orders services that write to the same data one after the other, and reports those that are no longer in the file.
 //!
 //! Only the client knows which services a file lists together, and so may share their data. For all others it stops the
 //! former writer first, and sets the label by which nodes keep the two apart from then on.
@@ -31,8 +31,8 @@ fn is_stopped(spec: &ServiceSpec) -> bool {
     spec.tasks_at_once() == Some(0) || spec.task_template.placement.constraints == [NOWHERE]
 }
 
-/// Returns the names that a deployed service keeps in its label: those of existing services that the file does not let
-/// share its data.
+/// Returns the names that stay in a deployed service's label of replaced services: those that still exist, and that the
+/// file does not allow to share its data.
 pub(super) fn still_replaced(
     spec: &ServiceSpec,
     listed: &[ServiceSpec],
@@ -57,8 +57,8 @@ fn overlap(one: &ServiceSpec, other: &ServiceSpec) -> bool {
     one.data_mounts().any(|mount| other.writes_to(&mount))
 }
 
-/// Plans that each step's former writers stop before it. `departed` are the services that have left the file and are
-/// not pruned. Fails if a service would be an unrequested second writer.
+/// Plans to stop the former writers of each step's data before that step. `departed` are the services that are no
+/// longer in the file and are not pruned. Fails if a service would be an unrequested second writer.
 pub(super) fn order(
     plan: &mut Plan,
     departed: &[&ServiceSpec],
@@ -74,7 +74,9 @@ pub(super) fn order(
         remove_pruned_first(plan, index, &claim, cluster);
         follow_listed(plan, index, &claim, cluster);
         for former in departed {
-            errors.extend(follow_departed(plan, index, &claim, former, cluster).err());
+            if let Err(error) = follow_departed(plan, index, &claim, former, cluster) {
+                errors.push(error);
+            }
         }
     }
 
@@ -85,7 +87,7 @@ pub(super) fn order(
     }
 }
 
-/// The data that a step begins to write to.
+/// The data that a step starts writing to.
 struct Claim {
     spec: ServiceSpec,
     mounts: Vec<DataMount>,
@@ -126,7 +128,7 @@ fn remove_pruned_first(plan: &mut Plan, index: usize, claim: &Claim, cluster: &C
     plan.services[index].replaces.extend(replaced);
 }
 
-/// Handles data that pass from one service of the file to another.
+/// Handles data that passes from one service of the file to another.
 fn follow_listed(plan: &mut Plan, index: usize, claim: &Claim, cluster: &Cluster) {
     for position in (0..plan.services.len()).filter(|position| *position != index) {
         let next = &plan.services[position].spec;
@@ -138,7 +140,7 @@ fn follow_listed(plan: &mut Plan, index: usize, claim: &Claim, cluster: &Cluster
             continue;
         }
 
-        // The old task of an earlier step may still run, but will end. That of a later step has to be stopped.
+        // The old task of an earlier step may still run, but will exit. That of a later step has to be stopped.
         exclude(plan, index, former, cluster);
         if position > index {
             stop_first(plan, index, former);
@@ -146,7 +148,7 @@ fn follow_listed(plan: &mut Plan, index: usize, claim: &Claim, cluster: &Cluster
     }
 }
 
-/// Handles data that pass from a service which has left the file.
+/// Handles data that passes from a service which is no longer in the file.
 fn follow_departed(
     plan: &mut Plan,
     index: usize,
@@ -189,7 +191,7 @@ fn exclude(plan: &mut Plan, index: usize, former: &ServiceSpec, cluster: &Cluste
     }
 }
 
-/// Has a deployed service stopped before a step, unless it has no tasks by then.
+/// Plans to stop a deployed service before a step, unless it has no tasks by then.
 pub(super) fn stop_first(plan: &mut Plan, index: usize, former: &ServiceSpec) {
     let name = &former.name;
     let is_gone = plan.services[..=index].iter().any(|step| {
@@ -209,7 +211,7 @@ pub(super) fn stop_first(plan: &mut Plan, index: usize, former: &ServiceSpec) {
     }
 }
 
-/// Names the services that have left the file and stay, and says what becomes of each and of its data.
+/// Warns about each service that is no longer in the file but is not pruned, saying what happens to it and its data.
 pub(super) fn name_departed(plan: &mut Plan, departed: &[&ServiceSpec], cluster: &Cluster) {
     for spec in departed {
         let mut steps = plan.services.iter();
@@ -229,7 +231,7 @@ pub(super) fn name_departed(plan: &mut Plan, departed: &[&ServiceSpec], cluster:
     }
 }
 
-/// Names the data that removed services leave behind.
+/// Warns about the data that removed services leave behind.
 pub(super) fn name_abandoned_data(plan: &mut Plan, cluster: &Cluster) {
     let replaced = plan.services.iter().flat_map(|step| &step.replaces);
     let removed = plan.pruned.iter().chain(replaced);
@@ -246,7 +248,7 @@ pub(super) fn name_abandoned_data(plan: &mut Plan, cluster: &Cluster) {
     plan.warnings.extend(warnings);
 }
 
-/// Lists the storage of a service that no service of the plan mounts. The daemon compares that of a renamed service.
+/// Lists the storage of a service that no service of the plan mounts. For a renamed service, the daemon does that.
 fn abandoned_data(plan: &Plan, spec: &ServiceSpec, cluster: &Cluster) -> Option<String> {
     if plan
         .services
@@ -270,6 +272,7 @@ fn abandoned_data(plan: &Plan, spec: &ServiceSpec, cluster: &Cluster) -> Option<
             places.push(format!("{} on node {}", mount.storage, volume.hostname));
         }
     }
+
     for mount in spec.data_mounts() {
         let is_mounted = plan.services.iter().any(|step| step.spec.writes_to(&mount));
         if matches!(mount.storage, Storage::HostPath(_)) && !is_mounted {

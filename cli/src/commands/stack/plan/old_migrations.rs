@@ -12,7 +12,7 @@ use super::{Action, Plan, ServiceStep, versions};
 use crate::commands::stack::cluster::Cluster;
 use crate::commands::stack::revisions;
 
-/// What decides which schema a migration leads to.
+/// The parts of a spec that determine which schema a migration produces.
 #[derive(Debug, PartialEq, Eq)]
 struct Program<'a> {
     image: &'a str,
@@ -37,7 +37,7 @@ impl<'a> Program<'a> {
     }
 }
 
-/// Makes a step keep its migration as it is, if that has completed and the step's is older. Returns whether it did.
+/// Leaves a completed migration unchanged if the step's migration is older. Reports whether it did.
 pub(super) fn hold_back(
     step: &mut ServiceStep,
     running: &Service,
@@ -53,13 +53,11 @@ pub(super) fn hold_back(
     let revisions = revisions::all(cluster, &plan.stack);
     let mut earlier = Vec::new();
     for (number, record) in &revisions {
-        earlier.extend(
-            record
-                .specs()
-                .find(|spec| spec.name == *name)
-                .map(|spec| (*number, spec)),
-        );
+        if let Some(spec) = record.specs().find(|spec| spec.name == *name) {
+            earlier.push((*number, spec));
+        }
     }
+
     let sent = versions::sent_names(cluster, &plan.new_files);
     let Some(revision) = older_revision(&step.spec, &running.spec, &earlier, &sent) else {
         return false;
@@ -75,8 +73,8 @@ pub(super) fn hold_back(
     true
 }
 
-/// Returns the first revision that had the migration `planned`, if none before it had `running`. Variables only tell
-/// two migrations apart if these have the same program.
+/// Returns the first revision that had the migration `planned`, if none before it had `running`. Variables only
+/// distinguish two migrations that have the same program.
 fn older_revision(
     planned: &ServiceSpec,
     running: &ServiceSpec,

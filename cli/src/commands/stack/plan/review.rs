@@ -1,4 +1,4 @@
-//! Turns a plan into the writes that the daemon reviews, and adds the daemon's answer to the plan.
+//! Turns a plan into the writes that the daemon reviews, and adds the daemon's response to the plan.
 
 use std::collections::BTreeSet;
 
@@ -9,18 +9,18 @@ use shoal_protocol::spec::ServiceSpec;
 use super::{Action, Plan, handover};
 use crate::commands::stack::cluster::Cluster;
 
-/// What the user can decide about data that services would no longer see, or would write to at once.
+/// What the user has to decide about data that services would no longer see, or would write to concurrently.
 #[derive(Debug, Default)]
 pub(crate) struct Question {
     /// The changes of storage, and the added writers. They are among the warnings of the plan too.
     pub(crate) changes: Vec<String>,
     /// The changes of storage for which there is no copy.
     pub(crate) uncopied: Vec<String>,
-    /// The services whose data `--migrate-data` would carry over.
+    /// The services whose data `--migrate-data` would migrate.
     pub(crate) migratable: BTreeSet<String>,
 }
 
-/// Returns the writes of a plan, in the order in which they are carried out.
+/// Returns the writes of a plan, in the order in which they are executed.
 pub(crate) fn request(plan: &Plan, cluster: &Cluster) -> PlanRequest {
     let mut request = PlanRequest {
         new_networks: plan.networks.clone(),
@@ -68,8 +68,8 @@ fn interim(spec: ServiceSpec) -> PlannedService {
     }
 }
 
-/// Adds the daemon's answer to a plan. With `migrates`, data are copied where that keeps them. Fails with the reasons
-/// for which the daemon would refuse writes, one on each line.
+/// Adds the daemon's response to a plan. With `migrates`, data is copied where that preserves it. Fails with the
+/// reasons why the daemon would reject writes, one per line.
 pub(crate) fn apply(
     plan: &mut Plan,
     review: PlanReview,
@@ -106,20 +106,23 @@ fn add_change(plan: &mut Plan, change: StorageChange, migrates: bool, cluster: &
         return;
     };
 
-    // A volume that gets the client's files has its node and its content already.
+    // A volume that gets the client's files already has its node and its content.
     let copy = change.copy.filter(|copy| {
         let mut filled = plan.storage.iter().filter(|new| !new.nodes.is_empty());
         filled.all(|new| new.volume.as_ref() != Some(&copy.volume))
     });
-    let Some(copy) = copy.clone().filter(|_| migrates) else {
-        if copy.is_some() || plan.services[index].could_inherit {
-            plan.question.migratable.insert(change.service);
-        } else {
-            plan.question.uncopied.push(change.message.clone());
+    let copy = match copy {
+        Some(copy) if migrates => copy,
+        Some(_) | None => {
+            if copy.is_some() || plan.services[index].could_inherit {
+                plan.question.migratable.insert(change.service);
+            } else {
+                plan.question.uncopied.push(change.message.clone());
+            }
+            plan.question.changes.push(change.message.clone());
+            plan.warnings.push(change.message);
+            return;
         }
-        plan.question.changes.push(change.message.clone());
-        plan.warnings.push(change.message);
-        return;
     };
 
     // Services that share a volume share its copy, and all of them stop before it.

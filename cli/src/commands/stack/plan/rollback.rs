@@ -1,5 +1,6 @@
 //! Plans a rollback: the steps from the state of the cluster to the specs in a stack's rollback record.
 
+use shoal_protocol::docker_api::Service;
 use shoal_protocol::spec::ServiceSpec;
 
 use super::{
@@ -17,60 +18,71 @@ pub(crate) fn plan(stack: &str, record: Record, cluster: &Cluster) -> Result<Pla
         record: RecordChange::Consume,
         ..Plan::default()
     };
-    for Previous {
-        name,
-        spec,
-        runs_once,
-    } in record.services.into_iter().rev()
-    {
-        let running = cluster.services.get(&name);
-        let Some(mut spec) = spec else {
-            let created = running.filter(|running| belongs(&running.spec.labels, stack));
-            plan.pruned.extend(created.map(|service| Removal {
-                kind: "service",
-                name,
-                id: service.id.clone(),
-            }));
-            continue;
-        };
-        if runs_once {
-            plan.warnings.push(format!(
-                "{name} is not run again, and what it did to your data is not undone"
-            ));
-            continue;
-        }
-        let chosen = versions::successors(&spec, cluster);
-        for ((kind, old), current) in &chosen {
-            plan.warnings.push(format!(
-                "{name} gets {} {current}, as {old} is no longer stored",
-                kind.name()
-            ));
-        }
-        versions::resolve(&mut spec, &chosen, cluster);
-
-        let changes = running
-            .map(|running| differences(&running.spec, &spec))
-            .unwrap_or_default();
-        let action = match running.map(|running| &running.previous_spec) {
-            None => Action::Create,
-            Some(_) if changes.is_empty() => Action::Keep,
-            Some(Some(previous)) if differences(previous, &spec).is_empty() => Action::Rollback,
-            Some(_) => Action::Update,
-        };
-        plan.services.push(ServiceStep {
-            spec,
-            action,
-            changes,
-            ..ServiceStep::default()
-        });
+    for previous in record.services.into_iter().rev() {
+        undo(previous, cluster, &mut plan);
     }
+
     checks::remove_replaced_first(&mut plan, cluster);
     handover::order(&mut plan, &[], cluster)?;
     routes::release_first(&mut plan, cluster);
+
     checks::check(&plan, cluster)?;
     volumes::warn(&mut plan, cluster);
     handover::name_abandoned_data(&mut plan, cluster);
     Ok(plan)
+}
+
+/// Plans to return one service to its previous state.
+fn undo(previous: Previous, cluster: &Cluster, plan: &mut Plan) {
+    let name = previous.name;
+    let running = cluster.services.get(&name);
+    let Some(mut spec) = previous.spec else {
+        if let Some(created) = running
+            && belongs(&created.spec.labels, &plan.stack)
+        {
+            plan.pruned.push(Removal {
+                kind: "service",
+                name,
+                id: created.id.clone(),
+            });
+        }
+        return;
+    };
+    if previous.runs_once {
+        plan.warnings.push(format!(
+            "{name} is not run again, and what it did to your data is not undone"
+        ));
+        return;
+    }
+
+    let chosen = versions::successors(&spec, cluster);
+    for ((kind, old), current) in &chosen {
+        plan.warnings.push(format!(
+            "{name} gets {} {current}, as {old} is no longer stored",
+            kind.name()
+        ));
+    }
+    versions::resolve(&mut spec, &chosen, cluster);
+    plan.services.push(service_step(spec, running));
+}
+
+fn service_step(spec: ServiceSpec, running: Option<&Service>) -> ServiceStep {
+    let changes = running
+        .map(|running| differences(&running.spec, &spec))
+        .unwrap_or_default();
+    let action = match running.map(|running| &running.previous_spec) {
+        None => Action::Create,
+        Some(_) if changes.is_empty() => Action::Keep,
+        Some(Some(previous)) if differences(previous, &spec).is_empty() => Action::Rollback,
+        Some(_) => Action::Update,
+    };
+
+    ServiceStep {
+        spec,
+        action,
+        changes,
+        ..ServiceStep::default()
+    }
 }
 
 fn differences(from: &ServiceSpec, to: &ServiceSpec) -> Vec<diff::Change> {

@@ -20,8 +20,8 @@ fn names(spec: &ServiceSpec) -> Vec<String> {
         .collect()
 }
 
-/// Has a service release a route right before an earlier step takes it. The steps themselves keep their order, which
-/// their dependencies have decided, and in which two services could not swap their names.
+/// Makes a service release a route right before an earlier step takes it. The steps are not reordered: their order
+/// comes from their dependencies, and no order would let two services swap their routes.
 pub(super) fn release_first(plan: &mut Plan, cluster: &Cluster) {
     let mut steps = plan.services.as_mut_slice();
     while let [earlier @ .., step] = steps {
@@ -29,6 +29,7 @@ pub(super) fn release_first(plan: &mut Plan, cluster: &Cluster) {
         let Some(mut former) = cluster.spec(&step.spec.name).cloned() else {
             continue;
         };
+
         let kept = names(&step.spec);
         let mut released = names(&former);
         released.retain(|name| !kept.contains(name));
@@ -49,10 +50,12 @@ pub(super) fn release_first(plan: &mut Plan, cluster: &Cluster) {
     }
 }
 
-/// Returns the ports that no service may publish beside this one's routes.
+/// Returns the ports that no service may publish while this one has routes.
 pub(super) fn ports(spec: &ServiceSpec) -> impl Iterator<Item = PublishedPort> {
-    claims(spec)
-        .take(1)
-        .flat_map(|_| [HTTP_PORT, HTTPS_PORT])
-        .map(PublishedPort::tcp)
+    let ports: &[u16] = if names(spec).is_empty() {
+        &[]
+    } else {
+        &[HTTP_PORT, HTTPS_PORT]
+    };
+    ports.iter().copied().map(PublishedPort::tcp)
 }

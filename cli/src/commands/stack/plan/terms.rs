@@ -7,7 +7,7 @@ use shoal_protocol::spec::guard::IMPLIED_ORDER;
 use super::diff::Change;
 use crate::commands::tasks::image_name;
 
-/// The Compose key for each field of Docker's API. The first row whose field begins a path applies.
+/// The Compose key for each field of Docker's API. The first row whose field is a prefix of a path applies.
 const KEYS: [(&str, &str); 25] = [
     ("TaskTemplate.ContainerSpec.Args", "command"),
     ("TaskTemplate.ContainerSpec.Command", "entrypoint"),
@@ -48,7 +48,7 @@ const KEYS: [(&str, &str); 25] = [
     ("", "deploy."),
 ];
 
-/// Numbers from here on are nanoseconds, bytes or billionths of a CPU, which no file has in that form.
+/// Numbers from this one up are nanoseconds, bytes or billionths of a CPU, which no file writes in that form.
 const PLAIN_NUMBER_MAX: u64 = 1_000_000;
 
 /// Returns a line for each change, in Compose's terms if it `is_for_people`.
@@ -92,7 +92,7 @@ fn key_of(path: &str) -> String {
         .unwrap_or_default();
     let rest = &path[field.len()..];
 
-    // The name of a label is the user's own.
+    // The name of a label is chosen by the user, so it keeps its case.
     match rest.split_once("Labels.") {
         Some((_, label)) => format!("{key}labels.{label}"),
         None => format!("{key}{}", snake_case(rest)),
@@ -112,7 +112,7 @@ fn snake_case(path: &str) -> String {
     text
 }
 
-/// Returns a value as a Compose file would have it; `None` if it has another form there.
+/// Formats a value as a Compose file would write it; `None` if it has a different form there.
 fn plain(key: &str, value: &Value) -> Option<String> {
     match value {
         Value::String(text) if key == "image" => Some(image_name(text, false)),
@@ -120,8 +120,8 @@ fn plain(key: &str, value: &Value) -> Option<String> {
         Value::Bool(flag) => Some(flag.to_string()),
         Value::Number(number) => number
             .as_u64()
-            .filter(|it| *it < PLAIN_NUMBER_MAX)
-            .map(|it| it.to_string()),
+            .filter(|number| *number < PLAIN_NUMBER_MAX)
+            .map(|number| number.to_string()),
         Value::Array(items) => {
             let words: Option<Vec<&str>> = items.iter().map(Value::as_str).collect();
             Some(words?.join(" "))

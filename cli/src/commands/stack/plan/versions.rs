@@ -3,6 +3,7 @@
 //! The first version has the name from the Compose file, as with Docker's client. Each edit creates `NAME.v2`,
 //! `NAME.v3` and so on.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_compose::{NAMESPACE_LABEL, Stack};
@@ -18,7 +19,7 @@ use crate::commands::stack::rollback_record::Record;
 use crate::commands::stack::{belongs, revisions, suffixed_name};
 use crate::flags::secrets::VERSION_OF_LABEL;
 
-/// Stands for the ID of an object that does not exist yet.
+/// The placeholder for the ID of an object that does not exist yet.
 const PLACEHOLDER_ID: &str = "0";
 
 /// The stored versions of each secret and config, oldest first.
@@ -37,6 +38,7 @@ pub(crate) fn defined(stack: &Stack) -> impl Iterator<Item = (Kind, &FileBody)> 
     secrets.chain(stack.configs.iter().map(|body| (Kind::Config, body)))
 }
 
+/// Returns the name of a file's first version.
 fn first_name(file: &File) -> &String {
     file.spec
         .labels
@@ -45,11 +47,11 @@ fn first_name(file: &File) -> &String {
 }
 
 fn number(file: &File) -> u32 {
-    let suffix = file
-        .spec
-        .name
-        .rsplit_once(".v")
-        .filter(|_| file.spec.labels.contains_key(VERSION_OF_LABEL));
+    if !file.spec.labels.contains_key(VERSION_OF_LABEL) {
+        return 1;
+    }
+
+    let suffix = file.spec.name.rsplit_once(".v");
     suffix
         .and_then(|(_, number)| number.parse().ok())
         .unwrap_or(1)
@@ -64,22 +66,18 @@ impl<'a> Versions<'a> {
                 .or_default()
                 .push(file);
         }
-        by_name
-            .values_mut()
-            .for_each(|versions| versions.sort_by_key(|file| number(file)));
-        let used = cluster.services.values().flat_map(|service| {
-            let stack = service.spec.labels.get(NAMESPACE_LABEL);
-            service
-                .spec
-                .task_template
-                .container_spec
-                .files()
-                .map(move |file| (stack, file.id))
-        });
-        Self {
-            by_name,
-            used: used.collect(),
+        for versions in by_name.values_mut() {
+            versions.sort_by_key(|file| number(file));
         }
+
+        let mut used = BTreeSet::new();
+        for service in cluster.services.values() {
+            let stack = service.spec.labels.get(NAMESPACE_LABEL);
+            for file in service.spec.task_template.container_spec.files() {
+                used.insert((stack, file.id));
+            }
+        }
+        Self { by_name, used }
     }
 
     /// Returns the versions of a secret or config, oldest first.
@@ -89,11 +87,10 @@ impl<'a> Versions<'a> {
 
     /// Returns the version that its own stack uses, or else the newest.
     fn current(&self, kind: Kind, name: &'a str) -> Option<&'a File> {
-        let is_used = |file: &&File| {
-            self.used
-                .contains(&(file.spec.labels.get(NAMESPACE_LABEL), &file.id))
-        };
-        self.of(kind, name).iter().copied().max_by_key(is_used)
+        self.of(kind, name).iter().copied().max_by_key(|file| {
+            let stack = file.spec.labels.get(NAMESPACE_LABEL);
+            self.used.contains(&(stack, &file.id))
+        })
     }
 }
 
@@ -102,41 +99,12 @@ pub(super) fn choose(stack: &Stack, cluster: &Cluster, plan: &mut Plan) -> Chose
     let versions = Versions::new(cluster);
     let mut chosen = Chosen::new();
     for (kind, wanted) in defined(stack) {
-        if chosen.contains_key(&(kind, wanted.name.clone())) {
-            continue;
-        }
-        let stored = versions.of(kind, &wanted.name);
-        let is_same = |file: &&&File| {
-            cluster.unchanged_files.contains(&file.id) && file.spec.templating == wanted.templating
-        };
-        let same = stored.iter().rfind(is_same);
-        let mut body = wanted.clone();
-        if let Some(file) = same {
-            body.name.clone_from(&file.spec.name);
-        } else if let Some(last) = stored.last() {
-            let mut names = (u64::from(number(last)) + 1..)
-                .map(|next| suffixed_name(&wanted.name, &format!(".v{next}")));
-            body.name = names
-                .find(|name| cluster.file(kind, name).is_none())
-                .expect("a cluster has fewer objects");
-        }
-        if body.name != wanted.name {
-            body.labels
-                .insert(VERSION_OF_LABEL.to_owned(), wanted.name.clone());
-        }
-        chosen.insert((kind, wanted.name.clone()), body.name.clone());
-        match same {
-            None => plan.new_files.push((kind, body)),
-            Some(file) if file.spec.labels == body.labels => {}
-            Some(&file) => plan.relabelled_files.push((
-                kind,
-                File {
-                    spec: body,
-                    ..file.clone()
-                },
-            )),
+        if let Entry::Vacant(entry) = chosen.entry((kind, wanted.name.clone())) {
+            let stored = versions.of(kind, &wanted.name);
+            entry.insert(plan_version(kind, wanted, stored, cluster, plan));
         }
     }
+
     for used in stack
         .services
         .iter()
@@ -151,6 +119,47 @@ pub(super) fn choose(stack: &Stack, cluster: &Cluster, plan: &mut Plan) -> Chose
     chosen
 }
 
+/// Reuses the `stored` version that has the wanted content, or plans a new one. Returns the name of that version.
+fn plan_version(
+    kind: Kind,
+    wanted: &FileBody,
+    stored: &[&File],
+    cluster: &Cluster,
+    plan: &mut Plan,
+) -> String {
+    let same = stored.iter().copied().rfind(|file| {
+        cluster.unchanged_files.contains(&file.id) && file.spec.templating == wanted.templating
+    });
+    let name = match (same, stored.last()) {
+        (Some(same), _) => same.spec.name.clone(),
+        (None, Some(last)) => (u64::from(number(last)) + 1..)
+            .map(|next| suffixed_name(&wanted.name, &format!(".v{next}")))
+            .find(|name| cluster.file(kind, name).is_none())
+            .expect("a cluster has fewer objects"),
+        (None, None) => wanted.name.clone(),
+    };
+
+    let mut body = wanted.clone();
+    body.name.clone_from(&name);
+    if name != wanted.name {
+        body.labels
+            .insert(VERSION_OF_LABEL.to_owned(), wanted.name.clone());
+    }
+
+    match same {
+        None => plan.new_files.push((kind, body)),
+        Some(file) if file.spec.labels == body.labels => {}
+        Some(file) => {
+            let relabelled = File {
+                spec: body,
+                ..file.clone()
+            };
+            plan.relabelled_files.push((kind, relabelled));
+        }
+    }
+    name
+}
+
 /// Returns the kind, name and ID in each of a spec's references to secrets and configs.
 pub(crate) fn references(
     spec: &mut ServiceSpec,
@@ -159,13 +168,12 @@ pub(crate) fn references(
     let secrets = container
         .secrets
         .iter_mut()
-        .map(|one| (Kind::Secret, &mut one.secret_name, &mut one.secret_id));
-    secrets.chain(
-        container
-            .configs
-            .iter_mut()
-            .map(|one| (Kind::Config, &mut one.config_name, &mut one.config_id)),
-    )
+        .map(|secret| (Kind::Secret, &mut secret.secret_name, &mut secret.secret_id));
+    let configs = container
+        .configs
+        .iter_mut()
+        .map(|config| (Kind::Config, &mut config.config_name, &mut config.config_id));
+    secrets.chain(configs)
 }
 
 /// Returns the IDs of the secrets and configs that a spec mounts or takes certificates from.
@@ -208,6 +216,7 @@ pub(super) fn resolve(spec: &mut ServiceSpec, chosen: &Chosen, cluster: &Cluster
     labels::rename_secrets(&mut spec.labels, |name| {
         chosen.get(&(Kind::Secret, name.to_owned())).cloned()
     });
+
     for (kind, name, id) in references(spec) {
         if let Some(version) = chosen.get(&(kind, name.clone())) {
             name.clone_from(version);
@@ -219,7 +228,7 @@ pub(super) fn resolve(spec: &mut ServiceSpec, chosen: &Chosen, cluster: &Cluster
     }
 }
 
-/// Returns the names of the stored and the `planned` files that stand for bind mounts.
+/// Returns the names of the stored and the `planned` files that replace bind mounts.
 pub(super) fn sent_names<'a>(
     cluster: &'a Cluster,
     planned: &'a [(Kind, FileBody)],
@@ -234,8 +243,8 @@ pub(super) fn sent_names<'a>(
 /// Returns the stack's versions that were superseded, or whose mount is gone, and that no spec in `needed` uses. A
 /// secret that the file merely no longer defines stays, as the cluster may have the only copy.
 ///
-/// Earlier revisions keep their configs and sent files. They do not keep a declared secret, which may have been replaced
-/// because it leaked.
+/// Earlier revisions keep their configs and sent files. They do not keep a declared secret, which may have been
+/// replaced because it leaked.
 pub(super) fn unused<'a>(
     stack: &str,
     chosen: &Chosen,
@@ -252,20 +261,23 @@ pub(super) fn unused<'a>(
         }
     }
 
-    let is_obsolete = |kind: Kind, file: &File| match chosen.get(&(kind, first_name(file).clone()))
-    {
-        Some(current) => *current != file.spec.name,
-        None => file.spec.labels.contains_key(SOURCE_LABEL),
-    };
-    let own = cluster
-        .files
-        .iter()
-        .filter(|(_, file)| belongs(&file.spec.labels, stack));
-    own.filter(|((kind, _), file)| is_obsolete(*kind, file) && !needed.contains(&*file.id))
-        .map(|((kind, name), file)| Removal {
-            kind: kind.name(),
-            name: name.clone(),
-            id: file.id.clone(),
-        })
-        .collect()
+    let mut removals = Vec::new();
+    for ((kind, name), file) in &cluster.files {
+        if !belongs(&file.spec.labels, stack) || needed.contains(&*file.id) {
+            continue;
+        }
+
+        let is_obsolete = match chosen.get(&(*kind, first_name(file).clone())) {
+            Some(current) => *current != file.spec.name,
+            None => file.spec.labels.contains_key(SOURCE_LABEL),
+        };
+        if is_obsolete {
+            removals.push(Removal {
+                kind: kind.name(),
+                name: name.clone(),
+                id: file.id.clone(),
+            });
+        }
+    }
+    removals
 }

@@ -1,4 +1,4 @@
-//! Checks what a plan means for the data in volumes. The daemon enforces the rules; this tells of them beforehand.
+//! Checks what a plan means for the data in volumes. The daemon enforces the rules; this module reports them early.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use shoal_protocol::spec::ServiceSpec;
 use super::Plan;
 use crate::commands::stack::cluster::Cluster;
 
-/// Returns the volumes of a service that its file declares as external: they alone lack the label of the stack.
+/// Returns the volumes of a service that its file declares as external: only they lack the label of the stack.
 pub(in crate::commands::stack) fn external(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
     let mounts = spec
         .common_mounts()
@@ -15,14 +15,15 @@ pub(in crate::commands::stack) fn external(spec: &ServiceSpec) -> impl Iterator<
     mounts.map(|mount| mount.source.as_str())
 }
 
-/// Refuses external volumes that exist nowhere, as Compose does. A node would create them empty.
+/// Rejects external volumes that exist nowhere, as Compose does. A node would create them empty.
 pub(super) fn check_external(plan: &Plan, cluster: &Cluster) -> Result<(), String> {
     // A daemon without a level cannot list the volumes of all nodes.
     if cluster.level.is_none() {
         return Ok(());
     }
-    let planned = || plan.services.iter().map(|step| &step.spec);
-    let mut missing: BTreeSet<&str> = planned().flat_map(external).collect();
+
+    let planned = plan.services.iter().map(|step| &step.spec);
+    let mut missing: BTreeSet<&str> = planned.clone().flat_map(external).collect();
     missing.retain(|name| !cluster.volumes.contains_key(*name));
 
     // The first task of these services creates the volume.
@@ -31,7 +32,7 @@ pub(super) fn check_external(plan: &Plan, cluster: &Cluster) -> Result<(), Strin
             missing.remove(mount.source.as_str());
         }
     }
-    for spec in planned() {
+    for spec in planned {
         for mount in spec.common_mounts() {
             if external(spec).all(|name| name != mount.source) {
                 missing.remove(mount.source.as_str());
@@ -39,20 +40,22 @@ pub(super) fn check_external(plan: &Plan, cluster: &Cluster) -> Result<(), Strin
         }
     }
 
-    let error = |name: &str| {
-        format!(
-            "volume \"{name}\" is declared as external, but could not be found in the cluster: correct its name, or \
-             create it first, with shoal volume create {name}"
-        )
-    };
     if missing.is_empty() {
         return Ok(());
     }
-    Err(Vec::from_iter(missing.into_iter().map(error)).join("\n"))
+    let errors: Vec<String> = missing.into_iter().map(missing_volume_error).collect();
+    Err(errors.join("\n"))
 }
 
-/// Warns of each service that will wait for its data, and of each that loses its standby. One that was given by
-/// `service update` is not in the file.
+fn missing_volume_error(name: &str) -> String {
+    format!(
+        "volume \"{name}\" is declared as external, but could not be found in the cluster: correct its name, or \
+         create it first, with shoal volume create {name}"
+    )
+}
+
+/// Warns about each service that will wait for its data, and about each that loses its standby. A standby that was
+/// added by `service update` is not in the file.
 pub(super) fn warn(plan: &mut Plan, cluster: &Cluster) {
     for spec in plan.services.iter().map(|step| &step.spec) {
         let name = &spec.name;

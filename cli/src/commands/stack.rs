@@ -1,5 +1,5 @@
-//! The commands `shoal stack …`. A stack is what has its name in the label [`NAMESPACE_LABEL`], so Docker's client and
-//! this one find the same objects.
+//! The commands `shoal stack …`. A stack consists of the objects that have its name in the label [`NAMESPACE_LABEL`],
+//! so Docker's client and this one find the same objects.
 
 mod anonymous_volumes;
 mod apply;
@@ -90,7 +90,7 @@ impl StackCommand {
     }
 }
 
-/// Reads the name of a stack.
+/// Parses the name of a stack.
 fn stack_name(text: &str) -> Result<String, String> {
     let is_blank = text
         .chars()
@@ -114,12 +114,13 @@ fn belongs(labels: &BTreeMap<String, String>, name: &str) -> bool {
         .is_some_and(|stack| stack == name)
 }
 
-/// Returns a name for a secret or config that ends with a suffix. A name that would get too long is shortened, and
-/// kept unique by its hash.
+/// Appends a suffix to the name of a secret or config. A name that would be too long is shortened, and kept unique by
+/// its hash.
 fn suffixed_name(name: &str, suffix: &str) -> String {
     if name.len() + suffix.len() <= NAME_CHARS_MAX {
         return format!("{name}{suffix}");
     }
+
     let end = format!("-{}{suffix}", short_hash(name));
     name.chars()
         .take(NAME_CHARS_MAX - end.len())
@@ -127,7 +128,7 @@ fn suffixed_name(name: &str, suffix: &str) -> String {
         .collect()
 }
 
-/// Names who runs this command, by the client's own word. In a pipeline that is the person who has started it.
+/// Returns who runs this command, as reported by the client. In a CI pipeline, that is the person who started it.
 fn author() -> String {
     let user = ["GITHUB_ACTOR", "GITLAB_USER_LOGIN", "SUDO_USER", "USER"]
         .into_iter()

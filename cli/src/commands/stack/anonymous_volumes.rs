@@ -1,7 +1,7 @@
-//! Gives names to the volumes that a Compose file leaves without one. Pure.
+//! Gives names to the anonymous volumes of a Compose file. Pure.
 //!
-//! Compose hands such a volume from a container to its successor, while a node removes it with its task. With a name it
-//! outlives the task, and the scheduler keeps the next one with it.
+//! Compose passes such a volume from a container to its successor, while a node removes it with its task. A named
+//! volume outlives the task, and the scheduler places the next task on its node.
 
 use std::path::Path;
 
@@ -31,17 +31,18 @@ const IMAGE_DIRECTORIES: [&str; 12] = [
     "vendor",
     "venv",
 ];
-/// Directories whose files no program expects to find again.
+/// Directories whose files are not expected to persist.
 const SCRATCH_DIRECTORIES: [&str; 4] = ["/run", "/tmp", "/var/run", "/var/tmp"];
-/// Follows the name if each replica has a volume. The first one keeps that of a single replica.
+/// The suffix of the name if each replica has a volume. The first replica keeps the name of a single one.
 const SLOT_SUFFIX: &str = r#"{{if ne .Task.Slot "1"}}-{{.Task.Slot}}{{end}}"#;
 
-/// Names the anonymous volumes that may hold data. Warns of each of those that cannot be kept.
+/// Names the anonymous volumes that may hold data. Warns about each of those that cannot be kept.
 pub(super) fn name(stack: &mut Stack, cluster: &Cluster) -> Remarks {
     let mut remarks = Remarks::default();
     for spec in stack.services.iter_mut().map(|service| &mut service.spec) {
         let running = cluster.spec(&spec.name);
         let owner = renames::owner(spec, cluster).name;
+
         let mut mounts = spec.task_template.container_spec.mounts.clone();
         for mount in mounts.iter_mut().filter(|mount| is_anonymous(mount)) {
             match decide(spec, &owner, mount, running) {
@@ -53,6 +54,7 @@ pub(super) fn name(stack: &mut Stack, cluster: &Cluster) -> Remarks {
                             spec.name, mount.target
                         ));
                     }
+
                     mount.source = name;
                     let labels = &mut mount.volume_options.get_or_insert_default().labels;
                     labels.insert(NAMESPACE_LABEL.to_owned(), stack.name.clone());
@@ -80,8 +82,8 @@ pub(super) fn name(stack: &mut Stack, cluster: &Cluster) -> Remarks {
     remarks
 }
 
-/// Returns true if a service keeps the volumes of its image unless its file says otherwise. One that is deployed goes
-/// on as it began, since a kept volume hides the files that a new image has there.
+/// Returns true if a service keeps the volumes of its image unless its file says otherwise. A deployed service keeps
+/// its current setting, since a kept volume hides the files that a new image has at that path.
 fn keeps_image_volumes(spec: &ServiceSpec, running: Option<&ServiceSpec>) -> bool {
     match running {
         Some(running) => running
@@ -92,12 +94,13 @@ fn keeps_image_volumes(spec: &ServiceSpec, running: Option<&ServiceSpec>) -> boo
     }
 }
 
-/// What becomes of an anonymous volume.
+/// What happens to an anonymous volume.
 enum Fate {
+    /// It is kept under this name.
     Named(String),
-    /// It holds no data, so each task gets a new one, and the service is tied to no node.
+    /// It holds no data, so each task gets a new one, and the service is not tied to a node.
     Disposable,
-    /// The same, but only its target says so, and it is not deployed yet.
+    /// The same, but this is only guessed from its target, and it is not deployed yet.
     DisposableByName,
     /// Each task gets a new one for this reason, although it may hold data.
     Lost(&'static str),
@@ -111,16 +114,18 @@ fn decide(spec: &ServiceSpec, owner: &str, mount: &Mount, running: Option<&Servi
         .find(|old| clean_path(&old.target) == target);
     let single = name_for_target(owner, &target);
     let per_replica = format!("{single}{SLOT_SUFFIX}");
-    let has_name = |name: &str| deployed.is_some_and(|old| old.source == name);
+    let deployed_name = deployed.map(|old| &old.source);
     let has_replicas = spec.tasks_at_once().is_some_and(|tasks| tasks > 1);
-    // A volume that has its name keeps it, whatever else changes.
-    if has_name(&per_replica) && spec.labels.contains_key(STANDBY) && !has_replicas {
-        return Fate::Named(single);
-    }
-    if has_name(&per_replica) {
+
+    // A volume that already has a name keeps it, whatever else changes.
+    if deployed_name == Some(&per_replica) {
+        if spec.labels.contains_key(STANDBY) && !has_replicas {
+            return Fate::Named(single);
+        }
         return Fate::Named(per_replica);
     }
-    if !has_name(&single) {
+
+    if deployed_name != Some(&single) {
         if mount.read_only || spec.mode.is_job() {
             return Fate::Disposable;
         }
@@ -137,6 +142,7 @@ fn decide(spec: &ServiceSpec, owner: &str, mount: &Mount, running: Option<&Servi
             return Fate::Lost("a standby cannot copy a volume for each replica");
         }
     }
+
     Fate::Named(if has_replicas { per_replica } else { single })
 }
 

@@ -1,4 +1,4 @@
-//! Carries out a plan, or prints it for `--dry-run`.
+//! Executes a plan, or prints it for `--dry-run`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -51,7 +51,7 @@ pub(super) struct ApplyArgs {
 }
 
 impl ApplyArgs {
-    /// Does `work` with the lock of a stack, which a dry run does without.
+    /// Runs `work` while holding the lock of a stack. A dry run takes no lock.
     pub(super) async fn locked(
         &self,
         client: &Client,
@@ -63,7 +63,7 @@ impl ApplyArgs {
         lock::hold(client, stack, purpose, self.wait_limit(), work).await
     }
 
-    /// Returns the limit of a wait for another deployment.
+    /// Returns how long to wait for another deployment.
     pub(super) fn wait_limit(&self) -> Duration {
         if self.timeout.is_zero() {
             lock::WAIT_MAX
@@ -93,22 +93,23 @@ pub(super) struct Executor<'a> {
 /// The IDs of the secrets and configs that were just created.
 type NewIds<'a> = BTreeMap<(Kind, &'a str), String>;
 
-/// The versions of the services that were stopped or have released a route, ahead of their own step.
+/// The new versions of the services that were stopped or have released a route before their own step.
 type Versions = BTreeMap<String, u64>;
 
 impl Executor<'_> {
-    /// Carries out the plan. After a failure or an interruption, the changes so far stay and nothing is pruned.
+    /// Executes the plan. After a failure or an interruption, the changes so far stay and nothing is pruned.
     pub(super) async fn run(&self, images: Images) -> Result<(), CliError> {
         warn(&self.plan.warnings);
         let lines = [images.describe(), self.plan.describe(is_for_people())].concat();
         if lines.is_empty() {
-            say("nothing to change")?;
+            print_line("nothing to change")?;
         }
         if self.args.dry_run {
-            return lines.iter().try_for_each(|line| say(line));
+            return lines.iter().try_for_each(|line| print_line(line));
         }
+
         for note in self.plan.describe_notes() {
-            say(&note)?;
+            print_line(&note)?;
         }
         images.send(self.client).await?;
         self.lock.confirm().await?;
@@ -134,15 +135,15 @@ impl Executor<'_> {
         self.plan.services.iter().map(|step| &step.spec)
     }
 
-    /// Returns the routes that have to respond afterwards, as they do now. If only guarded services change, the cluster
-    /// compares the versions itself, so a route that fails afterwards has another cause.
+    fn changed_steps(&self) -> impl Iterator<Item = &ServiceStep> {
+        let steps = self.plan.services.iter();
+        steps.filter(|step| step.action != Action::Keep)
+    }
+
+    /// Returns the routes that respond now, and so must still respond afterwards. If only guarded services change, the
+    /// cluster compares the versions itself, so a route that fails afterwards has another cause.
     async fn responding_routes(&self) -> BTreeSet<String> {
-        let mut changed = self
-            .plan
-            .services
-            .iter()
-            .filter(|step| step.action != Action::Keep);
-        if self.args.detach || changed.all(|step| step.spec.is_guarded()) {
+        if self.args.detach || self.changed_steps().all(|step| step.spec.is_guarded()) {
             return BTreeSet::new();
         }
         route::deployed::responding(self.client, self.specs()).await
@@ -156,46 +157,17 @@ impl Executor<'_> {
             self.remove_records().await?;
         }
         let ids = self.create_objects().await?;
-        let writes = self
-            .plan
-            .services
-            .iter()
-            .filter(|step| step.action != Action::Keep)
-            .count();
-        let watchdog = Watchdog::new(
-            Some(self.args.timeout).filter(|timeout| !timeout.is_zero()),
-            writes,
-        );
+
+        let writes = self.changed_steps().count();
+        let timeout = Some(self.args.timeout).filter(|timeout| !timeout.is_zero());
+        let watchdog = Watchdog::new(timeout, writes);
         let written = self.write_services(&ids, &watchdog).await?;
-        let (steady, services): (Vec<Changed>, Vec<Changed>) = written
-            .into_iter()
-            .partition(|service| self.is_steady(&service.name));
 
         let mut routes = Routes::default();
         if !self.args.detach {
-            let outcome =
-                progress::wait_for_stack(self.client, &services, &watchdog, self.args.quiet).await;
-            if !outcome.failures.is_empty() {
-                return Err(self
-                    .report(&outcome.failures, self.plan.services.len())
-                    .await);
-            }
-            if outcome.is_interrupted {
-                let stack = &self.plan.stack;
-                eprintln!(
-                    "Operation continuing in background.\nUse `shoal stack ps {stack}` to check progress."
-                );
-                warn(&self.plan.describe_interruption(self.plan.services.len()));
-                self.lock.set_farewell(Vec::new());
+            let has_converged = self.wait_for_services(written, &watchdog).await?;
+            if !has_converged {
                 return Ok(Outcome::Detached);
-            }
-            for service in services.iter().chain(&steady) {
-                self.confirm_version(service).await?;
-            }
-            if !self.args.quiet {
-                let is_of_stack =
-                    |name: &str| self.plan.services.iter().any(|step| step.spec.name == name);
-                node_loss::mention(self.client, is_of_stack).await?;
             }
 
             routes = Routes::check(self.client, self.specs(), writes > 0, responding).await;
@@ -204,6 +176,7 @@ impl Executor<'_> {
                 return Ok(Outcome::Unhealthy);
             }
         }
+
         self.lock.confirm().await?;
         self.clean_up().await?;
         if self.plan.is_reviewed && !self.args.detach {
@@ -223,44 +196,82 @@ impl Executor<'_> {
         })
     }
 
+    /// Waits until the services have converged to the plan's versions. Returns false if the user interrupts the wait.
+    async fn wait_for_services(
+        &self,
+        written: Vec<Changed>,
+        watchdog: &Watchdog,
+    ) -> Result<bool, CliError> {
+        let (steady, services): (Vec<Changed>, Vec<Changed>) = written
+            .into_iter()
+            .partition(|service| self.is_steady(&service.name));
+        let done = self.plan.services.len();
+
+        let outcome =
+            progress::wait_for_stack(self.client, &services, watchdog, self.args.quiet).await;
+        if !outcome.failures.is_empty() {
+            return Err(self.report(&outcome.failures, done).await);
+        }
+        if outcome.is_interrupted {
+            let stack = &self.plan.stack;
+            eprintln!(
+                "Operation continuing in background.\nUse `shoal stack ps {stack}` to check progress."
+            );
+            warn(&self.plan.describe_interruption(done));
+            self.lock.set_interrupt_message(Vec::new());
+            return Ok(false);
+        }
+
+        for service in services.iter().chain(&steady) {
+            self.confirm_version(service).await?;
+        }
+        if !self.args.quiet {
+            node_loss::mention(self.client, |name| {
+                self.specs().any(|spec| spec.name == name)
+            })
+            .await?;
+        }
+        Ok(true)
+    }
+
     async fn create_objects(&self) -> Result<NewIds<'_>, CliError> {
         for network in &self.plan.networks {
-            say(&format!("Creating network {}", network.name))?;
-            let created: Result<NetworkCreated, _> =
-                self.client.post("/networks/create", network).await;
-            let warning = created
-                .map_err(failed("create network", &network.name))?
-                .warning;
-            warn(
-                Some(warning)
-                    .filter(|warning| !warning.is_empty())
-                    .as_slice(),
-            );
+            print_line(&format!("Creating network {}", network.name))?;
+            let created: NetworkCreated = self
+                .client
+                .post("/networks/create", network)
+                .await
+                .map_err(failed("create network", &network.name))?;
+            if !created.warning.is_empty() {
+                warn(&[created.warning]);
+            }
         }
+
         let mut ids = NewIds::new();
         for (kind, body) in &self.plan.new_files {
-            say(&format!("Creating {}", plan::describe_file(*kind, body)))?;
+            print_line(&format!("Creating {}", plan::describe_file(*kind, body)))?;
             ids.insert((*kind, &body.name), self.create_file(*kind, body).await?);
         }
         for (kind, file) in &self.plan.relabelled_files {
-            say(&format!("Updating {} {}", kind.name(), file.spec.name))?;
+            print_line(&format!("Updating {} {}", kind.name(), file.spec.name))?;
             self.update_file(*kind, file).await?;
         }
+
         for storage in &self.plan.storage {
-            say(&format!("Creating {}", plan::describe_storage(storage)))?;
+            print_line(&format!("Creating {}", plan::describe_storage(storage)))?;
             self.fill_volume(storage).await?;
         }
         Ok(ids)
     }
 
     async fn create_file(&self, kind: Kind, body: &FileBody) -> Result<String, CliError> {
-        let created: Result<Created, _> = self
+        let path = format!("/{}s/create", kind.name());
+        let created: Created = self
             .client
-            .post(&format!("/{}s/create", kind.name()), body)
-            .await;
-        Ok(created
-            .map_err(failed(&format!("create {}", kind.name()), &body.name))?
-            .id)
+            .post(&path, body)
+            .await
+            .map_err(failed(&format!("create {}", kind.name()), &body.name))?;
+        Ok(created.id)
     }
 
     async fn update_file(&self, kind: Kind, file: &File) -> Result<(), CliError> {
@@ -280,6 +291,7 @@ impl Executor<'_> {
         let Some(volume) = &storage.volume else {
             return Ok(());
         };
+
         for node in storage.nodes.keys() {
             let archive =
                 local::archive(&storage.entries).map_err(failed("read", &storage.source))?;
@@ -288,15 +300,11 @@ impl Executor<'_> {
                 escape(volume),
                 escape(node)
             );
-            let sent = self
-                .client
-                .upload(
-                    hyper::Method::POST,
-                    &path,
-                    tokio::fs::File::from_std(archive),
-                )
-                .await;
-            sent.map_err(failed("create volume", volume))?;
+            let body = tokio::fs::File::from_std(archive);
+            self.client
+                .upload(hyper::Method::POST, &path, body)
+                .await
+                .map_err(failed("create volume", volume))?;
         }
         Ok(())
     }
@@ -311,32 +319,12 @@ impl Executor<'_> {
         let mut versions = Versions::new();
         for (done, step) in self.plan.services.iter().enumerate() {
             let name = &step.spec.name;
-            for dependency in &step.after {
-                let Some(other) = written.get(&*dependency.service) else {
-                    continue;
-                };
-                let failure =
-                    wait::for_dependency(self.client, name, other, dependency.condition, watchdog)
-                        .await?;
-                let Some(reason) = failure else {
-                    self.confirm_version(other).await?;
-                    continue;
-                };
-                if dependency.is_required {
-                    let state = if step.action == Action::Create {
-                        "is not deployed"
-                    } else {
-                        "is left as it was"
-                    };
-                    return Err(self
-                        .report(&[(other, format!("{name} {state}, as {reason}"))], done)
-                        .await);
-                }
-                warn(&[format!("{name} goes on, though {reason}")]);
-            }
+            self.wait_for_dependencies(step, done, &written, watchdog)
+                .await?;
             if step.action != Action::Keep {
                 self.lock.confirm().await?;
             }
+
             self.hand_over(step, &mut versions, watchdog).await?;
             for former in &step.takes_routes_of {
                 let version = self.rewrite(former, &versions).await;
@@ -344,10 +332,10 @@ impl Executor<'_> {
                 versions.insert(former.name.clone(), version);
             }
 
-            // The daemon carries a write out even if Ctrl-C keeps its response from arriving.
-            let mut farewell = vec!["Interrupted.".to_owned()];
-            farewell.extend(self.plan.describe_interruption(done + 1));
-            self.lock.set_farewell(farewell);
+            // The daemon completes a write even if Ctrl-C keeps its response from arriving.
+            let mut message = vec!["Interrupted.".to_owned()];
+            message.extend(self.plan.describe_interruption(done + 1));
+            self.lock.set_interrupt_message(message);
 
             let version = versions.get(name).copied();
             match self.write_service(step, version, ids).await {
@@ -363,7 +351,43 @@ impl Executor<'_> {
             .collect())
     }
 
-    /// Returns true for an unchanged service that runs well, and so need not be waited for.
+    /// Waits for the dependencies of the step that follows `done` others. Fails if a required one does not get ready.
+    async fn wait_for_dependencies(
+        &self,
+        step: &ServiceStep,
+        done: usize,
+        written: &BTreeMap<&str, Changed>,
+        watchdog: &Watchdog,
+    ) -> Result<(), CliError> {
+        let name = &step.spec.name;
+        for dependency in &step.after {
+            let Some(other) = written.get(&*dependency.service) else {
+                continue;
+            };
+
+            let failure =
+                wait::for_dependency(self.client, name, other, dependency.condition, watchdog)
+                    .await?;
+            let Some(reason) = failure else {
+                self.confirm_version(other).await?;
+                continue;
+            };
+
+            if dependency.is_required {
+                let state = if step.action == Action::Create {
+                    "is not deployed"
+                } else {
+                    "is left as it was"
+                };
+                let failures = [(other, format!("{name} {state}, as {reason}"))];
+                return Err(self.report(&failures, done).await);
+            }
+            warn(&[format!("{name} goes on, though {reason}")]);
+        }
+        Ok(())
+    }
+
+    /// Returns true for an unchanged service that is healthy, and so need not be waited for.
     fn is_steady(&self, name: &str) -> bool {
         let mut steps = self.plan.services.iter();
         let running = self.cluster.services.get(name);
@@ -387,7 +411,7 @@ impl Executor<'_> {
             .map(|name| &self.cluster.services[name])
             .collect();
 
-        // After a failure or Ctrl-C the step never comes, so what was stopped for it has to run again.
+        // After a failure or Ctrl-C the step never runs, so the services that were stopped for it must be restarted.
         let work = async {
             self.stop(step, &former, versions).await?;
             self.copy_data(step, &former, watchdog).await
@@ -407,7 +431,7 @@ impl Executor<'_> {
         for service in former {
             let name = &service.spec.name;
             if step.stops.contains(name) {
-                say(&format!("Stopping service {name}"))?;
+                print_line(&format!("Stopping service {name}"))?;
             }
             let version = self
                 .rewrite(&handover::stopped(&service.spec), versions)
@@ -426,15 +450,16 @@ impl Executor<'_> {
         for service in former {
             wait::until_stopped(self.client, service, watchdog).await?;
         }
+
         for copy in &step.copies {
-            say(&format!("Copying {}", plan::describe_copy(copy)))?;
+            print_line(&format!("Copying {}", plan::describe_copy(copy)))?;
             let copied = migrate_data::copy(self.client, copy, self.args.quiet).await;
             copied.map_err(failed("copy data to volume", &copy.volume))?;
         }
         Ok(())
     }
 
-    /// Starts the services again that were stopped for a step which has failed with `error`. Returns that error.
+    /// Restarts the services that were stopped for a step which has failed with `error`. Returns that error.
     async fn restart_stopped(&self, step: &ServiceStep, error: CliError) -> CliError {
         let replaced = step.replaces.iter().map(|removal| &removal.name);
         for name in step.stops.iter().chain(replaced) {
@@ -450,7 +475,7 @@ impl Executor<'_> {
         error
     }
 
-    /// Gives a service its spec again. Its version is read anew, as Ctrl-C may have cut a write short.
+    /// Restores the spec of a service. Its version is read again, as Ctrl-C may have interrupted a write.
     async fn restore(&self, service: &Service) -> Result<(), CliError> {
         let path = format!("/services/{}", escape(&service.id));
         let version = self.client.get::<Service>(&path).await?.version.index;
@@ -458,8 +483,8 @@ impl Executor<'_> {
         self.rewrite(&service.spec, &versions).await.map(drop)
     }
 
-    /// Writes a spec that differs from the running one only in its tasks' number or its routes. Returns the service's new
-    /// version.
+    /// Writes a spec that differs from the running one only in its number of tasks or its routes. Returns the service's
+    /// new version.
     async fn rewrite(&self, spec: &ServiceSpec, versions: &Versions) -> Result<u64, CliError> {
         let running = &self.cluster.services[&spec.name];
         let path = format!("/services/{}", escape(&running.id));
@@ -482,74 +507,97 @@ impl Executor<'_> {
                 id.clone_from(new);
             }
         }
-        let name = spec.name.clone();
+
+        let name = &step.spec.name;
         let flags = RegistryArgs {
             with_registry_auth: self.args.with_registry_auth,
             ..RegistryArgs::default()
         };
         let auth = registry::header(&spec.task_template.container_spec.image, flags).await?;
-        let running = self.cluster.services.get(&name);
+        let running = self.cluster.services.get(name);
         estimate_pause(self.client, &spec, running.map(|service| &service.spec)).await;
 
-        let planned = self.plan.is_reviewed;
         let Some(running) = running else {
-            say(&format!("Creating service {name}"))?;
-            let created: Result<Created, _> = self
-                .client
-                .post_as(
-                    auth.as_deref(),
-                    &format!("/services/create?planned={planned}"),
-                    &spec,
-                )
-                .await;
-            let created = created.map_err(failed("create service", &name))?;
-            self.warn_once(created.warnings);
-            return Ok(Changed {
-                id: created.id,
-                name,
-                intent: Intent::Update,
-            });
+            return self.create_service(&spec, auth.as_deref()).await;
         };
-        let id = running.id.clone();
-        self.announce_update(step, &id)?;
+        self.announce_update(step, &running.id)?;
 
-        // The daemon does not reveal a stored login, so an unchanged service gets it too.
+        // The daemon does not reveal stored credentials, so they are sent for an unchanged service too.
         if step.action != Action::Keep || auth.is_some() {
-            let path = format!(
-                "/services/{}/update?version={}&resolveImage={}&planned={planned}{}",
-                escape(&id),
-                version.unwrap_or(running.version.index),
-                self.cluster.new_images.contains(&name),
-                if step.action == Action::Rollback {
-                    "&rollback=previous"
-                } else {
-                    ""
-                }
-            );
+            let version = version.unwrap_or(running.version.index);
             let spec = if step.action == Action::Keep {
                 &running.spec
             } else {
                 &spec
             };
-            let updated: Result<Updated, _> =
-                self.client.post_as(auth.as_deref(), &path, spec).await;
-            self.warn_once(
-                updated
-                    .map_err(failed("update service", &name))?
-                    .warnings
-                    .unwrap_or_default(),
-            );
+            self.update_service(step, &running.id, version, spec, auth.as_deref())
+                .await?;
         }
+
         // Only an update fails by being rolled back. An unchanged service may still show an earlier rollback.
+        let intent = if step.action == Action::Update {
+            Intent::Update
+        } else {
+            Intent::Rollback
+        };
         Ok(Changed {
-            id,
-            name,
-            intent: if step.action == Action::Update {
-                Intent::Update
-            } else {
-                Intent::Rollback
-            },
+            id: running.id.clone(),
+            name: name.clone(),
+            intent,
         })
+    }
+
+    async fn create_service(
+        &self,
+        spec: &ServiceSpec,
+        auth: Option<&str>,
+    ) -> Result<Changed, CliError> {
+        let name = &spec.name;
+        print_line(&format!("Creating service {name}"))?;
+
+        let planned = self.plan.is_reviewed;
+        let created: Created = self
+            .client
+            .post_as(auth, &format!("/services/create?planned={planned}"), spec)
+            .await
+            .map_err(failed("create service", name))?;
+        self.warn_once(created.warnings);
+
+        Ok(Changed {
+            id: created.id,
+            name: name.clone(),
+            intent: Intent::Update,
+        })
+    }
+
+    async fn update_service(
+        &self,
+        step: &ServiceStep,
+        id: &str,
+        version: u64,
+        spec: &ServiceSpec,
+        auth: Option<&str>,
+    ) -> Result<(), CliError> {
+        let name = &step.spec.name;
+        let resolve_image = self.cluster.new_images.contains(name);
+        let planned = self.plan.is_reviewed;
+        let rollback = if step.action == Action::Rollback {
+            "&rollback=previous"
+        } else {
+            ""
+        };
+        let path = format!(
+            "/services/{}/update?version={version}&resolveImage={resolve_image}&planned={planned}{rollback}",
+            escape(id)
+        );
+
+        let updated: Updated = self
+            .client
+            .post_as(auth, &path, spec)
+            .await
+            .map_err(failed("update service", name))?;
+        self.warn_once(updated.warnings.unwrap_or_default());
+        Ok(())
     }
 
     fn announce_update(&self, step: &ServiceStep, id: &str) -> Result<(), CliError> {
@@ -559,9 +607,9 @@ impl Executor<'_> {
 
         let name = &step.spec.name;
         if is_for_people() {
-            say(&format!("Updating service {name}"))?;
+            print_line(&format!("Updating service {name}"))?;
         } else {
-            say(&format!("Updating service {name} (id: {id})"))?;
+            print_line(&format!("Updating service {name} (id: {id})"))?;
         }
 
         if !self.args.quiet {
@@ -572,24 +620,23 @@ impl Executor<'_> {
         Ok(())
     }
 
-    /// Prints those of the daemon's warnings that the plan has not given already.
+    /// Prints the daemon's warnings, except those that the plan has already given.
     fn warn_once(&self, mut warnings: Vec<String>) {
         warnings.retain(|warning| !self.plan.warnings.contains(warning));
         warn(&warnings);
     }
 
-    /// Fails if a service that was waited for has another version than the plan's. Clients that know no lock, such as
-    /// Docker's, can have written one.
+    /// Fails if a service that was waited for has a different version than the plan's. Clients that ignore the lock,
+    /// such as Docker's, may have written one.
     async fn confirm_version(&self, changed: &Changed) -> Result<(), CliError> {
         let name = &changed.name;
         let path = format!("/services/{}", escape(&changed.id));
-        let now: Service = self.client.get(&path).await?;
+        let current: Service = self.client.get(&path).await?;
+
         let before = self.cluster.services.get(name);
-        let is_written = before.is_none_or(|before| before.version != now.version);
-        let mut planned = self.plan.services.iter().map(|step| &step.spec);
-        if is_written
-            && planned.any(|spec| spec.name == *name && !diff::is_same_version(spec, &now.spec))
-        {
+        let is_written = before.is_none_or(|before| before.version != current.version);
+        let mut planned = self.specs().filter(|spec| spec.name == *name);
+        if is_written && planned.any(|spec| !diff::is_same_version(spec, &current.spec)) {
             self.warn_of_unpruned();
             return Err(CliError::Failed(format!(
                 "this deployment was overtaken: another update or a rollback has given {name} another version; see \
@@ -599,7 +646,7 @@ impl Executor<'_> {
         Ok(())
     }
 
-    /// Prints what helps with services that failed after `done` steps, and returns the error with their reasons.
+    /// Prints diagnostics for the services that failed after `done` steps, and returns an error with their reasons.
     async fn report(&self, failures: &[(&Changed, String)], done: usize) -> CliError {
         let mut rolled_back = Vec::new();
         let mut reasons = Vec::new();
@@ -610,9 +657,13 @@ impl Executor<'_> {
                 rolled_back.push(&*service.name);
             }
 
-            let plain = is_for_people()
-                .then(|| failure::in_plain_words(&service.name, reason, &explanation));
-            reasons.push(plain.flatten().unwrap_or_else(|| reason.clone()));
+            if is_for_people()
+                && let Some(plain) = failure::in_plain_words(&service.name, reason, &explanation)
+            {
+                reasons.push(plain);
+            } else {
+                reasons.push(reason.clone());
+            }
         }
 
         // A migration may have broken the previous version too.
@@ -624,7 +675,7 @@ impl Executor<'_> {
         CliError::Failed(reasons.join("\n"))
     }
 
-    /// Names the command that undoes the first `done` steps, unless it would find nothing to undo.
+    /// Suggests the command that undoes the first `done` steps, unless it would find nothing to undo.
     fn offer_rollback(&self, done: usize, rolled_back: &[&str]) {
         let has_changes = self.plan.services[..done].iter().any(|step| {
             let runs_once = step.is_one_shot && step.action != Action::Create;
@@ -639,47 +690,50 @@ impl Executor<'_> {
     }
 
     fn warn_of_unpruned(&self) {
-        warn(
-            &self
-                .plan
-                .pruned
-                .iter()
-                .map(|service| format!("{} is not removed yet", service.name))
-                .collect::<Vec<_>>(),
-        );
+        for service in &self.plan.pruned {
+            warn(&[format!("{} is not removed yet", service.name)]);
+        }
     }
 
+    /// Removes pruned services and unused files, and marks the rollback record as finished or removes it.
     async fn clean_up(&self) -> Result<(), CliError> {
         self.remove(&self.plan.pruned).await?;
         if self.plan.record == RecordChange::Consume {
             return self.remove_records().await;
         }
-        let now = Cluster::read(self.client, &self.plan.stack).await?;
-        if let Some(mut record) = rollback_record::stored(&now, &self.plan.stack)
+
+        let current = Cluster::read(self.client, &self.plan.stack).await?;
+        self.mark_record_finished(&current).await?;
+        self.remove_unused_files(&current).await
+    }
+
+    async fn mark_record_finished(&self, current: &Cluster) -> Result<(), CliError> {
+        let Some(mut record) = rollback_record::stored(current, &self.plan.stack)
             .pop()
             .cloned()
-            && record
-                .spec
-                .labels
-                .remove(rollback_record::UNFINISHED_LABEL)
-                .is_some()
-        {
+        else {
+            return Ok(());
+        };
+
+        let labels = &mut record.spec.labels;
+        if labels.remove(rollback_record::UNFINISHED_LABEL).is_some() {
             self.update_file(Kind::Config, &record).await?;
         }
+        Ok(())
+    }
+
+    async fn remove_unused_files(&self, current: &Cluster) -> Result<(), CliError> {
         // The daemon decides which spec a service can roll back to, and does not protect the files of that spec.
-        let specs = now
+        let used: BTreeSet<&str> = current
             .services
             .values()
-            .flat_map(|service| service.previous_spec.iter().chain([&service.spec]));
-        let used: BTreeSet<&str> = specs
-            .flat_map(|spec| versions::used_ids(spec, &now))
+            .flat_map(|service| service.previous_spec.iter().chain([&service.spec]))
+            .flat_map(|spec| versions::used_ids(spec, current))
             .collect();
-        let unused = self
-            .plan
-            .unused_files
-            .iter()
-            .filter(|file| !used.contains(&*file.id));
-        self.remove(&unused.cloned().collect::<Vec<_>>()).await
+
+        let mut unused = self.plan.unused_files.clone();
+        unused.retain(|file| !used.contains(&*file.id));
+        self.remove(&unused).await
     }
 
     async fn remove(&self, removals: &[Removal]) -> Result<(), CliError> {
@@ -694,17 +748,16 @@ impl Executor<'_> {
 
     async fn remove_records(&self) -> Result<(), CliError> {
         for record in rollback_record::stored(self.cluster, &self.plan.stack) {
-            let removed = self
-                .client
+            self.client
                 .delete(&format!("/configs/{}", escape(&record.id)))
-                .await;
-            removed.map_err(failed("remove config", &record.spec.name))?;
+                .await
+                .map_err(failed("remove config", &record.spec.name))?;
         }
         Ok(())
     }
 }
 
-fn say(line: &str) -> Result<(), CliError> {
+fn print_line(line: &str) -> Result<(), CliError> {
     print(&format!("{}\n", printable(line)))
 }
 

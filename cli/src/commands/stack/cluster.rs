@@ -33,17 +33,17 @@ pub(super) struct Cluster {
     pub(super) nodes: Vec<Node>,
     /// `None` if the daemon does not report it.
     pub(super) level: Option<Level>,
-    /// The IDs of the nodes that have each volume, those that are down or removed too.
+    /// The IDs of the nodes that have each volume, including nodes that are down or removed.
     pub(super) volumes: BTreeMap<String, BTreeSet<String>>,
-    /// The volumes that the cluster remembers.
+    /// The volumes that the cluster has on record.
     pub(super) known_volumes: Vec<KnownVolume>,
-    /// The sources of bind mounts by node ID. A node that did not answer has no entry.
+    /// The sources of bind mounts by node ID. A node that did not respond has no entry.
     pub(super) paths: BTreeMap<String, BTreeMap<String, PathStatus>>,
     /// By service name, the IDs of the nodes that the scheduler finds eligible for the spec in the file.
     pub(super) eligible: BTreeMap<String, Vec<String>>,
     /// The IDs of the secrets and configs that already have the data which is about to be deployed.
     pub(super) unchanged_files: BTreeSet<String>,
-    /// The names of the services whose tag now leads to another image.
+    /// The names of the services whose tag now resolves to another image.
     pub(super) new_images: BTreeSet<String>,
 }
 
@@ -55,6 +55,7 @@ impl Cluster {
         let mut networks: Vec<Network> = client.get("/networks").await?;
         networks.retain(|network| network.scope == "swarm");
         let upgrade: Upgrade = or_default_if_unsupported(client.get("/shoal/upgrade").await)?;
+
         let mut cluster = Self {
             services: services
                 .into_iter()
@@ -69,6 +70,7 @@ impl Cluster {
             known_volumes: or_default_if_unsupported(client.get("/shoal/data").await)?,
             ..Self::default()
         };
+
         for task in client.get::<Vec<Task>>(&format!("/tasks?{own}")).await? {
             cluster
                 .tasks
@@ -76,12 +78,13 @@ impl Cluster {
                 .or_default()
                 .push(task);
         }
+
         cluster.read_files(client, Kind::Secret, "").await?;
         cluster.read_files(client, Kind::Config, &own).await?;
         Ok(cluster)
     }
 
-    /// Adds the configs whose names begin with one of these. A list of all configs would include all their data.
+    /// Adds the configs whose names start with one of these. Listing all configs would transfer all their data.
     pub(super) async fn read_configs(
         &mut self,
         client: &Client,
@@ -118,17 +121,19 @@ impl Cluster {
         Ok(())
     }
 
-    /// Takes the volumes that nodes have listed. For each other node, what the cluster remembers counts.
+    /// Records the volumes that nodes have listed. For all other nodes, the cluster's records are used.
     pub(super) fn set_volumes(&mut self, nodes: &[NodeVolumes]) {
-        let answered = || nodes.iter().filter(|node| node.error.is_empty());
-        for node in answered() {
+        let responded: Vec<&NodeVolumes> =
+            nodes.iter().filter(|node| node.error.is_empty()).collect();
+        for node in &responded {
             for volume in &node.volumes {
                 let holders = self.volumes.entry(volume.name.clone()).or_default();
                 holders.insert(node.id.clone());
             }
         }
+
         for volume in &self.known_volumes {
-            if answered().all(|node| node.id != volume.node_id) {
+            if responded.iter().all(|node| node.id != volume.node_id) {
                 let holders = self.volumes.entry(volume.name.clone()).or_default();
                 holders.insert(volume.node_id.clone());
             }
@@ -142,18 +147,15 @@ impl Cluster {
         paths: &[String],
     ) -> Result<(), CliError> {
         for paths in paths.chunks(NodePaths::PATHS_MAX) {
-            let response = client
-                .get(&format!(
-                    "/shoal/paths?paths={}",
-                    escape(&json!(paths).to_string())
-                ))
-                .await;
+            let query = escape(&json!(paths).to_string());
+            let response = client.get(&format!("/shoal/paths?paths={query}")).await;
             for node in or_default_if_unsupported::<Vec<NodePaths>>(response)? {
                 self.paths.entry(node.id).or_default().extend(node.paths);
             }
         }
+
         self.paths
-            .retain(|_, answered| answered.len() == paths.len());
+            .retain(|_, reported| reported.len() == paths.len());
         Ok(())
     }
 
@@ -198,7 +200,7 @@ impl Cluster {
             .filter(move |service| belongs(&service.spec.labels, stack))
     }
 
-    /// Returns the states of a service's tasks that have ended and have no successor.
+    /// Returns the states of a service's tasks that have terminated and have no successor.
     pub(super) fn final_states(&self, service: &Service) -> Vec<TaskState> {
         let newest =
             newest_by_slot(self.tasks.get(&service.id).into_iter().flatten()).into_values();
@@ -208,7 +210,7 @@ impl Cluster {
         ended.map(|task| task.status.state).collect()
     }
 
-    /// Returns the spec that a service has now.
+    /// Returns the current spec of a service.
     pub(super) fn spec(&self, name: &str) -> Option<&ServiceSpec> {
         self.services.get(name).map(|service| &service.spec)
     }
@@ -224,7 +226,7 @@ impl Cluster {
             .or_else(|| self.networks.values().find(|network| network.id == name))
     }
 
-    /// Returns whether a node has a path; `None` if the node did not answer.
+    /// Reports whether a node has a path; `None` if the node did not respond.
     pub(super) fn has_path(&self, node: &Node, path: &str) -> Option<bool> {
         Some(self.paths.get(&node.id)?.get(path)?.missing_components == 0)
     }
@@ -247,7 +249,7 @@ impl Cluster {
                 .collect();
         }
 
-        // A daemon before 0.5 does not tell.
+        // A daemon before 0.5 does not report eligible nodes.
         let constraints = spec.task_template.placement.constraints.iter();
         let constraints: Vec<_> = constraints.filter_map(|text| text.parse().ok()).collect();
         self.nodes
@@ -261,7 +263,7 @@ impl Cluster {
     }
 }
 
-/// Asks the scheduler for nodes. A daemon before 0.5 gives no answers.
+/// Asks the scheduler for nodes. The result is empty for a daemon before 0.5.
 pub(super) async fn choose_nodes(
     client: &Client,
     requests: &[NodeRequest],
@@ -272,7 +274,7 @@ pub(super) async fn choose_nodes(
     or_default_if_unsupported(client.post("/shoal/plan/nodes", &requests).await)
 }
 
-/// Asks the daemon what the writes of a deployment would meet; `None` for a daemon before 0.5.
+/// Asks the daemon to check the writes of a deployment without making them; `None` for a daemon before 0.5.
 pub(super) async fn review(
     client: &Client,
     request: &PlanRequest,
@@ -284,8 +286,8 @@ pub(super) async fn review(
 /// Returns true if a stored secret or config has the data of `wanted`.
 ///
 /// The daemon never returns a secret, and a digest in its name or labels would let readers guess a password. But the
-/// daemon compares the data of an update before it checks the version, so an update of version 0 tells whether they
-/// are equal and never succeeds.
+/// daemon compares the data of an update before it checks the version, so an update of version 0 reveals whether the
+/// data is equal, and never succeeds.
 pub(super) async fn has_data(
     client: &Client,
     stored: &File,
@@ -294,6 +296,7 @@ pub(super) async fn has_data(
     if stored.spec.data.is_some() {
         return Ok(stored.spec.data == wanted.data);
     }
+
     let body = FileBody {
         data: wanted.data.clone(),
         ..stored.spec.clone()
@@ -302,6 +305,7 @@ pub(super) async fn has_data(
     let Err(error) = client.post::<_, Value>(&path, &body).await else {
         return Ok(true);
     };
+
     match error.known() {
         Some(KnownError::OutOfSequence) => Ok(true),
         Some(KnownError::ImmutableData) => Ok(false),

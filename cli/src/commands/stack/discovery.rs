@@ -1,4 +1,4 @@
-//! Lets the names of a stack's services behave as with Compose. Pure.
+//! Makes service discovery in a stack behave as it does with Compose. Pure.
 
 use shoal_compose::Stack;
 use shoal_protocol::spec::ServiceSpec;
@@ -6,7 +6,7 @@ use shoal_protocol::spec::discovery::{COMPOSE, DISCOVERY};
 
 use super::cluster::Cluster;
 
-/// Labels each new service, unless its file says otherwise. One that is deployed goes on as it began.
+/// Labels each new service, unless its file says otherwise. A deployed service keeps its current behaviour.
 pub(super) fn label(stack: &mut Stack, cluster: &Cluster) {
     for spec in stack.services.iter_mut().map(|service| &mut service.spec) {
         let running = cluster.spec(&spec.name);

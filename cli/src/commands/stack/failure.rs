@@ -15,9 +15,9 @@ use crate::commands::tasks::{image_name, slot_name};
 use crate::filter::{Filter, query};
 use crate::progress::{self, Changed};
 
-/// Number of lines that are shown of a task's output.
+/// Number of lines of a task's output that are shown.
 const LOG_LINES: usize = 15;
-/// Limits for fetching those lines. Beyond them the output is left out.
+/// Limits for fetching those lines. If one is exceeded, the output is omitted.
 const LOG_BYTES_MAX: usize = 1 << 20;
 const LOG_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -26,11 +26,11 @@ const LOG_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) struct Explanation {
     /// Lines for the user.
     pub(super) lines: Vec<String>,
-    /// True if the cluster has restored the spec from before.
+    /// True if the cluster has restored the previous spec.
     pub(super) is_rolled_back: bool,
 }
 
-/// Returns the reason of a failed update without the wording of Docker's API; `None` for any other reason.
+/// Returns the reason for a failed update without the wording of Docker's API; `None` for any other reason.
 pub(super) fn in_plain_words(
     name: &str,
     reason: &str,
@@ -56,7 +56,7 @@ pub(super) fn in_plain_words(
     ))
 }
 
-/// Leaves out what cannot be fetched, as the failure itself matters more.
+/// Collects diagnostics for a failed service. Omits what cannot be fetched, as the failure itself matters more.
 pub(super) async fn explain(client: &Client, changed: &Changed, before: &Cluster) -> Explanation {
     let name = &changed.name;
     let path = format!("/tasks?{}", query(&[Filter::new("service", &changed.id)]));
@@ -66,36 +66,11 @@ pub(super) async fn explain(client: &Client, changed: &Changed, before: &Cluster
     ) else {
         return Explanation::default();
     };
-    let earlier: BTreeSet<&String> = before
-        .tasks
-        .get(&changed.id)
-        .into_iter()
-        .flatten()
-        .map(|task| &task.id)
-        .collect();
-    let started = all
-        .iter()
-        .filter(|task| (TaskState::Starting..=TaskState::Failed).contains(&task.status.state));
-    let started = started
-        .filter(|task| !earlier.contains(&task.id) || current.iter().any(|own| own.id == task.id));
-    let message = service
-        .update_status
-        .as_ref()
-        .map_or("", |update| &update.message);
-    let blamed = match UpdateMessage::parse(message) {
-        Some(UpdateMessage::Failed { task, .. }) => Some(task),
-        Some(UpdateMessage::InProgress { .. }) | None => None,
-    };
-    let culprit = started.max_by_key(|task| {
-        (
-            Some(&*task.id) == blamed && !earlier.contains(&task.id),
-            task.status.state == TaskState::Failed,
-            task.status.state != TaskState::Running,
-            &task.created_at,
-        )
-    });
+
     let mut lines = Vec::new();
-    if let Some(task) = culprit
+    let earlier = before.tasks.get(&changed.id).into_iter().flatten();
+    let earlier_ids = earlier.map(|task| &task.id).collect();
+    if let Some(task) = find_culprit(&service, &current, &all, &earlier_ids)
         && let Ok(Some(output)) = timeout(LOG_TIMEOUT, last_output(client, task)).await
     {
         lines.push(format!(
@@ -113,6 +88,39 @@ pub(super) async fn explain(client: &Client, changed: &Changed, before: &Cluster
     }
 }
 
+/// Returns the task whose output most likely explains the failure. `current` are the tasks of the current spec, and
+/// `earlier_ids` those that existed before the deployment.
+fn find_culprit<'a>(
+    service: &Service,
+    current: &[Task],
+    all: &'a [Task],
+    earlier_ids: &BTreeSet<&String>,
+) -> Option<&'a Task> {
+    let message = service
+        .update_status
+        .as_ref()
+        .map_or("", |update| &update.message);
+    let blamed = match UpdateMessage::parse(message) {
+        Some(UpdateMessage::Failed { task, .. }) => Some(task),
+        Some(UpdateMessage::InProgress { .. }) | None => None,
+    };
+
+    let candidates = all
+        .iter()
+        .filter(|task| (TaskState::Starting..=TaskState::Failed).contains(&task.status.state))
+        .filter(|task| {
+            !earlier_ids.contains(&task.id) || current.iter().any(|own| own.id == task.id)
+        });
+    candidates.max_by_key(|task| {
+        (
+            Some(&*task.id) == blamed && !earlier_ids.contains(&task.id),
+            task.status.state == TaskState::Failed,
+            task.status.state != TaskState::Running,
+            &task.created_at,
+        )
+    })
+}
+
 async fn last_output(client: &Client, task: &Task) -> Option<String> {
     let path = format!(
         "/tasks/{}/logs?stdout=1&stderr=1&tail={LOG_LINES}",
@@ -123,6 +131,7 @@ async fn last_output(client: &Client, task: &Task) -> Option<String> {
         .await
         .ok()?
         .to_bytes();
+
     let mut rest = &body[..];
     let mut output = Vec::new();
     while let Ok(Some((_, payload))) = frame::decode(rest) {
@@ -131,10 +140,11 @@ async fn last_output(client: &Client, task: &Task) -> Option<String> {
     }
     // The output of a terminal has no frames.
     output.extend_from_slice(rest);
+
     (!output.is_empty()).then(|| String::from_utf8_lossy(&output).into_owned())
 }
 
-/// Returns a line for each version that has tasks which run or are about to. `current` are those of the present spec.
+/// Returns a line for each version that has running or starting tasks. `current` are the tasks of the current spec.
 fn running_versions(service: &Service, current: &[Task], all: &[Task]) -> Vec<String> {
     let name = &service.spec.name;
     let is_rolled_back = service.update_status.as_ref().is_some_and(|update| {
@@ -145,6 +155,7 @@ fn running_versions(service: &Service, current: &[Task], all: &[Task]) -> Vec<St
                 | UpdateState::RollbackCompleted
         )
     });
+
     let mut running: BTreeMap<(bool, String), usize> = BTreeMap::new();
     for task in all
         .iter()
@@ -155,30 +166,37 @@ fn running_versions(service: &Service, current: &[Task], all: &[Task]) -> Vec<St
         *running.entry((is_new, image)).or_default() +=
             usize::from(task.status.state == TaskState::Running);
     }
-    let describe = |((is_new, image), count): ((bool, String), usize)| {
-        let tasks = if count == 1 {
-            "1 task".to_owned()
-        } else {
-            format!("{count} tasks")
-        };
-        match (is_new, count) {
-            (true, 0) => None,
-            (true, _) => Some(format!(
-                "{name}: the new version ({image}) runs with {tasks}"
-            )),
-            (false, 0) => Some(format!(
-                "{name}: the previous version ({image}) is starting again"
-            )),
-            (false, _) => Some(format!(
-                "{name}: the previous version ({image}) still answers with {tasks}"
-            )),
-        }
-    };
-    let lines: Vec<String> = running.into_iter().filter_map(describe).collect();
+
+    let lines: Vec<String> = running
+        .into_iter()
+        .filter_map(|((is_new, image), count)| describe_version(name, is_new, &image, count))
+        .collect();
     if lines.is_empty() {
         vec![format!("{name}: no task is running")]
     } else {
         lines
+    }
+}
+
+/// Describes a version with `count` running tasks; `None` for a new version without any.
+fn describe_version(name: &str, is_new: bool, image: &str, count: usize) -> Option<String> {
+    let tasks = if count == 1 {
+        "1 task".to_owned()
+    } else {
+        format!("{count} tasks")
+    };
+
+    match (is_new, count) {
+        (true, 0) => None,
+        (true, _) => Some(format!(
+            "{name}: the new version ({image}) runs with {tasks}"
+        )),
+        (false, 0) => Some(format!(
+            "{name}: the previous version ({image}) is starting again"
+        )),
+        (false, _) => Some(format!(
+            "{name}: the previous version ({image}) still answers with {tasks}"
+        )),
     }
 }
 

@@ -25,7 +25,7 @@ pub(super) struct FileArgs {
 }
 
 impl FileArgs {
-    /// Returns the stack that the files describe, and prints warnings. Without a name it has that of the project.
+    /// Returns the stack that the files describe, and prints warnings. Its name defaults to that of the project.
     pub(super) fn load_stack(&self, name: Option<&str>) -> Result<Stack, CliError> {
         self.load(|request| shoal_compose::stack(&Request { name, ..request }))
     }
@@ -64,6 +64,7 @@ impl FileArgs {
             project_directory: self.project_directory.as_deref(),
             ..surroundings.request()
         });
+
         let (result, warnings) = loaded.map_err(|error| match error {
             ComposeError::NoFile => CliError::Misused(error.to_string()),
             ComposeError::Invalid(_) => CliError::Failed(error.to_string()),

@@ -6,13 +6,13 @@ use std::time::Duration;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-/// The end of a commit whose work tree has changes.
+/// The suffix of a commit whose work tree has uncommitted changes.
 pub(super) const DIRTY: &str = "-dirty";
 
 /// Time after which a deployment continues without its commit.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns the abbreviated commit of the work tree that has `directory`; empty if there is none, or no git.
+/// Returns the abbreviated commit of the work tree that contains `directory`; empty if there is none, or no git.
 pub(super) async fn commit(directory: &str) -> String {
     let output = Command::new("git")
         .args(["describe", "--always", "--exclude=*", "--abbrev=10"])

@@ -1,5 +1,5 @@
-//! The command `shoal stack history`, and the writes by which a deployment adds to the history. No deployment fails for
-//! its history.
+//! The command `shoal stack history`, and the writes by which a deployment adds to the history. A failure to write the
+//! history never fails a deployment.
 
 use serde_json::Value;
 use shoal_protocol::docker_api::{Created, File};
@@ -28,7 +28,7 @@ const LISTING: Listing = Listing {
     ],
 };
 
-/// The table for a history that has commits. The new column is the last, so the others keep their places.
+/// The table for a history that has commits. The extra column is last, so the others keep their positions.
 const TABLE_WITH_COMMITS: &str = r"table {{.Revision}}\t{{.CreatedAt}}\t{{.Author}}\t{{.Command}}\t{{.Result}}\t{{.Changes}}\t{{.Commit}}";
 
 /// Flags of `stack history`.
@@ -41,7 +41,7 @@ pub(crate) struct HistoryArgs {
     stack: StackArg,
 }
 
-/// The stored entry of the command that runs.
+/// The stored entry of the running command.
 pub(super) struct OpenEntry {
     config_id: String,
 }
@@ -64,44 +64,40 @@ pub(super) async fn run(client: &Client, args: HistoryArgs) -> Result<(), CliErr
     print(&LISTING.render(&entries, format)?)
 }
 
-/// Adds an entry for a plan, unless that changes no service.
+/// Adds an entry for a plan, unless the plan changes no service.
 pub(super) async fn begin(client: &Client, plan: &Plan, cluster: &Cluster) -> Option<OpenEntry> {
     if history_record::describe(plan, cluster).is_empty() {
         return None;
     }
 
-    // The earlier history is gone with the result of its last entry, so the revision is saved first.
+    // Replacing the history removes the result of its last entry, so the revision is saved first.
     if let Some(snapshot) = revisions::snapshot(cluster, &plan.stack) {
-        or_warn(
-            client
-                .post::<_, Created>("/configs/create", &snapshot)
-                .await,
-        );
+        let saved = client
+            .post::<_, Created>("/configs/create", &snapshot)
+            .await;
+        or_warn(saved);
     }
-    let Created { id, .. } = or_warn(
-        client
-            .post("/configs/create", &history_record::next(plan, cluster))
-            .await,
-    )?;
+
+    let history = history_record::next(plan, cluster);
+    let Created { id, .. } = or_warn(client.post("/configs/create", &history).await)?;
 
     let mut obsolete = history_record::stored(cluster, &plan.stack);
     obsolete.extend(revisions::expired(cluster, &plan.stack));
     for config in obsolete {
-        or_warn(
-            client
-                .delete(&format!("/configs/{}", escape(&config.id)))
-                .await,
-        );
+        let path = format!("/configs/{}", escape(&config.id));
+        or_warn(client.delete(&path).await);
     }
     Some(OpenEntry { config_id: id })
 }
 
 impl OpenEntry {
+    /// Stores the result of the command.
     pub(super) async fn finish(self, client: &Client, outcome: Outcome) {
         let path = format!("/configs/{}", escape(&self.config_id));
         let Some(mut config) = or_warn(client.get::<File>(&path).await) else {
             return;
         };
+
         config
             .spec
             .labels

@@ -1,8 +1,8 @@
 //! The history of a stack as it is stored. Pure.
 //!
 //! The history is one config of the stack, which the holder of the stack's lock replaces before its first change. The
-//! data of a config cannot change, so the result of the last entry is a label. If that is no success, the state of the
-//! services decides, since the cluster continues without the client.
+//! data of a config is immutable, so the result of the last entry is a label. Unless that reports success, the result
+//! is derived from the state of the services, since the cluster continues without the client.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -22,7 +22,7 @@ use crate::time;
 const REVISION_LABEL: &str = "shoal.stack.history";
 pub(super) const RESULT_LABEL: &str = "shoal.stack.result";
 
-/// Upper bounds on the entries, of which the oldest are dropped, and on the description of one's changes.
+/// Upper bounds on the number of entries (the oldest are dropped), and on the length of an entry's description.
 const ENTRIES_MAX: usize = 50;
 const CHANGES_CHARS_MAX: usize = 1000;
 
@@ -37,7 +37,7 @@ pub(super) struct Entry {
     pub(super) result: String,
     changes: String,
     pub(super) commit: String,
-    /// What the command has set out to do. Only the last entry has it.
+    /// The changes that the command intended. Only the last entry has them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     expected: Vec<Expected>,
 }
@@ -56,7 +56,7 @@ pub(super) fn last_succeeded(cluster: &Cluster, stack: &str) -> Option<u64> {
     (last.result == Outcome::Succeeded.name()).then_some(last.revision)
 }
 
-/// Returns the config with the history so far, and an entry for a plan.
+/// Returns the config with the history so far, and a new entry for a plan.
 pub(super) fn next(plan: &Plan, cluster: &Cluster) -> FileBody {
     let command = match plan.record {
         RecordChange::Consume => "rollback",
@@ -75,7 +75,7 @@ pub(super) fn next(plan: &Plan, cluster: &Cluster) -> FileBody {
     append(&plan.stack, earlier, entry, cluster)
 }
 
-/// Names the services that change, and their new images. Other values are left out, as they may be passwords.
+/// Lists the services that change, and their new images. Other values are omitted, as they may be passwords.
 pub(super) fn describe(plan: &Plan, cluster: &Cluster) -> String {
     let mut changes = Vec::new();
     for step in &plan.services {
@@ -85,6 +85,7 @@ pub(super) fn describe(plan: &Plan, cluster: &Cluster) -> String {
             Action::Create => "create",
             Action::Update | Action::Rollback => "update",
         };
+
         let image = &step.spec.task_template.container_spec.image;
         let before = cluster
             .spec(name)
@@ -97,18 +98,19 @@ pub(super) fn describe(plan: &Plan, cluster: &Cluster) -> String {
     }
 
     let replaced = plan.services.iter().flat_map(|step| &step.replaces);
-    changes.extend(
-        replaced
-            .chain(&plan.pruned)
-            .map(|removal| format!("remove {}", removal.name)),
-    );
+    for removal in replaced.chain(&plan.pruned) {
+        changes.push(format!("remove {}", removal.name));
+    }
     ellipsis(&changes.join(", "), CHANGES_CHARS_MAX)
 }
 
 /// Returns the configs with a stack's history, oldest first. There are several only after an interruption.
 pub(super) fn stored<'a>(cluster: &'a Cluster, stack: &str) -> Vec<&'a File> {
-    let is_history = |file: &&File| belongs(&file.spec.labels, stack) && revision(file).is_some();
-    let mut configs: Vec<&File> = cluster.files.values().filter(is_history).collect();
+    let mut configs: Vec<&File> = cluster
+        .files
+        .values()
+        .filter(|file| belongs(&file.spec.labels, stack) && revision(file).is_some())
+        .collect();
     configs.sort_by_key(|config| revision(config));
     configs
 }
@@ -117,10 +119,11 @@ fn revision(config: &File) -> Option<u64> {
     config.spec.labels.get(REVISION_LABEL)?.parse().ok()
 }
 
-/// Reads a history. Its last entry gets its time from the config, so all times are by the cluster's clock.
+/// Decodes a history. Its last entry gets its time from the config, so all times come from the cluster's clock.
 fn entries(config: &File, cluster: &Cluster) -> Vec<Entry> {
     let data = STANDARD.decode(config.spec.data.as_deref().unwrap_or_default());
     let mut entries: Vec<Entry> = decode(&data.unwrap_or_default()).unwrap_or_default();
+
     if let Some(last) = entries.last_mut() {
         let nanos = time::parse_rfc3339(&config.created_at).unwrap_or_default();
         last.created_at = time::utc((nanos / time::SECOND_NANOS) as i64);
@@ -141,6 +144,7 @@ fn append(stack: &str, earlier: Option<&File>, entry: Entry, cluster: &Cluster) 
         .unwrap_or_default();
     entries.push(Entry { revision, ..entry });
     let newest = &entries[entries.len().saturating_sub(ENTRIES_MAX)..];
+    let data = serde_json::to_vec(newest).expect("entries consist of JSON's types");
 
     let labels = [
         (NAMESPACE_LABEL, stack),
@@ -152,9 +156,7 @@ fn append(stack: &str, earlier: Option<&File>, entry: Entry, cluster: &Cluster) 
         labels: labels
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
             .into(),
-        data: Some(
-            STANDARD.encode(serde_json::to_vec(newest).expect("entries consist of JSON's types")),
-        ),
+        data: Some(STANDARD.encode(data)),
         ..FileBody::default()
     }
 }

@@ -1,4 +1,4 @@
-//! Pins the images of a stack by digest, and finds the services whose tag leads to a new image.
+//! Pins the images of a stack by digest, and finds the services whose tag resolves to a new image.
 
 use clap::ValueEnum;
 use shoal_compose::IMAGE_LABEL;
@@ -33,15 +33,18 @@ pub(super) async fn pin(
     if is_built(&named) {
         return Ok(false);
     }
+
     let flags = RegistryArgs {
         with_registry_auth,
         no_resolve_image: when == ResolveImage::Never,
     };
     let auth = registry::header(&named, flags).await?;
+
     let same = running.filter(|running| running.spec.labels.get(IMAGE_LABEL) == Some(&named));
     let mut kept = same
         .map(|running| &running.spec.task_template)
         .filter(|old| !is_built(&old.container_spec.image));
+
     if kept.is_none() || when == ResolveImage::Always {
         let unpinned = resolver
             .pin(client, &mut spec.task_template, flags, auth.as_deref())
@@ -51,37 +54,39 @@ pub(super) async fn pin(
             ask_for_login(client, spec, running).await?;
         }
 
-        // A registry that does not answer is no reason to replace tasks.
+        // An unreachable registry is no reason to replace tasks.
         let pinned = format!("{}@", spec.task_template.container_spec.image);
         kept =
             kept.filter(|old| unpinned.is_some() && old.container_spec.image.starts_with(&pinned));
-        let warning = unpinned.and_then(|unpinned| match kept {
-            Some(_) => Some(format!(
+        let warning = match unpinned {
+            Some(unpinned) if kept.is_some() => Some(format!(
                 "{} keeps its digest, as image {named} could not be accessed: {}",
                 spec.name, unpinned.cause
             )),
-            None => unpinned.warning(),
-        });
+            Some(unpinned) => unpinned.warning(),
+            None => None,
+        };
         warn(warning.as_slice());
     }
+
+    let template = &mut spec.task_template;
     if let Some(kept) = kept {
-        spec.task_template
+        template
             .container_spec
             .image
             .clone_from(&kept.container_spec.image);
-        spec.task_template
+        template
             .placement
             .platforms
             .clone_from(&kept.placement.platforms);
     }
 
-    let template = &mut spec.task_template;
-    let Some(running) = running
-        .filter(|it| it.spec.task_template.container_spec.image == template.container_spec.image)
-    else {
+    let Some(running) = running else {
         return Ok(false);
     };
-
+    if running.spec.task_template.container_spec.image != template.container_spec.image {
+        return Ok(false);
+    }
     keep_platforms(template, &running.spec.task_template);
 
     if when != ResolveImage::Always {
@@ -99,8 +104,8 @@ fn keep_platforms(new: &mut TaskTemplate, running: &TaskTemplate) {
     }
 }
 
-/// Tells of the flag that sends the user's login, which stays on the client by default, since the cluster stores it.
-/// Fails if a new service could not start without it. A deployed one may have a login already.
+/// Suggests `--with-registry-auth`. The user's credentials stay on the client by default, since the cluster would store
+/// them. Fails if a new service could not start without them. A deployed service may already have credentials.
 async fn ask_for_login(
     client: &Client,
     spec: &ServiceSpec,
@@ -112,6 +117,7 @@ async fn ask_for_login(
          --with-registry-auth",
         spec.name
     );
+
     let starts_tasks = running.is_none() && spec.tasks_at_once() != Some(0);
     if starts_tasks && !is_on_a_node(client, image).await? {
         return Err(CliError::Failed(message));

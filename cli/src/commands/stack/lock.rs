@@ -1,9 +1,9 @@
 //! The lock that lets one command at a time change a stack.
 //!
-//! The lock is a config, as only one client can create a name. It lacks the label of the stack, so no listing of the
-//! stack shows it. Its holder writes it again every few seconds, and a waiting client removes a lock whose version has
-//! stood still by that client's own clock. Each lock has an ID of its own, so an overtaken holder can neither renew nor
-//! remove that of its successor.
+//! The lock is a config, because only one client can create a given name. It lacks the label of the stack, so no
+//! listing of the stack shows it. Its holder rewrites it every few seconds, and a waiting client removes a lock whose
+//! version has stopped changing, as measured by that client's own clock. Each lock has a unique ID, so a former holder
+//! can neither renew nor remove the lock of its successor.
 
 use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
@@ -28,11 +28,11 @@ const HOLDER_LABEL: &str = table::LOCKED_BY.name;
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 /// Time without a renewal after which the holder counts as dead.
 const EXPIRY: Duration = Duration::from_secs(30);
-/// Upper bound on a wait for another command, or for what it has left running, unless the user gives a timeout.
+/// Upper bound on a wait for another command, or for what it has left running, unless the user sets a timeout.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(30 * 60);
 /// Lower bound on the wait for a lock. With a shorter timeout, no command would get past the lock of a dead client.
 const WAIT_MIN: Duration = EXPIRY.saturating_add(RENEWAL_INTERVAL);
-/// Timeout for removing one's own lock, which expires otherwise.
+/// Timeout for releasing the lock. If it is not released, it expires.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What a command does to a stack.
@@ -51,13 +51,13 @@ pub(super) struct Lock<'a> {
     stack: &'a str,
     /// The ID of the config that this command has created.
     id: RefCell<Option<String>>,
-    /// True while [`Self::until_interrupted`] answers the first signal.
+    /// True while [`Self::until_interrupted`] handles the first signal.
     is_signal_handled: Cell<bool>,
-    /// What the user is told if a signal ends the work now.
-    farewell: RefCell<Vec<String>>,
+    /// The lines to print if a signal cancels the work now.
+    interrupt_message: RefCell<Vec<String>>,
 }
 
-/// Does `work` while no other command changes the stack. Gives it up half-way if the lock is lost or a signal arrives.
+/// Runs `work` while no other command changes the stack. Cancels it if the lock is lost or a signal arrives.
 pub(super) async fn hold<T>(
     client: &Client,
     stack: &str,
@@ -70,10 +70,10 @@ pub(super) async fn hold<T>(
         stack,
         id: RefCell::new(None),
         is_signal_handled: Cell::new(false),
-        farewell: RefCell::default(),
+        interrupt_message: RefCell::default(),
     };
     if matches!(purpose, Purpose::Deploy | Purpose::Rollback) {
-        lock.set_farewell(vec!["Interrupted. No service was changed.".to_owned()]);
+        lock.set_interrupt_message(vec!["Interrupted. No service was changed.".to_owned()]);
     }
 
     let locked_work = async {
@@ -91,40 +91,43 @@ pub(super) async fn hold<T>(
         }
         signal
     };
-    // The work comes first, as it has an answer of its own to Ctrl-C while it shows progress.
+
+    // The work is polled first, because it handles Ctrl-C itself while it shows progress.
     let result = tokio::select! {
         biased;
         result = locked_work => result,
         signal = unhandled_signal => Err(signal),
     };
+
     if matches!(result, Err(CliError::Exited(_))) {
-        warn(&lock.farewell.take());
+        warn(&lock.interrupt_message.take());
     }
     lock.release().await;
     result
 }
 
-/// Waits for a signal that asks this process to end. A hangup is left alone, since `nohup` may have it ignored.
+/// Waits for SIGINT or SIGTERM. SIGHUP is not handled, since `nohup` may have set it to be ignored.
 async fn interrupted() -> CliError {
     let mut listeners = [SignalKind::interrupt(), SignalKind::terminate()].map(signal);
     let [Ok(interrupt), Ok(terminate)] = &mut listeners else {
         return CliError::Failed("failed to listen for signals".to_owned());
     };
+
     let signal = tokio::select! {
         _ = interrupt.recv() => SignalKind::interrupt(),
         _ = terminate.recv() => SignalKind::terminate(),
     };
-    // Shells use this exit status for a process that was ended by a signal.
+    // Shells use this exit status for a process that was killed by a signal.
     CliError::Exited(128 + signal.as_raw_value() as u8)
 }
 
 impl Lock<'_> {
-    /// Sets the lines that are printed if a signal ends the work.
-    pub(super) fn set_farewell(&self, lines: Vec<String>) {
-        self.farewell.replace(lines);
+    /// Sets the lines that are printed if a signal cancels the work.
+    pub(super) fn set_interrupt_message(&self, lines: Vec<String>) {
+        self.interrupt_message.replace(lines);
     }
 
-    /// Runs work after which the caller has to clean up, also after Ctrl-C. Only a second signal cuts that short.
+    /// Runs work after which the caller must clean up, even after Ctrl-C. Only a second signal cancels the cleanup.
     pub(super) async fn until_interrupted(
         &self,
         work: impl Future<Output = Result<(), CliError>>,
@@ -140,14 +143,14 @@ impl Lock<'_> {
         }
     }
 
-    /// Fails if another command has taken the stack over.
+    /// Fails if another command has taken over the stack.
     pub(super) async fn confirm(&self) -> Result<(), CliError> {
         let Some(path) = self.path() else {
             return Ok(());
         };
         match self.client.get::<File>(&path).await {
             Err(error) if error.is_not_found() => Err(self.lost()),
-            answer => answer.map(drop),
+            response => response.map(drop),
         }
     }
 
@@ -158,6 +161,7 @@ impl Lock<'_> {
             Purpose::Remove => "rm",
             Purpose::Look => return Ok(()),
         };
+
         let stack = self.stack;
         let began = Instant::now();
         let mut contender = Contender::new(began);
@@ -171,10 +175,11 @@ impl Lock<'_> {
                 Step::Remove(dead) => self.remove_expired(dead).await,
                 Step::Wait => Ok(false),
             };
+
             match written {
                 Ok(true) => continue,
                 Ok(false) => {}
-                // A removal frees room, so it must work in a cluster that has none for a lock.
+                // A removal frees capacity, so it must work in a cluster that has none left for a lock.
                 Err(CliError::Daemon { .. }) if purpose == Purpose::Remove => return Ok(()),
                 Err(error) => {
                     return Err(CliError::Failed(format!(
@@ -182,6 +187,7 @@ impl Lock<'_> {
                     )));
                 }
             }
+
             let holder = stored.as_ref().map(holder);
             if began.elapsed() >= limit {
                 return Err(CliError::Failed(format!(
@@ -190,7 +196,10 @@ impl Lock<'_> {
                     holder.as_deref().unwrap_or("another command")
                 )));
             }
-            if let Some(holder) = holder.filter(|holder| announced.as_ref() != Some(holder)) {
+
+            if let Some(holder) = holder
+                && announced.as_ref() != Some(&holder)
+            {
                 warn(&[format!(
                     "Waiting for stack {stack}, which is held by {holder}"
                 )]);
@@ -204,6 +213,7 @@ impl Lock<'_> {
         let name = self.name();
         let path = format!("/configs?{}", query(&[Filter::new("name", &name)]));
         let configs: Vec<File> = self.client.get(&path).await?;
+
         match configs.into_iter().find(|config| config.spec.name == name) {
             Some(config) if !config.spec.labels.contains_key(HOLDER_LABEL) => {
                 Err(CliError::Failed(format!(
@@ -215,7 +225,7 @@ impl Lock<'_> {
         }
     }
 
-    /// Returns false if another client was faster.
+    /// Creates the lock. Returns false if another client was faster.
     async fn create(&self, command: &str) -> Result<bool, CliError> {
         let holder = format!(
             "'shoal stack {command}' of {} (pid {})",
@@ -228,6 +238,7 @@ impl Lock<'_> {
             labels: [(HOLDER_LABEL.to_owned(), holder)].into(),
             ..FileBody::default()
         };
+
         match self.client.post("/configs/create", &body).await {
             Ok(Created { id, .. }) => {
                 self.id.replace(Some(id));
@@ -238,7 +249,7 @@ impl Lock<'_> {
         }
     }
 
-    /// Returns false if another client was faster.
+    /// Removes the lock of a dead client. Always returns false, so that the caller waits before it reads again.
     async fn remove_expired(&self, lock: &File) -> Result<bool, CliError> {
         match self.client.delete(&config_path(&lock.id)).await {
             Ok(()) => {
@@ -255,17 +266,15 @@ impl Lock<'_> {
         }
     }
 
-    /// Other failures than the loss are left to the next renewal: the work meets them too, and reports them.
+    /// Renews the lock until it is lost. Other errors are left to the next renewal: the work hits and reports them too.
     async fn renew_until_lost(&self) -> CliError {
         let Some(path) = self.path() else {
             return std::future::pending().await;
         };
         loop {
             sleep(RENEWAL_INTERVAL).await;
-            if self
-                .renew(&path)
-                .await
-                .is_err_and(|error| error.is_not_found())
+            if let Err(error) = self.renew(&path).await
+                && error.is_not_found()
             {
                 return self.lost();
             }
@@ -283,6 +292,7 @@ impl Lock<'_> {
 
     async fn release(&self) {
         let Some(path) = self.path() else { return };
+
         let is_gone = match timeout(RELEASE_TIMEOUT, self.client.delete(&path)).await {
             Ok(Ok(())) => true,
             Ok(Err(error)) => error.is_not_found(),
@@ -330,7 +340,7 @@ fn holder(lock: &File) -> String {
     }
 }
 
-/// What a client that wants the lock has seen of it. Pure.
+/// What a client that waits for the lock has observed of it. Pure.
 struct Contender {
     /// The ID and version of the lock; `None` while there is none.
     seen: Option<(String, u64)>,
@@ -354,8 +364,8 @@ impl Contender {
         }
     }
 
-    /// Decides from the `stored` lock, and the ID of the one that this client has created. It proceeds only when its
-    /// manager shows that one, as the manager may lack the last holder's writes until then.
+    /// Decides from the `stored` lock, and the ID of the one that this client has created. The client proceeds only
+    /// once its manager returns its own lock, as the manager may lack the previous holder's writes until then.
     fn observe<'a>(
         &mut self,
         stored: Option<&'a File>,
@@ -367,6 +377,7 @@ impl Contender {
             self.seen = seen;
             self.unchanged_since = now;
         }
+
         let has_expired = now.duration_since(self.unchanged_since) >= EXPIRY;
         match stored {
             Some(lock) if own == Some(&lock.id) => Step::Proceed,

@@ -21,7 +21,7 @@ pub(crate) struct LogsArgs {
     services: Vec<String>,
 }
 
-/// Prints the output of a stack's services in the order of time.
+/// Prints the output of a stack's services in chronological order.
 pub(crate) async fn run(client: &Client, args: LogsArgs) -> Result<(), CliError> {
     let mut stack = args.stack.name()?;
     let mut names = args.services;
@@ -39,10 +39,10 @@ pub(crate) async fn run(client: &Client, args: LogsArgs) -> Result<(), CliError>
     logs::show(client, &sources, &args.options).await
 }
 
-/// Returns true if a word names no stack, but a service of the project's stack.
+/// Returns true if a word is not the name of a stack, but that of a service in the project's stack.
 fn means_service(word: &str, project: &str, services: &[Service]) -> bool {
     members(word, services).next().is_none()
-        && members(project, services).any(|service| is_called(service, word))
+        && members(project, services).any(|service| has_name(service, word))
 }
 
 /// Returns the named services of a stack, each once, or all if none is named.
@@ -57,7 +57,7 @@ fn select<'a>(
     }
 
     for name in names {
-        if !selected.iter().any(|service| is_called(service, name)) {
+        if !selected.iter().any(|service| has_name(service, name)) {
             return Err(CliError::Failed(format!(
                 "stack {stack} has no service {name}; 'shoal stack services {stack}' lists its services"
             )));
@@ -65,7 +65,7 @@ fn select<'a>(
     }
 
     if !names.is_empty() {
-        selected.retain(|service| names.iter().any(|name| is_called(service, name)));
+        selected.retain(|service| names.iter().any(|name| has_name(service, name)));
     }
     Ok(selected)
 }
@@ -76,7 +76,7 @@ fn members<'a>(stack: &str, services: &'a [Service]) -> impl Iterator<Item = &'a
         .filter(move |service| belongs(&service.spec.labels, stack))
 }
 
-fn is_called(service: &Service, name: &str) -> bool {
+fn has_name(service: &Service, name: &str) -> bool {
     service.spec.name == name || short_names::split(service).is_some_and(|(_, short)| short == name)
 }
 

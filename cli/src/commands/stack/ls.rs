@@ -50,11 +50,14 @@ fn render(services: &[Service], format: &str) -> Result<String, CliError> {
     {
         *counts.entry(stack).or_default() += 1;
     }
-    let row = |(name, count): (&str, usize)| Row {
-        name: name.to_owned(),
-        services: count.to_string(),
-    };
-    let mut rows: Vec<Row> = counts.into_iter().map(row).collect();
+
+    let mut rows: Vec<Row> = counts
+        .into_iter()
+        .map(|(name, count)| Row {
+            name: name.to_owned(),
+            services: count.to_string(),
+        })
+        .collect();
     sort_by_name(&mut rows, |row| &row.name);
     LISTING.render(&rows, format)
 }

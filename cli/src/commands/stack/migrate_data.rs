@@ -1,4 +1,4 @@
-//! Asks whether the data of a service follow it to new storage, and copies them.
+//! Asks whether to migrate the data of a service to its new storage, and copies it.
 
 use std::io::{IsTerminal, stderr, stdin};
 
@@ -15,7 +15,7 @@ use crate::commands::volume;
 use crate::error::CliError;
 use crate::prompt;
 
-/// Returns true if a user at a terminal wants the data to be carried over. Fails if the user cancels the deployment.
+/// Returns true if a user at a terminal wants the data to be migrated. Fails if the user cancels the deployment.
 pub(super) async fn ask(question: &Question) -> Result<bool, CliError> {
     if question.changes.is_empty() || !stdin().is_terminal() || !stderr().is_terminal() {
         return Ok(false);
@@ -32,7 +32,7 @@ pub(super) async fn ask(question: &Question) -> Result<bool, CliError> {
         "Deploy anyway? [y/N] ".to_owned()
     };
 
-    // The lock of the stack is renewed meanwhile. Unlike a blocking task, a thread does not delay the exit after Ctrl-C.
+    // The stack's lock is renewed meanwhile. Unlike a blocking task, a thread does not delay the exit after Ctrl-C.
     let (sender, receiver) = oneshot::channel();
     std::thread::spawn(move || sender.send(prompt::read_shown(&text)));
     let answer = match receiver.await {
@@ -49,7 +49,7 @@ pub(super) async fn ask(question: &Question) -> Result<bool, CliError> {
     }
 }
 
-/// Fails if a plan would leave data behind, for a user who has asked to carry them over.
+/// Fails if a plan would leave data behind, although the user has asked to migrate it.
 pub(super) fn require_complete(question: &Question) -> Result<(), CliError> {
     if question.uncopied.is_empty() {
         return Ok(());
@@ -61,9 +61,13 @@ pub(super) fn require_complete(question: &Question) -> Result<(), CliError> {
     )))
 }
 
-/// Returns the sentence that offers to carry data over, for a plan that does not.
+/// Returns the hint on how to migrate data, for a plan that could do so but does not.
 pub(super) fn offer(plan: &Plan, is_dry_run: bool) -> Option<String> {
-    let names = Some(names(&plan.question)).filter(|names| !names.is_empty())?;
+    let names = names(&plan.question);
+    if names.is_empty() {
+        return None;
+    }
+
     let first = if is_dry_run {
         String::new()
     } else {
@@ -96,8 +100,8 @@ pub(super) async fn copy(client: &Client, copy: &DataCopy, quiet: bool) -> Resul
     Ok(())
 }
 
-/// Returns a warning for each volume that a service has lost or gained without its plan saying so. The plan cannot know
-/// which volumes a new image declares.
+/// Returns a warning for each volume that a service has lost or gained without the plan announcing it. The plan cannot
+/// know which volumes a new image declares.
 pub(super) fn unannounced(plan: &Plan, before: &Cluster, after: &[KnownVolume]) -> Vec<String> {
     let announced = [plan.warnings.clone(), plan.describe(false)].concat();
     let mut warnings = Vec::new();
@@ -108,7 +112,8 @@ pub(super) fn unannounced(plan: &Plan, before: &Cluster, after: &[KnownVolume]) 
         }
 
         let mut known = before.known_volumes.iter();
-        let earlier = known.find(|it| it.name == volume.name && it.node_id == volume.node_id);
+        let earlier =
+            known.find(|known| known.name == volume.name && known.node_id == volume.node_id);
         let Some(service) = earlier.unwrap_or(volume).mounted_by.first() else {
             continue;
         };
@@ -117,15 +122,15 @@ pub(super) fn unannounced(plan: &Plan, before: &Cluster, after: &[KnownVolume]) 
         }
 
         let mut mounted = before.volumes_mounted_by(service);
-        let had = mounted.find(|had| !is_named_in(&announced, had));
-        match (earlier, had) {
+        let old_volume = mounted.find(|old| !is_named_in(&announced, old));
+        match (earlier, old_volume) {
             (Some(_), _) if !volume.left_by.is_empty() => warnings.push(format!(
                 "{service} no longer mounts {place}, where its earlier data stay"
             )),
-            (None, Some(had)) if keeper(&volume.name).is_some() => warnings.push(format!(
+            (None, Some(old_volume)) if keeper(&volume.name).is_some() => warnings.push(format!(
                 "{service}: its image declares a new directory for data, which has started empty in {place}; if the \
                  program now looks there, its earlier data are still in volume {}",
-                had.name
+                old_volume.name
             )),
             _ => {}
         }

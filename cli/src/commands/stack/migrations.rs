@@ -1,4 +1,4 @@
-//! Lets a migration end that an earlier deployment has left running, as after Ctrl-C or the death of its client.
+//! Waits for migrations that an earlier deployment has left running, for example after Ctrl-C or a crash of its client.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -18,22 +18,21 @@ use crate::progress::POLL_INTERVAL;
 /// in its file or in that of the last deployment.
 pub(super) fn before_deployment<'a>(stack: &Stack, cluster: &'a Cluster) -> Vec<&'a Service> {
     let record = Record::last(cluster, &stack.name).unwrap_or_default();
-    let is_migration = |service: &&Service| {
-        let name = &service.spec.name;
-        match stack.services.iter().find(|new| new.spec.name == *name) {
-            Some(new) => new.is_one_shot,
-            None => {
-                let mut recorded = record.services.iter();
-                !service.spec.mode.is_job()
-                    && recorded.any(|old| old.name == *name && old.runs_once)
-            }
-        }
-    };
     cluster
         .services_of(&stack.name)
-        .filter(|service| runs_to_an_end(service, cluster))
-        .filter(is_migration)
+        .filter(|service| is_running_to_completion(service, cluster))
+        .filter(|service| is_migration(service, stack, &record))
         .collect()
+}
+
+fn is_migration(service: &Service, stack: &Stack, record: &Record) -> bool {
+    let name = &service.spec.name;
+    if let Some(new) = stack.services.iter().find(|new| new.spec.name == *name) {
+        return new.is_one_shot;
+    }
+
+    let mut recorded = record.services.iter();
+    !service.spec.mode.is_job() && recorded.any(|old| old.name == *name && old.runs_once)
 }
 
 /// Returns the running migrations that a rollback would remove. It leaves the others alone anyway.
@@ -42,28 +41,30 @@ pub(super) fn before_rollback<'a>(record: &Record, cluster: &'a Cluster) -> Vec<
     created
         .filter(|old| old.runs_once)
         .filter_map(|old| cluster.services.get(&old.name))
-        .filter(|service| !service.spec.mode.is_job() && runs_to_an_end(service, cluster))
+        .filter(|service| !service.spec.mode.is_job() && is_running_to_completion(service, cluster))
         .collect()
 }
 
-fn runs_to_an_end(service: &Service, cluster: &Cluster) -> bool {
+/// Returns true if a service runs only once, and has an active task.
+fn is_running_to_completion(service: &Service, cluster: &Cluster) -> bool {
     let is_job = service.spec.mode.is_job() && service.schedule().is_none();
     let tasks = cluster.tasks.get(&service.id).into_iter().flatten();
-    (is_job || service.spec.stays_complete()) && !under_way(tasks).is_empty()
+    (is_job || service.spec.stays_complete()) && !active_ids(tasks).is_empty()
 }
 
-/// Returns the IDs of the tasks whose program runs, or may begin at any moment.
-fn under_way<'a>(tasks: impl IntoIterator<Item = &'a Task>) -> BTreeSet<&'a str> {
-    let is_under_way = |task: &&Task| {
-        matches!(task.desired_state, TaskState::Running | TaskState::Complete)
-            && (TaskState::Assigned..=TaskState::Running).contains(&task.status.state)
-    };
-    let tasks = tasks.into_iter().filter(is_under_way);
-    tasks.map(|task| &*task.id).collect()
+fn active_ids<'a>(tasks: impl IntoIterator<Item = &'a Task>) -> BTreeSet<&'a str> {
+    let active = tasks.into_iter().filter(|task| is_active(task));
+    active.map(|task| &*task.id).collect()
 }
 
-/// Waits for the tasks of these migrations that are under way in `cluster`. Later tasks do not count, or a migration
-/// that fails again and again could never be replaced.
+/// Returns true if a task's process is running, or may start at any moment.
+fn is_active(task: &Task) -> bool {
+    matches!(task.desired_state, TaskState::Running | TaskState::Complete)
+        && (TaskState::Assigned..=TaskState::Running).contains(&task.status.state)
+}
+
+/// Waits for the tasks of these migrations that are active in `cluster`. Later tasks are ignored, as otherwise a
+/// migration that keeps failing could never be replaced.
 pub(super) async fn wait(
     client: &Client,
     migrations: &[&Service],
@@ -75,8 +76,9 @@ pub(super) async fn wait(
         let name = &service.spec.name;
         let remedy = format!("'shoal service rm {name}' ends it");
         eprintln!("Waiting for {name}, which an earlier deployment has started; {remedy}");
-        let awaited = under_way(cluster.tasks.get(&service.id).into_iter().flatten());
-        while !under_way(&tasks_of(client, service).await?).is_disjoint(&awaited) {
+
+        let awaited = active_ids(cluster.tasks.get(&service.id).into_iter().flatten());
+        while !active_ids(&tasks_of(client, service).await?).is_disjoint(&awaited) {
             if since.elapsed() >= limit {
                 return Err(CliError::Failed(format!(
                     "nothing was changed, as {name} still runs after {} s; --timeout allows more, and {remedy}",

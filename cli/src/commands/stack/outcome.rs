@@ -1,4 +1,4 @@
-//! Decides from the state of the services what has become of a deployment, whether its client saw that or not. Pure.
+//! Derives the outcome of a deployment from the state of its services, whether or not its client saw the end. Pure.
 
 use serde::{Deserialize, Serialize};
 use shoal_protocol::TaskState;
@@ -13,12 +13,12 @@ use crate::progress::newest_by_slot;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Outcome {
     Succeeded,
-    /// Its client has made all changes, and did not wait for the cluster, which has not finished.
+    /// Its client made all changes without waiting, and the cluster has not finished yet.
     Detached,
     Failed,
-    /// Its services run, but a route that responded before it does not.
+    /// Its services run, but a route that responded before the deployment no longer does.
     Unhealthy,
-    /// It still runs, or its client ended before it had made all changes.
+    /// It is still running, or its client exited before it had made all changes.
     Unfinished,
 }
 
@@ -42,7 +42,7 @@ impl Outcome {
         ];
         known
             .into_iter()
-            .find(|it| it.name() == name)
+            .find(|outcome| outcome.name() == name)
             .unwrap_or(Self::Unfinished)
     }
 }
@@ -52,7 +52,7 @@ impl Outcome {
 #[serde(default, rename_all = "PascalCase")]
 pub(super) struct Expected {
     name: String,
-    /// The index of the service before; 0 for a new one.
+    /// The service's version index before the change; 0 for a new service.
     index: u64,
     /// A hash of its new version.
     version: String,
@@ -60,11 +60,11 @@ pub(super) struct Expected {
     runs_once: bool,
 }
 
-/// How far the cluster is with such a change.
+/// The cluster's progress with such a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
     Pending,
-    /// Its tasks run, which says nothing about the next second.
+    /// Its tasks are running, but may still fail at any moment.
     Running,
     /// Its update or its work is complete.
     Complete,
@@ -91,13 +91,16 @@ pub(super) fn expected(plan: &Plan, cluster: &Cluster) -> Vec<Expected> {
     expected
 }
 
-/// Returns the result of a deployment whose client has `reported` this one.
+/// Returns the actual outcome of a deployment, given the one that its client has `reported`.
 pub(super) fn settle(reported: Outcome, expected: &[Expected], cluster: &Cluster) -> Outcome {
     if matches!(reported, Outcome::Succeeded | Outcome::Unhealthy) || expected.is_empty() {
         return reported;
     }
 
-    let states: Vec<State> = expected.iter().map(|it| state(it, cluster)).collect();
+    let states: Vec<State> = expected
+        .iter()
+        .map(|change| state(change, cluster))
+        .collect();
     let is_in_doubt = reported == Outcome::Failed && states.contains(&State::Running);
     if states.contains(&State::Failed) {
         Outcome::Failed
@@ -133,7 +136,7 @@ fn state(expected: &Expected, cluster: &Cluster) -> State {
     }
 }
 
-/// Judges a service by the newest task of each slot.
+/// Derives the state of a service from the newest task of each slot.
 fn state_of_tasks(service: &Service, runs_once: bool, cluster: &Cluster) -> State {
     let version = diff::version_of(&service.spec.task_template.container_spec);
     let mut newest = Vec::from_iter(newest_by_slot(tasks(service, cluster)).into_values());
@@ -165,8 +168,8 @@ fn tasks<'a>(service: &Service, cluster: &'a Cluster) -> impl Iterator<Item = &'
     cluster.tasks.get(&service.id).into_iter().flatten()
 }
 
-/// Returns true if a service needs no watching: no update is under way, all its tasks run, and none of its version has
-/// crashed.
+/// Returns true if a service need not be monitored: no update is in progress, all its tasks run, and no task of its
+/// current version has crashed.
 pub(super) fn is_steady(service: &Service, cluster: &Cluster) -> bool {
     let version = diff::version_of(&service.spec.task_template.container_spec);
     let has_crashed = tasks(service, cluster).any(|task| {

@@ -1,4 +1,4 @@
-//! The argument that names a stack, which a Compose project's directory makes optional.
+//! The argument that names a stack. It is optional in the directory of a Compose project.
 
 use super::stack_name;
 use crate::compose;

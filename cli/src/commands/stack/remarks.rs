@@ -1,11 +1,11 @@
-//! What a plan says beside its steps.
+//! The warnings and notes that accompany the steps of a plan.
 
-/// Sentences for the user.
+/// Messages for the user.
 #[derive(Debug, Default)]
 pub(super) struct Remarks {
     /// What the user has to act on. They are repeated with each deployment.
     pub(super) warnings: Vec<String>,
-    /// How the file was understood. They are given once, with the change that they explain.
+    /// How the file was interpreted. They are shown once, with the change that they explain.
     pub(super) notes: Vec<String>,
 }
 

@@ -1,4 +1,4 @@
-//! Finds the services that have left the file, and the new ones that take their place under another name. Pure.
+//! Finds the services that were removed from the file, and the new ones that replace them under another name. Pure.
 //!
 //! Anonymous volumes and those of an image are named after their service. A renamed service keeps them by a label that
 //! names their [`Owner`].
@@ -17,7 +17,7 @@ use super::cluster::Cluster;
 /// The renamed services of a deployment.
 #[derive(Debug, Default)]
 pub(super) struct Renames {
-    /// The former name of each.
+    /// The former name of each, by its new name.
     pub(super) former: BTreeMap<String, String>,
     /// The new names of those that could inherit volumes, and do not.
     pub(super) could_inherit: BTreeSet<String>,
@@ -51,7 +51,7 @@ pub(super) fn has_image_volumes(name: &str, cluster: &Cluster) -> bool {
 }
 
 /// Gives each service the owner of its volumes. With `inherits`, a renamed service takes over those of its former name.
-/// That needs the user's word, since a file may also list only a part of the stack.
+/// That needs the user's consent, since a file may also list only part of the stack.
 pub(super) fn label(stack: &mut Stack, cluster: &Cluster, inherits: bool) -> Renames {
     let mut renames = Renames {
         former: find_pairs(stack, cluster),
@@ -78,6 +78,7 @@ pub(super) fn label(stack: &mut Stack, cluster: &Cluster, inherits: bool) -> Ren
             }
             (None, _) => owner_before_removal(spec, cluster),
         };
+
         if let Some(value) = value {
             spec.labels.insert(DATA_OF.to_owned(), value);
         }
@@ -87,16 +88,19 @@ pub(super) fn label(stack: &mut Stack, cluster: &Cluster, inherits: bool) -> Ren
     renames
 }
 
-/// Pairs new services with departed ones that have data. A pair counts only if neither side has another candidate.
+/// Pairs new services with departed ones that have data. A pair is only formed if neither side has another candidate.
 fn find_pairs(stack: &Stack, cluster: &Cluster) -> BTreeMap<String, String> {
     let mut new: Vec<&StackService> = stack.services.iter().collect();
     new.retain(|service| cluster.spec(&service.spec.name).is_none());
-    let mut old: Vec<&ServiceSpec> = departed(stack, cluster).iter().map(|it| &it.spec).collect();
+    let mut old: Vec<&ServiceSpec> = departed(stack, cluster)
+        .iter()
+        .map(|service| &service.spec)
+        .collect();
     old.retain(|spec| {
         spec.data_mounts().next().is_some() || has_image_volumes(&spec.name, cluster)
     });
 
-    // A service that an earlier renaming has stopped is no candidate beside its successor.
+    // A service that was stopped by an earlier rename is not a candidate while its successor is one.
     let successors = old.clone();
     old.retain(|spec| successors.iter().all(|other| !replaces(other, spec)));
 
@@ -133,7 +137,7 @@ fn has_same_image(new: &StackService, old: &ServiceSpec) -> bool {
     container.repository() == old.task_template.container_spec.repository()
 }
 
-/// A built image is named after its service, so only the paths of the data show a renaming.
+/// A built image is named after its service, so only the paths of the data can reveal a rename.
 fn is_built_with_same_data(new: &StackService, old: &ServiceSpec) -> bool {
     let mounts = &new.spec.task_template.container_spec.mounts;
     new.build.is_some()
@@ -144,7 +148,7 @@ fn is_built_with_same_data(new: &StackService, old: &ServiceSpec) -> bool {
         })
 }
 
-/// Returns true for a volume that a file leaves without a name.
+/// Returns true for the mount of an anonymous volume.
 pub(super) fn is_anonymous(mount: &Mount) -> bool {
     mount.kind == MountKind::Volume && mount.source.is_empty() && mount.archive().is_none()
 }
@@ -170,29 +174,31 @@ fn has_unnamed_data(former: &ServiceSpec, new: &ServiceSpec, cluster: &Cluster) 
     has_anonymous_volume || has_image_volumes(&former.name, cluster)
 }
 
-/// Returns the name under which a renamed service had its anonymous volumes before `stack rm`. Their records remember
-/// both names.
+/// Returns the name under which a renamed service had its anonymous volumes before `stack rm`. The records of those
+/// volumes contain both names.
 fn owner_before_removal(spec: &ServiceSpec, cluster: &Cluster) -> Option<String> {
     let targets = anonymous_targets(spec);
-    let is_named_after = |volume: &str, service: &str| {
-        targets
-            .iter()
-            .any(|target| name_for_target(service, target) == volume)
-    };
-
     let mut volumes = cluster.known_volumes.iter();
-    if volumes.any(|volume| is_named_after(&volume.name, &spec.name)) {
+    if volumes.any(|volume| is_named_after(&volume.name, &spec.name, &targets)) {
         return None;
     }
+
     for volume in &cluster.known_volumes {
         if volume.services.contains(&spec.name) && volume.mounted_by.is_empty() {
             let mut names = volume.services.iter();
-            if let Some(name) = names.find(|name| is_named_after(&volume.name, name)) {
+            if let Some(name) = names.find(|name| is_named_after(&volume.name, name, &targets)) {
                 return Some(name.clone());
             }
         }
     }
     None
+}
+
+/// Returns true if `volume` is the name that a service's anonymous volume gets at one of these targets.
+fn is_named_after(volume: &str, service: &str, targets: &[String]) -> bool {
+    targets
+        .iter()
+        .any(|target| name_for_target(service, target) == volume)
 }
 
 /// Gives a service another owner if a renamed one of the file still has its volumes under that name.
@@ -207,6 +213,7 @@ fn separate_reused_names(stack: &mut Stack, cluster: &Cluster) {
         if spec.labels.contains_key(DATA_OF) || !taken.contains(&spec.name) {
             continue;
         }
+
         let mut names = (2..).map(|number: u32| format!("{}.{number}", spec.name));
         let free = names
             .find(|name| !taken.contains(name))

@@ -21,7 +21,7 @@ const REVISION_LABEL: &str = "shoal.stack.revision";
 /// Upper bound on the saved revisions of a stack. The oldest are removed.
 const REVISIONS_MAX: usize = 10;
 
-/// Lower bound on the digits by which a commit is named, as in git.
+/// The minimum number of digits of an abbreviated commit, as in git.
 const COMMIT_DIGITS_MIN: usize = 4;
 
 fn stored<'a>(cluster: &'a Cluster, stack: &str) -> BTreeMap<u64, &'a File> {
@@ -47,7 +47,7 @@ pub(super) fn all(cluster: &Cluster, stack: &str) -> BTreeMap<u64, Record> {
         .collect()
 }
 
-/// Returns the config that saves the present revision; `None` unless that has succeeded, is not saved yet, and fits.
+/// Returns the config that saves the current revision; `None` unless it has succeeded, is not saved yet, and fits.
 pub(super) fn snapshot(cluster: &Cluster, stack: &str) -> Option<FileBody> {
     let number = history_record::last_succeeded(cluster, stack)?;
     if stored(cluster, stack).contains_key(&number) {
@@ -74,7 +74,7 @@ pub(super) fn snapshot(cluster: &Cluster, stack: &str) -> Option<FileBody> {
     })
 }
 
-/// Returns the configs that have to go when the present revision is saved.
+/// Returns the configs that must be removed when the current revision is saved.
 pub(super) fn expired<'a>(cluster: &'a Cluster, stack: &str) -> Vec<&'a File> {
     let newest_first = stored(cluster, stack).into_values().rev();
     let kept =
@@ -82,7 +82,7 @@ pub(super) fn expired<'a>(cluster: &'a Cluster, stack: &str) -> Vec<&'a File> {
     newest_first.skip(kept).collect()
 }
 
-/// Returns the changes that lead back to the revision with this number or commit, and that commit.
+/// Returns the changes that restore the revision with this number or commit, and the revision's commit.
 pub(super) fn find(cluster: &Cluster, stack: &str, name: &str) -> Result<(Record, String), String> {
     let entries = history_record::read(cluster, stack);
     let Some(entry) = find_entry(&entries, name) else {
@@ -110,7 +110,7 @@ pub(super) fn find(cluster: &Cluster, stack: &str, name: &str) -> Result<(Record
     Ok((record, entry.commit.clone()))
 }
 
-/// A number wins over a commit. Of several revisions of one commit, the last that succeeded counts.
+/// Finds an entry by number, or else by commit. Of several revisions of one commit, the last successful one is chosen.
 fn find_entry<'a>(entries: &'a [Entry], name: &str) -> Option<&'a Entry> {
     if let Some(entry) = entries
         .iter()
@@ -134,7 +134,7 @@ fn is_commit(entry: &Entry, name: &str) -> bool {
         && (commit.starts_with(name) || name.starts_with(commit))
 }
 
-/// Fits a saved revision to the services that exist now: they keep their volumes, and later ones are removed.
+/// Adapts a saved revision to the services that exist now: they keep their volumes, and newer ones are removed.
 fn adapt(record: &mut Record, cluster: &Cluster, stack: &str) {
     for service in cluster.services_of(stack) {
         let name = &service.spec.name;
@@ -155,7 +155,7 @@ fn adapt(record: &mut Record, cluster: &Cluster, stack: &str) {
     }
 }
 
-/// Says how a stack can go back further.
+/// Returns a hint on how to return to an earlier state of a stack.
 pub(super) fn advice(cluster: &Cluster, stack: &str) -> String {
     let numbers: Vec<String> = stored(cluster, stack).keys().map(u64::to_string).collect();
     if numbers.is_empty() {

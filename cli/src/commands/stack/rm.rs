@@ -4,7 +4,7 @@ use shoal_protocol::Kind;
 use shoal_protocol::TaskState;
 use shoal_protocol::docker_api::{File, Network, Service, Task};
 
-use super::lock::{self, Lock, Purpose};
+use super::lock::{self, Purpose};
 use super::plan::Removal;
 use super::{belongs, of_stack, stack_name};
 use crate::client::{Client, escape};
@@ -28,21 +28,22 @@ pub(crate) struct RmArgs {
 pub(crate) async fn run(client: &Client, args: RmArgs) -> Result<(), CliError> {
     let mut failures = Vec::new();
     for stack in &args.stacks {
-        let work = async |_: &Lock<'_>| {
-            let outcome = remove(client, stack).await?;
-            if outcome == Some(true) && !args.detach {
+        let removal = lock::hold(client, stack, Purpose::Remove, lock::WAIT_MAX, async |_| {
+            let removed = remove(client, stack).await?;
+            if removed == Removed::All && !args.detach {
                 wait(client, stack).await?;
             }
-            Ok(outcome)
-        };
-        match lock::hold(client, stack, Purpose::Remove, lock::WAIT_MAX, work).await? {
-            Some(true) => {}
-            Some(false) => failures.push(format!(
+            Ok(removed)
+        });
+        match removal.await? {
+            Removed::All => {}
+            Removed::Partly => failures.push(format!(
                 "failed to remove some resources from stack: {stack}"
             )),
-            None => eprintln!("Nothing found in stack: {stack}"),
+            Removed::NothingFound => eprintln!("Nothing found in stack: {stack}"),
         }
     }
+
     if failures.is_empty() {
         Ok(())
     } else {
@@ -50,11 +51,38 @@ pub(crate) async fn run(client: &Client, args: RmArgs) -> Result<(), CliError> {
     }
 }
 
-/// Removes the objects of a stack. Returns true if all are gone, and `None` if there were none.
-async fn remove(client: &Client, stack: &str) -> Result<Option<bool>, CliError> {
+/// The result of removing the objects of a stack.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Removed {
+    All,
+    Partly,
+    NothingFound,
+}
+
+async fn remove(client: &Client, stack: &str) -> Result<Removed, CliError> {
+    let mut objects = list_objects(client, stack).await?;
+    if objects.is_empty() {
+        return Ok(Removed::NothingFound);
+    }
+
+    // The kinds keep their order, since a network can only be removed once its services are gone.
+    for same_kind in objects.chunk_by_mut(|a, b| a.kind == b.kind) {
+        same_kind.sort_by(|a, b| a.name.cmp(&b.name));
+    }
+
+    if remove_all(client, &objects).await? {
+        Ok(Removed::All)
+    } else {
+        Ok(Removed::Partly)
+    }
+}
+
+/// Returns the services, secrets, configs and networks of a stack, in this order.
+async fn list_objects(client: &Client, stack: &str) -> Result<Vec<Removal>, CliError> {
     let filter = query(&[of_stack(stack)]);
     let services: Vec<Service> = client.get(&format!("/services?{filter}")).await?;
     let networks: Vec<Network> = client.get(&format!("/networks?{filter}")).await?;
+
     let services = services
         .into_iter()
         .filter(|service| belongs(&service.spec.labels, stack));
@@ -65,6 +93,7 @@ async fn remove(client: &Client, stack: &str) -> Result<Option<bool>, CliError> 
             id: service.id,
         })
         .collect();
+
     for kind in [Kind::Secret, Kind::Config].map(Kind::name) {
         let files: Vec<File> = client.get(&format!("/{kind}s?{filter}")).await?;
         let files = files
@@ -76,6 +105,7 @@ async fn remove(client: &Client, stack: &str) -> Result<Option<bool>, CliError> 
             id: file.id,
         }));
     }
+
     let networks = networks
         .into_iter()
         .filter(|network| belongs(&network.labels, stack));
@@ -84,14 +114,7 @@ async fn remove(client: &Client, stack: &str) -> Result<Option<bool>, CliError> 
         name: network.name,
         id: network.id,
     }));
-    if objects.is_empty() {
-        return Ok(None);
-    }
-    // The kinds keep their order, since a network is only free once its services are gone.
-    for same_kind in objects.chunk_by_mut(|a, b| a.kind == b.kind) {
-        same_kind.sort_by(|a, b| a.name.cmp(&b.name));
-    }
-    remove_all(client, &objects).await.map(Some)
+    Ok(objects)
 }
 
 /// Removes objects, and continues after a failure. Returns false if some are left.
@@ -111,7 +134,7 @@ pub(super) async fn remove_all(client: &Client, objects: &[Removal]) -> Result<b
     Ok(all_gone)
 }
 
-/// Waits until the tasks of a stack have ended, or the user interrupts.
+/// Waits until the tasks of a stack have terminated, or the user interrupts.
 async fn wait(client: &Client, stack: &str) -> Result<(), CliError> {
     let path = format!("/tasks?{}", query(&[of_stack(stack)]));
     loop {

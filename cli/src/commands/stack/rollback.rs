@@ -23,16 +23,17 @@ pub(crate) struct RollbackArgs {
     stack: StackArg,
 }
 
-/// Takes the services of a stack back to before its last deployment, or to a revision.
+/// Restores the services of a stack to their state before its last deployment, or to a revision.
 pub(crate) async fn run(client: &Client, args: RollbackArgs) -> Result<(), CliError> {
     let stack = args.stack.name()?;
-    let work = async |lock: &Lock<'_>| roll_back(client, &args, &stack, lock).await;
     args.apply
-        .locked(client, &stack, Purpose::Rollback, work)
+        .locked(client, &stack, Purpose::Rollback, async |lock| {
+            roll_back(client, &args, &stack, lock).await
+        })
         .await
 }
 
-/// Returns the specs to go back to, with their commit if that is known.
+/// Returns the specs to restore, with their commit if it is known.
 fn target(to: Option<&str>, stack: &str, cluster: &Cluster) -> Result<(Record, String), String> {
     if let Some(name) = to {
         return revisions::find(cluster, stack, name);
@@ -59,11 +60,12 @@ async fn roll_back(
     let mut cluster = Cluster::read(client, stack).await?;
     let (record, commit) = target(args.to.as_deref(), stack, &cluster).map_err(CliError::Failed)?;
 
-    let under_way = migrations::before_rollback(&record, &cluster);
-    if !under_way.is_empty() && !args.apply.dry_run {
-        migrations::wait(client, &under_way, &cluster, args.apply.wait_limit()).await?;
+    let active = migrations::before_rollback(&record, &cluster);
+    if !active.is_empty() && !args.apply.dry_run {
+        migrations::wait(client, &active, &cluster, args.apply.wait_limit()).await?;
         cluster = Cluster::read(client, stack).await?;
     }
+
     let configs = record
         .specs()
         .flat_map(|spec| &spec.task_template.container_spec.configs);
@@ -76,8 +78,8 @@ async fn roll_back(
 
     let mut plan = plan::rollback::plan(stack, record, &cluster).map_err(CliError::Failed)?;
     plan.commit = commit;
-    if let Some(answer) = cluster::review(client, &review::request(&plan, &cluster)).await? {
-        review::apply(&mut plan, answer, false, &cluster).map_err(CliError::Failed)?;
+    if let Some(response) = cluster::review(client, &review::request(&plan, &cluster)).await? {
+        review::apply(&mut plan, response, false, &cluster).map_err(CliError::Failed)?;
     }
 
     Executor {

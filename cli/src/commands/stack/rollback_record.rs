@@ -43,7 +43,7 @@ pub(super) struct Previous {
     pub(super) runs_once: bool,
 }
 
-/// Returns what a rollback needs to create a pruned service again. The new one has another identifier, so it is told
+/// Returns what a rollback needs to recreate a pruned service. The new service has a different ID, so a label tells it
 /// whose image volumes to mount.
 pub(super) fn before_removal(service: &Service, cluster: &Cluster) -> Previous {
     let name = service.spec.name.clone();
@@ -53,26 +53,25 @@ pub(super) fn before_removal(service: &Service, cluster: &Cluster) -> Previous {
         spec.labels.insert(DATA_OF.to_owned(), owner.to_string());
     }
 
-    let ends =
+    let terminates =
         service.spec.mode.is_job() || cluster.final_states(service).contains(&TaskState::Complete);
     Previous {
         name,
         spec: Some(spec),
-        runs_once: ends && service.schedule().is_none(),
+        runs_once: terminates && service.schedule().is_none(),
     }
 }
 
-/// Returns the spec to go back to: the present one, unless its update has not completed.
+/// Returns the spec to roll back to: the current one, unless its update has not completed.
 pub(super) fn last_good_spec(service: &Service) -> &ServiceSpec {
     let is_unproven = matches!(
         service.update_state(),
         Some(UpdateState::Updating | UpdateState::Paused)
     );
-    service
-        .previous_spec
-        .as_ref()
-        .filter(|_| is_unproven)
-        .unwrap_or(&service.spec)
+    match &service.previous_spec {
+        Some(previous) if is_unproven => previous,
+        Some(_) | None => &service.spec,
+    }
 }
 
 /// Returns the records of a stack, oldest first. Only the last one counts.
@@ -109,15 +108,18 @@ impl Record {
         Some(STANDARD.encode(data))
     }
 
-    /// Returns the record for a deployment. After one that failed, a rollback has to go back beyond both.
+    /// Returns the record for a deployment. If the previous deployment failed, a rollback has to undo both.
     pub(super) fn next(cluster: &Cluster, stack: &str, changed: Vec<Previous>) -> Self {
         let has_failed = stored(cluster, stack)
             .last()
             .is_some_and(|file| file.spec.labels.contains_key(UNFINISHED_LABEL))
             && history_record::last_succeeded(cluster, stack).is_none();
-        let mut record = Self::last(cluster, stack)
-            .filter(|_| has_failed)
-            .unwrap_or_default();
+        let mut record = if has_failed {
+            Self::last(cluster, stack).unwrap_or_default()
+        } else {
+            Self::default()
+        };
+
         let recorded: BTreeSet<String> = record
             .services
             .iter()
@@ -131,14 +133,15 @@ impl Record {
         record
     }
 
-    /// Returns the config that stores the record; `None` if it is too large for one. Two deployments at the same time
-    /// choose the same name, so the second one fails before it changes anything.
+    /// Returns the config that stores the record; `None` if it is too large for one. Two concurrent deployments choose
+    /// the same name, so the second one fails before it changes anything.
     pub(super) fn to_config(&self, cluster: &Cluster, stack: &str) -> Option<FileBody> {
         let number = stored(cluster, stack)
             .last()
             .and_then(|file| number(file))
             .unwrap_or(0)
             .saturating_add(1);
+
         let labels = [
             (NAMESPACE_LABEL, stack),
             (RECORD_LABEL, &number.to_string()),

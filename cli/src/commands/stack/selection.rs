@@ -1,6 +1,6 @@
 //! The services that a deployment is limited to. Pure.
 //!
-//! The whole file is still read and translated, so a service gets the same spec as in a deployment of all.
+//! The whole file is still read and translated, so a service gets the same spec as in a full deployment.
 
 use std::collections::BTreeSet;
 
@@ -30,8 +30,10 @@ impl Selection {
         let mut selected = BTreeSet::new();
         for name in names {
             let mut services = stack.services.iter();
-            let Some(service) = services.find(|it| it.key == *name || it.spec.name == *name) else {
-                let keys: Vec<&str> = stack.services.iter().map(|it| &*it.key).collect();
+            let Some(service) =
+                services.find(|service| service.key == *name || service.spec.name == *name)
+            else {
+                let keys: Vec<&str> = stack.services.iter().map(|service| &*service.key).collect();
                 return Err(format!(
                     "the file has no active service {name}; it has {}",
                     keys.join(", ")
@@ -40,13 +42,15 @@ impl Selection {
             selected.insert(service.spec.name.clone());
         }
 
-        // A service comes after those that it depends on.
+        // Services are listed after their dependencies, so one reverse pass finds the transitive ones too.
         for service in stack.services.iter().rev() {
             if !selected.contains(&service.spec.name) {
                 continue;
             }
             for dependency in &service.after {
-                let exists = running.iter().any(|it| it.spec.name == dependency.service);
+                let exists = running
+                    .iter()
+                    .any(|other| other.spec.name == dependency.service);
                 if dependency.condition == Condition::Completed || !exists {
                     selected.insert(dependency.service.clone());
                 }
@@ -64,8 +68,8 @@ impl Selection {
         let selected = stack
             .services
             .iter()
-            .filter(|it| self.contains(&it.spec.name));
-        let images: BTreeSet<String> = selected.map(|it| image(it).to_owned()).collect();
+            .filter(|service| self.contains(&service.spec.name));
+        let images: BTreeSet<String> = selected.map(|service| image(service).to_owned()).collect();
 
         for service in &mut stack.services {
             let Some(build) = &service.build else {
@@ -90,6 +94,7 @@ impl Selection {
             .iter()
             .flat_map(|step| used_names(&step.spec))
             .collect();
+
         plan.networks
             .retain(|network| used.contains(&*network.name));
         plan.new_files
@@ -115,7 +120,7 @@ fn used_names(spec: &ServiceSpec) -> Vec<&str> {
     names
 }
 
-/// Fails if a stack that is named after one of its services would be a new copy of the one that its project runs.
+/// Fails if a stack that is named after one of its services would be a second copy of its project's running stack.
 pub(super) fn check_stack_name(
     stack: &Stack,
     project: &str,

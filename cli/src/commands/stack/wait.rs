@@ -1,4 +1,4 @@
-//! The waits between two steps of a deployment: for a dependency, and for the end of a service that is replaced.
+//! The waits between two steps of a deployment: for a dependency, and for a replaced service to stop.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -20,7 +20,7 @@ const DEPENDENCY_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// Time that tasks get to stop beyond their grace period.
 const STOP_MARGIN: Duration = Duration::from_secs(30);
 
-/// Waits until `other` meets the condition that the service `name` has. Returns the reason if it does not.
+/// Waits until `other` meets the condition on which the service `name` depends. Returns the reason if it does not.
 pub(super) async fn for_dependency(
     client: &Client,
     name: &str,
@@ -33,9 +33,9 @@ pub(super) async fn for_dependency(
     let mut is_announced = false;
     loop {
         let (service, tasks) = progress::read(client, other).await?;
-        let failure = match failed_update(other, &service)
-            .unwrap_or_else(|| verdict(condition, &service, &tasks))
-        {
+        let verdict =
+            failed_update(other, &service).unwrap_or_else(|| verdict(condition, &service, &tasks));
+        let failure = match verdict {
             Verdict::Done => return Ok(None),
             Verdict::Failed(reason) => Some(reason),
             Verdict::InProgress
@@ -55,7 +55,9 @@ pub(super) async fn for_dependency(
                 verb(condition)
             )));
         }
-        if !std::mem::replace(&mut is_announced, true) {
+
+        if !is_announced {
+            is_announced = true;
             eprintln!("{name} waits for {} to {}", other.name, verb(condition));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -75,9 +77,14 @@ pub(super) async fn until_stopped(
         .stop_grace_period
         .unwrap_or(STOP_GRACE_NANOS_DEFAULT);
     let path = format!("/tasks?{}", query(&[Filter::new("service", &service.id)]));
-    let runs = |task: &Task| matches!(task.status.state, TaskState::Starting | TaskState::Running);
+
     let since = Instant::now();
-    while client.get::<Vec<Task>>(&path).await?.iter().any(runs) {
+    while client
+        .get::<Vec<Task>>(&path)
+        .await?
+        .iter()
+        .any(has_process)
+    {
         if since.elapsed() > Duration::from_nanos(grace) + STOP_MARGIN
             || watchdog.expired(Instant::now()).is_some()
         {
@@ -91,12 +98,17 @@ pub(super) async fn until_stopped(
     Ok(())
 }
 
-/// Returns a failure if the update of a dependency was paused or rolled back. Its old tasks may well be healthy.
+fn has_process(task: &Task) -> bool {
+    matches!(task.status.state, TaskState::Starting | TaskState::Running)
+}
+
+/// Returns a failure if the update of a dependency was paused or rolled back, even though its old tasks may be healthy.
 fn failed_update(changed: &Changed, service: &Service) -> Option<Verdict> {
-    let update = service
-        .update_status
-        .as_ref()
-        .filter(|_| changed.intent == Intent::Update)?;
+    if changed.intent != Intent::Update {
+        return None;
+    }
+
+    let update = service.update_status.as_ref()?;
     let has_failed = !matches!(update.state, UpdateState::Updating | UpdateState::Completed);
     has_failed.then(|| Verdict::Failed(update.message.clone()))
 }
@@ -109,7 +121,7 @@ fn verb(condition: Condition) -> &'static str {
     }
 }
 
-/// Judges a service by the tasks of its present version. A task only counts as running once its health check succeeds.
+/// Checks a condition against the tasks of a service's current version.
 fn verdict(condition: Condition, service: &Service, tasks: &[Task]) -> Verdict {
     if service.schedule().is_some() {
         return Verdict::Done; // a deployment starts no run
@@ -117,18 +129,34 @@ fn verdict(condition: Condition, service: &Service, tasks: &[Task]) -> Verdict {
     if condition == Condition::Completed && service.spec.mode.is_job() {
         return progress::job_verdict(service, tasks);
     }
-    let slots = |counts: &dyn Fn(&Task) -> bool| {
-        let slots: BTreeSet<String> = tasks
-            .iter()
-            .filter(|task| counts(task))
-            .map(slot_name)
-            .collect();
-        slots.len() as u64
-    };
-    let is_retired = |task: &Task| task.desired_state > TaskState::Running;
-    let has_failed =
-        |task: &Task| matches!(task.status.state, TaskState::Failed | TaskState::Rejected);
-    let wanted = match service.spec.mode.kind() {
+
+    let reached: BTreeSet<String> = tasks
+        .iter()
+        .filter(|task| meets(task, condition))
+        .map(slot_name)
+        .collect();
+    if reached.len() as u64 >= wanted_slots(service) {
+        return Verdict::Done;
+    }
+
+    if tasks.is_empty() || !tasks.iter().all(is_retired) {
+        return Verdict::InProgress;
+    }
+    let failed = tasks
+        .iter()
+        .find(|task| matches!(task.status.state, TaskState::Failed | TaskState::Rejected));
+    match failed {
+        Some(task) => Verdict::Failed(task.status.err.clone()),
+        None if condition == Condition::Healthy && service.completed_replicas().is_some() => {
+            Verdict::Failed("it has ended with status 0".to_owned())
+        }
+        None => Verdict::InProgress,
+    }
+}
+
+/// Returns the number of slots that have to meet a condition.
+fn wanted_slots(service: &Service) -> u64 {
+    match service.spec.mode.kind() {
         ModeKind::Replicated { replicas } => replicas,
         ModeKind::ReplicatedJob {
             completions,
@@ -142,33 +170,21 @@ fn verdict(condition: Condition, service: &Service, tasks: &[Task]) -> Verdict {
                 .map_or(0, |status| status.desired_tasks)
                 .max(1)
         }
-    };
-    let reached = match condition {
-        Condition::Started => {
-            slots(&|task| (TaskState::Starting..=TaskState::Failed).contains(&task.status.state))
-        }
-        Condition::Healthy => {
-            slots(&|task| !is_retired(task) && task.status.state == TaskState::Running)
-        }
-        Condition::Completed => slots(&|task| task.status.state == TaskState::Complete),
-    };
-    if reached >= wanted {
-        return Verdict::Done;
     }
-    let given_up = tasks
-        .iter()
-        .find(|task| is_retired(task) && has_failed(task));
-    match given_up.filter(|_| tasks.iter().all(is_retired)) {
-        Some(task) => Verdict::Failed(task.status.err.clone()),
-        None if condition == Condition::Healthy
-            && service.completed_replicas().is_some()
-            && !tasks.is_empty()
-            && tasks.iter().all(is_retired) =>
-        {
-            Verdict::Failed("it has ended with status 0".to_owned())
-        }
-        None => Verdict::InProgress,
+}
+
+fn meets(task: &Task, condition: Condition) -> bool {
+    let state = task.status.state;
+    match condition {
+        Condition::Started => (TaskState::Starting..=TaskState::Failed).contains(&state),
+        // A task only counts as running once its health check succeeds.
+        Condition::Healthy => !is_retired(task) && state == TaskState::Running,
+        Condition::Completed => state == TaskState::Complete,
     }
+}
+
+fn is_retired(task: &Task) -> bool {
+    task.desired_state > TaskState::Running
 }
 
 #[cfg(test)]

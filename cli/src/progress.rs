@@ -27,7 +27,7 @@ pub(crate) use watchdog::{Observations, Watchdog};
 
 /// Time between two requests for the service's state.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Upper bound on the services that are asked for at the same time. A daemon serves a limited number of requests.
+/// Upper bound on the services that are polled concurrently. A daemon serves a limited number of requests.
 const REQUESTS_MAX: usize = 16;
 /// Time for which the daemon may be unreachable during a wait, as when it restarts.
 const OUTAGE_MAX: Duration = Duration::from_secs(20);
@@ -38,15 +38,15 @@ const MONITOR_DEFAULT: Duration = Duration::from_secs(5);
 /// The state of a service's tasks at one point in time.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Progress {
-    /// Lines that sum up the progress.
+    /// Lines that summarise the progress.
     summary: Vec<String>,
     /// Number of desired tasks.
     total: u64,
-    /// Number of tasks that run, or have done their work and are not started again.
+    /// Number of tasks that are running, or have completed and are not restarted.
     running: u64,
-    /// The error of a task that has failed and is not started again.
+    /// The error of a task that has failed and is not restarted.
     final_error: Option<String>,
-    /// What the update waits for; empty if it does not say.
+    /// What the update is waiting for; empty if it does not report that.
     wait: String,
     /// State and error of each slot, by its name.
     slots: BTreeMap<String, (TaskState, String)>,
@@ -59,12 +59,12 @@ pub(crate) enum Intent {
     Update,
     /// A rollback to the previous spec.
     Rollback,
-    /// A change that replaces no task, while an update is paused. That stays paused, so the tasks are of two versions.
+    /// A change that replaces no task, made while an update is paused. It stays paused, so tasks of two versions run.
     WhilePaused,
 }
 
 impl Intent {
-    /// Returns what a write of `spec` asks for. `service` is as it was before.
+    /// Returns the intent of writing `spec`. `service` is the state before the write.
     pub(crate) fn of_write(spec: &ServiceSpec, service: &Service) -> Self {
         let state = service.update_status.as_ref().map(|update| update.state);
         match state {
@@ -79,7 +79,7 @@ impl Intent {
 }
 
 /// Waits until the service has converged, cannot converge, or the user interrupts, which does not stop the update. An
-/// update that was rolled back is an error, even though the service then runs well.
+/// update that was rolled back is an error, even though the service is then healthy.
 pub(crate) async fn wait(
     client: &Client,
     id: &str,
@@ -98,6 +98,7 @@ pub(crate) async fn wait(
         intent,
     };
     let permits = Semaphore::new(1);
+
     let result = tokio::select! {
         result = converge(client, &service, &permits, None, &mut display) => result,
         _ = tokio::signal::ctrl_c() => {
@@ -124,7 +125,7 @@ pub(crate) struct StackOutcome<'a> {
     pub(crate) is_interrupted: bool,
 }
 
-/// Waits for the services of a stack as [`wait`] does, for all at the same time, and until the watchdog gives up.
+/// Waits for all services of a stack concurrently, as [`wait`] does for one, until the watchdog gives up.
 pub(crate) async fn wait_for_stack<'a>(
     client: &Client,
     services: &'a [Changed],
@@ -137,6 +138,7 @@ pub(crate) async fn wait_for_stack<'a>(
     } else {
         Display::for_services(&names)
     };
+
     let permits = Semaphore::new(REQUESTS_MAX);
     let mut failures = Vec::new();
     let waits = services
@@ -151,19 +153,23 @@ pub(crate) async fn wait_for_stack<'a>(
             error.map(|error| (service, format!("{}: {error}", service.name)))
         });
     let mut waits: FuturesUnordered<_> = waits.collect();
+
     let is_interrupted = tokio::select! {
         () = async { while let Some(failure) = waits.next().await { failures.extend(failure) } } => false,
         _ = tokio::signal::ctrl_c() => true,
     };
     drop(waits);
-    displays.iter_mut().for_each(Display::finish);
+
+    for display in &mut displays {
+        display.finish();
+    }
     StackOutcome {
         failures,
         is_interrupted,
     }
 }
 
-/// Reads a service and the tasks that count for its change.
+/// Reads a service and the tasks that are relevant to its change.
 pub(crate) async fn read(
     client: &Client,
     changed: &Changed,
@@ -172,16 +178,15 @@ pub(crate) async fn read(
     if changed.intent != Intent::WhilePaused {
         filters.push(Filter::new("_up-to-date", "true"));
     }
+
     let service = client
         .get(&format!("/services/{}?status=true", escape(&changed.id)))
         .await?;
-    Ok((
-        service,
-        client.get(&format!("/tasks?{}", query(&filters))).await?,
-    ))
+    let tasks = client.get(&format!("/tasks?{}", query(&filters))).await?;
+    Ok((service, tasks))
 }
 
-/// Reads a service as [`read`] does. The update continues while the daemon restarts, so that does not end the wait.
+/// Reads a service as [`read`] does, but retries during an outage, since an update continues while the daemon restarts.
 async fn read_through_restart(
     client: &Client,
     changed: &Changed,
@@ -215,13 +220,17 @@ async fn converge(
         let permit = permits.acquire().await;
         let (service, tasks) = read_through_restart(client, changed).await?;
         drop(permit);
+
         observations.has_own_limit =
             service.spec.labels.contains_key(START_TIMEOUT) && is_updating(&service);
-        let verdict = match service.spec.mode.is_job() {
-            true if service.schedule().is_some() => Verdict::Done, // a change starts no run
-            true => show_job(&service, &tasks, display),
-            false => convergence.observe(changed, &service, &tasks, display),
+        let verdict = if !service.spec.mode.is_job() {
+            convergence.observe(changed, &service, &tasks, display)
+        } else if service.schedule().is_some() {
+            Verdict::Done // a change starts no run
+        } else {
+            show_job(&service, &tasks, display)
         };
+
         let failure = match verdict {
             Verdict::Done => return Ok(()),
             Verdict::Failed(reason) => Some(reason),
@@ -253,10 +262,10 @@ fn show_job(service: &Service, tasks: &[Task], display: &mut Display) -> Verdict
     verdict
 }
 
-/// What earlier polls have shown of a service that is no job.
+/// What earlier polls have shown of a service that is not a job.
 #[derive(Default)]
 struct Convergence {
-    /// The time since which all tasks run.
+    /// The time since which all tasks have been running.
     running_since: Option<Instant>,
     rollback_reason: Option<String>,
 }
@@ -269,15 +278,16 @@ impl Convergence {
         tasks: &[Task],
         display: &mut Display,
     ) -> Verdict {
-        let name = &changed.name;
-        let intent = changed.intent;
         let progress = measure(service, tasks);
-        let update = service.update_status.as_ref();
-        let state = update.map(|update| update.state);
-        let message = update.map_or("", |update| update.message.as_str());
         let is_updating = is_updating(service);
         let all_run = progress.running == progress.total && !is_updating;
         display.show(&progress);
+
+        let name = &changed.name;
+        let intent = changed.intent;
+        let update = service.update_status.as_ref();
+        let state = update.map(|update| update.state);
+        let message = update.map_or("", |update| update.message.as_str());
         match state {
             Some(UpdateState::Paused | UpdateState::RollbackPaused)
                 if intent == Intent::WhilePaused && !all_run => {}
@@ -299,50 +309,56 @@ impl Convergence {
                 display.announce_rollback(message);
                 self.rollback_reason = Some(message.to_owned());
             }
-            // The update itself has already watched its tasks for the monitor period.
+            // The update itself has already monitored its tasks for the monitor period.
             Some(UpdateState::Completed | UpdateState::RollbackCompleted)
                 if all_run && progress.total > 0 =>
             {
-                return converged(
-                    name,
-                    self.rollback_reason
-                        .take()
-                        .or_else(|| rolled_back(state, intent, message)),
-                    display,
-                );
+                let failure = self
+                    .rollback_reason
+                    .take()
+                    .or_else(|| rolled_back(state, intent, message));
+                return converged(name, failure, display);
             }
             _ => {}
         }
-        if let Some(error) = progress.final_error.filter(|_| !is_updating) {
+
+        if !is_updating && let Some(error) = progress.final_error {
             return Verdict::Failed(format!(
                 "a task has failed, and its restart policy starts no other: {error}"
             ));
         }
+
         if all_run {
-            let since = *self.running_since.get_or_insert_with(Instant::now);
-            let Some(left) = monitor(service, state)
-                .checked_sub(since.elapsed())
-                .filter(|left| !left.is_zero())
-            else {
-                return converged(name, self.rollback_reason.take(), display);
-            };
-            let seconds = left.as_secs_f64().ceil();
-            display.verify(&format!(
-                "Waiting {seconds} seconds to verify that tasks are stable..."
-            ));
-        } else if self.running_since.take().is_some() {
+            return self.verify_stability(name, monitor(service, state), display);
+        }
+        if self.running_since.take().is_some() {
             display.verify("Detected task failure");
         }
         Verdict::InProgress
     }
+
+    /// Counts down the `period` for which all tasks have to keep running.
+    fn verify_stability(&mut self, name: &str, period: Duration, display: &mut Display) -> Verdict {
+        let since = *self.running_since.get_or_insert_with(Instant::now);
+        let remaining = period.saturating_sub(since.elapsed());
+        if remaining.is_zero() {
+            return converged(name, self.rollback_reason.take(), display);
+        }
+
+        let seconds = remaining.as_secs_f64().ceil();
+        display.verify(&format!(
+            "Waiting {seconds} seconds to verify that tasks are stable..."
+        ));
+        Verdict::InProgress
+    }
 }
 
-/// Returns how far the present run of a job is.
+/// Returns the state of a job's current run.
 pub(crate) fn job_verdict(service: &Service, tasks: &[Task]) -> Verdict {
     jobs::measure(service, tasks).1
 }
 
-/// Returns the time for which new tasks are watched.
+/// Returns the time for which new tasks are monitored.
 fn monitor(service: &Service, state: Option<UpdateState>) -> Duration {
     let policy = match state {
         Some(
@@ -360,14 +376,17 @@ fn monitor(service: &Service, state: Option<UpdateState>) -> Duration {
     }
 }
 
-/// Returns why an update was rolled back, if that is over already: without a task to replace it may be over before it
-/// was seen.
+/// Returns why an update was rolled back, if the rollback has already completed. With no task to replace, it may
+/// complete before any poll sees it start.
 fn rolled_back(state: Option<UpdateState>, intent: Intent, message: &str) -> Option<String> {
-    let is_unexpected = state == Some(UpdateState::RollbackCompleted) && intent == Intent::Update;
-    is_unexpected.then(|| match CompletedRollback::parse(message) {
-        CompletedRollback::AfterFailure(reason) => reason.to_owned(),
-        CompletedRollback::Unexplained => message.to_owned(),
-    })
+    if state != Some(UpdateState::RollbackCompleted) || intent != Intent::Update {
+        return None;
+    }
+
+    match CompletedRollback::parse(message) {
+        CompletedRollback::AfterFailure(reason) => Some(reason.to_owned()),
+        CompletedRollback::Unexplained => Some(message.to_owned()),
+    }
 }
 
 fn converged(name: &str, failure: Option<String>, display: &mut Display) -> Verdict {
@@ -380,25 +399,9 @@ fn converged(name: &str, failure: Option<String>, display: &mut Display) -> Verd
     }
 }
 
-/// Counts one task per slot: the one with a desired state up to running. If there are two, the one that has got further
-/// counts.
+/// Returns the progress of a service that is not a job.
 fn measure(service: &Service, tasks: &[Task]) -> Progress {
-    let mut by_slot: BTreeMap<String, &Task> = BTreeMap::new();
-    for task in tasks
-        .iter()
-        .filter(|task| task.desired_state <= TaskState::Running)
-    {
-        let best = by_slot.entry(slot_key(task)).or_insert(task);
-        if task.status.state <= TaskState::Running && task.status.state > best.status.state {
-            *best = task;
-        }
-    }
-    for task in newest_by_slot(tasks.iter())
-        .into_values()
-        .filter(|task| may_be_last(task))
-    {
-        by_slot.entry(slot_key(task)).or_insert(task);
-    }
+    let by_slot = representative_tasks(tasks);
     let total = match service.spec.mode.kind() {
         ModeKind::Replicated { replicas } => replicas,
         ModeKind::Global | ModeKind::ReplicatedJob { .. } | ModeKind::GlobalJob => {
@@ -409,45 +412,79 @@ fn measure(service: &Service, tasks: &[Task]) -> Progress {
             counted.max(by_slot.len() as u64)
         }
     };
-    let is_retired = |task: &Task| task.desired_state > TaskState::Running;
-    let is_done = |task: &Task| is_retired(task) && task.status.state == TaskState::Complete;
+
     let running = by_slot
         .values()
         .filter(|task| task.status.state == TaskState::Running || is_done(task))
         .count() as u64;
-    // With fewer replicas than slots, the one that failed may be about to go.
+    // With fewer replicas than slots, the slot that failed may be about to be removed.
     let final_error = by_slot
         .values()
-        .find(|task| is_retired(task) && !is_done(task) && by_slot.len() as u64 <= total);
-    let final_error = final_error.map(|task| task.status.err.clone());
-    let summary = vec![format!("overall progress: {running} out of {total} tasks")];
-    let ended = newest_by_slot(
-        tasks
-            .iter()
-            .filter(|task| matches!(task.status.state, TaskState::Complete | TaskState::Failed)),
-    );
-    let shown = |task: &Task| {
-        let before = ended
-            .get(&slot_key(task))
-            .filter(|_| task.status.state < TaskState::Running);
-        let remark = match (remark(task), before.map(|before| &*before.status.err)) {
-            ("", Some("")) => "the task before it has ended with status 0".to_owned(),
-            ("", Some(error)) => format!("the task before it has failed: {error}"),
-            (remark, _) => remark.to_owned(),
-        };
-        (slot_name(task), (task.status.state, remark))
-    };
+        .find(|task| is_retired(task) && !is_done(task) && by_slot.len() as u64 <= total)
+        .map(|task| task.status.err.clone());
+
+    let exited = tasks
+        .iter()
+        .filter(|task| matches!(task.status.state, TaskState::Complete | TaskState::Failed));
+    let last_exited = newest_by_slot(exited);
+    let mut slots = BTreeMap::new();
+    for (key, task) in by_slot {
+        let remark = slot_remark(task, last_exited.get(&key).copied());
+        slots.insert(slot_name(task), (task.status.state, remark));
+    }
+
     Progress {
-        summary,
+        summary: vec![format!("overall progress: {running} out of {total} tasks")],
         total,
         running,
         final_error,
         wait: wait_of(service).to_owned(),
-        slots: by_slot.into_values().map(shown).collect(),
+        slots,
     }
 }
 
-/// Returns what the update of a service waits for; empty if it does not say.
+/// Returns one task per slot: the one with a desired state up to running, and of two the more advanced one. A slot
+/// without such a task is represented by its newest task, if that may be its last.
+fn representative_tasks(tasks: &[Task]) -> BTreeMap<String, &Task> {
+    let mut by_slot: BTreeMap<String, &Task> = BTreeMap::new();
+    for task in tasks.iter().filter(|task| !is_retired(task)) {
+        let best = by_slot.entry(slot_key(task)).or_insert(task);
+        if task.status.state <= TaskState::Running && task.status.state > best.status.state {
+            *best = task;
+        }
+    }
+
+    for (key, task) in newest_by_slot(tasks.iter()) {
+        if may_be_last(task) {
+            by_slot.entry(key).or_insert(task);
+        }
+    }
+    by_slot
+}
+
+fn is_retired(task: &Task) -> bool {
+    task.desired_state > TaskState::Running
+}
+
+fn is_done(task: &Task) -> bool {
+    is_retired(task) && task.status.state == TaskState::Complete
+}
+
+/// Returns the remark on a task. If it has none and is not running yet, says how its `predecessor` exited.
+fn slot_remark(task: &Task, predecessor: Option<&Task>) -> String {
+    let remark = remark(task);
+    if !remark.is_empty() || task.status.state >= TaskState::Running {
+        return remark.to_owned();
+    }
+
+    match predecessor.map(|predecessor| &*predecessor.status.err) {
+        Some("") => "the task before it has ended with status 0".to_owned(),
+        Some(error) => format!("the task before it has failed: {error}"),
+        None => String::new(),
+    }
+}
+
+/// Returns what the update of a service is waiting for; empty if it does not report that.
 fn wait_of(service: &Service) -> &str {
     let update = service.update_status.as_ref();
     match update.and_then(|update| UpdateMessage::parse(&update.message)) {
@@ -470,7 +507,7 @@ pub(crate) fn newest_by_slot<'a>(
     newest
 }
 
-/// Returns true if a task has ended by itself, and its restart policy allows that no other one follows it.
+/// Returns true if a task has exited on its own, and its restart policy does not guarantee a successor.
 fn may_be_last(task: &Task) -> bool {
     let policy = &task.spec.restart_policy;
     let has_limit = policy.condition == RestartCondition::None || policy.max_attempts > 0;
@@ -482,7 +519,7 @@ fn may_be_last(task: &Task) -> bool {
         }
 }
 
-/// Returns what a user who waits for a task wants to know: its error, or how far its image is.
+/// Returns what a user who waits for a task wants to know: its error, or the progress of its image pull.
 pub(crate) fn remark(task: &Task) -> &str {
     let is_pulled = task.status.state == TaskState::Preparing
         && task.status.message != TaskState::Preparing.name();
@@ -495,8 +532,10 @@ pub(crate) fn remark(task: &Task) -> &str {
 
 /// Returns a key that identifies a slot and sorts slots by number.
 fn slot_key(task: &Task) -> String {
-    task.slot
-        .map_or_else(|| task.node_id.clone(), |slot| format!("{slot:09}"))
+    match task.slot {
+        Some(slot) => format!("{slot:09}"),
+        None => task.node_id.clone(),
+    }
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Shows the progress of services. Always on standard error, so that standard output only has their identifiers.
+//! Shows the progress of services. It always goes to standard error, so that standard output has only their IDs.
 
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal, Write};
@@ -14,7 +14,7 @@ const BARS_MAX: u64 = 20;
 /// The display of one service's progress.
 pub(super) enum Display {
     Silent,
-    /// A line for each change, where there is no terminal.
+    /// A line for each change, if there is no terminal.
     Lines {
         prefix: String,
         overall: Vec<String>,
@@ -43,6 +43,7 @@ impl Display {
         if !io::stderr().is_terminal() {
             return Self::lines(String::new());
         }
+
         let all = MultiProgress::new();
         let verify = all.add(line());
         Self::Bars {
@@ -57,15 +58,21 @@ impl Display {
     pub(super) fn for_services(names: &[&str]) -> Vec<Self> {
         let all = MultiProgress::new();
         let width = names.iter().map(|name| name.len()).max().unwrap_or(0);
-        let of = |name: &&str| match io::stderr().is_terminal() {
-            true => Self::Row {
-                prefix: format!("{name:<width$}  "),
-                bar: all.add(line()),
-                progress: String::new(),
-            },
-            false => Self::lines(format!("{name}: ")),
-        };
-        names.iter().map(of).collect()
+
+        let mut displays = Vec::new();
+        for name in names {
+            let display = if io::stderr().is_terminal() {
+                Self::Row {
+                    prefix: format!("{name:<width$}  "),
+                    bar: all.add(line()),
+                    progress: String::new(),
+                }
+            } else {
+                Self::lines(format!("{name}: "))
+            };
+            displays.push(display);
+        }
+        displays
     }
 
     fn lines(prefix: String) -> Self {
@@ -96,30 +103,7 @@ impl Display {
                 overall,
                 reasons,
                 ..
-            } => {
-                progress
-                    .summary
-                    .iter()
-                    .filter(|sum| !overall.contains(*sum))
-                    .for_each(|sum| print_line(&format!("{prefix}{sum}")));
-                overall.clone_from(&progress.summary);
-                if let Some(wait) = unexplained_wait(progress)
-                    && reasons.insert(String::new(), wait.to_owned()).as_deref() != Some(wait)
-                {
-                    print_line(&format!("{prefix}{wait}"));
-                }
-                for (slot, (state, reason)) in &progress.slots {
-                    if !reason.is_empty()
-                        && reasons.insert(slot.clone(), reason.clone()).as_ref() != Some(reason)
-                    {
-                        print_line(&format!(
-                            "{prefix}{}: {}: {reason}",
-                            position(slot, progress),
-                            state.name()
-                        ));
-                    }
-                }
-            }
+            } => print_changes(progress, prefix, overall, reasons),
             Self::Bars {
                 all,
                 overall,
@@ -129,44 +113,21 @@ impl Display {
                 while overall.len() < progress.summary.len() {
                     overall.push(all.insert(overall.len(), line()));
                 }
-                overall
-                    .iter()
-                    .zip(&progress.summary)
-                    .for_each(|(bar, sum)| bar.set_message(sum.clone()));
+                for (bar, summary) in overall.iter().zip(&progress.summary) {
+                    bar.set_message(summary.clone());
+                }
+
                 if let Some(wait) = unexplained_wait(progress) {
                     verify.set_message(crate::table::printable(wait));
                 }
-                if progress.total > BARS_MAX {
-                    return;
-                }
-                slots.retain(|slot, bar| {
-                    let wanted = progress.slots.contains_key(slot);
-                    if !wanted {
-                        all.remove(bar);
-                    }
-                    wanted
-                });
-                for (slot, (state, reason)) in &progress.slots {
-                    let bar = slots
-                        .entry(slot.clone())
-                        .or_insert_with(|| all.insert_before(verify, line()));
-                    let reason = if reason.is_empty() {
-                        String::new()
-                    } else {
-                        format!("  {reason}")
-                    };
-                    let position = position(slot, progress);
-                    let name = state.name();
-                    bar.set_message(format!(
-                        "{position}: {name:<10} [{}]{}",
-                        progress_bar(*state),
-                        crate::table::printable(&reason)
-                    ));
+                if progress.total <= BARS_MAX {
+                    update_slot_bars(progress, all, slots, verify);
                 }
             }
         }
     }
 
+    /// Shows a status message below or in place of the progress.
     pub(super) fn verify(&mut self, text: &str) {
         let text = crate::table::printable(text);
         match self {
@@ -201,7 +162,7 @@ impl Display {
         }
     }
 
-    /// Replaces a service's line by its result.
+    /// Replaces a service's line with its result.
     pub(super) fn conclude(&mut self, has_succeeded: bool) {
         if matches!(self, Self::Row { .. }) {
             self.verify(if has_succeeded { "done" } else { "failed" });
@@ -212,7 +173,7 @@ impl Display {
         match self {
             Self::Silent | Self::Lines { .. } => {}
             Self::Row { bar, .. } if bar.is_finished() => {}
-            // The line goes above those that still change, so these stay in sight however many there are.
+            // The line moves above those that still change, so they stay visible however many services there are.
             Self::Row { bar, .. } => {
                 bar.println(bar.message());
                 bar.finish_and_clear();
@@ -223,42 +184,113 @@ impl Display {
                 verify,
                 ..
             } => {
-                overall
-                    .iter()
-                    .chain(slots.values())
-                    .chain([&*verify])
-                    .for_each(ProgressBar::abandon);
+                for bar in overall.iter().chain(slots.values()) {
+                    bar.abandon();
+                }
+                verify.abandon();
             }
         }
     }
 }
 
-/// Summarises a service, with the first reason why a task does not run.
+/// Prints the lines that differ from `overall` and `reasons`, which hold what was printed last, and updates both.
+fn print_changes(
+    progress: &Progress,
+    prefix: &str,
+    overall: &mut Vec<String>,
+    reasons: &mut BTreeMap<String, String>,
+) {
+    for summary in &progress.summary {
+        if !overall.contains(summary) {
+            print_line(&format!("{prefix}{summary}"));
+        }
+    }
+    overall.clone_from(&progress.summary);
+
+    if let Some(wait) = unexplained_wait(progress) {
+        let previous = reasons.insert(String::new(), wait.to_owned());
+        if previous.as_deref() != Some(wait) {
+            print_line(&format!("{prefix}{wait}"));
+        }
+    }
+
+    for (slot, (state, reason)) in &progress.slots {
+        if reason.is_empty() {
+            continue;
+        }
+        let previous = reasons.insert(slot.clone(), reason.clone());
+        if previous.as_ref() != Some(reason) {
+            print_line(&format!(
+                "{prefix}{}: {}: {reason}",
+                position(slot, progress),
+                state.name()
+            ));
+        }
+    }
+}
+
+/// Removes, adds and updates bars so that each slot has one, above the line `verify`.
+fn update_slot_bars(
+    progress: &Progress,
+    all: &MultiProgress,
+    slots: &mut BTreeMap<String, ProgressBar>,
+    verify: &ProgressBar,
+) {
+    slots.retain(|slot, bar| {
+        let wanted = progress.slots.contains_key(slot);
+        if !wanted {
+            all.remove(bar);
+        }
+        wanted
+    });
+
+    for (slot, (state, reason)) in &progress.slots {
+        let bar = slots
+            .entry(slot.clone())
+            .or_insert_with(|| all.insert_before(verify, line()));
+
+        let reason = if reason.is_empty() {
+            String::new()
+        } else {
+            format!("  {reason}")
+        };
+        let position = position(slot, progress);
+        let name = state.name();
+        bar.set_message(format!(
+            "{position}: {name:<10} [{}]{}",
+            progress_bar(*state),
+            crate::table::printable(&reason)
+        ));
+    }
+}
+
+/// Summarises a service, with the first reason why a task is not running.
 fn in_one_line(progress: &Progress) -> String {
+    let mut parts = Vec::new();
+    if let Some(summary) = progress.summary.first() {
+        parts.push(
+            summary
+                .split_once(": ")
+                .map_or(&**summary, |(_, counts)| counts),
+        );
+    }
+
     let reason = progress
         .slots
         .values()
-        .map(|(_, reason)| reason)
+        .map(|(_, reason)| reason.as_str())
         .find(|reason| !reason.is_empty());
-    let sum = progress
-        .summary
-        .first()
-        .map(|sum| sum.split_once(": ").map_or(&**sum, |(_, counts)| counts));
-    crate::table::printable(
-        &sum.into_iter()
-            .chain(reason.map(String::as_str).or(unexplained_wait(progress)))
-            .collect::<Vec<_>>()
-            .join("; "),
-    )
+    parts.extend(reason.or(unexplained_wait(progress)));
+    crate::table::printable(&parts.join("; "))
 }
 
-/// Returns what the update waits for, unless the line of a slot says so.
+/// Returns what the update is waiting for, unless the line of a slot already gives a reason.
 fn unexplained_wait(progress: &Progress) -> Option<&str> {
-    let is_told = progress
+    let is_explained = progress
         .slots
         .values()
         .any(|(_, reason)| !reason.is_empty());
-    (!is_told && !progress.wait.is_empty()).then_some(&progress.wait)
+    (!is_explained && !progress.wait.is_empty()).then_some(&progress.wait)
 }
 
 fn line() -> ProgressBar {

@@ -13,32 +13,17 @@ use super::{Progress, slot_key};
 pub(crate) enum Verdict {
     InProgress,
     Done,
-    /// Some tasks failed and are not restarted, and all others have ended. Has the reason.
+    /// Some tasks failed and are not restarted, and all others have terminated. Contains the reason.
     Failed(String),
 }
 
 /// Returns the progress and state of a job. Tasks of earlier runs do not count.
 pub(super) fn measure(service: &Service, tasks: &[Task]) -> (Progress, Verdict) {
-    let run = service
-        .job_status
-        .as_ref()
-        .map_or(0, |status| status.job_iteration.index);
-    let is_of_run = |task: &&Task| {
-        task.job_iteration
-            .as_ref()
-            .is_some_and(|version| version.index == run)
-    };
-    let mut by_slot: BTreeMap<String, &Task> = BTreeMap::new();
-    // Of a slot's tasks, the one in the earliest state counts: the others failed before it.
-    for task in tasks.iter().filter(is_of_run) {
-        let least = by_slot.entry(slot_key(task)).or_insert(task);
-        // Of ended tasks, a completed one has the earliest state.
-        if task.status.state < least.status.state {
-            *least = task;
-        }
-    }
-    let is_active = |task: &&&Task| task.status.state <= TaskState::Running;
-    let active = by_slot.values().filter(is_active).count() as u64;
+    let by_slot = representative_tasks(service, tasks);
+    let active = by_slot
+        .values()
+        .filter(|task| task.status.state <= TaskState::Running)
+        .count() as u64;
     let failures: Vec<&Task> = by_slot
         .values()
         .copied()
@@ -47,44 +32,26 @@ pub(super) fn measure(service: &Service, tasks: &[Task]) -> (Progress, Verdict) 
     let (desired, completed) = service.service_status.as_ref().map_or((0, 0), |status| {
         (status.desired_tasks, status.completed_tasks)
     });
-    let (total, summary) = match service.spec.mode.kind() {
+
+    let mode = service.spec.mode.kind();
+    let (total, summary) = match mode {
         ModeKind::ReplicatedJob {
             completions,
             concurrent,
-        } => {
-            let width = completions.to_string().len();
-            let active_width = concurrent.to_string().len();
-            let at_once = completions.saturating_sub(completed).min(concurrent);
-            let summary = vec![
-                format!("job progress: {completed:>width$} out of {completions} complete"),
-                format!(
-                    "active tasks: {active:>active_width$} out of {at_once:>active_width$} tasks"
-                ),
-            ];
-            (completions, summary)
-        }
+        } => (
+            completions,
+            replicated_summary(completions, concurrent, completed, active),
+        ),
         ModeKind::Replicated { .. } | ModeKind::Global | ModeKind::GlobalJob => {
             let total = desired + completed;
-            let width = total.to_string().len();
-            let sum = if total == 0 {
-                "job progress: waiting for tasks".to_owned()
-            } else {
-                format!("job progress: {completed:>width$} out of {total} complete")
-            };
-            (total, vec![sum])
+            (total, vec![global_summary(total, completed)])
         }
     };
+
     // The total of a global job is 0 until its nodes are known.
-    let may_be_over =
-        total > 0 || matches!(service.spec.mode.kind(), ModeKind::ReplicatedJob { .. });
-    let describe = |task: &Task| {
-        let number = task
-            .slot
-            .map_or_else(|| task.node_id.clone(), |slot| (slot + 1).to_string());
-        (number, (task.status.state, super::remark(task).to_owned()))
-    };
+    let is_total_known = total > 0 || matches!(mode, ModeKind::ReplicatedJob { .. });
     let verdict = match failures.first() {
-        _ if may_be_over && completed >= total => Verdict::Done,
+        _ if is_total_known && completed >= total => Verdict::Done,
         Some(failed) if completed + failures.len() as u64 >= total => {
             let count = failures.len();
             let why = &failed.status.err;
@@ -94,15 +61,70 @@ pub(super) fn measure(service: &Service, tasks: &[Task]) -> (Progress, Verdict) 
         }
         Some(_) | None => Verdict::InProgress,
     };
+
     let progress = Progress {
         summary,
         total,
         running: active,
         final_error: None,
         wait: String::new(),
-        slots: by_slot.into_values().map(describe).collect(),
+        slots: by_slot.into_values().map(describe_slot).collect(),
     };
     (progress, verdict)
+}
+
+/// Returns one task of the current run for each slot: the one in the earliest state, as the others failed before it.
+fn representative_tasks<'a>(service: &Service, tasks: &'a [Task]) -> BTreeMap<String, &'a Task> {
+    let run = service
+        .job_status
+        .as_ref()
+        .map_or(0, |status| status.job_iteration.index);
+
+    let mut by_slot: BTreeMap<String, &Task> = BTreeMap::new();
+    for task in tasks {
+        if task.job_iteration.as_ref().map(|version| version.index) != Some(run) {
+            continue;
+        }
+
+        let earliest = by_slot.entry(slot_key(task)).or_insert(task);
+        // Among terminated tasks, a completed one has the earliest state.
+        if task.status.state < earliest.status.state {
+            *earliest = task;
+        }
+    }
+    by_slot
+}
+
+fn replicated_summary(
+    completions: u64,
+    concurrent: u64,
+    completed: u64,
+    active: u64,
+) -> Vec<String> {
+    let width = completions.to_string().len();
+    let active_width = concurrent.to_string().len();
+    let at_once = completions.saturating_sub(completed).min(concurrent);
+    vec![
+        format!("job progress: {completed:>width$} out of {completions} complete"),
+        format!("active tasks: {active:>active_width$} out of {at_once:>active_width$} tasks"),
+    ]
+}
+
+fn global_summary(total: u64, completed: u64) -> String {
+    if total == 0 {
+        return "job progress: waiting for tasks".to_owned();
+    }
+    let width = total.to_string().len();
+    format!("job progress: {completed:>width$} out of {total} complete")
+}
+
+/// Returns the entry of [`Progress::slots`] for a task.
+fn describe_slot(task: &Task) -> (String, (TaskState, String)) {
+    let name = match task.slot {
+        Some(slot) => (slot + 1).to_string(),
+        None => task.node_id.clone(),
+    };
+    (name, (task.status.state, super::remark(task).to_owned()))
 }
 
 /// Returns true if a task failed and is not restarted. A task that will be restarted keeps its desired state until its

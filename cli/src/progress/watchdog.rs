@@ -1,7 +1,7 @@
 //! Decides when to stop waiting for the services of a stack: at the user's timeout, or once waiting cannot help.
 //!
-//! Files for Swarm let an application crash until its database is up. So a service is only given up when no other one
-//! of the deployment has been starting for a while.
+//! Stacks written for Swarm let an application crash until its database is up. The watchdog therefore gives up on a
+//! service only when no other service of the deployment has been starting for a while.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,13 +13,13 @@ use shoal_protocol::spec::RestartCondition;
 
 use super::{newest_by_slot, remark, slot_key};
 
-/// Number of tasks that have to end in one slot before it counts as a crash loop.
+/// Number of tasks that have to exit in one slot before it counts as a crash loop.
 const ATTEMPTS_MIN: usize = 3;
 /// Time for which tasks may fail, or fit on no node.
 const GRACE: Duration = Duration::from_secs(10);
 /// The same for a crash while other services are new: without a health check, they count as running before they serve.
 const GRACE_WITH_OTHERS: Duration = Duration::from_secs(45);
-/// The same for a task that waits for its data, whose node may be rebooting, or that is overdue to listen.
+/// The same for a task that waits for its data, whose node may be rebooting, or that is late to listen on its port.
 const GRACE_FOR_DATA: Duration = Duration::from_secs(120);
 
 /// The limits that all waits of one deployment share.
@@ -27,16 +27,16 @@ pub(crate) struct Watchdog {
     started: Instant,
     timeout: Option<Duration>,
     crash_grace: Duration,
-    /// The last time at which a task was on its way without having failed.
+    /// The last time at which a task was making progress in a slot without failures.
     last_activity: Cell<Instant>,
 }
 
 /// What the watchdog has seen of one service.
 #[derive(Default)]
 pub(crate) struct Observations {
-    /// True while the cluster applies a limit to slow starts that the user has chosen.
+    /// True while the cluster enforces a start timeout that the user has set.
     pub(super) has_own_limit: bool,
-    /// The IDs of the tasks that have ended; `None` before the first poll, whose ended tasks do not count.
+    /// The IDs of the tasks that have exited; `None` before the first poll, whose exited tasks do not count.
     ended: Option<BTreeSet<String>>,
     /// The number of failed attempts by slot.
     attempts: BTreeMap<String, usize>,
@@ -64,7 +64,7 @@ impl Watchdog {
         self.timeout.is_some()
     }
 
-    /// Returns the reason to stop if the timeout is over.
+    /// Returns the reason to stop if the timeout has expired.
     pub(crate) fn expired(&self, now: Instant) -> Option<String> {
         let timeout = self
             .timeout
@@ -81,57 +81,37 @@ impl Watchdog {
     ) -> Option<String> {
         let newest = newest_by_slot(tasks.iter());
         if let Some(reason) = self.expired(now) {
-            let is_late = |task: &&&Task| {
-                !matches!(task.status.state, TaskState::Running | TaskState::Complete)
-            };
-            let late = newest.values().find(is_late).or(newest.values().next());
-            let Some(task) = late else {
-                return Some(reason);
-            };
-            let cause = [*task]
-                .into_iter()
-                .chain(tasks)
-                .map(remark)
-                .find(|text| !text.is_empty());
-            let cause = cause.map(|text| format!(": {text}")).unwrap_or_default();
-            return Some(format!(
-                "{reason}, with a task in state {}{cause}",
-                task.status.state.name()
-            ));
+            return Some(explain_timeout(reason, &newest, tasks));
         }
+
+        // With a timeout, the user has said how slow a start may be.
         let allows_slow_start = self.has_timeout() || seen.has_own_limit;
-        let is_blocked = |task: &Task| match task.status.state {
-            // With a timeout, the user has said how slow a start may be.
-            TaskState::Starting => {
-                !allows_slow_start
-                    && TaskBlocker::parse(&task.status.err) == Some(TaskBlocker::NotListening)
-            }
-            state => state == TaskState::Pending && !task.status.err.is_empty(),
-        };
         let looping = seen.count_attempts(tasks);
-        let is_active = |task: &Task| match task.status.state {
-            TaskState::Running => task.job_iteration.is_some(),
-            state => state < TaskState::Running && !is_blocked(task),
-        };
-        if newest
-            .iter()
-            .any(|(slot, task)| is_active(task) && !seen.attempts.contains_key(slot))
-        {
+        let is_progressing = newest.iter().any(|(slot, task)| {
+            is_active(task, allows_slow_start) && !seen.attempts.contains_key(slot)
+        });
+        if is_progressing {
             self.last_activity.set(now);
         }
-        let blocked = newest.values().find(|task| is_blocked(task));
+
+        let blocked = newest
+            .into_values()
+            .find(|task| is_blocked(task, allows_slow_start));
         if blocked.is_none() && seen.attempts.is_empty() {
             seen.stalled_since = None;
             return None;
         }
-        let stalled = now.duration_since(
-            self.last_activity
-                .get()
-                .max(*seen.stalled_since.get_or_insert(now)),
-        );
-        let task = looping.or(blocked.copied())?;
+
+        let stalled_since = *seen.stalled_since.get_or_insert(now);
+        let stalled = now.duration_since(self.last_activity.get().max(stalled_since));
+        let (grace, reason) = self.diagnose(looping.or(blocked)?);
+        (stalled >= grace).then_some(reason)
+    }
+
+    /// Returns the grace period for a task that is blocked or in a crash loop, and the reason to report after it.
+    fn diagnose(&self, task: &Task) -> (Duration, String) {
         let error = &task.status.err;
-        let (grace, reason) = match task.status.state {
+        match task.status.state {
             TaskState::Rejected => (GRACE, format!("its tasks are rejected again and again: {error}")),
             TaskState::Failed => (self.crash_grace, format!("its tasks fail again and again: {error}")),
             TaskState::Complete => (
@@ -141,30 +121,74 @@ impl Watchdog {
             TaskState::Starting => (GRACE_FOR_DATA, format!("a task {error} (--timeout waits longer)")),
             _ if TaskBlocker::parse(error) == Some(TaskBlocker::NoSuitableNode) => (GRACE, error.clone()),
             _ => (GRACE_FOR_DATA, error.clone()),
-        };
-        (stalled >= grace).then_some(reason)
+        }
+    }
+}
+
+/// Adds the state of a late task, and a likely cause, to the `reason` of a timeout.
+fn explain_timeout(reason: String, newest: &BTreeMap<String, &Task>, tasks: &[Task]) -> String {
+    let late = newest
+        .values()
+        .find(|task| !matches!(task.status.state, TaskState::Running | TaskState::Complete));
+    let Some(task) = late.or(newest.values().next()) else {
+        return reason;
+    };
+
+    let cause = [*task]
+        .into_iter()
+        .chain(tasks)
+        .map(remark)
+        .find(|text| !text.is_empty());
+    let cause = cause.map(|text| format!(": {text}")).unwrap_or_default();
+    format!(
+        "{reason}, with a task in state {}{cause}",
+        task.status.state.name()
+    )
+}
+
+/// Returns true if a task is pending with an error, or has started but does not listen in time.
+fn is_blocked(task: &Task, allows_slow_start: bool) -> bool {
+    match task.status.state {
+        TaskState::Starting => {
+            !allows_slow_start
+                && TaskBlocker::parse(&task.status.err) == Some(TaskBlocker::NotListening)
+        }
+        state => state == TaskState::Pending && !task.status.err.is_empty(),
+    }
+}
+
+/// Returns true if a task is on its way to running, or is a running task of a job.
+fn is_active(task: &Task, allows_slow_start: bool) -> bool {
+    match task.status.state {
+        TaskState::Running => task.job_iteration.is_some(),
+        state => state < TaskState::Running && !is_blocked(task, allows_slow_start),
+    }
+}
+
+/// Returns true if a task has failed, or has exited with 0 although it should keep running.
+fn is_failed_attempt(task: &Task) -> bool {
+    match task.status.state {
+        TaskState::Complete => {
+            task.job_iteration.is_none()
+                && task.spec.restart_policy.condition == RestartCondition::Any
+        }
+        state => matches!(state, TaskState::Failed | TaskState::Rejected),
     }
 }
 
 impl Observations {
-    /// Counts the tasks that have ended since the last poll. Returns one of them whose slot is in a crash loop that its
-    /// restart policy does not end.
+    /// Counts the tasks that have exited since the last poll. Returns one of them whose slot is in a crash loop that
+    /// its restart policy does not limit.
     fn count_attempts<'a>(&mut self, tasks: &'a [Task]) -> Option<&'a Task> {
-        let is_attempt = |task: &&Task| match task.status.state {
-            TaskState::Complete => {
-                task.job_iteration.is_none()
-                    && task.spec.restart_policy.condition == RestartCondition::Any
-            }
-            state => matches!(state, TaskState::Failed | TaskState::Rejected),
-        };
-        let ended = || tasks.iter().filter(is_attempt);
-        let before = self
-            .ended
-            .replace(ended().map(|task| task.id.clone()).collect())?;
+        let ended = tasks.iter().filter(|task| is_failed_attempt(task));
+        let ended_ids = ended.clone().map(|task| task.id.clone()).collect();
+        let before = self.ended.replace(ended_ids)?;
+
         let mut looping = None;
-        for task in ended().filter(|task| !before.contains(&task.id)) {
+        for task in ended.filter(|task| !before.contains(&task.id)) {
             let attempts = self.attempts.entry(slot_key(task)).or_default();
             *attempts += 1;
+
             let is_endless = task.spec.restart_policy.max_attempts == 0
                 || task.status.state == TaskState::Rejected;
             if *attempts >= ATTEMPTS_MIN && is_endless {

@@ -324,7 +324,7 @@ impl Convergence {
 
         if !is_updating && let Some(error) = progress.final_error {
             return Verdict::Failed(format!(
-                "a task has failed, and its restart policy starts no other: {error}"
+                "a task has failed, and its restart policy does not restart it: {error}"
             ));
         }
 
@@ -478,8 +478,8 @@ fn slot_remark(task: &Task, predecessor: Option<&Task>) -> String {
     }
 
     match predecessor.map(|predecessor| &*predecessor.status.err) {
-        Some("") => "the task before it has ended with status 0".to_owned(),
-        Some(error) => format!("the task before it has failed: {error}"),
+        Some("") => "the previous task exited with status 0".to_owned(),
+        Some(error) => format!("the previous task failed: {error}"),
         None => String::new(),
     }
 }
@@ -658,8 +658,8 @@ mod tests {
         assert_eq!(
             remarks,
             [
-                "the task before it has failed: exit 3",
-                "the task before it has ended with status 0",
+                "the previous task failed: exit 3",
+                "the previous task exited with status 0",
                 ""
             ]
         );

@@ -55,7 +55,7 @@ pub(crate) enum StackCommand {
     /// Deploy a new stack or update an existing stack
     #[command(visible_alias = "up")]
     Deploy(deploy::DeployArgs),
-    /// Show who has deployed what to a stack, and when
+    /// Show the deployment history of a stack
     History(history::HistoryArgs),
     /// Fetch the logs of the services in the stack
     Logs(logs::LogsArgs),

@@ -112,11 +112,11 @@ impl Watchdog {
     fn diagnose(&self, task: &Task) -> (Duration, String) {
         let error = &task.status.err;
         match task.status.state {
-            TaskState::Rejected => (GRACE, format!("its tasks are rejected again and again: {error}")),
-            TaskState::Failed => (self.crash_grace, format!("its tasks fail again and again: {error}")),
+            TaskState::Rejected => (GRACE, format!("its tasks keep being rejected: {error}")),
+            TaskState::Failed => (self.crash_grace, format!("its tasks keep failing: {error}")),
             TaskState::Complete => (
                 self.crash_grace,
-                "its tasks end with status 0 again and again; if it is to run once, set 'restart: \"no\"'".to_owned(),
+                "its tasks keep exiting with status 0; if it should run only once, set 'restart: \"no\"'".to_owned(),
             ),
             TaskState::Starting => (GRACE_FOR_DATA, format!("a task {error} (--timeout waits longer)")),
             _ if TaskBlocker::parse(error) == Some(TaskBlocker::NoSuitableNode) => (GRACE, error.clone()),

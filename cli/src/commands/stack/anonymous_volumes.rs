@@ -61,12 +61,12 @@ pub(super) fn name(stack: &mut Stack, cluster: &Cluster) -> Remarks {
                 }
                 Fate::Disposable => {}
                 Fate::DisposableByName => remarks.notes.push(format!(
-                    "each task of {} starts with a new {}, which by its name holds no data; to keep it, mount a named \
-                     volume",
+                    "each task of {} starts with a new {}, as its name suggests that it holds no data; to keep it, \
+                     mount a named volume",
                     spec.name, mount.target
                 )),
                 Fate::Lost(cause) => remarks.warnings.push(format!(
-                    "{}: each new task starts with an empty {}, as {cause}; to keep its data, copy them into a named \
+                    "{}: each new task starts with an empty {}, as {cause}; to keep its data, copy it into a named \
                      volume and mount that",
                     spec.name, mount.target
                 )),
@@ -225,7 +225,7 @@ mod tests {
         let file = file("volumes: [/app/node_modules]");
         let lines = fixture.deploy(&file).concat();
         assert!(
-            lines.contains("/app/node_modules, which by its name"),
+            lines.contains("/app/node_modules, as its name suggests"),
             "{lines}"
         );
         assert_eq!(fixture.deploy(&file), [""; 0]);

@@ -382,7 +382,7 @@ impl Executor<'_> {
                 let failures = [(other, format!("{name} {state}, as {reason}"))];
                 return Err(self.report(&failures, done).await);
             }
-            warn(&[format!("{name} goes on, though {reason}")]);
+            warn(&[format!("continuing with {name}, although {reason}")]);
         }
         Ok(())
     }
@@ -464,9 +464,9 @@ impl Executor<'_> {
         let replaced = step.replaces.iter().map(|removal| &removal.name);
         for name in step.stops.iter().chain(replaced) {
             let message = match self.restore(&self.cluster.services[name]).await {
-                Ok(()) => format!("{name} is started again as it was"),
+                Ok(()) => format!("restarted {name} with its previous spec"),
                 Err(cause) => format!(
-                    "failed to start {name} again: {cause}; run 'shoal stack rollback {}'",
+                    "failed to restart {name}: {cause}; run 'shoal stack rollback {}'",
                     self.plan.stack
                 ),
             };

@@ -31,7 +31,7 @@ pub(crate) struct DeployArgs {
     /// Build the images of services with a 'build' section, and send them to the nodes
     #[arg(long)]
     build: bool,
-    /// If the file gives a service other storage, carry its data over; false continues without them [default: ask on a
+    /// Migrate a service's data if the file changes its storage; false deploys without the data [default: ask on a
     /// terminal, else false]
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     migrate_data: Option<bool>,

@@ -195,7 +195,7 @@ fn describe_version(name: &str, is_new: bool, image: &str, count: usize) -> Opti
             "{name}: the previous version ({image}) is starting again"
         )),
         (false, _) => Some(format!(
-            "{name}: the previous version ({image}) still answers with {tasks}"
+            "{name}: the previous version ({image}) still serves with {tasks}"
         )),
     }
 }

@@ -191,7 +191,7 @@ impl Lock<'_> {
             let holder = stored.as_ref().map(holder);
             if began.elapsed() >= limit {
                 return Err(CliError::Failed(format!(
-                    "failed to lock stack {stack} in {} s, as it is held by {}; end that command, or try again later",
+                    "failed to lock stack {stack} in {} s, as it is held by {}; stop that command, or try again later",
                     limit.as_secs(),
                     holder.as_deref().unwrap_or("another command")
                 )));
@@ -217,7 +217,7 @@ impl Lock<'_> {
         match configs.into_iter().find(|config| config.spec.name == name) {
             Some(config) if !config.spec.labels.contains_key(HOLDER_LABEL) => {
                 Err(CliError::Failed(format!(
-                    "failed to lock stack {}: a config of yours has the name {name}; give it another name",
+                    "failed to lock stack {}: the name {name} is taken by one of your configs; rename that config",
                     self.stack
                 )))
             }
@@ -254,7 +254,7 @@ impl Lock<'_> {
         match self.client.delete(&config_path(&lock.id)).await {
             Ok(()) => {
                 warn(&[format!(
-                    "Taking over stack {}, as its holder has been silent for {} s",
+                    "Taking over stack {}, as its holder has not renewed the lock for {} s",
                     self.stack,
                     EXPIRY.as_secs()
                 )]);

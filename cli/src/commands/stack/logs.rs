@@ -16,7 +16,7 @@ pub(crate) struct LogsArgs {
     options: LogOptions,
     #[command(flatten)]
     stack: StackArg,
-    /// Services of the stack; those of the Compose project need no STACK before them [default: all]
+    /// Services of the stack; STACK can be omitted for those of the Compose project [default: all]
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
 }
@@ -59,7 +59,7 @@ fn select<'a>(
     for name in names {
         if !selected.iter().any(|service| has_name(service, name)) {
             return Err(CliError::Failed(format!(
-                "stack {stack} has no service {name}; 'shoal stack services {stack}' lists its services"
+                "stack {stack} has no service {name}; run 'shoal stack services {stack}' to list its services"
             )));
         }
     }
@@ -107,7 +107,7 @@ mod tests {
             (
                 "shop",
                 "web cache",
-                "stack shop has no service cache; 'shoal stack services shop' lists its services",
+                "stack shop has no service cache; run 'shoal stack services shop' to list its services",
             ),
             ("wiki", "", "nothing found in stack: wiki"),
         ] {

@@ -25,7 +25,7 @@ pub(super) async fn ask(question: &Question) -> Result<bool, CliError> {
     let can_migrate = !question.migratable.is_empty();
     let text = if can_migrate {
         format!(
-            "Carry the data of {} over? The old storage is kept. [y]es, [n]o and deploy without them, [C]ancel: ",
+            "Migrate the data of {}? The old storage is kept. [y]es, [n]o and deploy without it, [C]ancel: ",
             names(question)
         )
     } else {
@@ -56,7 +56,7 @@ pub(super) fn require_complete(question: &Question) -> Result<(), CliError> {
     }
     Err(CliError::Failed(format!(
         "{}\n--migrate-data copies only a whole volume or directory into an unused volume at the same path, so nothing \
-         has changed; deploy without it to leave these data behind",
+         has changed; deploy without it to leave this data behind",
         question.uncopied.join("\n")
     )))
 }
@@ -74,7 +74,7 @@ pub(super) fn offer(plan: &Plan, is_dry_run: bool) -> Option<String> {
         format!("run 'shoal stack rollback {}', and ", plan.stack)
     };
     Some(format!(
-        "to carry the data of {names} over, {first}deploy with --migrate-data"
+        "to migrate the data of {names}, {first}deploy with --migrate-data"
     ))
 }
 
@@ -125,11 +125,11 @@ pub(super) fn unannounced(plan: &Plan, before: &Cluster, after: &[KnownVolume]) 
         let old_volume = mounted.find(|old| !is_named_in(&announced, old));
         match (earlier, old_volume) {
             (Some(_), _) if !volume.left_by.is_empty() => warnings.push(format!(
-                "{service} no longer mounts {place}, where its earlier data stay"
+                "{service} no longer mounts {place}, where its earlier data stays"
             )),
             (None, Some(old_volume)) if keeper(&volume.name).is_some() => warnings.push(format!(
                 "{service}: its image declares a new directory for data, which has started empty in {place}; if the \
-                 program now looks there, its earlier data are still in volume {}",
+                 program now looks there, its earlier data is still in volume {}",
                 old_volume.name
             )),
             _ => {}

@@ -74,14 +74,14 @@ pub(super) async fn wait(
     let since = Instant::now();
     for service in migrations {
         let name = &service.spec.name;
-        let remedy = format!("'shoal service rm {name}' ends it");
+        let remedy = format!("run 'shoal service rm {name}' to stop it");
         eprintln!("Waiting for {name}, which an earlier deployment has started; {remedy}");
 
         let awaited = active_ids(cluster.tasks.get(&service.id).into_iter().flatten());
         while !active_ids(&tasks_of(client, service).await?).is_disjoint(&awaited) {
             if since.elapsed() >= limit {
                 return Err(CliError::Failed(format!(
-                    "nothing was changed, as {name} still runs after {} s; --timeout allows more, and {remedy}",
+                    "nothing was changed, as {name} still runs after {} s; use --timeout to wait longer, or {remedy}",
                     limit.as_secs()
                 )));
             }

@@ -24,7 +24,7 @@ impl StackArg {
 
 fn no_project() -> CliError {
     CliError::Misused(
-        "this directory has no Compose project, so name the stack; 'shoal stack ls' lists the stacks".to_owned(),
+        "this directory has no Compose project, so name the stack; run 'shoal stack ls' to list the stacks".to_owned(),
     )
 }
 

@@ -42,7 +42,7 @@ pub(super) async fn for_dependency(
                 if !watchdog.has_timeout() && since.elapsed() >= DEPENDENCY_TIMEOUT =>
             {
                 Some(format!(
-                    "not within {} minutes; --timeout allows more",
+                    "not within {} minutes; use --timeout to wait longer",
                     DEPENDENCY_TIMEOUT.as_secs() / 60
                 ))
             }
@@ -148,7 +148,7 @@ fn verdict(condition: Condition, service: &Service, tasks: &[Task]) -> Verdict {
     match failed {
         Some(task) => Verdict::Failed(task.status.err.clone()),
         None if condition == Condition::Healthy && service.completed_replicas().is_some() => {
-            Verdict::Failed("it has ended with status 0".to_owned())
+            Verdict::Failed("it exited with status 0".to_owned())
         }
         None => Verdict::InProgress,
     }

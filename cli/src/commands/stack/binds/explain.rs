@@ -43,7 +43,7 @@ fn read_only_warning(source: &Source) -> Option<String> {
     Some(if source.packed().is_some() {
         format!(
             "the files of {key} stay read-only, as they were deployed; mount it with :rw to let services write, or \
-             with :ro to say that they need not"
+             with :ro if they only read"
         )
     } else {
         format!(
@@ -79,13 +79,13 @@ fn note(source: &Source, storage: &Storage) -> Option<String> {
                 "settings by its target"
             };
             Some(format!(
-                "writes to {key} do not last: it counts as {guess}, so each task gets a copy; to keep them, mount it \
-                 with :rw"
+                "writes to {key} do not persist: it counts as {guess}, so each task gets a copy; to keep them, mount \
+                 it with :rw"
             ))
         }
         Storage::Volume(volume) if volume.edits == Edits::Merged => Some(format!(
-            "writes to {key} last, and your edits are merged with them; that ties its services to a node, unless you \
-             mount it with :ro"
+            "writes to {key} persist, and your edits are merged with them; that ties its services to a node, unless \
+             you mount it with :ro"
         )),
         Storage::Volume(volume) if volume.is_new && source.content() == Content::Data => {
             let guess = if source.is_file() {
@@ -94,7 +94,7 @@ fn note(source: &Source, storage: &Storage) -> Option<String> {
                 "its name, target or files"
             };
             Some(format!(
-                "writes to {key} last, but your edits are not sent: it counts as data by {guess}; if it holds \
+                "writes to {key} persist, but your edits are not sent: it counts as data by {guess}; if it holds \
                  settings, mount it with :ro"
             ))
         }

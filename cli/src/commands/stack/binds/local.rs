@@ -204,7 +204,7 @@ pub(super) fn write_tar<W: Write>(entries: &[Entry], writer: W) -> io::Result<W>
                 builder.append_data(&mut header, name, fs::File::open(path)?.take(*bytes))?;
                 if fs::metadata(path)?.len() != *bytes {
                     return Err(io::Error::other(format!(
-                        "{name} is being written; stop the program that uses it"
+                        "{name} is being written; stop the process that writes to it"
                     )));
                 }
             }

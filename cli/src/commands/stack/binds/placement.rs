@@ -27,7 +27,7 @@ const HOST_NETWORK: &str = "host network";
 pub(crate) enum PlacementError {
     #[error(
         "failed to mount {path} in {service}: node {node} may have its data, but is down or runs an older version; \
-         bring that node back, or create the directory on the node that is to have it"
+         bring that node back, or create the directory on the node that should hold it"
     )]
     NodeUnreachable {
         path: String,
@@ -57,7 +57,7 @@ pub(crate) enum PlacementError {
          bring those together, or create the directories on each node that needs its own"
     )]
     NoCommonNode { services: String },
-    #[error("failed to place {services}: {refusal}; free a node, or ask for less")]
+    #[error("failed to place {services}: {refusal}; free up a node, or request fewer resources")]
     Unschedulable { services: String, refusal: String },
 }
 

@@ -430,7 +430,8 @@ impl Chooser<'_> {
         }
 
         self.warnings.push(format!(
-            "{} still means {old} on the nodes, where the stack was deployed from before; write that path in the file",
+            "{} still refers to {old} on the nodes, as the stack was deployed from there before; write that path in \
+             the file",
             source.key
         ));
         Some(clean_path(old))
@@ -475,7 +476,7 @@ impl Chooser<'_> {
                 return Err(MountError::GainedData);
             }
             (_, Edits::Never) => self.warnings.push(format!(
-                "{} is not sent, as its data are in volume {}; if it holds settings, mount it with :ro",
+                "{} is not sent, as its data is in volume {}; if it holds settings, mount it with :ro",
                 source.key, volume.name
             )),
         }

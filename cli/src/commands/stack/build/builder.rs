@@ -21,9 +21,9 @@ const NO_CACHE: &str = "--no-cache";
 /// An error from building or saving an image.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum BuildError {
-    #[error("{builder} did not start: {error}")]
+    #[error("failed to start {builder}: {error}")]
     Spawn { builder: Builder, error: io::Error },
-    #[error("{builder} ended with {status}; see its output above")]
+    #[error("{builder} failed with {status}; see its output above")]
     Exited {
         builder: Builder,
         status: ExitStatus,
@@ -32,7 +32,7 @@ pub(super) enum BuildError {
         "{builder} reported no image, so {tag} may be an earlier build; choose a builder that stores its result"
     )]
     NoImage { builder: Builder, tag: String },
-    #[error("a temporary file failed: {0}; set TMPDIR to another directory")]
+    #[error("failed to use a temporary file: {0}; set TMPDIR to another directory")]
     TempFile(io::Error),
 }
 

@@ -118,8 +118,8 @@ fn missing_objects(plan: &Plan, cluster: &Cluster) -> Vec<String> {
                 Some(network) if !network.ingress => continue,
                 Some(_) => errors.insert(format!("service {}: no service can join the ingress network", spec.name)),
                 None => errors.insert(format!(
-                    "network \"{name}\" is declared as external, but could not be found in the cluster: create it \
-                     first, with shoal network create -d overlay {name}"
+                    "network \"{name}\" is declared as external, but could not be found in the cluster; run \
+                     'shoal network create -d overlay {name}' to create it"
                 )),
             };
         }
@@ -130,8 +130,9 @@ fn missing_objects(plan: &Plan, cluster: &Cluster) -> Vec<String> {
             {
                 let kind = file.kind.name();
                 let name = file.name;
-                errors
-                    .insert(format!("{kind} not found: {name}; create it first, with shoal {kind} create {name} FILE"));
+                errors.insert(format!(
+                    "{kind} not found: {name}; run 'shoal {kind} create {name} FILE' to create it"
+                ));
             }
         }
     }

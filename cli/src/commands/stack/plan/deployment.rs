@@ -368,7 +368,8 @@ fn plan_record(changed: Vec<Previous>, cluster: &Cluster, plan: &mut Plan) -> Re
     let record = Record::next(cluster, &plan.stack, changed);
     let config = record.to_config(cluster, &plan.stack);
     if config.is_none() {
-        let warning = "this deployment changes too much for 'shoal stack rollback'; use 'shoal service rollback'";
+        let warning =
+            "this deployment is too large for 'shoal stack rollback'; use 'shoal service rollback'";
         plan.warnings.push(warning.to_owned());
     }
     plan.record = RecordChange::Replace(config);
@@ -384,7 +385,7 @@ fn constraint_warning(spec: &ServiceSpec, cluster: &Cluster) -> Option<String> {
     }
 
     Some(format!(
-        "{} will not start, as no node satisfies {constraints}; label a node, or change that",
+        "{} will not start, as no node satisfies {constraints}; label a node, or change the constraints",
         spec.name
     ))
 }
@@ -400,8 +401,8 @@ fn node_loss_warning(spec: &ServiceSpec, old: &ServiceSpec) -> Option<String> {
     }
 
     Some(format!(
-        "with this file, {} no longer waits for a lost node in any case, but follows the cluster's rule; to keep \
-         that, add 'deploy: {{labels: {{{ON_NODE_LOSS}: {WAIT}}}}}' to it",
+        "with this file, {} no longer always waits for a lost node, but follows the cluster's rule; to keep \
+         waiting, add 'deploy: {{labels: {{{ON_NODE_LOSS}: {WAIT}}}}}' to it",
         spec.name
     ))
 }

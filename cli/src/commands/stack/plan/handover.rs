@@ -240,7 +240,7 @@ pub(super) fn name_abandoned_data(plan: &mut Plan, cluster: &Cluster) {
     for spec in removed.filter_map(|removal| cluster.spec(&removal.name)) {
         if let Some(places) = abandoned_data(plan, spec, cluster) {
             warnings.push(format!(
-                "{} is removed; its data stay in {places}",
+                "{} is removed; its data stays in {places}",
                 spec.name
             ));
         }

@@ -136,7 +136,7 @@ fn a_pruned_service_names_the_data_that_it_leaves() {
     let plan = fixture.plan(&file("web: {image: w}")).unwrap();
     assert_eq!(
         plan.warnings,
-        ["s_db is removed; its data stay in volume s_data on node n2"]
+        ["s_db is removed; its data stays in volume s_data on node n2"]
     );
 }
 

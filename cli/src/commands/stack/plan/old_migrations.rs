@@ -64,8 +64,8 @@ pub(super) fn hold_back(
     };
 
     plan.warnings.push(format!(
-        "{name} is not run, as it is that of revision {revision} and a newer one has run since; to run it anyway, \
-         deploy with --run-old-migrations"
+        "{name} is not run, as it is the migration of revision {revision} and a newer one has run since; to run it \
+         anyway, deploy with --run-old-migrations"
     ));
     step.spec.clone_from(&running.spec);
     step.action = Action::Keep;

@@ -49,8 +49,8 @@ pub(super) fn check_external(plan: &Plan, cluster: &Cluster) -> Result<(), Strin
 
 fn missing_volume_error(name: &str) -> String {
     format!(
-        "volume \"{name}\" is declared as external, but could not be found in the cluster: correct its name, or \
-         create it first, with shoal volume create {name}"
+        "volume \"{name}\" is declared as external, but could not be found in the cluster; correct its name, or \
+         run 'shoal volume create {name}' to create it"
     )
 }
 

@@ -1,4 +1,4 @@
-//! Allocates published ports: picks free ones and refuses those that another service has.
+//! Allocates published ports: picks free ones and refuses those that another service uses.
 //!
 //! A decision holds for the whole cluster, so only the holder of the catalog lease may call this. The rules are
 //! Swarm's: an ingress port is open on every node, so no other service may use that number in the same transport. Two
@@ -60,18 +60,18 @@ pub fn allocate(
     others: &BTreeMap<ServiceId, (&str, &[PortConfig])>,
 ) -> Result<Vec<PortConfig>, AllocateError> {
     for port in ports.iter().filter(|port| port.published_port != 0) {
-        check(port, others)?;
+        check_conflicts(port, others)?;
     }
+
     let mut taken: BTreeSet<PublishedPort> = others
         .values()
         .flat_map(|(_, theirs)| theirs.iter())
         .map(PortConfig::published)
         .collect();
     taken.extend(ports.iter().map(PortConfig::published));
-    let mut allocated = ports.to_vec();
-    let is_unassigned =
-        |port: &PortConfig| port.publish_mode == PublishMode::Ingress && port.published_port == 0;
+
     // Numbers to keep are assigned first, so that no other port of the service takes them.
+    let mut allocated = ports.to_vec();
     for port in allocated.iter_mut().filter(|port| is_unassigned(port)) {
         let kept = before.iter().find(|old| {
             old.publish_mode == PublishMode::Ingress
@@ -85,34 +85,38 @@ pub fn allocate(
             taken.insert(old.published());
         }
     }
+
     for port in allocated.iter_mut().filter(|port| is_unassigned(port)) {
         let transport = port.protocol;
-        let is_free = |number: &u16| {
-            !taken.contains(&PublishedPort {
-                transport,
-                number: *number,
-            })
-        };
         port.published_port = DYNAMIC_PORTS
             .clone()
-            .find(is_free)
+            .find(|&number| !taken.contains(&PublishedPort { transport, number }))
             .ok_or(AllocateError::Exhausted)?;
         taken.insert(port.published());
     }
     Ok(allocated)
 }
 
-fn check(
+/// Returns whether the cluster has yet to choose the number of a port.
+fn is_unassigned(port: &PortConfig) -> bool {
+    port.publish_mode == PublishMode::Ingress && port.published_port == 0
+}
+
+/// Returns an error if another service publishes the same port, unless both do so in host mode.
+fn check_conflicts(
     port: &PortConfig,
     others: &BTreeMap<ServiceId, (&str, &[PortConfig])>,
 ) -> Result<(), AllocateError> {
     for (&service, (name, theirs)) in others {
-        for other in theirs
+        let same_number = theirs
             .iter()
-            .filter(|other| other.published() == port.published())
-        {
-            let (port, ours, name) = (port.published_port, port.publish_mode, (*name).to_owned());
-            match (ours, other.publish_mode) {
+            .filter(|other| other.published() == port.published());
+        for other in same_number {
+            let own_mode = port.publish_mode;
+            let port = port.published_port;
+            let name = (*name).to_owned();
+
+            match (own_mode, other.publish_mode) {
                 (_, PublishMode::Ingress) => {
                     return Err(AllocateError::Ingress {
                         port,

@@ -29,9 +29,9 @@ pub enum BlockError {
     },
 }
 
-/// Returns the blocks of a network: the `wanted` ones, or else the first free block of the pools, with `prefix` leading
-/// bits. `taken` are the blocks of all other networks. A block is not free either while one of its addresses is
-/// `in_use`: tasks may take a while to end after their network was removed.
+/// Returns the blocks of a network: the `wanted` ones, or else the first free block of the pools with the prefix length
+/// `prefix`. `taken` are the blocks of all other networks. A block also counts as taken while one of its addresses is
+/// `in_use`, since tasks may take a while to stop after their network was removed.
 pub fn allocate_blocks(
     wanted: &[Block],
     pools: &[Subnet],
@@ -43,17 +43,19 @@ pub fn allocate_blocks(
     if !wanted.is_empty() {
         return Ok(wanted.to_vec());
     }
+
     let used: BTreeSet<Subnet> = in_use
         .iter()
         .map(|address| Subnet::new(*address, prefix))
         .collect();
     let taken: Vec<Subnet> = taken.iter().copied().chain(used).collect();
-    let mut free = pools
+
+    let free = pools
         .iter()
-        .filter_map(|pool| first_free(*pool, prefix, &taken));
-    let free = free.next().ok_or_else(|| BlockError::Exhausted {
-        pools: pools.to_vec(),
-    })?;
+        .find_map(|pool| first_free(*pool, prefix, &taken))
+        .ok_or_else(|| BlockError::Exhausted {
+            pools: pools.to_vec(),
+        })?;
     Ok(vec![Block::new(free)])
 }
 
@@ -61,17 +63,17 @@ pub fn allocate_blocks(
 fn first_free(pool: Subnet, prefix: u8, taken: &[Subnet]) -> Option<Subnet> {
     let mut at = u64::from(pool.host(0).to_bits());
     let end = at + (1u64 << (32 - pool.prefix()));
+
     while at + (1u64 << (32 - prefix)) <= end {
         let candidate = Subnet::new(u32::try_from(at).ok()?.into(), prefix);
-        match taken.iter().find(|taken| taken.overlaps(candidate)) {
-            None => return Some(candidate),
-            // Skips the whole taken block, which may be larger than the wanted one. A pool has up to 2^29 blocks, but
-            // there are few networks.
-            Some(taken) => {
-                let wider = Subnet::new(candidate.host(0), taken.prefix().min(prefix));
-                at = u64::from(wider.host(0).to_bits()) + (1u64 << (32 - wider.prefix()));
-            }
-        }
+        let Some(overlapping) = taken.iter().find(|taken| taken.overlaps(candidate)) else {
+            return Some(candidate);
+        };
+
+        // Skip the whole taken block, which may be larger than the wanted one. A pool has up to 2^29 blocks, but there
+        // are few networks.
+        let wider = Subnet::new(candidate.host(0), overlapping.prefix().min(prefix));
+        at = u64::from(wider.host(0).to_bits()) + (1u64 << (32 - wider.prefix()));
     }
     None
 }

@@ -24,7 +24,7 @@ const LOW_WATERMARK_DIVISOR: u64 = 8;
 pub struct Need {
     /// Number of addresses the node needs in total, including those that it already has.
     pub addresses: u64,
-    /// Blocks that the node gives back.
+    /// Blocks that the node releases.
     pub returned: Vec<Share>,
 }
 
@@ -33,33 +33,13 @@ pub struct Need {
 /// nodes or services get fewer than they need.
 pub fn allocate(
     block: &Block,
-    now: &Shares,
+    current: &Shares,
     nodes: &BTreeMap<NodeId, Need>,
     services: &BTreeSet<ServiceId>,
 ) -> Shares {
-    let mut next = Shares::default();
-    for (node, shares) in &now.nodes {
-        let Some(need) = nodes.get(node) else {
-            continue;
-        };
-        let is_kept = |share: &&Share| {
-            share.subnet().is_within(block.subnet) && !need.returned.contains(share)
-        };
-        let kept: Vec<Share> = shares.iter().filter(is_kept).copied().collect();
-        if !kept.is_empty() {
-            next.nodes.insert(*node, kept);
-        }
-    }
-    let is_kept = |(service, address): &(&ServiceId, &Ipv4Addr)| {
-        services.contains(service) && block.subnet.contains(**address)
-    };
-    next.services = now
-        .services
-        .iter()
-        .filter(is_kept)
-        .map(|(service, address)| (*service, *address))
-        .collect();
+    let mut next = retained(block, current, nodes, services);
     let mut free = FreeRanges::new(block, &next);
+
     for service in services {
         if !next.services.contains_key(service)
             && let Some(address) = free.take_last()
@@ -67,10 +47,9 @@ pub fn allocate(
             next.services.insert(*service, address);
         }
     }
+
     for (node, need) in nodes {
-        let mut missing = need
-            .addresses
-            .saturating_sub(next.of_node(*node).iter().map(|share| share.count()).sum());
+        let mut missing = need.addresses.saturating_sub(count_assigned(&next, *node));
         while missing > 0
             && let Some(share) = free.allocate(missing)
         {
@@ -81,8 +60,45 @@ pub fn allocate(
     next
 }
 
-/// Gives nodes more addresses than they need, because none can be allocated without a quorum: so many that any half of
-/// the nodes could run all `replicas`. Half of the network always stays free for what is really needed.
+/// Returns the current assignments that lie within `block` and that their node or service still needs.
+fn retained(
+    block: &Block,
+    current: &Shares,
+    nodes: &BTreeMap<NodeId, Need>,
+    services: &BTreeSet<ServiceId>,
+) -> Shares {
+    let mut retained = Shares::default();
+    for (node, shares) in &current.nodes {
+        let Some(need) = nodes.get(node) else {
+            continue;
+        };
+        let kept: Vec<Share> = shares
+            .iter()
+            .filter(|share| {
+                share.subnet().is_within(block.subnet) && !need.returned.contains(share)
+            })
+            .copied()
+            .collect();
+        if !kept.is_empty() {
+            retained.nodes.insert(*node, kept);
+        }
+    }
+
+    for (service, address) in &current.services {
+        if services.contains(service) && block.subnet.contains(*address) {
+            retained.services.insert(*service, *address);
+        }
+    }
+    retained
+}
+
+/// Returns the number of addresses in the shares of a node.
+fn count_assigned(shares: &Shares, node: NodeId) -> u64 {
+    shares.of_node(node).iter().map(|share| share.count()).sum()
+}
+
+/// Gives nodes spare addresses, because none can be allocated without a quorum. Any half of the nodes gets enough to
+/// run all `replicas`. Half of the network always stays free for actual demand.
 pub fn add_spares(
     block: &Block,
     shares: &mut Shares,
@@ -92,18 +108,18 @@ pub fn add_spares(
     if nodes.len() < 2 {
         return;
     }
+
     let spare = replicas.div_ceil(nodes.len().div_ceil(2) as u64);
     let (left, all) = count_free(block, shares);
     let mut budget = left.saturating_sub(all / 2);
     let mut free = FreeRanges::new(block, shares);
 
     for (node, need) in nodes {
-        let has: u64 = shares
-            .of_node(*node)
-            .iter()
-            .map(|share| share.count())
-            .sum();
-        let mut missing = need.addresses.saturating_add(spare).saturating_sub(has);
+        let assigned = count_assigned(shares, *node);
+        let mut missing = need
+            .addresses
+            .saturating_add(spare)
+            .saturating_sub(assigned);
         while missing > 0
             && missing.max(free.share_size_min) <= budget
             && let Some(share) = free.allocate(missing)
@@ -122,19 +138,17 @@ pub fn is_nearly_full(block: &Block, shares: &Shares) -> bool {
     left * LOW_WATERMARK_DIVISOR < all
 }
 
-/// Returns the number of free addresses in a block and the number of all that can be assigned.
+/// Returns the number of free addresses in a block, and the number of all assignable ones.
 pub fn count_free(block: &Block, shares: &Shares) -> (u64, u64) {
-    let count = |free: &FreeRanges| free.ranges.iter().map(|(from, to)| to - from).sum();
-    (
-        count(&FreeRanges::new(block, shares)),
-        count(&FreeRanges::new(block, &Shares::default())),
-    )
+    let free = FreeRanges::new(block, shares).count();
+    let all = FreeRanges::new(block, &Shares::default()).count();
+    (free, all)
 }
 
 /// The addresses that are not assigned.
 #[derive(Debug)]
 struct FreeRanges {
-    /// Free ranges as first address and the one after the last, ascending.
+    /// Half-open ranges of free addresses, in ascending order.
     ranges: Vec<(u64, u64)>,
     /// Smallest number of addresses that a node gets at once.
     share_size_min: u64,
@@ -142,28 +156,21 @@ struct FreeRanges {
 
 impl FreeRanges {
     fn new(block: &Block, shares: &Shares) -> Self {
-        let one = |address: Ipv4Addr| {
-            (
-                u64::from(address.to_bits()),
-                u64::from(address.to_bits()) + 1,
-            )
-        };
         let mut taken: Vec<(u64, u64)> = shares
             .nodes
             .values()
             .flatten()
             .map(|share| bounds(share.subnet()))
             .collect();
-        taken.extend(shares.services.values().copied().map(one));
-        taken.extend(
-            [
-                block.subnet.host(0),
-                block.gateway,
-                block.subnet.host(u32::MAX),
-            ]
-            .map(one),
-        );
+        taken.extend(shares.services.values().copied().map(address_bounds));
+        let reserved = [
+            block.subnet.host(0),
+            block.gateway,
+            block.subnet.host(u32::MAX),
+        ];
+        taken.extend(reserved.map(address_bounds));
         taken.sort_unstable();
+
         let (mut at, end) = bounds(block.range.unwrap_or(block.subnet));
         let share_size_min = ((end - at) / SHARES_MAX).max(1);
         let mut ranges = Vec::new();
@@ -176,10 +183,16 @@ impl FreeRanges {
         if at < end {
             ranges.push((at, end));
         }
+
         Self {
             ranges,
             share_size_min,
         }
+    }
+
+    /// Returns the number of free addresses.
+    fn count(&self) -> u64 {
+        self.ranges.iter().map(|(from, to)| to - from).sum()
     }
 
     /// Takes the highest free address.
@@ -215,6 +228,7 @@ impl FreeRanges {
                     prefix: 32 - size.ilog2() as u8,
                 });
             }
+
             // In a large network the remaining small ranges are left to services.
             if size <= self.share_size_min {
                 return None;
@@ -228,6 +242,12 @@ impl FreeRanges {
 fn bounds(subnet: Subnet) -> (u64, u64) {
     let first = u64::from(subnet.host(0).to_bits());
     (first, first + (1 << (32 - subnet.prefix())))
+}
+
+/// Returns the half-open range that contains only `address`.
+fn address_bounds(address: Ipv4Addr) -> (u64, u64) {
+    let first = u64::from(address.to_bits());
+    (first, first + 1)
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Chooses the node for a task: filters refuse nodes with a reason, a ranking picks among the rest, and an account
-//! keeps what each node has left.
+//! Chooses the node for a task: filters refuse nodes with a reason, a ranking picks among the rest, and [`Cluster`]
+//! tracks the resources that each node has left.
 //!
 //! Every decision is made from a snapshot of services, templates and nodes; the scheduler knows neither slots nor
 //! leases. Holders of other shards may place tasks at the same time from the same numbers, so a node checks its
@@ -27,7 +27,7 @@ pub use generic_resources::{GenericUsage, conflict, difference};
 
 use spread::{Branches, Tree};
 
-/// The nodes of the cluster and the resources that tasks take of them.
+/// The nodes of the cluster and the resources that tasks use on them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Cluster {
     /// Every member that was not removed, in any state of health.
@@ -42,17 +42,17 @@ pub struct Cluster {
 pub struct Node {
     /// Role of the node: manager or worker.
     pub role: Role,
-    /// Drained and paused nodes take no new tasks.
+    /// Drained and paused nodes accept no new tasks.
     pub availability: Availability,
-    /// True if the node is alive and has reported its description; only ready nodes take new tasks.
+    /// True if the node is alive and has reported its description; only ready nodes accept new tasks.
     pub ready: bool,
-    /// True while the node is suspected of having failed; it then takes tasks only if no other node fits.
+    /// True while the node is suspected of having failed; it then gets tasks only if no other node fits.
     pub suspect: bool,
     /// True if the node was declared failed or has left, so its tasks are replaced. A node that is neither ready nor
-    /// failed (it restarts, or was not heard from yet) keeps its tasks and gets no new ones.
+    /// failed (it is restarting, or has not been reached yet) keeps its tasks and gets no new ones.
     pub failed: bool,
     /// Time at which this manager declared the node failed; services may wait for its return. `None` if the node left
-    /// in good order.
+    /// gracefully.
     pub failed_since: Option<Time>,
     /// Time since which this manager has seen the node alive without a failure.
     pub alive_since: Option<Time>,
@@ -87,9 +87,9 @@ pub struct Node {
     /// True if the node has the log driver `journald`.
     pub has_journald: bool,
     /// Named volumes on the node, each with the node for which it is being copied, if any: another one to which it
-    /// moves, or this one for a backup. The copy waits for the volume's tasks to end.
+    /// moves, or this one for a backup. The copy waits for the volume's tasks to stop.
     pub volumes: BTreeMap<String, Option<NodeId>>,
-    /// Resources that tasks take of the node.
+    /// Resources that tasks use on the node.
     pub usage: Usage,
 }
 
@@ -104,6 +104,7 @@ impl Node {
             ..Self::default()
         };
         let Some(status) = status else { return node };
+
         Self {
             hostname: status.hostname.clone(),
             address: status.address.map(|address| address.ip()),
@@ -164,7 +165,7 @@ impl Default for Node {
     }
 }
 
-/// Resources that tasks take of one node.
+/// Resources that tasks use on one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Usage {
     /// Reserved CPU in billionths of a core.
@@ -204,6 +205,7 @@ impl Cluster {
         let Some(Node { usage, .. }) = self.nodes.get_mut(&node) else {
             return;
         };
+
         usage.nano_cpus = usage
             .nano_cpus
             .saturating_add(resources.reservations.nano_cpus);
@@ -215,6 +217,7 @@ impl Cluster {
             *usage.host_ports.entry(port).or_default() += 1;
         }
         usage.generic.add(resources.generic);
+
         *self
             .services
             .entry(service)
@@ -234,6 +237,7 @@ impl Cluster {
         let Some(Node { usage, .. }) = self.nodes.get_mut(&node) else {
             return;
         };
+
         let own = resources.reservations;
         let others = other.reservations;
         usage.nano_cpus = usage
@@ -242,6 +246,7 @@ impl Cluster {
         usage.memory_bytes = usage
             .memory_bytes
             .saturating_add(own.memory_bytes.saturating_sub(others.memory_bytes));
+
         for port in resources.extra_host_ports(other) {
             *usage.host_ports.entry(port).or_default() += 1;
         }
@@ -250,7 +255,7 @@ impl Cluster {
             .add(&difference(resources.generic, other.generic));
     }
 
-    /// Removes a task from a node's account, except for the resources that it shares with `other`, which stays.
+    /// Releases the resources of a task on a node, except those that it shares with `other`, which stays.
     pub fn vacate_extra(
         &mut self,
         node: NodeId,
@@ -260,6 +265,7 @@ impl Cluster {
         let Some(Node { usage, .. }) = self.nodes.get_mut(&node) else {
             return;
         };
+
         let own = resources.reservations;
         let others = other.reservations;
         usage.nano_cpus = usage
@@ -268,6 +274,7 @@ impl Cluster {
         usage.memory_bytes = usage
             .memory_bytes
             .saturating_sub(own.memory_bytes.saturating_sub(others.memory_bytes));
+
         for port in resources.extra_host_ports(other) {
             decrement(&mut usage.host_ports, port);
         }
@@ -276,11 +283,12 @@ impl Cluster {
             .remove(&difference(resources.generic, other.generic));
     }
 
-    /// Removes a task from a node's account. The arguments have to be those given to [`Cluster::occupy`].
+    /// Releases the resources of a task on a node. The arguments have to be those given to [`Cluster::occupy`].
     pub fn vacate(&mut self, node: NodeId, service: ServiceId, resources: TaskResources<'_>) {
         let Some(Node { usage, .. }) = self.nodes.get_mut(&node) else {
             return;
         };
+
         usage.nano_cpus = usage
             .nano_cpus
             .saturating_sub(resources.reservations.nano_cpus);
@@ -292,6 +300,7 @@ impl Cluster {
             decrement(&mut usage.host_ports, port);
         }
         usage.generic.remove(resources.generic);
+
         if let Some(nodes) = self.services.get_mut(&service) {
             decrement(nodes, node);
             if nodes.is_empty() {
@@ -301,7 +310,7 @@ impl Cluster {
     }
 }
 
-/// The resources that one task takes of its node.
+/// The resources that one task uses on its node.
 #[derive(Debug, Clone, Copy)]
 pub struct TaskResources<'a> {
     /// Reserved CPU and memory.
@@ -377,7 +386,7 @@ pub struct Request<'a> {
     pub needs_journald: bool,
     /// True if the task belongs to a job.
     pub is_job: bool,
-    /// Nodes that are taken only if no other fits, because they recently rejected or failed tasks of the service.
+    /// Nodes that are chosen only if no other fits, because they recently rejected or failed tasks of the service.
     pub avoid: BTreeSet<NodeId>,
 }
 
@@ -437,44 +446,43 @@ impl<'a> Request<'a> {
 
 /// Returns whether a template uses a log or volume plugin, which the embedded driver lacks.
 fn needs_engine(template: &TaskTemplate) -> bool {
-    template
-        .log_driver
-        .as_ref()
-        .is_some_and(LogDriver::needs_engine)
-        || template
-            .container_spec
-            .mounts
-            .iter()
-            .any(Mount::needs_engine)
+    let log_driver = template.log_driver.as_ref();
+    let mounts = &template.container_spec.mounts;
+    log_driver.is_some_and(LogDriver::needs_engine) || mounts.iter().any(Mount::needs_engine)
 }
 
 /// Chooses the node for one task, or returns how many nodes each filter refused. The task is not counted yet. This
-/// looks at every node each time, so it is the model for tests of [`Placer`], which the orchestrator uses.
+/// scans all nodes each time, so it is the reference for tests of [`Placer`], which the orchestrator uses.
 pub fn place(request: &Request<'_>, cluster: &Cluster) -> Result<NodeId, Refusals> {
     let mut refusals = Refusals::default();
     let mut best = None;
     let tasks = cluster.tasks_of(request.service);
     let branches = Branches::new(request, cluster);
+
     for (&id, node) in &cluster.nodes {
         let tasks = tasks.get(&id).copied().unwrap_or(0);
-        match filter::refusal(request, id, node, tasks) {
-            Some(filter) => refusals.count(filter),
-            None => {
-                let spread_rank =
-                    branches.spread_rank(request, node, rank::rank(request, id, node, tasks));
-                if best.is_none_or(|best| spread_rank < best) {
-                    best = Some(spread_rank);
-                }
-            }
+        if let Some(filter) = filter::refusal(request, id, node, tasks) {
+            refusals.count(filter);
+            continue;
+        }
+
+        let rank = rank::rank(request, id, node, tasks);
+        let spread_rank = branches.spread_rank(request, node, rank);
+        if best.is_none_or(|best| spread_rank < best) {
+            best = Some(spread_rank);
         }
     }
+
     best.map(|spread_rank| spread_rank.rank.id).ok_or(refusals)
 }
 
 /// Assigns a task to a node that passed the filters: chooses its generic resources and counts it there.
 pub fn assign(request: &Request<'_>, id: NodeId, cluster: &mut Cluster) -> Placed {
-    let choose = |node: &Node| node.usage.generic.choose(&request.generic, &node.generic);
-    let generic = cluster.nodes.get(&id).map(choose).unwrap_or_default();
+    let generic = match cluster.nodes.get(&id) {
+        Some(node) => node.usage.generic.choose(&request.generic, &node.generic),
+        None => GenericResources::default(),
+    };
+
     let resources = TaskResources {
         reservations: &request.reservations,
         ports: request.ports,
@@ -495,7 +503,7 @@ pub fn place_many(
     (0..count).map(|_| placer.place(request, cluster)).collect()
 }
 
-/// Places tasks of one request one after another, without looking at every node each time.
+/// Places tasks of one request one after another, without scanning all nodes each time.
 ///
 /// Keeps the fitting nodes ordered by rank. This order is only valid while nothing else changes the cluster.
 #[derive(Debug, Clone)]
@@ -517,6 +525,7 @@ impl Placer {
                 None => fitting.push(rank::rank(request, id, node, tasks)),
             }
         }
+
         Self {
             fitting: Tree::new(request, cluster, fitting),
             refusals,

@@ -62,15 +62,18 @@ impl From<Filter> for Refusals {
 }
 
 impl fmt::Display for Refusals {
-    /// Explains the refusals in Docker's words, the most frequent reason first. Source: SwarmKit, `Pipeline.Explain`.
+    /// Explains the refusals as Docker words them, the most frequent reason first. Source: SwarmKit,
+    /// `Pipeline.Explain`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", TaskBlocker::NoSuitableNode)?;
+
         let mut counts: Vec<(Filter, usize)> = self
             .counts
             .iter()
             .map(|(&filter, &count)| (filter, count))
             .collect();
         counts.sort_by_key(|&(filter, count)| (std::cmp::Reverse(count), filter));
+
         for (position, (filter, count)) in counts.iter().enumerate() {
             f.write_str(if position == 0 { " (" } else { "; " })?;
             let nodes = if *count == 1 { "node" } else { "nodes" };
@@ -90,6 +93,7 @@ impl fmt::Display for Refusals {
                 }
             }
         }
+
         if self.counts.is_empty() {
             Ok(())
         } else {
@@ -116,28 +120,31 @@ pub(super) fn refusal(
     if node.unfit.is_some_and(|kind| !request.tolerates(kind)) {
         return Some(Filter::Unfit);
     }
+
     if let Some(filter) = placement_refusal(request, id, node) {
         return Some(filter);
     }
-    if request.needs_engine && !node.has_engine
-        || request.needs_terminal && !node.has_terminals
-        || request.needs_journald && !node.has_journald
-    {
+    let lacks_feature = (request.needs_engine && !node.has_engine)
+        || (request.needs_terminal && !node.has_terminals)
+        || (request.needs_journald && !node.has_journald);
+    if lacks_feature {
         return Some(Filter::Driver);
     }
+
     capacity_refusal(request, node, service_tasks)
 }
 
 /// Returns why a node does not satisfy the service's constraints or platforms, regardless of its health and load.
 pub(super) fn placement_refusal(request: &Request<'_>, id: NodeId, node: &Node) -> Option<Filter> {
-    let all_hold = |constraints: &Vec<Constraint>| {
+    let all_hold = request.constraints.as_ref().is_some_and(|constraints| {
         constraints
             .iter()
             .all(|constraint| matches_constraint(constraint, id, node))
-    };
-    if !request.constraints.as_ref().is_some_and(all_hold) {
+    });
+    if !all_hold {
         return Some(Filter::Constraints);
     }
+
     let fits = request.platforms.is_empty()
         || request
             .platforms
@@ -147,7 +154,6 @@ pub(super) fn placement_refusal(request: &Request<'_>, id: NodeId, node: &Node) 
 }
 
 fn capacity_refusal(request: &Request<'_>, node: &Node, service_tasks: u64) -> Option<Filter> {
-    let lacks = |wanted: u64, used: u64, all: u64| wanted > 0 && wanted > all.saturating_sub(used);
     let wanted = &request.reservations;
     let usage = &node.usage;
     if lacks(wanted.nano_cpus, usage.nano_cpus, node.nano_cpus)
@@ -156,16 +162,21 @@ fn capacity_refusal(request: &Request<'_>, node: &Node, service_tasks: u64) -> O
     {
         return Some(Filter::Resources);
     }
-    if request
-        .ports
-        .iter()
-        .filter_map(PortConfig::host_port)
-        .any(|port| usage.host_ports.contains_key(&port))
-    {
+
+    let mut host_ports = request.ports.iter().filter_map(PortConfig::host_port);
+    if host_ports.any(|port| usage.host_ports.contains_key(&port)) {
         return Some(Filter::HostPorts);
     }
-    (request.max_replicas != 0 && service_tasks >= request.max_replicas)
-        .then_some(Filter::MaxReplicas)
+
+    if request.max_replicas != 0 && service_tasks >= request.max_replicas {
+        return Some(Filter::MaxReplicas);
+    }
+    None
+}
+
+/// Returns whether less than `wanted` is left of a resource, of which `used` out of `all` is reserved.
+fn lacks(wanted: u64, used: u64, all: u64) -> bool {
+    wanted > 0 && wanted > all.saturating_sub(used)
 }
 
 fn matches_constraint(constraint: &Constraint, id: NodeId, node: &Node) -> bool {
@@ -191,13 +202,15 @@ fn matches_constraint(constraint: &Constraint, id: NodeId, node: &Node) -> bool 
 /// Returns whether a node matches a platform; an empty value on either side matches anything. Source: SwarmKit,
 /// `PlatformFilter`.
 fn matches_platform(platform: &Platform, node: &Node) -> bool {
-    let same =
-        |wanted: &str, actual: &str| wanted.is_empty() || actual.is_empty() || wanted == actual;
-    same(&platform.os, &node.os)
-        && same(
+    matches_or_empty(&platform.os, &node.os)
+        && matches_or_empty(
             normalize_architecture(&platform.architecture),
             normalize_architecture(&node.architecture),
         )
+}
+
+fn matches_or_empty(wanted: &str, actual: &str) -> bool {
+    wanted.is_empty() || actual.is_empty() || wanted == actual
 }
 
 /// Maps the kernel's name of an architecture to the one that image registries use.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use shoal_protocol::spec::GenericResources;
 use shoal_protocol::spec::generic::Amount;
 
-/// The generic resources of one node that tasks take, by kind.
+/// The generic resources that tasks use on one node, by kind.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GenericUsage(BTreeMap<String, Taken>);
 
@@ -25,9 +25,11 @@ impl GenericUsage {
             let taken = self.0.entry(kind.clone()).or_default();
             match amount {
                 Amount::Count(count) => taken.count = taken.count.saturating_add(*count),
-                Amount::Names(names) => names
-                    .iter()
-                    .for_each(|name| *taken.names.entry(name.clone()).or_default() += 1),
+                Amount::Names(names) => {
+                    for name in names {
+                        *taken.names.entry(name.clone()).or_default() += 1;
+                    }
+                }
             }
         }
     }
@@ -38,6 +40,7 @@ impl GenericUsage {
             let Some(taken) = self.0.get_mut(kind) else {
                 continue;
             };
+
             match amount {
                 Amount::Count(count) => taken.count = taken.count.saturating_sub(*count),
                 Amount::Names(names) => {
@@ -49,6 +52,7 @@ impl GenericUsage {
                     taken.names.retain(|_, tasks| *tasks > 0);
                 }
             }
+
             if *taken == Taken::default() {
                 self.0.remove(kind);
             }
@@ -73,6 +77,7 @@ impl GenericUsage {
         let Some(taken) = self.0.get(kind) else {
             return amount.count();
         };
+
         // The daemon's configuration may have changed from names to numbers, or may no longer list a name that a task
         // still has. Such units count as taken as well.
         let names = match amount {
@@ -85,6 +90,7 @@ impl GenericUsage {
                 .filter(|name| taken.names.contains_key(*name))
                 .count() as u64,
         };
+
         amount
             .count()
             .saturating_sub(taken.count)
@@ -98,28 +104,34 @@ impl GenericUsage {
         wanted: &BTreeMap<String, u64>,
         offered: &GenericResources,
     ) -> GenericResources {
-        let choose = |(kind, &count): (&String, &u64)| {
+        let mut chosen = BTreeMap::new();
+        for (kind, &count) in wanted {
             let amount = match offered.0.get(kind) {
                 Some(Amount::Names(names)) => {
-                    let is_free = |name: &&String| {
-                        self.0
-                            .get(kind)
-                            .is_none_or(|taken| !taken.names.contains_key(*name))
-                    };
                     let count = usize::try_from(count).unwrap_or(usize::MAX);
-                    Amount::Names(names.iter().filter(is_free).take(count).cloned().collect())
+                    let free = names.iter().filter(|name| !self.is_taken(kind, name));
+                    Amount::Names(free.take(count).cloned().collect())
                 }
                 Some(Amount::Count(_)) | None => Amount::Count(count),
             };
-            (kind.clone(), amount)
-        };
-        GenericResources(wanted.iter().map(choose).collect())
+            chosen.insert(kind.clone(), amount);
+        }
+
+        GenericResources(chosen)
+    }
+
+    /// Returns whether a task has the named unit.
+    fn is_taken(&self, kind: &str, name: &str) -> bool {
+        self.0
+            .get(kind)
+            .is_some_and(|taken| taken.names.contains_key(name))
     }
 }
 
 /// Returns the resources in `assigned` that are not in `other`.
 pub fn difference(assigned: &GenericResources, other: &GenericResources) -> GenericResources {
-    let rest = |(kind, amount): (&String, &Amount)| {
+    let mut difference = BTreeMap::new();
+    for (kind, amount) in &assigned.0 {
         let rest = match (amount, other.0.get(kind)) {
             (Amount::Count(count), Some(Amount::Count(others))) => {
                 Amount::Count(count.saturating_sub(*others))
@@ -127,9 +139,12 @@ pub fn difference(assigned: &GenericResources, other: &GenericResources) -> Gene
             (Amount::Names(names), Some(Amount::Names(others))) => Amount::Names(names - others),
             (Amount::Count(_) | Amount::Names(_), _) => amount.clone(),
         };
-        (rest.count() > 0).then(|| (kind.clone(), rest))
-    };
-    GenericResources(assigned.0.iter().filter_map(rest).collect())
+        if rest.count() > 0 {
+            difference.insert(kind.clone(), rest);
+        }
+    }
+
+    GenericResources(difference)
 }
 
 /// Returns the first conflict between the resources `assigned` to a task and those that other tasks hold, on a node
@@ -146,19 +161,20 @@ pub fn conflict<'a>(
             }
             Amount::Count(_) => {}
             Amount::Names(names) => {
-                let is_offered = |name: &String| matches!(offered.0.get(kind), Some(Amount::Names(all)) if all.contains(name));
-                let is_held = |name: &String| {
-                    held.0
-                        .get(kind)
-                        .is_some_and(|taken| taken.names.contains_key(name))
-                };
-                if let Some(name) = names.iter().find(|name| !is_offered(name) || is_held(name)) {
+                let unavailable = names
+                    .iter()
+                    .find(|name| !is_offered(offered, kind, name) || held.is_taken(kind, name));
+                if let Some(name) = unavailable {
                     return Some((kind, Some(name)));
                 }
             }
         }
     }
     None
+}
+
+fn is_offered(offered: &GenericResources, kind: &str, name: &str) -> bool {
+    matches!(offered.0.get(kind), Some(Amount::Names(names)) if names.contains(name))
 }
 
 #[cfg(test)]

@@ -40,10 +40,12 @@ pub(super) fn rank(request: &Request<'_>, id: NodeId, node: &Node, service_tasks
     } else {
         node.nano_cpus
     };
+    let leaving = request.leaving.get(&id).copied().unwrap_or(0);
+
     Rank {
         suspect: node.suspect || node.unfit.is_some() || node.is_last_resort,
         avoided: request.avoid.contains(&id),
-        service_tasks: service_tasks.saturating_sub(request.leaving.get(&id).copied().unwrap_or(0)),
+        service_tasks: service_tasks.saturating_sub(leaving),
         reserved_tenths: reserved / 100,
         tasks_per_1000_cores: usage.tasks.saturating_mul(1000 * NANOS_PER_CORE) / nano_cpus,
         reserved_thousandths: reserved,

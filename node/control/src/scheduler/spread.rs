@@ -16,7 +16,7 @@ use super::{Cluster, Node, Request};
 /// The rank of a node, or of the best node of a branch, with spreading taken into account; the lowest is chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SpreadRank {
-    /// Suspect and avoided: nodes that are taken only if no other fits. This counts more than the spread.
+    /// Suspect and avoided: nodes that are chosen only if no other fits. This takes precedence over the spread.
     last_resort: (bool, bool),
     /// Number of the service's tasks in the node's branch, for each preference.
     tasks: [u64; PREFERENCES_MAX],
@@ -34,6 +34,7 @@ impl<'a> Branches<'a> {
         if request.spread.is_empty() {
             return Self { tasks };
         }
+
         for (id, count) in &request.staying {
             let Some(node) = cluster.nodes.get(id) else {
                 continue;
@@ -73,14 +74,15 @@ impl SpreadRank {
 
 /// Returns the node's values of the labels in `spread`, outermost first; empty for a label that it lacks.
 pub(super) fn path<'a>(spread: &[SpreadKey], node: &'a Node) -> Vec<&'a str> {
-    let value = |key: &SpreadKey| match key {
+    spread.iter().map(|key| label_value(key, node)).collect()
+}
+
+fn label_value<'a>(key: &SpreadKey, node: &'a Node) -> &'a str {
+    let value = match key {
         SpreadKey::NodeLabel(name) => node.labels.get(name),
         SpreadKey::EngineLabel(name) => node.engine_labels.get(name),
     };
-    spread
-        .iter()
-        .map(|key| value(key).map_or("", String::as_str))
-        .collect()
+    value.map_or("", String::as_str)
 }
 
 /// The nodes that may get a task, as a tree in which every branch knows its best node. Placing a task changes only one
@@ -96,7 +98,7 @@ pub(super) enum Tree {
 
 #[derive(Debug, Clone)]
 pub(super) struct Branch {
-    /// Number of the service's tasks that stay in the branch, including those on nodes that take no more.
+    /// Number of the service's tasks that stay in the branch, including those on nodes that accept no more.
     tasks: u64,
     tree: Tree,
 }
@@ -106,13 +108,15 @@ impl Tree {
         if request.spread.is_empty() {
             return Self::leaf(fitting);
         }
+
         let branches = Branches::new(request, cluster);
-        let member = |rank: Rank| Some((path(&request.spread, cluster.nodes.get(&rank.id)?), rank));
-        Self::build(
-            &branches,
-            0,
-            fitting.into_iter().filter_map(member).collect(),
-        )
+        let mut members = Vec::new();
+        for rank in fitting {
+            if let Some(node) = cluster.nodes.get(&rank.id) {
+                members.push((path(&request.spread, node), rank));
+            }
+        }
+        Self::build(&branches, 0, members)
     }
 
     fn leaf(fitting: Vec<Rank>) -> Self {
@@ -132,15 +136,14 @@ impl Tree {
         if by_value.is_empty() {
             return Self::leaf(fitting);
         }
-        let branch = |members: Vec<(Vec<&str>, Rank)>| Branch {
-            tasks: members
-                .first()
-                .map_or(0, |(path, _)| counts.tasks_in(&path[..=level])),
-            tree: Self::build(counts, level + 1, members),
-        };
-        let branches: Vec<Branch> = by_value.into_values().map(branch).collect();
-        let indexed = branches.iter().enumerate();
-        let best = indexed
+
+        let branches: Vec<Branch> = by_value
+            .into_values()
+            .map(|members| Branch::new(counts, level, members))
+            .collect();
+        let best = branches
+            .iter()
+            .enumerate()
             .filter_map(|(index, branch)| Some(Reverse((branch.spread_rank(level)?, index))))
             .collect();
         Self::Branches { best, branches }
@@ -156,18 +159,19 @@ impl Tree {
         match self {
             Self::Nodes(heap) => {
                 let Reverse(rank) = heap.pop()?;
-                heap.extend(assign(rank).map(Reverse));
+                if let Some(rank) = assign(rank) {
+                    heap.push(Reverse(rank));
+                }
             }
             Self::Branches { best, branches } => {
                 let Reverse((_, index)) = best.pop()?;
                 let branch = branches.get_mut(index)?;
                 branch.tree.place(level + 1, assign)?;
                 branch.tasks += 1;
-                best.extend(
-                    branch
-                        .spread_rank(level)
-                        .map(|spread_rank| Reverse((spread_rank, index))),
-                );
+
+                if let Some(spread_rank) = branch.spread_rank(level) {
+                    best.push(Reverse((spread_rank, index)));
+                }
             }
         }
         Some(())
@@ -186,6 +190,16 @@ impl Tree {
 }
 
 impl Branch {
+    /// Builds the branch of nodes whose labels are equal up to and including the one at `level`.
+    fn new(counts: &Branches<'_>, level: usize, members: Vec<(Vec<&str>, Rank)>) -> Self {
+        Self {
+            tasks: members
+                .first()
+                .map_or(0, |(path, _)| counts.tasks_in(&path[..=level])),
+            tree: Tree::build(counts, level + 1, members),
+        }
+    }
+
     /// Returns the spread rank of the branch's best node, as seen by the tree at `level` that contains the branch.
     fn spread_rank(&self, level: usize) -> Option<SpreadRank> {
         let mut spread_rank = self.tree.best()?;

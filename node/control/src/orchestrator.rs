@@ -7,11 +7,11 @@
 //!
 //! - Tasks of a failed or drained node are replaced at once, without the restart delay.
 //! - A task whose node failed stays wanted until its replacement has a node, and a stateless one until its replacement
-//!   runs. So it continues if its node returns sooner.
+//!   runs. So it keeps running if its node returns before that.
 //! - Scaling down removes slots that do not run first, then those on the nodes with the most tasks of the service, then
 //!   the highest numbers. New slots take the lowest free numbers.
 //!
-//! The planner relies on each node to end and remove every task that no slot names any more.
+//! The planner relies on each node to stop and remove every task that is no longer in any slot.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +19,7 @@ use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::schedule::{FRONT_DOORS_VARIABLE, TIME_VARIABLE};
 use shoal_protocol::spec::templates::TaskContext;
 use shoal_protocol::spec::{
-    ModeKind, RestartCondition, ServiceSpec, SpecError, TaskTemplate, validate,
+    ModeKind, PortConfig, RestartCondition, ServiceSpec, SpecError, TaskTemplate, validate,
 };
 use shoal_protocol::value::{
     Progress, Rebalance, Run, ServiceObject, Slot, SlotTask, TaskMove, TaskReport, UpdateState,
@@ -68,7 +68,7 @@ pub struct Desired {
     /// JSON of the task template.
     pub template: String,
     /// Published ports, including the numbers that the cluster chose.
-    pub ports: Vec<shoal_protocol::spec::PortConfig>,
+    pub ports: Vec<PortConfig>,
     /// True for a scheduled job between two runs, which should have no task.
     pub is_idle: bool,
     /// A past task that stays in its slot's history for its log.
@@ -84,13 +84,16 @@ impl Desired {
         let mut spec = ServiceSpec::read(&object.spec)?;
         let mut index = object.index;
         let mut ports = object.ports.clone();
+
         let state = object
             .progress_of_update(progress)
             .map(|progress| progress.state);
-        if matches!(
+        let is_paused = matches!(
             state,
             Some(UpdateState::Paused | UpdateState::RollbackPaused)
-        ) && let Some(Ok(before)) = object.previous_spec.as_deref().map(ServiceSpec::read)
+        );
+        if is_paused
+            && let Some(Ok(before)) = object.previous_spec.as_deref().map(ServiceSpec::read)
         {
             // Ports that had no number of their own keep the one that the cluster chose.
             let wanted = &before.endpoint_spec.ports;
@@ -99,10 +102,12 @@ impl Desired {
             spec = spec.with_tasks_of(before);
             index = object.update_index() - 1;
         }
-        let before = object.previous_spec.as_deref().filter(|_| state.is_none());
-        let has_new_tasks = before.is_some_and(|json| {
-            ServiceSpec::read(json).is_ok_and(|old| !old.has_same_tasks(&spec))
-        });
+
+        let has_new_tasks = state.is_none()
+            && object.previous_spec.as_deref().is_some_and(|json| {
+                ServiceSpec::read(json).is_ok_and(|old| !old.has_same_tasks(&spec))
+            });
+
         spec.task_template = spec.template();
         let desired = Self {
             index,
@@ -120,6 +125,7 @@ impl Desired {
                 .and_then(|runs| runs.last_failure.as_ref()?.task),
             moving: object.rebalance.as_ref().and_then(Rebalance::moving),
         };
+
         Ok(match &object.runs {
             Some(runs) => desired.of_run(runs.last, &object.front_doors),
             None => desired,
@@ -134,14 +140,16 @@ impl Desired {
             let variable = format!("{FRONT_DOORS_VARIABLE}={}", addresses.join(" "));
             template.container_spec.env.push(variable);
         }
-        template
-            .container_spec
-            .env
-            .extend(run.map(|run| format!("{TIME_VARIABLE}={:.19}Z", run.time.to_string())));
+        if let Some(run) = run {
+            let variable = format!("{TIME_VARIABLE}={:.19}Z", run.time.to_string());
+            template.container_spec.env.push(variable);
+        }
+
         // Swarm's default would repeat a failing task every few seconds until the run's time limit.
         if template.restart_policy.max_attempts == 0 {
             template.restart_policy.condition = RestartCondition::None;
         }
+
         let index = run.map_or(0, |run| run.index);
         // Every node takes part in the run of a global job, whenever it joined.
         Self {
@@ -167,15 +175,17 @@ impl Desired {
         if self.spec.mode.is_job() {
             return false;
         }
-        let sorted = |ports: &[shoal_protocol::spec::PortConfig]| {
-            let mut ports = ports.to_vec();
-            ports.sort();
-            ports
-        };
+
         let same_template = task.template.matches(&self.template)
             || template_of(task).is_some_and(|template| template == self.spec.task_template);
         same_template && sorted(&task.ports) == sorted(&self.ports)
     }
+}
+
+fn sorted(ports: &[PortConfig]) -> Vec<PortConfig> {
+    let mut ports = ports.to_vec();
+    ports.sort();
+    ports
 }
 
 fn template_of(task: &SlotTask) -> Option<TaskTemplate> {
@@ -199,13 +209,13 @@ pub struct Input<'a> {
     pub history: u64,
     /// True if all nodes support the desired state `ready`. A task then keeps running until its successor is ready.
     pub prepares: bool,
-    /// True if tasks with data on a lost node wait for it by default.
+    /// True if stateful tasks on a lost node wait for it by default.
     pub waits_for_data: bool,
     /// True if all nodes can read [`Slot::home`].
     pub remembers_homes: bool,
     /// True if all nodes support guarded updates.
     pub guards: bool,
-    /// The verdicts of front doors; `None` unless new tasks are being judged by their responses.
+    /// The verdicts of ingress nodes; `None` unless new tasks are being judged by their responses.
     pub verdicts: Option<&'a Verdicts>,
     /// The other services that mount volumes of this one.
     pub sharers: &'a VolumeSharers,
@@ -281,12 +291,13 @@ pub fn task_context(
     }
 }
 
-/// Plans the removal of a service: its tasks are told to end, and each slot is removed once its tasks are gone.
+/// Plans the removal of a service: its tasks are told to stop, and each slot is removed once its tasks are gone.
 fn remove(input: Input<'_>, cluster: &Cluster) -> Plan {
     let mut plan = Plan {
         progress: input.progress.map(|_| None),
         ..Plan::default()
     };
+
     for (&name, slot) in input.slots {
         let mut next = slot.clone();
         slot::discard(&mut next, |task| runs_nowhere(task, &input, cluster));
@@ -299,13 +310,18 @@ fn remove(input: Input<'_>, cluster: &Cluster) -> Plan {
     plan
 }
 
+/// Returns the report of a task's node on the task, if any.
+fn report_of<'a>(task: &SlotTask, input: &Input<'a>) -> Option<&'a TaskReport> {
+    (input.report)(task.node?, task.id)
+}
+
 /// Returns the state that a task's node reports, if any.
 fn reported_state(task: &SlotTask, input: &Input<'_>) -> Option<TaskState> {
-    Some((input.report)(task.node?, task.id)?.state)
+    Some(report_of(task, input)?.state)
 }
 
 /// Returns whether the node of a task was found dead, left the cluster or was removed.
-fn is_lost(task: &SlotTask, cluster: &Cluster) -> bool {
+pub(crate) fn is_lost(task: &SlotTask, cluster: &Cluster) -> bool {
     task.node
         .is_some_and(|node| cluster.nodes.get(&node).is_none_or(|node| node.failed))
 }
@@ -318,10 +334,8 @@ fn runs_nowhere(task: &SlotTask, input: &Input<'_>, cluster: &Cluster) -> bool {
 
 /// Returns whether a task is known to have ended.
 fn has_ended(task: &SlotTask, input: &Input<'_>) -> bool {
-    [reported_state(task, input), task.last_seen]
-        .into_iter()
-        .flatten()
-        .any(TaskState::is_terminal)
+    reported_state(task, input).is_some_and(TaskState::is_terminal)
+        || task.last_seen.is_some_and(TaskState::is_terminal)
 }
 
 fn names_in_use(slots: &BTreeMap<SlotName, Slot>) -> BTreeSet<SlotName> {

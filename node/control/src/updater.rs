@@ -35,7 +35,7 @@ pub enum Phase {
     },
     /// The slot is between two tasks: the old one is stopping, or the new one is starting or has yet to prove itself.
     Replacing,
-    /// The update has replaced the slot's task, but no node takes the new one.
+    /// The update has replaced the slot's task, but no node accepts the new one.
     Unplaced,
     /// The slot waits for a node through no fault of the update: it had none before either, or its node is away.
     Pending,
@@ -99,6 +99,16 @@ pub struct Step {
     pub wake: Option<Time>,
 }
 
+impl Step {
+    /// Returns a step that only stores `progress`.
+    fn storing(progress: Progress) -> Self {
+        Self {
+            progress: Some(Some(progress)),
+            ..Self::default()
+        }
+    }
+}
+
 /// A slot to update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Dirty {
@@ -110,39 +120,14 @@ struct Dirty {
 
 /// Decides the next step of an update. Does nothing if no slot is dirty and no update is in progress.
 pub fn step(input: &Input<'_>) -> Step {
-    let mut dirty: Vec<Dirty> = Vec::new();
-    for &(name, phase) in input.slots {
-        if let Phase::Dirty {
-            running,
-            successor_fits,
-            was_refused,
-        } = phase
-        {
-            dirty.push(Dirty {
-                running,
-                name,
-                successor_fits,
-                was_refused,
-            });
-        }
-    }
-    dirty.sort_unstable();
+    let dirty = dirty_slots(input.slots);
     let Some(progress) = input
         .progress
         .filter(|progress| progress.index == input.index)
     else {
-        return match (dirty.is_empty(), input.progress) {
-            (false, _) => start_update(input, &dirty),
-            // A requested rollback gets a result even if there is no task to change.
-            (true, _) if input.rolls_back => start_update(input, &dirty),
-            (true, _) if is_implicit_update(input) => start_implicit(input),
-            (true, Some(_)) => Step {
-                progress: Some(None),
-                ..Step::default()
-            },
-            (true, None) => Step::default(),
-        };
+        return first_step(input, &dirty);
     };
+
     match progress.state {
         UpdateState::Paused | UpdateState::RollbackPaused => Step::default(),
         UpdateState::Completed | UpdateState::RollbackCompleted if dirty.is_empty() => {
@@ -159,6 +144,49 @@ pub fn step(input: &Input<'_>) -> Step {
         UpdateState::Updating | UpdateState::RollbackStarted => {
             continue_update(input, progress, &dirty)
         }
+    }
+}
+
+/// Returns the dirty slots in the order in which they are replaced: those whose task does not run come first.
+fn dirty_slots(slots: &[(SlotName, Phase)]) -> Vec<Dirty> {
+    let mut dirty = Vec::new();
+    for &(name, phase) in slots {
+        if let Phase::Dirty {
+            running,
+            successor_fits,
+            was_refused,
+        } = phase
+        {
+            dirty.push(Dirty {
+                running,
+                name,
+                successor_fits,
+                was_refused,
+            });
+        }
+    }
+
+    dirty.sort_unstable();
+    dirty
+}
+
+/// Decides the step for a change of the service that has no progress record yet.
+fn first_step(input: &Input<'_>, dirty: &[Dirty]) -> Step {
+    // A requested rollback gets a result even if there is no task to change.
+    if !dirty.is_empty() || input.rolls_back {
+        return start_update(input, dirty);
+    }
+    if is_implicit_update(input) {
+        return start_implicit(input);
+    }
+
+    // There is nothing to update, so the record of an earlier update is removed.
+    match input.progress {
+        Some(_) => Step {
+            progress: Some(None),
+            ..Step::default()
+        },
+        None => Step::default(),
     }
 }
 
@@ -197,15 +225,14 @@ fn is_implicit_update(input: &Input<'_>) -> bool {
 /// Creates the progress record of such an update. Tasks that run to completion are not monitored, since a rollback
 /// would make the earlier version do its work again.
 fn start_implicit(input: &Input<'_>) -> Step {
-    let state = UpdateState::Updating;
-    let message = progress_message(input);
     let progress = Progress {
         index: input.index,
-        state,
+        state: UpdateState::Updating,
         started: input.now.wall,
         completed: None,
-        message,
+        message: progress_message(input),
     };
+
     let slots = if input.change == Change::OneOffTasks {
         &[]
     } else {
@@ -221,12 +248,13 @@ fn start_implicit(input: &Input<'_>) -> Step {
 fn start_update(input: &Input<'_>, dirty: &[Dirty]) -> Step {
     let (state, message) = match input.progress {
         _ if !input.rolls_back => (UpdateState::Updating, progress_message(input)),
-        // Other objects may have been written since, so the index of the rollback tells nothing.
+        // Other objects may have been written since, so the index of the rollback cannot be relied on.
         Some(failed) if failed.state == UpdateState::RollbackStarted => {
             (UpdateState::RollbackStarted, failed.message.clone())
         }
         Some(_) | None => (UpdateState::RollbackStarted, MANUAL_ROLLBACK.to_owned()),
     };
+
     let progress = Progress {
         index: input.index,
         state,
@@ -241,34 +269,12 @@ fn start_update(input: &Input<'_>, dirty: &[Dirty]) -> Step {
 }
 
 fn continue_update(input: &Input<'_>, progress: &Progress, dirty: &[Dirty]) -> Step {
-    let store = |progress| Step {
-        progress: Some(Some(progress)),
-        ..Step::default()
-    };
     if let Some((task, error)) = input.failed
         && input
             .policy
             .is_exceeded_by(input.failures, input.slots.len())
     {
-        let (state, what) = match (input.rolls_back, input.policy.failure_action) {
-            (true, _) => (UpdateState::RollbackPaused, "rollback paused"),
-            (false, FailureAction::Rollback) => {
-                (UpdateState::RollbackStarted, "update rolled back")
-            }
-            (false, FailureAction::Pause | FailureAction::Continue) => {
-                (UpdateState::Paused, "update paused")
-            }
-        };
-        let message = UpdateMessage::Failed {
-            consequence: what,
-            task: &task.to_string(),
-            cause: error,
-        };
-        return store(Progress {
-            state,
-            message: message.to_string(),
-            ..progress.clone()
-        });
+        return Step::storing(failed_progress(input, progress, task, error));
     }
 
     // A slot without a node does not keep the update from completing, unless the new version runs nowhere at all.
@@ -279,47 +285,72 @@ fn continue_update(input: &Input<'_>, progress: &Progress, dirty: &[Dirty]) -> S
     let is_in_progress = is_replacing || has_placed_nothing(input.slots);
     let watched_until = pending_deadlines(input, Duration::from_nanos(input.policy.monitor)).max();
     if dirty.is_empty() && !is_in_progress && watched_until.is_none() {
-        let (state, message) = match (input.rolls_back, progress.message.as_str()) {
-            (false, _) => (UpdateState::Completed, "update completed".to_owned()),
-            (true, MANUAL_ROLLBACK) => (
-                UpdateState::RollbackCompleted,
-                CompletedRollback::Unexplained.to_string(),
-            ),
-            // Keep the reason for the rollback, since the user may not have seen it yet.
-            (true, why) => (
-                UpdateState::RollbackCompleted,
-                CompletedRollback::AfterFailure(why).to_string(),
-            ),
-        };
-        return store(Progress {
-            state,
-            completed: Some(input.now.wall),
-            message,
-            ..progress.clone()
-        });
+        return Step::storing(completed_progress(input, progress));
     }
-    let next = match dirty {
+
+    let mut next = match dirty {
         [] => Step {
             wake: watched_until,
             ..Step::default()
         },
         dirty => next_batch(input, dirty),
     };
-    // The message of a rollback stays, since it tells why there is one.
-    let message = if input.rolls_back {
-        progress.message.clone()
-    } else {
-        progress_message(input)
-    };
-    let has_changed = message != progress.message;
-    Step {
-        progress: has_changed.then(|| {
-            Some(Progress {
+
+    // The message of a rollback stays, since it explains why there is one.
+    if !input.rolls_back {
+        let message = progress_message(input);
+        if message != progress.message {
+            next.progress = Some(Some(Progress {
                 message,
                 ..progress.clone()
-            })
-        }),
-        ..next
+            }));
+        }
+    }
+    next
+}
+
+/// Returns the progress of an update that has too many failures, the last of them being `task` with `error`.
+fn failed_progress(input: &Input<'_>, progress: &Progress, task: TaskId, error: &str) -> Progress {
+    let (state, consequence) = match (input.rolls_back, input.policy.failure_action) {
+        (true, _) => (UpdateState::RollbackPaused, "rollback paused"),
+        (false, FailureAction::Rollback) => (UpdateState::RollbackStarted, "update rolled back"),
+        (false, FailureAction::Pause | FailureAction::Continue) => {
+            (UpdateState::Paused, "update paused")
+        }
+    };
+    let message = UpdateMessage::Failed {
+        consequence,
+        task: &task.to_string(),
+        cause: error,
+    };
+
+    Progress {
+        state,
+        message: message.to_string(),
+        ..progress.clone()
+    }
+}
+
+/// Returns the progress of an update or a rollback that has just completed.
+fn completed_progress(input: &Input<'_>, progress: &Progress) -> Progress {
+    let (state, message) = match (input.rolls_back, progress.message.as_str()) {
+        (false, _) => (UpdateState::Completed, "update completed".to_owned()),
+        (true, MANUAL_ROLLBACK) => (
+            UpdateState::RollbackCompleted,
+            CompletedRollback::Unexplained.to_string(),
+        ),
+        // Keep the reason for the rollback, since the user may not have seen it yet.
+        (true, why) => (
+            UpdateState::RollbackCompleted,
+            CompletedRollback::AfterFailure(why).to_string(),
+        ),
+    };
+
+    Progress {
+        state,
+        completed: Some(input.now.wall),
+        message,
+        ..progress.clone()
     }
 }
 
@@ -354,6 +385,12 @@ fn pending_deadlines(input: &Input<'_>, period: Duration) -> impl Iterator<Item 
 /// count as well, so a version that fails costs one batch.
 fn next_batch(input: &Input<'_>, dirty: &[Dirty]) -> Step {
     let delay = Duration::from_nanos(input.policy.delay);
+    let monitor = Duration::from_nanos(input.policy.monitor);
+    let allowed = match usize::try_from(input.policy.parallelism) {
+        Ok(0) | Err(_) => usize::MAX,
+        Ok(parallelism) => parallelism,
+    };
+
     let replacing = input
         .slots
         .iter()
@@ -364,22 +401,15 @@ fn next_batch(input: &Input<'_>, dirty: &[Dirty]) -> Step {
         .iter()
         .filter(|(_, phase)| matches!(phase, Phase::Running { updated: true, .. }))
         .count();
-    let watched = pending_deadlines(input, Duration::from_nanos(input.policy.monitor)).count();
-    let allowed = match usize::try_from(input.policy.parallelism) {
-        Ok(0) | Err(_) => usize::MAX,
-        Ok(parallelism) => parallelism,
-    };
+    let watched = pending_deadlines(input, monitor).count();
+
     let is_proven = updated - watched >= allowed.min(input.slots.len());
-    let wait = if is_proven {
-        delay
+    let (wait, waiting) = if is_proven {
+        (delay, pending_deadlines(input, delay).count())
     } else {
-        delay.max(Duration::from_nanos(input.policy.monitor))
+        (delay.max(monitor), updated)
     };
-    let waiting = if is_proven {
-        pending_deadlines(input, wait).count()
-    } else {
-        updated
-    };
+
     let free = allowed.saturating_sub(replacing + waiting);
     let start: Vec<SlotName> = dirty
         .iter()
@@ -387,6 +417,7 @@ fn next_batch(input: &Input<'_>, dirty: &[Dirty]) -> Step {
         .take(free)
         .map(|slot| slot.name)
         .collect();
+
     let wake = if start.len() < dirty.len() {
         pending_deadlines(input, wait).min()
     } else {

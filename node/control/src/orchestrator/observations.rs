@@ -1,5 +1,5 @@
-//! The observations of a lease holder about one service since it took over. They are never stored, and losing them does
-//! no harm.
+//! The observations that a lease holder has made about one service since it acquired the lease. They are never stored,
+//! and losing them does no harm.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -28,14 +28,14 @@ pub struct Observations {
     pub(super) running: BTreeMap<TaskId, Time>,
     /// Time at which each new task of a guarded update was first seen starting.
     pub(super) starting: BTreeMap<TaskId, Time>,
-    /// Time at which each such task was first known to respond well.
+    /// Time at which each such task was first known to give good responses.
     pub(super) passed: BTreeMap<TaskId, Time>,
     /// Service index of the last update whose version has outlasted the canary period.
     pub(super) proven_update: u64,
     /// Time at which each task that should run was first seen to have ended.
     pub(super) ended: BTreeMap<TaskId, Time>,
-    /// Times at which tasks of each slot were restarted, oldest first, and the service's index for which those tasks
-    /// were made. A new version starts with all its attempts.
+    /// For each slot, the service index of its tasks and the times at which they were restarted, oldest first. A new
+    /// version starts with all its attempts.
     restarts: BTreeMap<SlotName, (u64, Vec<Time>)>,
     /// Number of times in a row that nodes rejected the task of each slot.
     pub(super) rejections: BTreeMap<SlotName, u32>,
@@ -47,7 +47,7 @@ pub struct Observations {
     run: u64,
     /// Service index of the update that `update_failures` belongs to.
     update: u64,
-    /// Tasks that have failed the present update.
+    /// Tasks that have failed the current update.
     update_failures: BTreeSet<TaskId>,
     update_failed_last: Option<TaskId>,
 }
@@ -67,18 +67,19 @@ impl Observations {
 
     /// Returns the times at which tasks of a slot were restarted, counting only tasks made for `index`.
     pub(super) fn restarts(&self, name: SlotName, index: u64) -> &[Time] {
-        self.restarts
-            .get(&name)
-            .filter(|(of, _)| *of == index)
-            .map_or(&[], |(_, times)| times)
+        match self.restarts.get(&name) {
+            Some((counted_index, times)) if *counted_index == index => times,
+            Some(_) | None => &[],
+        }
     }
 
     pub(super) fn note_restart(&mut self, name: SlotName, index: u64, now: Time) {
-        let (of, restarts) = self.restarts.entry(name).or_default();
-        if *of != index {
-            *of = index;
+        let (counted_index, restarts) = self.restarts.entry(name).or_default();
+        if *counted_index != index {
+            *counted_index = index;
             restarts.clear();
         }
+
         restarts.push(now);
         if restarts.len() > RESTARTS_MAX {
             restarts.remove(0);
@@ -113,20 +114,22 @@ impl Observations {
 
     /// Returns the nodes that should be used only as a last resort.
     pub(super) fn nodes_to_avoid(&self, now: Time) -> BTreeSet<NodeId> {
-        let failed = self.failures.iter().filter(|(_, times)| {
-            times.len() >= FAILURES_MAX
-                && times
-                    .first()
-                    .is_some_and(|first| now.since(*first) < FAILURES_WINDOW)
-        });
-        let rejected = self
-            .rejected
-            .iter()
-            .filter(|(_, time)| now.since(**time) < REJECTION_WINDOW);
-        failed
-            .map(|(&node, _)| node)
-            .chain(rejected.map(|(&node, _)| node))
-            .collect()
+        let mut nodes = BTreeSet::new();
+        for (&node, times) in &self.failures {
+            let is_recent = times
+                .first()
+                .is_some_and(|first| now.since(*first) < FAILURES_WINDOW);
+            if times.len() >= FAILURES_MAX && is_recent {
+                nodes.insert(node);
+            }
+        }
+
+        for (&node, &time) in &self.rejected {
+            if now.since(time) < REJECTION_WINDOW {
+                nodes.insert(node);
+            }
+        }
+        nodes
     }
 
     /// Drops observations of tasks, slots and nodes that no longer exist.
@@ -144,6 +147,7 @@ impl Observations {
         self.starting.retain(|task, _| tasks.contains(task));
         self.passed.retain(|task, _| tasks.contains(task));
         self.ended.retain(|task, _| tasks.contains(task));
+
         self.restarts.retain(|name, _| slots.contains_key(name));
         self.rejections.retain(|name, _| slots.contains_key(name));
         self.failures.retain(|node, _| is_node(*node));

@@ -9,12 +9,13 @@ use shoal_protocol::spec::{
     Availability, GenericResources, ModeKind, OnNodeLoss, Reservations, RestartCondition,
     UpdateConfig, UpdateOrder,
 };
-use shoal_protocol::value::{Progress, Slot, SlotTask, UpdateState};
+use shoal_protocol::value::{Progress, Slot, SlotTask, TaskReport, UpdateState};
 use shoal_protocol::{NodeId, TaskId, TaskState, Time};
 
 use super::slot::{KeepUntil, head, is_held_back, should_run, shut_down};
-use super::{Desired, Input, Observations, Plan, reported_state, slot, template_of};
-use crate::scheduler::{Cluster, Node, Placer, Refusals, Request, TaskResources};
+use super::usage::resources_of;
+use super::{Desired, Input, Observations, Plan, report_of, reported_state, slot, template_of};
+use crate::scheduler::{Cluster, Node, Placer, Refusals, Request};
 
 mod colocation;
 mod false_alarm;
@@ -46,7 +47,7 @@ pub(super) struct Reconciler<'a, 'w> {
     /// True if a task that has to move keeps running until its successor runs. Otherwise a slot never has two running
     /// tasks, except when the node of one of them is lost.
     starts_first: bool,
-    /// True if the service asks for start-first, and is stop-first because of its data.
+    /// True if the service asks for start-first, but gets stop-first because it is stateful.
     has_one_writer: bool,
     /// True if, in stop-first order, a task keeps running until its successor is ready to start.
     prepares: bool,
@@ -59,13 +60,13 @@ pub(super) struct Reconciler<'a, 'w> {
     /// so that slots which had to wait may now proceed.
     needs_another_round: bool,
     wake: Option<Time>,
-    /// Node that the service's user chose for the first task of the present version.
+    /// Node that the service's user chose for the first task of the current version.
     requested_node: Option<NodeId>,
     on_node_loss: OnNodeLoss,
 }
 
-/// Upper bound on the rounds of one plan. Each round may end tasks that no node has started yet, which makes room for
-/// others in the next round. If work remains after the last round, another plan follows at once.
+/// Upper bound on the rounds of one plan. Each round may stop tasks that no node has started yet, which frees capacity
+/// for others in the next round. If work remains after the last round, another plan follows at once.
 const ROUNDS_MAX: usize = 8;
 
 impl<'a, 'w> Reconciler<'a, 'w> {
@@ -96,7 +97,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             policy.order = UpdateOrder::StopFirst;
         }
 
-        // The guard is a default for stateless services. It must not stop a program that is slow to convert its data.
+        // The guard is a default for stateless services. It must not stop a process that is slow to migrate its data.
         let guard = desired.spec.guard();
         let guard = guard.filter(|guard| input.guards && !(has_one_writer && guard.may_stop_first));
 
@@ -127,6 +128,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
     pub(super) fn run(mut self) -> Plan {
         self.observe();
         self.request.avoid = self.observations.nodes_to_avoid(self.input.now.time);
+
         for _ in 0..ROUNDS_MAX {
             self.needs_another_round = false;
             self.round();
@@ -135,6 +137,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
                 return self.finish();
             }
         }
+
         self.wake_at(self.input.now.time);
         self.finish()
     }
@@ -143,6 +146,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         if self.desired.is_idle {
             return self.stop_obsolete_job_tasks();
         }
+
         match self.mode {
             ModeKind::Replicated { replicas } => replicas::scale(self, replicas),
             ModeKind::Global => global::ensure_per_node(self),
@@ -185,7 +189,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         names
     }
 
-    /// Tells a task to end. If its node has not reported the task yet, its resources are free at once.
+    /// Tells a task to stop. If its node has not reported the task yet, its resources are free at once.
     fn shut_down(
         &mut self,
         slot: &mut Slot,
@@ -197,7 +201,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         shut_down(&mut slot.tasks[position], last_seen, note);
     }
 
-    /// Removes a task that is about to end from its node's account, if the node has not reported the task yet.
+    /// Releases the resources of a task that is about to stop, if its node has not reported the task yet.
     fn release_resources(&mut self, slot: &Slot, task: &SlotTask) {
         let Some(node) = task.node else {
             return;
@@ -207,21 +211,13 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         }
 
         let reservations = reservations_of(task);
-        let resources = TaskResources {
-            reservations: &reservations,
-            ports: &task.ports,
-            generic: &task.generic,
-        };
+        let resources = resources_of(task, &reservations);
         if is_held_back(task)
             && let Some(other) = self.colocated_task(slot, task)
         {
             // The two were counted as one, and the other task still needs its part.
             let other_reservations = reservations_of(other);
-            let kept = TaskResources {
-                reservations: &other_reservations,
-                ports: &other.ports,
-                generic: &other.generic,
-            };
+            let kept = resources_of(other, &other_reservations);
             self.cluster.vacate_extra(node, resources, kept);
         } else {
             self.cluster.vacate(node, self.input.service, resources);
@@ -236,7 +232,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
     }
 
     /// Returns whether a node may get a new task of a global service. A node that joined after the last change of a
-    /// global job does not take part in the job's present run.
+    /// global job does not take part in the job's current run.
     fn takes_tasks(&self, id: NodeId, node: &Node) -> bool {
         let is_up = node.ready && !node.failed && node.availability == Availability::Active;
         let takes_part = self.mode != ModeKind::GlobalJob || node.joined < self.desired.updated;
@@ -244,7 +240,12 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         is_up && is_fit && takes_part && self.request.matches_node(id, node)
     }
 
-    /// Returns whether the slot belongs to a node that takes no new tasks at the moment.
+    /// Returns whether a node passes all of the scheduler's filters for the service's next task.
+    fn accepts_task(&self, node: NodeId) -> bool {
+        self.request.refusal(node, self.cluster).is_none()
+    }
+
+    /// Returns whether the slot belongs to a node that accepts no new tasks at the moment.
     fn node_takes_no_tasks(&self, name: SlotName) -> bool {
         match name {
             SlotName::Replica(_) => false,
@@ -260,6 +261,10 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         let mut slot = self.slots.remove(&name).unwrap_or_default();
         change(self, name, &mut slot);
         self.slots.insert(name, slot);
+    }
+
+    fn report(&self, task: &SlotTask) -> Option<&'a TaskReport> {
+        report_of(task, &self.input)
     }
 
     fn state(&self, task: &SlotTask) -> Option<TaskState> {
@@ -282,6 +287,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         let (Some(node), Some(state)) = (task.node, self.state(task)) else {
             return;
         };
+
         if state == TaskState::Running {
             self.observations.running.entry(task.id).or_insert(now);
         }
@@ -296,6 +302,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             TaskState::Failed => self.observations.note_failure(node, now),
             _ => {}
         }
+
         if self.fails_the_update(task, state) && !self.is_on_trial(name, slot, position, state) {
             self.observations
                 .note_update_failure(self.desired.update, task.id);
@@ -337,6 +344,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
                 reconciler.eviction_reason(task).is_some() && !reconciler.keeps_running(task)
             });
         }
+
         match head(slot) {
             None => {
                 let may_fill = !matches!(self.mode, ModeKind::ReplicatedJob { .. })
@@ -360,6 +368,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         let Some(task) = slot.tasks.first() else {
             return false;
         };
+
         let has_ended = matches!(
             task.last_seen,
             Some(TaskState::Complete | TaskState::Shutdown | TaskState::Failed)
@@ -368,12 +377,12 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             return false;
         }
 
-        // A paused update desires the version before it again, but not in a slot where that had failed as well.
+        // A paused update returns to the previous version, but not in a slot where that version had failed as well.
         let is_of_paused_update = task.index > self.desired.index;
         self.desired.matches(task) || (is_of_paused_update && slot::follows_an_ended_task(slot, 0))
     }
 
-    /// Returns whether a task that was told to end may still run on a live node, so that its successor has to wait.
+    /// Returns whether a task that was told to stop may still run on a live node, so that its successor has to wait.
     fn is_stopping(&self, slot: &Slot) -> bool {
         slot.tasks.iter().any(|task| {
             let counts = task.desired == TaskState::Shutdown || !self.starts_first;
@@ -381,17 +390,12 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         })
     }
 
+    /// Tries to place the task at `position`, which has no node yet.
     fn reconcile_pending(&mut self, name: SlotName, slot: &mut Slot, position: usize) {
         let predecessor = slot.tasks[position + 1..]
             .iter()
-            .find(|task| should_run(task))
-            .cloned();
-        if let Some(predecessor) = predecessor
-            && !self.is_abandoned(&predecessor)
-            && self.eviction_reason(&predecessor).is_none()
-            && self.desired.matches(&predecessor)
-            && !self.state(&predecessor).is_some_and(TaskState::is_terminal)
-        {
+            .find(|task| should_run(task));
+        if predecessor.is_some_and(|predecessor| self.may_stay(predecessor)) {
             slot.tasks.remove(position); // the node is back before the task was placed elsewhere
             self.needs_another_round = true;
             return;
@@ -408,7 +412,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         }
 
         // The index is updated even if only the registry credentials changed, so that the task pulls its image with the
-        // present ones.
+        // current ones.
         let is_current = self.desired.matches(&slot.tasks[position]);
         let task = &mut slot.tasks[position];
         task.index = self.desired.index;
@@ -425,8 +429,9 @@ impl<'a, 'w> Reconciler<'a, 'w> {
                 slot.tasks[position].note.clear();
                 slot.tasks[position].desired =
                     self.initial_desired_state(slot, position, stops_first);
+
                 self.stop_predecessors(slot, position, |reconciler, task| {
-                    reconciler.is_abandoned(task) && !reconciler.may_resume(task)
+                    (reconciler.is_abandoned(task) && !reconciler.may_resume(task))
                         || reconciler.state(task).is_some_and(TaskState::is_terminal)
                 });
                 // One of several older tasks may be able to take the slot back.
@@ -441,6 +446,15 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         }
     }
 
+    /// Returns whether a task is up to date, has not ended, and does not have to leave its node.
+    fn may_stay(&self, task: &SlotTask) -> bool {
+        !self.is_abandoned(task)
+            && self.eviction_reason(task).is_none()
+            && self.desired.matches(task)
+            && !self.state(task).is_some_and(TaskState::is_terminal)
+    }
+
+    /// Reconciles the task at `position`, which has a node.
     fn reconcile_placed(&mut self, name: SlotName, slot: &mut Slot, position: usize) {
         if self.resume_original(slot, position) {
             return;
@@ -479,7 +493,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             }
         } else if let Some(reason) = self.eviction_reason(task) {
             if self.mode.is_job() {
-                // Its work starts elsewhere only after it has ended here.
+                // Its work starts elsewhere only after it has stopped here.
                 self.shut_down(slot, position, None, reason);
             } else {
                 self.replace(name, slot, reason, KeepUntil::Now);
@@ -492,16 +506,13 @@ impl<'a, 'w> Reconciler<'a, 'w> {
                 self.retire_predecessors(slot, position);
             }
         } else if state == Some(TaskState::Ready) && self.has_one_writer {
-            // The task was placed start-first before the data were known, and its node now waits for the predecessor.
+            // The task was placed start-first before its data was known, and its node now waits for the predecessor.
             self.stop_predecessors(slot, position, |_, _| true);
         }
     }
 
     fn error_of(&self, task: &SlotTask) -> String {
-        let report = task
-            .node
-            .and_then(|node| (self.input.report)(node, task.id));
-        report
+        self.report(task)
             .map(|report| report.error.clone())
             .unwrap_or_default()
     }
@@ -516,8 +527,9 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         if self.node_takes_no_tasks(name) {
             return;
         }
-        let (node, generic, note, stops_first) = match self.place_in_order(name, slot, stops_first)
-        {
+
+        let placement = self.place_in_order(name, slot, stops_first);
+        let (node, generic, note, stops_first) = match placement {
             Ok((placed, stops_first)) => (
                 Some(placed.node),
                 placed.generic,
@@ -526,6 +538,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             ),
             Err(note) => (None, GenericResources::default(), note, stops_first),
         };
+
         let task = SlotTask {
             id: (self.ids)(),
             node,
@@ -580,6 +593,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
                 self.desired.kept_task,
                 |task| self.runs_nowhere(task),
             );
+
             let before = self.input.slots.get(&name);
             if slot.tasks.is_empty() {
                 if before.is_some() {
@@ -587,14 +601,17 @@ impl<'a, 'w> Reconciler<'a, 'w> {
                 }
                 continue;
             }
+
             if before != Some(&slot) {
                 slots.push((name, Some(slot.clone())));
             }
             kept.insert(name, slot);
         }
+
         let cluster = &self.cluster;
         self.observations
             .prune(&kept, |node| cluster.nodes.contains_key(&node));
+
         let is_same = self.progress.as_ref() == self.input.progress;
         Plan {
             slots,

@@ -11,9 +11,9 @@ use super::slot::has_ended_by_itself;
 /// The earlier restarts of one version in one slot.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Attempts<'a> {
-    /// The times of those that this daemon has made.
+    /// The times of the restarts that this daemon has made.
     pub seen: &'a [Time],
-    /// The number of all, as far as it is known. It counts only without a window, as it has no times.
+    /// The total number of known restarts. It has no times, so it counts only if the policy has no window.
     pub recorded: usize,
 }
 
@@ -31,12 +31,13 @@ pub fn delay(policy: &RestartPolicy) -> Duration {
 
 /// Returns whether a task that has ended in `state` is restarted.
 pub fn allows(policy: &RestartPolicy, state: TaskState, attempts: Attempts<'_>, now: Time) -> bool {
-    let by_condition = match policy.condition {
+    let is_condition_met = match policy.condition {
         RestartCondition::None => false,
         RestartCondition::OnFailure => state != TaskState::Complete,
         RestartCondition::Any => true,
     };
-    let made = match policy.window.unwrap_or(0) {
+
+    let restarts = match policy.window.unwrap_or(0) {
         0 => attempts.seen.len().max(attempts.recorded),
         window => {
             let window = Duration::from_nanos(window);
@@ -47,5 +48,6 @@ pub fn allows(policy: &RestartPolicy, state: TaskState, attempts: Attempts<'_>, 
                 .count()
         }
     };
-    by_condition && (policy.max_attempts == 0 || (made as u64) < policy.max_attempts)
+
+    is_condition_met && (policy.max_attempts == 0 || (restarts as u64) < policy.max_attempts)
 }

@@ -12,7 +12,7 @@ const SLOT_BYTES_MAX: usize = BODY_BYTES_MAX - 32 * 1024;
 /// How long replaced tasks stay wanted while their successor has no node yet.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum KeepUntil {
-    /// Replaced tasks end at once.
+    /// Replaced tasks are stopped at once.
     Now,
     /// Replaced tasks stay wanted, and are adopted if their node returns before the successor is placed.
     Placed,
@@ -28,7 +28,7 @@ pub(super) fn is_held_back(task: &SlotTask) -> bool {
     task.desired == TaskState::Ready
 }
 
-/// Returns whether a past task had exited before it was told to end.
+/// Returns whether a past task had exited before it was told to stop.
 pub(super) fn has_ended_by_itself(task: &SlotTask) -> bool {
     matches!(
         task.last_seen,
@@ -67,7 +67,7 @@ pub(super) fn is_live(slot: &Slot) -> bool {
         .any(|task| task.desired != TaskState::Remove)
 }
 
-/// Tells a task to end; it stays in the slot as history.
+/// Tells a task to stop; it stays in the slot as history.
 pub(super) fn shut_down(task: &mut SlotTask, last_seen: Option<TaskState>, note: &str) {
     task.desired = TaskState::Shutdown;
     task.last_seen = last_seen;
@@ -76,8 +76,8 @@ pub(super) fn shut_down(task: &mut SlotTask, last_seen: Option<TaskState>, note:
     }
 }
 
-/// Makes a task that has outlasted its replacement the first of its slot again. That one tells whether the slot is
-/// finished, and where it ran last.
+/// Moves a task that has outlived its replacement back to the front of its slot. The first task determines whether the
+/// slot is finished, and where it last ran.
 pub(super) fn reinstate(slot: &mut Slot, position: usize) {
     slot.tasks[..=position].rotate_right(1);
     slot.tasks[0].note.clear();
@@ -91,8 +91,8 @@ pub(super) fn discard(slot: &mut Slot, runs_nowhere: impl Fn(&SlotTask) -> bool)
     }
 }
 
-/// Upper bound on the tasks of a slot that were told to end but have not. If more still run, their node ends them
-/// without being told.
+/// Upper bound on the tasks of a slot that were told to stop but still run. Any further ones are dropped from the slot,
+/// which also makes their node stop them.
 const STOPPING_MAX: u64 = TASK_HISTORY_MAX;
 
 /// Drops removed tasks that are gone, and the oldest tasks if the history is longer than `limit` or too large. Tasks
@@ -105,6 +105,7 @@ pub(super) fn trim(
 ) {
     slot.tasks
         .retain(|task| task.desired != TaskState::Remove || !runs_nowhere(task));
+
     let mut bytes: usize = slot.current().map(estimated_bytes).sum();
     let has_successor = slot.current().count() > 1;
     let mut history = 0;
@@ -112,6 +113,7 @@ pub(super) fn trim(
         if should_run(task) {
             return true;
         }
+
         history += 1;
         bytes = bytes.saturating_add(estimated_bytes(task));
         let limit = if runs_nowhere(task) {
@@ -119,10 +121,12 @@ pub(super) fn trim(
         } else {
             STOPPING_MAX
         };
-        // The newest past task is kept, since an update is judged by what it replaced. A record has room for two tasks
-        // of the largest size.
-        (history <= 1 && !has_successor)
-            || ((history <= limit || kept == Some(task.id)) && bytes <= SLOT_BYTES_MAX)
+
+        // The newest past task is kept, since an update is judged by what it replaced. A record can hold two tasks of
+        // the largest size.
+        let is_newest = history <= 1 && !has_successor;
+        let is_wanted = history <= limit || kept == Some(task.id);
+        is_newest || (is_wanted && bytes <= SLOT_BYTES_MAX)
     });
 }
 
@@ -130,6 +134,7 @@ pub(super) fn trim(
 fn estimated_bytes(task: &SlotTask) -> usize {
     const PORT_BYTES: usize = 64;
     const OTHER_BYTES: usize = 128;
+
     let names = task
         .generic
         .variables()

@@ -1,4 +1,4 @@
-//! Plans a service as the replicated state has it.
+//! Gathers the planner's input for a service from the replicated state.
 
 use std::collections::BTreeMap;
 
@@ -19,14 +19,14 @@ pub struct Stored<'a> {
     pub store: &'a Store,
     /// ID of the service.
     pub service: ServiceId,
-    /// True if the service is known to be removed, rather than not to have arrived yet.
+    /// True if the service is known to be removed, as opposed to not replicated here yet.
     pub is_gone: bool,
     /// [`Store::waits_for_data`], which is parsed once for many services.
     pub waits_for_data: bool,
 }
 
 impl Stored<'_> {
-    /// Decides what has to change for the service. Placed tasks are counted in `cluster`; `ids` gives the IDs of new
+    /// Decides what has to change for the service. Placed tasks are counted in `cluster`; `ids` returns the IDs of new
     /// tasks.
     pub fn plan(
         self,
@@ -41,11 +41,12 @@ impl Stored<'_> {
             is_gone,
             waits_for_data,
         } = self;
+
         let progress = store.progress(service);
-        let desired = match store
+        let parsed = store
             .service(service)
-            .map(|object| Desired::parse(object, progress))
-        {
+            .map(|object| Desired::parse(object, progress));
+        let desired = match parsed {
             Some(Ok(desired)) => Some(desired),
             // The spec of this service cannot be read, so its tasks stay as they are. Other services are not affected.
             Some(Err(_)) => return Plan::default(),
@@ -53,45 +54,45 @@ impl Stored<'_> {
             // The service's record has not arrived yet, or was written by another version.
             None => return Plan::default(),
         };
-        // Templates are compared by their content, so each task has its own here.
-        let with_templates = |slot: &Slot| Slot {
-            tasks: slot
-                .tasks
-                .iter()
-                .map(|task| store.with_template(service, task))
-                .collect(),
-            home: slot.home,
-        };
+
         let slots: BTreeMap<SlotName, Slot> = store
             .written_slots(service)
-            .map(|(name, slot)| (name, with_templates(slot)))
+            .map(|(name, slot)| (name, self.with_templates(slot)))
             .collect();
-        let report = |node, task| store.report(node, task);
         // Without the cluster's settings, the history keeps as many tasks as any setting allows.
         let history = store
             .cluster()
             .map_or(TASK_HISTORY_MAX, |cluster| cluster.settings.task_history);
-        let desired = desired.as_ref();
-        let prepares = store.level() >= Level::PREPARED_SUCCESSORS;
-        let slots = &slots;
-        let report = &report;
-        let sharers = &VolumeSharers::find(service, store, cluster);
+        let sharers = VolumeSharers::find(service, store, cluster);
         let verdicts = guard::verdicts(service, store);
+
         let input = Input {
             service,
-            desired,
-            slots,
-            report,
+            desired: desired.as_ref(),
+            slots: &slots,
+            report: &|node, task| store.report(node, task),
             progress,
             history,
-            prepares,
+            prepares: store.level() >= Level::PREPARED_SUCCESSORS,
             waits_for_data,
             remembers_homes: store.level() >= Level::REMEMBERED_DATA,
             guards: store.level() >= Level::GUARDED_UPDATES,
             verdicts: verdicts.as_ref(),
-            sharers,
+            sharers: &sharers,
             now,
         };
         reconcile(input, cluster, observations, ids)
+    }
+
+    /// Returns a copy of a slot in which each task has its own template, as the planner compares templates by content.
+    fn with_templates(&self, slot: &Slot) -> Slot {
+        Slot {
+            tasks: slot
+                .tasks
+                .iter()
+                .map(|task| self.store.with_template(self.service, task))
+                .collect(),
+            home: slot.home,
+        }
     }
 }

@@ -8,42 +8,44 @@ use shoal_protocol::value::{SlotTask, TaskReport};
 pub struct TaskView {
     /// State of the task in its life cycle.
     pub state: TaskState,
-    /// Message that describes the present state.
+    /// Message that describes the current state.
     pub message: String,
     /// Error, or the reason why the task waits; empty if there is none.
     pub error: String,
 }
 
-/// Returns the state of a task to show. A task that has not ended on a failed node is shown as orphaned; this state is
-/// never stored.
-pub fn effective(task: &SlotTask, report: Option<&TaskReport>, node_failed: bool) -> TaskView {
-    let view = |state, message: &str, error: &str| TaskView {
-        state,
-        message: message.to_owned(),
-        error: error.to_owned(),
-    };
-    let ended = report.filter(|report| report.state.is_terminal());
-    if let Some(report) = ended.or(if node_failed { None } else { report }) {
-        return view(report.state, &report.message, &report.error);
-    }
-    if task.node.is_none() {
-        return view(TaskState::Pending, "pending task scheduling", &task.note);
-    }
-    match task.last_seen.filter(|state| state.is_terminal()) {
-        Some(state) => view(state, "ended", &task.note),
-        None if node_failed => view(TaskState::Orphaned, "node is down", &task.note),
-        None if task.desired > TaskState::Running => {
-            view(TaskState::Shutdown, "shutdown", &task.note)
+impl TaskView {
+    fn new(state: TaskState, message: &str, error: &str) -> Self {
+        Self {
+            state,
+            message: message.to_owned(),
+            error: error.to_owned(),
         }
-        None => view(
-            TaskState::Assigned,
-            "scheduler assigned task to node",
-            &task.note,
-        ),
     }
 }
 
-/// Returns whether a task takes up resources on its node: it should run and has not ended, or has not finished ending.
+/// Returns the state of a task to show. A task that has not ended on a failed node is shown as orphaned; this state is
+/// never stored.
+pub fn effective(task: &SlotTask, report: Option<&TaskReport>, node_failed: bool) -> TaskView {
+    if let Some(report) = report
+        && (report.state.is_terminal() || !node_failed)
+    {
+        return TaskView::new(report.state, &report.message, &report.error);
+    }
+    if task.node.is_none() {
+        return TaskView::new(TaskState::Pending, "pending task scheduling", &task.note);
+    }
+
+    let (state, message) = match task.last_seen.filter(|state| state.is_terminal()) {
+        Some(state) => (state, "ended"),
+        None if node_failed => (TaskState::Orphaned, "node is down"),
+        None if task.desired > TaskState::Running => (TaskState::Shutdown, "shutdown"),
+        None => (TaskState::Assigned, "scheduler assigned task to node"),
+    };
+    TaskView::new(state, message, &task.note)
+}
+
+/// Returns whether a task takes up resources on its node: it should run and has not ended, or it is still stopping.
 pub fn occupies(task: &SlotTask, report: Option<&TaskReport>) -> bool {
     task.node.is_some()
         && match report {

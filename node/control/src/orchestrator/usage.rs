@@ -16,50 +16,56 @@ pub fn occupy<'a>(
     report: impl Fn(NodeId, TaskId) -> Option<&'a TaskReport>,
     mut reservations: impl FnMut(&'a SlotTask) -> Reservations,
 ) {
-    let report = |task: &SlotTask| task.node.and_then(|node| report(node, task.id));
-    let uses_resources = |task: &&SlotTask| occupies(task, report(task));
-    // A cancelled successor never started, but its node may still reserve resources for it.
-    let has_not_started = |task: &&SlotTask| {
-        slot::is_held_back(task)
-            || !slot::should_run(task)
-                && report(task).is_some_and(|report| report.state <= TaskState::Ready)
-    };
-    let held = slot
-        .tasks
-        .iter()
-        .position(|task| has_not_started(&task) && uses_resources(&task));
+    let held = slot.tasks.iter().position(|task| {
+        let report = task.node.and_then(|node| report(node, task.id));
+        has_not_started(task, report) && occupies(task, report)
+    });
+
     let mut has_predecessor = false;
-    for (position, task) in slot
-        .tasks
-        .iter()
-        .enumerate()
-        .filter(|(_, task)| uses_resources(task))
-    {
+    for (position, task) in slot.tasks.iter().enumerate() {
         let Some(node) = task.node else { continue };
-        let own = reservations(task);
-        let resources = TaskResources {
-            reservations: &own,
-            ports: &task.ports,
-            generic: &task.generic,
-        };
-        // It takes over only from older tasks, and from at most one started task, as started tasks run side by side.
-        let next = held
-            .filter(|held| *held < position)
-            .map(|held| &slot.tasks[held]);
-        let next = next.filter(|next| next.node == task.node);
-        match next
-            .filter(|_| has_not_started(&task) || !std::mem::replace(&mut has_predecessor, true))
-        {
-            Some(next) => {
-                let wanted = reservations(next);
-                let next = TaskResources {
-                    reservations: &wanted,
-                    ports: &next.ports,
-                    generic: &next.generic,
-                };
-                cluster.occupy_extra(node, resources, next);
-            }
-            None => cluster.occupy(node, service, resources),
+        let report = report(node, task.id);
+        if !occupies(task, report) {
+            continue;
         }
+
+        // A held-back task takes over only from older tasks on its node, and from at most one started task, because
+        // started tasks run side by side.
+        let successor = held
+            .filter(|held| *held < position)
+            .map(|held| &slot.tasks[held])
+            .filter(|successor| successor.node == task.node);
+        let has_started = !has_not_started(task, report);
+
+        let own = reservations(task);
+        let resources = resources_of(task, &own);
+        match successor {
+            Some(successor) if !(has_started && has_predecessor) => {
+                has_predecessor |= has_started;
+                let wanted = reservations(successor);
+                cluster.occupy_extra(node, resources, resources_of(successor, &wanted));
+            }
+            Some(_) | None => cluster.occupy(node, service, resources),
+        }
+    }
+}
+
+/// Returns whether a task is held back, or was cancelled before it started. The node of a cancelled successor may still
+/// reserve resources for it.
+fn has_not_started(task: &SlotTask, report: Option<&TaskReport>) -> bool {
+    let is_cancelled =
+        !slot::should_run(task) && report.is_some_and(|report| report.state <= TaskState::Ready);
+    slot::is_held_back(task) || is_cancelled
+}
+
+/// Returns the resources that a task with these `reservations` uses on its node.
+pub(super) fn resources_of<'a>(
+    task: &'a SlotTask,
+    reservations: &'a Reservations,
+) -> TaskResources<'a> {
+    TaskResources {
+        reservations,
+        ports: &task.ports,
+        generic: &task.generic,
     }
 }

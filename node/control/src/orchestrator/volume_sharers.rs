@@ -37,28 +37,32 @@ impl VolumeSharers {
         if !spec.shares_volumes() || spec.common_mounts().next().is_none() {
             return sharers;
         }
-        for (id, object, other) in store
+
+        let others = store
             .services()
-            .filter(|(id, _, other)| *id != service && shares_volume(spec, other))
-        {
+            .filter(|(id, _, other)| *id != service && shares_volume(spec, other));
+        for (id, object, other) in others {
             let mut is_planned = object.is_idle()
                 || store.slots(id).next().is_some()
                 || other.tasks_at_once() == Some(0);
-            for node in store
+
+            let nodes = store
                 .slots(id)
                 .flat_map(|(_, slot)| slot.current())
-                .filter_map(|task| task.node)
-            {
+                .filter_map(|task| task.node);
+            for node in nodes {
                 match cluster.nodes.get(&node) {
                     Some(known) if !known.failed => {
-                        drop(sharers.nodes.insert(node, other.name.clone()))
+                        sharers.nodes.insert(node, other.name.clone());
                     }
                     Some(known)
                         if known.failed_since.is_some() && waits_indefinitely(other, store) => {}
                     Some(_) | None => is_planned = false,
                 }
             }
-            if !is_planned && (object.created, id) < (own.created, service) {
+
+            let is_older = (object.created, id) < (own.created, service);
+            if is_older && !is_planned {
                 sharers.unplanned = Some(other.name.clone());
             }
         }
@@ -73,7 +77,7 @@ fn shares_volume(spec: &ServiceSpec, other: &ServiceSpec) -> bool {
         && other.shares_volumes()
 }
 
-/// Returns true if a service waits for a lost node without a limit.
+/// Returns true if a service waits for a lost node without a timeout.
 fn waits_indefinitely(spec: &ServiceSpec, store: &Store) -> bool {
     OnNodeLoss::effective(&spec.labels, store.waits_for_data())
         .timeout(true)

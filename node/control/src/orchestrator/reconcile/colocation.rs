@@ -9,7 +9,7 @@ use shoal_protocol::record::SlotName;
 use super::Reconciler;
 use crate::orchestrator::slot;
 
-/// Interval of plans for a service that waits for another one. Changes of the other service do not trigger a plan.
+/// Time between plans for a service that waits for another one. Changes of the other service do not trigger a plan.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Reconciler<'_, '_> {
@@ -17,12 +17,10 @@ impl Reconciler<'_, '_> {
     /// Returns an error with the reason if the task has to wait.
     pub(super) fn colocated_node(&self, name: SlotName) -> Result<Option<NodeId>, String> {
         let nodes = self.nodes_sharing_volumes(name);
-        if let Some(node) = nodes
-            .keys()
-            .find(|id| self.request.refusal(**id, self.cluster).is_none())
-        {
+        if let Some(node) = nodes.keys().find(|id| self.accepts_task(**id)) {
             return Ok(Some(*node));
         }
+
         match (nodes.first_key_value(), &self.input.sharers.unplanned) {
             (Some((id, service)), _) => {
                 let hostname = &self.cluster.nodes[id].hostname;
@@ -44,28 +42,30 @@ impl Reconciler<'_, '_> {
         if !spec.shares_volumes() || spec.common_mounts().next().is_none() {
             return BTreeMap::new();
         }
+
         let replicas = self
             .slots
             .iter()
             .filter(|(other, _)| **other != name)
-            .flat_map(|(_, slot)| slot.current());
-        let replicas = replicas.filter_map(|task| Some((task.node?, spec.name.as_str())));
+            .flat_map(|(_, slot)| slot.current())
+            .filter_map(|task| Some((task.node?, spec.name.as_str())));
         let others = self
             .input
             .sharers
             .nodes
             .iter()
             .map(|(id, service)| (*id, service.as_str()));
-        let counts = |id: &NodeId| {
-            self.cluster
-                .nodes
-                .get(id)
-                .is_some_and(|node| !node.failed && self.request.matches_node(*id, node))
-        };
+
         replicas
             .chain(others)
-            .filter(|(id, _)| counts(id))
+            .filter(|(id, _)| self.is_eligible_node(*id))
             .collect()
+    }
+
+    /// Returns whether a node has not failed and satisfies the service's constraints.
+    fn is_eligible_node(&self, id: NodeId) -> bool {
+        let node = self.cluster.nodes.get(&id);
+        node.is_some_and(|node| !node.failed && self.request.matches_node(id, node))
     }
 
     /// Schedules another plan while a task may wait for another service.

@@ -62,6 +62,7 @@ impl Reconciler<'_, '_> {
             Some(TaskState::Failed) => self.error_of(&slot.tasks[position]),
             _ => "cancelled: the original task serves again".to_owned(),
         };
+
         self.shut_down(slot, position, state, &note);
         reinstate(slot, original);
         self.needs_another_round = true;
@@ -82,6 +83,7 @@ impl Reconciler<'_, '_> {
         let Some(node) = node.filter(|node| node.ready && !node.suspect) else {
             return false;
         };
+
         if let Some(since) = node.alive_since
             && self.input.now.time < since + REPORTS_TRUSTED_AFTER
         {

@@ -6,25 +6,23 @@ use super::{Reconciler, replicas};
 use crate::orchestrator::{names_in_use, slot};
 
 /// Adds slots for new nodes and removes the slots of nodes that are no longer members. Tasks on drained nodes and on
-/// nodes that no longer satisfy the constraints end but stay as history. Tasks on failed nodes are left alone, so that
-/// they are adopted when the node returns.
+/// nodes that no longer satisfy the constraints are stopped but stay as history. Tasks on failed nodes are left alone,
+/// so that they are adopted when the node returns.
 pub(super) fn ensure_per_node(reconciler: &mut Reconciler<'_, '_>) {
     for name in names_in_use(&reconciler.slots) {
         let SlotName::Node(id) = name else {
             replicas::discard(reconciler, name);
             continue;
         };
-        match reconciler.cluster.nodes.get(&id) {
-            None => replicas::discard(reconciler, name),
-            Some(node)
-                if node.is_drained()
-                    || (node.ready && !reconciler.request.matches_node(id, node)) =>
-            {
-                shut_down_slot(reconciler, name)
-            }
-            Some(_) => {}
+        let Some(node) = reconciler.cluster.nodes.get(&id) else {
+            replicas::discard(reconciler, name);
+            continue;
+        };
+        if node.is_drained() || (node.ready && !reconciler.request.matches_node(id, node)) {
+            shut_down_slot(reconciler, name);
         }
     }
+
     let new: Vec<SlotName> = reconciler
         .cluster
         .nodes
@@ -43,6 +41,7 @@ fn shut_down_slot(reconciler: &mut Reconciler<'_, '_>, name: SlotName) {
     let Some(mut slot) = reconciler.slots.remove(&name) else {
         return;
     };
+
     slot.tasks
         .retain(|task| task.node.is_some() || !slot::should_run(task));
     for position in slot::current_positions(&slot, 0) {

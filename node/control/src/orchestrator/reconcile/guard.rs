@@ -1,7 +1,7 @@
 //! Guarded updates: keeps an old task until its successor has proved itself, and fails a successor that does not.
 //!
-//! A task has proved itself once a front door has let it pass, and any task of its version has run for the canary
-//! period. Front doors judge responses; only the time limits are decided here.
+//! A task has proved itself once an ingress node has passed it and any task of its version has run for the canary
+//! period. Ingress nodes judge the responses; only the timeouts are decided here.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use super::Reconciler;
 use crate::findings::one_line;
 use crate::orchestrator::slot::{current_positions, reinstate};
 
-/// Time for which the last old task stays after its successor has taken the visitors. Pages that it has just served
+/// Time for which the last old task stays after its successor has taken over the traffic. Pages that it has just served
 /// still get their assets from it.
 const ASSET_GRACE: Duration = Duration::from_secs(5);
 
@@ -58,36 +58,37 @@ impl Reconciler<'_, '_> {
         if has_passed {
             self.observations.passed.entry(task.id).or_insert(now);
         }
-        if let Some(passed) = self.observations.passed.get(&task.id) {
-            let end = *passed + guard.canary_period;
-            if self.has_come(end) {
-                self.observations.proven_update = self.desired.update;
-            }
+
+        if let Some(&passed) = self.observations.passed.get(&task.id)
+            && self.is_due(passed + guard.canary_period)
+        {
+            self.observations.proven_update = self.desired.update;
         }
     }
 
-    /// Returns whether a task of a proven version has waited in vain for a verdict, as in a service with more tasks than
-    /// a front door reports on.
+    /// Returns whether a task of a proven version has timed out waiting for a verdict. That happens in a service with
+    /// more tasks than an ingress node reports on.
     fn is_overlooked(&self, task: &SlotTask, guard: Guard) -> bool {
         let since = self.observations.running.get(&task.id);
         self.observations.proven_update == self.desired.update
             && since.is_some_and(|since| self.input.now.time.since(*since) >= guard.start_timeout)
     }
 
-    /// Returns whether a time has come. If it has not, schedules a plan for then.
-    fn has_come(&mut self, time: Time) -> bool {
-        let has_come = time <= self.input.now.time;
-        if !has_come {
+    /// Returns whether `time` has been reached. If not, schedules a plan for then.
+    fn is_due(&mut self, time: Time) -> bool {
+        let is_due = time <= self.input.now.time;
+        if !is_due {
             self.wake_at(time);
         }
-        has_come
+        is_due
     }
 
-    /// Returns whether a running task is of a guarded update, and has yet to prove itself.
+    /// Returns whether a running task belongs to a guarded update, and has yet to prove itself.
     pub(super) fn is_unproven(&self, task: &SlotTask) -> bool {
         let Some((_, state)) = self.guarded_update() else {
             return false;
         };
+
         let (failures, _) = self.observations.update_failures(self.desired.update);
         let is_proven = state == UpdateState::Updating
             && !self.policy.is_exceeded_by(failures, self.input.slots.len())
@@ -136,15 +137,16 @@ impl Reconciler<'_, '_> {
         let Some(&passed) = self.observations.passed.get(&task.id) else {
             return false;
         };
+
         let is_last = !self
             .slots
             .values()
             .flat_map(Slot::current)
             .any(|other| self.serves(other) && !self.desired.is_updated(other));
-        self.input.verdicts.is_some() && is_last && !self.has_come(passed + ASSET_GRACE)
+        self.input.verdicts.is_some() && is_last && !self.is_due(passed + ASSET_GRACE)
     }
 
-    /// Ends the new task at `position` if it has failed its guarded update. Returns whether it has.
+    /// Stops the new task at `position` if it has failed its guarded update. Returns whether it has.
     pub(super) fn reject_candidate(&mut self, slot: &mut Slot, position: usize) -> bool {
         let Some(cause) = self.candidate_failure(slot, position) else {
             return false;
@@ -158,6 +160,7 @@ impl Reconciler<'_, '_> {
         true
     }
 
+    /// Returns why the new task at `position` has failed its guarded update, if it has.
     fn candidate_failure(&mut self, slot: &Slot, position: usize) -> Option<String> {
         let (guard, state) = self.guarded_update()?;
         let task = &slot.tasks[position];
@@ -183,16 +186,18 @@ impl Reconciler<'_, '_> {
             TaskState::Running => self.wait_for_verdict(task)?,
             _ => return None,
         };
+        if !self.is_due(since + guard.start_timeout) {
+            return None;
+        }
+
         let seconds = guard.start_timeout.as_secs();
-        self.has_come(since + guard.start_timeout).then(|| {
-            format!(
-                "not ready after {seconds} s: {cause} (the label {START_TIMEOUT} allows more time)"
-            )
-        })
+        Some(format!(
+            "not ready after {seconds} s: {cause} (the label {START_TIMEOUT} allows more time)"
+        ))
     }
 
-    /// Returns whether the old task of a slot was the only one that served, and its node is lost. The old version is known
-    /// to work, so it is the surest way to serve again.
+    /// Returns whether the old task of a slot was the only one that served, and its node is lost. The old version is
+    /// known to work, so it is the surest way to restore the service.
     fn has_lost_last_server(&self, slot: &Slot) -> bool {
         let is_lost = slot
             .current()
@@ -205,8 +210,8 @@ impl Reconciler<'_, '_> {
                 .any(|task| self.serves(task))
     }
 
-    /// Returns since when a task is expected to listen, and what it does instead. A task with a health check is left to
-    /// that.
+    /// Returns the time since which a task has been expected to listen, and what it does instead. A task with a health
+    /// check is judged by that check.
     fn wait_for_port(&self, task: &SlotTask) -> Option<(Time, String)> {
         let error = self.error_of(task);
         if TaskBlocker::parse(&error) != Some(TaskBlocker::NotListening) {
@@ -216,7 +221,7 @@ impl Reconciler<'_, '_> {
         Some((since, format!("it {}", one_line(&error))))
     }
 
-    /// Returns since when a task is expected to respond well, and what it does instead.
+    /// Returns the time since which a task has been expected to give good responses, and what it does instead.
     fn wait_for_verdict(&self, task: &SlotTask) -> Option<(Time, String)> {
         if self.observations.passed.contains_key(&task.id) {
             return None;
@@ -229,14 +234,14 @@ impl Reconciler<'_, '_> {
         Some((*self.observations.running.get(&task.id)?, cause))
     }
 
-    /// Ends the task at `position` if its version is no longer wanted and its predecessor still serves, as after a
+    /// Stops the task at `position` if its version is no longer wanted and its predecessor still serves, as after a
     /// rollback. Returns whether it did.
     pub(super) fn withdraw_outdated(&mut self, slot: &mut Slot, position: usize) -> bool {
         if self.mode.is_job() || self.desired.matches(&slot.tasks[position]) {
             return false;
         }
 
-        // Without a guard, a task that runs is as good as the one before it, unless that has the wanted version.
+        // Without a guard, a running task is as good as its predecessor, unless that one has the desired version.
         let older = &slot.tasks[position + 1..];
         let has_better = older
             .iter()
@@ -247,7 +252,7 @@ impl Reconciler<'_, '_> {
         has_better
     }
 
-    /// Ends the task at `position`, and gives the slot back to its predecessor.
+    /// Stops the task at `position`, and returns the slot to its predecessor.
     fn withdraw(&mut self, slot: &mut Slot, position: usize, note: &str) {
         let state = self.state(&slot.tasks[position]);
         self.shut_down(slot, position, state, note);

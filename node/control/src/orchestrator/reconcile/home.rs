@@ -1,7 +1,7 @@
-//! Remembers the node on which a slot keeps data, and holds the slot's next task back if it would start without them.
+//! Remembers the node on which a slot keeps data, and makes the slot's next task wait if it would start without it.
 //!
-//! This applies the rule of [`crate::volumes`] to data that have no record: directories of a node, volumes that are
-//! named after their slot, and those of an image.
+//! This applies the rule of [`crate::volumes`] to data that has no record: host directories, volumes that are named
+//! after their slot, and the volumes of an image.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::data::Storage;
 use shoal_protocol::spec::image_volumes::Owner;
 use shoal_protocol::spec::templates::volume_names;
-use shoal_protocol::spec::{ModeKind, OnNodeLoss};
+use shoal_protocol::spec::{ModeKind, Mount, OnNodeLoss};
 use shoal_protocol::value::Slot;
 use shoal_protocol::{NodeId, TaskState};
 
@@ -19,7 +19,7 @@ use crate::data::writers::{self, Observed};
 use crate::orchestrator::{Desired, Input, template_of};
 use crate::scheduler::{Cluster, Node};
 
-/// Returns true if the data of a service allow only one task of each slot at a time.
+/// Returns true if the data of a service allows only one task of each slot at a time.
 pub(super) fn needs_stop_first(input: &Input<'_>, desired: &Desired, cluster: &Cluster) -> bool {
     let spec = &desired.spec;
     let tasks = input.slots.values().flat_map(|slot| &slot.tasks);
@@ -40,29 +40,40 @@ impl Reconciler<'_, '_> {
         if !self.input.remembers_homes || !matches!(self.mode, ModeKind::Replicated { .. }) {
             return;
         }
+
         let started = slot
             .current()
             .find(|task| self.keeps_data(task) || self.state(task) == Some(TaskState::Running));
         if let Some(task) = started {
-            slot.home = task.node.filter(|_| self.keeps_data(task));
+            slot.home = if self.keeps_data(task) {
+                task.node
+            } else {
+                None
+            };
         }
     }
 
-    /// Fails with the reason if the next task of a slot has to wait, because its home cannot take it and no other node
-    /// has its data. `holders` are the nodes with its named volumes.
+    /// Fails with the reason if the next task of a slot has to wait, because its home cannot accept it and no other
+    /// node has its data. `holders` are the nodes with its named volumes.
     pub(super) fn check_home(
         &self,
         name: SlotName,
         slot: &Slot,
         holders: &BTreeSet<NodeId>,
     ) -> Result<(), String> {
-        let waits = self.on_node_loss.timeout(true).is_none();
-        let Some(home) = slot.home.filter(|_| waits) else {
+        let Some(home) = slot.home else {
             return Ok(());
         };
+        if self.on_node_loss.timeout(true).is_some() {
+            return Ok(());
+        }
+
         let node = self.cluster.nodes.get(&home);
         let has_left = node.is_none_or(|node| node.failed && node.failed_since.is_none());
-        let hostname = node.map_or_else(|| home.to_string(), |node| node.hostname.clone());
+        let hostname = match node {
+            Some(node) => node.hostname.clone(),
+            None => home.to_string(),
+        };
 
         let volumes = self.own_volumes(name);
         if has_left && !volumes.is_empty() && holders.iter().all(|holder| *holder == home) {
@@ -77,11 +88,10 @@ impl Reconciler<'_, '_> {
         if directories.is_empty() || !holders.is_empty() || self.is_sent_away(slot, home) {
             return Ok(());
         }
+
         let state = match node {
             _ if has_left => "has left the cluster",
-            Some(node) if node.ready && self.request.refusal(home, self.cluster).is_some() => {
-                "does not take it now"
-            }
+            Some(node) if node.ready && !self.accepts_task(home) => "does not take it now",
             Some(_) | None => return Ok(()),
         };
         Err(format!(
@@ -91,8 +101,8 @@ impl Reconciler<'_, '_> {
         ))
     }
 
-    /// Returns the node that has the volumes which a slot keeps for its image, if that takes the next task. They may
-    /// hold no data, so the task waits only for a node that restarts.
+    /// Returns the node that has the volumes which a slot keeps for its image, if that node accepts the next task. The
+    /// volumes may be empty, so the task waits only for a node that is restarting.
     pub(super) fn node_with_image_volumes(
         &self,
         name: SlotName,
@@ -101,18 +111,17 @@ impl Reconciler<'_, '_> {
         let Some(owner) = self.image_owner(name) else {
             return Ok(None);
         };
-        let has_volumes = |node: &Node| node.volumes.keys().any(|volume| owner.has(volume));
 
         // If the last node is up and lacks them, they were moved. If it is lost, older ones elsewhere do not count.
         let last = slot.tasks.iter().find_map(|task| task.node);
         let is_bound_to_last = last.is_some_and(|last| {
             let node = self.cluster.nodes.get(&last);
-            node.is_none_or(|node| !node.ready || has_volumes(node))
+            node.is_none_or(|node| !node.ready || has_volumes_of(node, &owner))
         });
-        let mut nodes = self.cluster.nodes.iter();
-        let Some((&id, node)) =
-            nodes.find(|(id, node)| has_volumes(node) && (!is_bound_to_last || last == Some(**id)))
-        else {
+        let holder = self.cluster.nodes.iter().find(|(id, node)| {
+            has_volumes_of(node, &owner) && (!is_bound_to_last || last == Some(**id))
+        });
+        let Some((&id, node)) = holder else {
             return Ok(None);
         };
 
@@ -123,11 +132,8 @@ impl Reconciler<'_, '_> {
                 node.hostname
             ));
         }
-        Ok(self
-            .request
-            .refusal(id, self.cluster)
-            .is_none()
-            .then_some(id))
+
+        Ok(self.accepts_task(id).then_some(id))
     }
 
     fn image_owner(&self, slot: SlotName) -> Option<Owner> {
@@ -139,51 +145,60 @@ impl Reconciler<'_, '_> {
     pub(super) fn image_volumes_target(&self, slot: SlotName, id: NodeId) -> Option<NodeId> {
         let node = self.cluster.nodes.get(&id).filter(|node| node.ready)?;
         let owner = self.image_owner(slot)?;
-        let mut volumes = node.volumes.iter();
-        volumes.find_map(|(name, to)| to.filter(|_| owner.has(name)))
+        node.volumes
+            .iter()
+            .filter(|(name, _)| owner.has(name))
+            .find_map(|(_, target)| *target)
     }
 
-    /// Returns the volumes whose data no other replica has. A name that depends on the node means one for each node.
+    /// Returns the volumes whose data no other replica has. A name that depends on the node denotes one volume for each
+    /// node, and is left out.
     fn own_volumes(&self, name: SlotName) -> BTreeSet<String> {
-        let mut mounts = self
-            .desired
-            .spec
-            .task_template
-            .container_spec
-            .mounts
-            .clone();
+        let spec = &self.desired.spec;
+        let mut mounts = spec.task_template.container_spec.mounts.clone();
         mounts.retain(|mount| mount.data().is_some());
-        let names = |slot: SlotName, id: NodeId| {
-            let node = Node {
-                hostname: id.to_string(),
-                ..Node::default()
-            };
-            volume_names(&mounts, &self.context(slot, id, &node))
-        };
-        let on_any_node = &names(name, NodeId(1)) & &names(name, NodeId(2));
-        if self.desired.spec.shares_volumes() {
-            on_any_node
-        } else {
-            &on_any_node - &names(SlotName::Replica(0), NodeId(1))
+
+        let on_one_node = self.sample_volume_names(&mounts, name, NodeId(1));
+        let on_another_node = self.sample_volume_names(&mounts, name, NodeId(2));
+        let on_any_node = &on_one_node & &on_another_node;
+        if spec.shares_volumes() {
+            return on_any_node;
         }
+
+        let of_another_slot = self.sample_volume_names(&mounts, SlotName::Replica(0), NodeId(1));
+        &on_any_node - &of_another_slot
     }
 
-    /// Returns the directories that the only replica of a service writes to. A service with a policy of its own has
-    /// said what they are: `wait` is for storage that several nodes share.
+    /// Returns the names that the volumes of a slot would have on a made-up node.
+    fn sample_volume_names(
+        &self,
+        mounts: &[Mount],
+        slot: SlotName,
+        id: NodeId,
+    ) -> BTreeSet<String> {
+        let node = Node {
+            hostname: id.to_string(),
+            ..Node::default()
+        };
+        volume_names(mounts, &self.context(slot, id, &node))
+    }
+
+    /// Returns the directories that the only replica of a service writes to. An explicit policy of the service
+    /// overrides this: `wait` is for storage that several nodes share.
     fn own_directories(&self) -> Vec<String> {
         let is_single = self.desired.spec.tasks_at_once() == Some(1);
         if !is_single || self.on_node_loss != OnNodeLoss::WaitForData {
             return Vec::new();
         }
-        let paths = self
-            .desired
+
+        self.desired
             .spec
             .data_mounts()
             .filter_map(|mount| match mount.storage {
                 Storage::HostPath(path) => Some(path),
                 Storage::Volume(_) => None,
-            });
-        paths.collect()
+            })
+            .collect()
     }
 
     /// Returns true if a user has changed the constraints of the service, so that they rule out its home.
@@ -191,10 +206,15 @@ impl Reconciler<'_, '_> {
         if let Some(node) = self.cluster.nodes.get(&home) {
             return !self.request.matches_node(home, node);
         }
+
         let constraints = &self.desired.spec.task_template.placement.constraints;
         let last = slot.tasks.iter().find(|task| task.node == Some(home));
         let before = last.and_then(template_of);
         !constraints.is_empty()
             && before.is_none_or(|before| before.placement.constraints != *constraints)
     }
+}
+
+fn has_volumes_of(node: &Node, owner: &Owner) -> bool {
+    node.volumes.keys().any(|volume| owner.has(volume))
 }

@@ -1,7 +1,7 @@
 //! Data locality: places a slot's next task on the node that has its data, or on the node that the user asked for.
 //!
-//! This is for volumes without a [record](crate::volumes), such as those of which each replica has its own. Nodes report
-//! their named volumes. Data in host directories is only known from the slot's [home](super::home).
+//! This is for volumes without a [record](crate::volumes), such as those of which each replica has its own. Nodes
+//! report their named volumes. Data in host directories is only known from the slot's [home](super::home).
 //!
 //! A task with several volumes starts on a node that has all those that exist, or waits: with only a part of its
 //! data, it could write changes that cannot be merged later.
@@ -53,21 +53,19 @@ impl Reconciler<'_, '_> {
         if self.requested_node.is_none() {
             return false;
         }
-        let report = task
-            .node
-            .and_then(|node| (self.input.report)(node, task.id));
-        let first = match report {
+
+        let requested = match self.report(task) {
             Some(report) => self.usable_requested_node(&self.locate_volumes(report.slot)),
             None => self.requested_node,
         };
-        first.is_some_and(|node| task.node != Some(node)) && !self.desired.matches(task)
+        requested.is_some_and(|node| task.node != Some(node)) && !self.desired.matches(task)
     }
 
     /// Returns the node that the user asked for, unless the slot's volumes are elsewhere: they may have been moved
     /// since.
     fn usable_requested_node(&self, volumes: &VolumeLocations) -> Option<NodeId> {
         self.requested_node
-            .filter(|first| volumes.by_node.is_empty() || volumes.holders.contains(first))
+            .filter(|node| volumes.by_node.is_empty() || volumes.holders.contains(node))
     }
 
     /// Returns the node on which a slot's next task has to start, or `None` if the scheduler is free to choose. Returns
@@ -80,105 +78,153 @@ impl Reconciler<'_, '_> {
         if let Some(node) = self.pinned_node()? {
             return Ok(Some(node));
         }
-        let accepts = |id: &NodeId| self.request.refusal(*id, self.cluster).is_none();
+
         let was_placed = slot
             .tasks
             .iter()
             .any(|task| task.node.is_some() && self.desired.matches(task));
         let volumes = self.locate_volumes(name);
-        if let Some(first) = self
-            .usable_requested_node(&volumes)
-            .filter(|first| !was_placed && accepts(first))
+        if let Some(requested) = self.usable_requested_node(&volumes)
+            && !was_placed
+            && self.accepts_task(requested)
         {
-            return Ok(Some(first));
+            return Ok(Some(requested));
         }
-        let is_disposable = self.is_data_disposable();
-        if volumes.holders.is_empty() && !volumes.by_node.is_empty() && !is_disposable {
+
+        if volumes.holders.is_empty() && !volumes.by_node.is_empty() && !self.is_data_disposable() {
             return Err(self.scattered_volumes_message(&volumes.by_node));
         }
-        if let Some((to, is_all)) = volumes.moving {
-            let hostname = self
-                .cluster
-                .nodes
-                .get(&to)
-                .map_or("", |node| &node.hostname);
-            return match (is_all, accepts(&to)) {
-                (true, true) => Ok(Some(to)),
-                (true, false) => Err(format!(
-                    "waiting for room on node {hostname}, to which its data is being moved"
-                )),
-                (false, _) => Err(format!(
-                    "waiting for a part of its data, which is being moved to node {hostname}"
-                )),
-            };
+        if let Some((to, moves_all)) = volumes.moving {
+            return self.follow_move(to, moves_all).map(Some);
         }
         self.check_home(name, slot, &volumes.holders)?;
-        let holders = volumes.holders;
-        let is_up = |id: &NodeId| self.cluster.nodes.get(id).is_some_and(|node| node.ready);
-        let may_run_there = |id: &NodeId| {
-            self.cluster
-                .nodes
-                .get(id)
-                .is_some_and(|node| self.request.matches_node(*id, node))
-        };
-        let reported = slot.tasks.iter().find(|task| self.keeps_data(task));
-        let last = slot.home.or(reported.and_then(|task| task.node));
-        // An update added a volume that only another node has, and that node has its own copies of the other volumes.
-        let has_part = |id: &NodeId| volumes.by_node.contains_key(id) && !holders.contains(id);
-        if let Some(last) =
-            last.filter(|id| has_part(id) && !is_disposable && self.writes_volumes())
-        {
-            self.wait_for(last)?;
-            if is_up(&last) {
-                return Err(self.scattered_volumes_message(&volumes.by_node));
-            }
-        }
-        let last = match last.filter(|id| holders.is_empty() || holders.contains(id)) {
-            None => self.choose_copy(
-                name,
-                slot,
-                &holders.iter().copied().filter(may_run_there).collect(),
-            )?,
-            known => known,
-        };
+
+        let last = self.last_data_node(name, slot, &volumes)?;
         if let Some(last) = last {
             self.wait_for(last)?;
-            if accepts(&last) {
+            if self.accepts_task(last) {
                 return Ok(Some(last));
             }
         }
-        // A live node keeps the task's data even while it is drained or full. A volume of the same name on another node
-        // has different data.
-        let waits = self.on_node_loss.timeout(true).is_none();
-        let stays = last.is_some_and(|last| is_up(&last) && (waits || may_run_there(&last)));
-        let other = holders.iter().copied().find(|id| accepts(id));
-        // The wait for the lost node has ended, but the other node's copy is probably stale.
-        if other.is_some() && last.is_some_and(|last| !is_up(&last)) && self.needs_choice() {
-            return Err(self.ambiguous_volumes_message(&holders));
+        self.fallback_holder(last, &volumes.holders)
+    }
+
+    /// Returns the node to which a task's volumes are being moved, or the reason why the task cannot start there yet.
+    fn follow_move(&self, to: NodeId, moves_all: bool) -> Result<NodeId, String> {
+        let hostname = self
+            .cluster
+            .nodes
+            .get(&to)
+            .map_or("", |node| &node.hostname);
+
+        if !moves_all {
+            return Err(format!(
+                "waiting for a part of its data, which is being moved to node {hostname}"
+            ));
         }
-        if other.is_some() && (is_disposable || !stays || !self.writes_volumes()) {
-            return Ok(other);
+        if !self.accepts_task(to) {
+            return Err(format!(
+                "waiting for room on node {hostname}, to which its data is being moved"
+            ));
         }
-        let home = last.filter(|_| !holders.is_empty());
-        let home = home.or_else(|| holders.iter().copied().find(|id| may_run_there(id)));
-        match home {
-            Some(holder) if is_up(&holder) && !is_disposable => {
-                let hostname = &self.cluster.nodes[&holder].hostname;
-                let remedy = match other {
-                    None => "move it with 'shoal volume move'",
-                    Some(_) => {
-                        "remove the other volumes of its name and move it, or use one of those by 'shoal service move'"
-                    }
-                };
-                Err(format!(
-                    "its data is on node {hostname}, which does not take it now; {remedy}"
-                ))
+        Ok(to)
+    }
+
+    /// Returns the node that has the data which a slot last used, or `None` if that is not known. Returns an error with
+    /// the reason if the task has to wait.
+    fn last_data_node(
+        &self,
+        name: SlotName,
+        slot: &Slot,
+        volumes: &VolumeLocations,
+    ) -> Result<Option<NodeId>, String> {
+        let holders = &volumes.holders;
+        let reported = slot.tasks.iter().find(|task| self.keeps_data(task));
+        if let Some(last) = slot.home.or(reported.and_then(|task| task.node)) {
+            // An update added a volume that only another node has, and that node has its own copies of the others.
+            let has_only_part = volumes.by_node.contains_key(&last) && !holders.contains(&last);
+            if has_only_part && !self.is_data_disposable() && self.writes_volumes() {
+                self.wait_for(last)?;
+                if self.is_up(last) {
+                    return Err(self.scattered_volumes_message(&volumes.by_node));
+                }
             }
-            Some(holder) if last.is_none() && !holders.iter().any(is_up) => {
-                self.wait_for(holder).map(|()| None)
+
+            if holders.is_empty() || holders.contains(&last) {
+                return Ok(Some(last));
             }
-            _ => Ok(None),
         }
+
+        let eligible = holders
+            .iter()
+            .copied()
+            .filter(|id| self.satisfies_constraints(*id))
+            .collect();
+        self.choose_copy(name, slot, &eligible)
+    }
+
+    /// Chooses among the `holders` of a task's volumes when the node that it `last` used is unknown or does not accept
+    /// it. Returns `None` if the scheduler is free to choose, or an error with the reason if the task has to wait.
+    fn fallback_holder(
+        &self,
+        last: Option<NodeId>,
+        holders: &BTreeSet<NodeId>,
+    ) -> Result<Option<NodeId>, String> {
+        let is_disposable = self.is_data_disposable();
+        let other = holders.iter().copied().find(|id| self.accepts_task(*id));
+        if other.is_some() {
+            // The wait for the lost node has ended, but the other node's copy is probably stale.
+            if last.is_some_and(|last| !self.is_up(last)) && self.needs_choice() {
+                return Err(self.ambiguous_volumes_message(holders));
+            }
+
+            // A live node keeps the task's data even while it is drained or full. A volume of the same name on another
+            // node has different data.
+            let waits = self.on_node_loss.timeout(true).is_none();
+            let stays = last.is_some_and(|last| {
+                self.is_up(last) && (waits || self.satisfies_constraints(last))
+            });
+            if is_disposable || !stays || !self.writes_volumes() {
+                return Ok(other);
+            }
+        }
+
+        let home = match last {
+            Some(last) if !holders.is_empty() => Some(last),
+            Some(_) | None => holders
+                .iter()
+                .copied()
+                .find(|id| self.satisfies_constraints(*id)),
+        };
+        let Some(home) = home else {
+            return Ok(None);
+        };
+
+        if self.is_up(home) && !is_disposable {
+            let hostname = &self.cluster.nodes[&home].hostname;
+            let remedy = match other {
+                None => "move it with 'shoal volume move'",
+                Some(_) => {
+                    "remove the other volumes of its name and move it, or use one of those by 'shoal service move'"
+                }
+            };
+            return Err(format!(
+                "its data is on node {hostname}, which does not take it now; {remedy}"
+            ));
+        }
+        if last.is_none() && !holders.iter().any(|id| self.is_up(*id)) {
+            self.wait_for(home)?;
+        }
+        Ok(None)
+    }
+
+    fn is_up(&self, id: NodeId) -> bool {
+        self.cluster.nodes.get(&id).is_some_and(|node| node.ready)
+    }
+
+    fn satisfies_constraints(&self, id: NodeId) -> bool {
+        let node = self.cluster.nodes.get(&id);
+        node.is_some_and(|node| self.request.matches_node(id, node))
     }
 
     /// Chooses among several nodes that have volumes of the same names: the node of the slot's last task, or the one
@@ -193,26 +239,30 @@ impl Reconciler<'_, '_> {
         if holders.len() < 2 {
             return Ok(None);
         }
-        let used: Vec<NodeId> = self
+
+        let sharing: Vec<NodeId> = self
             .nodes_sharing_volumes(name)
             .into_keys()
             .filter(|id| holders.contains(id))
             .collect();
-        let used = used.first().copied().filter(|_| used.len() == 1);
+        let used = match sharing[..] {
+            [only] => Some(only),
+            _ => None,
+        };
         if !self.needs_choice() {
             return Ok(used);
         }
+
         let last = slot
             .tasks
             .iter()
             .find_map(|task| task.node)
             .filter(|id| holders.contains(id));
-        let chosen = last
-            .or(self.requested_node.filter(|id| holders.contains(id)))
-            .or(used);
-        chosen
-            .map(Some)
-            .ok_or_else(|| self.ambiguous_volumes_message(holders))
+        let requested = self.requested_node.filter(|id| holders.contains(id));
+        match last.or(requested).or(used) {
+            Some(chosen) => Ok(Some(chosen)),
+            None => Err(self.ambiguous_volumes_message(holders)),
+        }
     }
 
     /// Returns true if only the user may choose between two volumes of one name.
@@ -249,6 +299,7 @@ impl Reconciler<'_, '_> {
         let Some(node) = self.cluster.nodes.get(&id) else {
             return Ok(());
         };
+
         if let Some(until) = self.node_wait_deadline(id, true) {
             return Err(format!(
                 "waiting for node {}, which has its data, until {}",
@@ -271,63 +322,91 @@ impl Reconciler<'_, '_> {
         if !mounts.iter().any(Mount::is_local_volume) {
             return VolumeLocations::default();
         }
-        let names = |slot: SlotName, id: &NodeId| {
-            volume_names(mounts, &self.context(slot, *id, &self.cluster.nodes[id]))
-        };
-        let has =
-            |id: &NodeId, volume: &String| self.cluster.nodes[id].volumes.contains_key(volume);
+
         let wanted: BTreeMap<NodeId, BTreeSet<String>> = self
             .cluster
             .nodes
-            .keys()
-            .map(|id| (*id, names(name, id)))
+            .iter()
+            .map(|(&id, node)| (id, volume_names(mounts, &self.context(name, id, node))))
             .collect();
+        let by_node = self.existing_volumes(name, &wanted);
+
+        let existing: BTreeSet<&String> = by_node.values().flatten().collect();
+        let mut holders = BTreeSet::new();
+        for id in by_node.keys() {
+            let node = &self.cluster.nodes[id];
+            let has_all = wanted[id]
+                .iter()
+                .all(|volume| node.volumes.contains_key(volume) || !existing.contains(volume));
+            if has_all {
+                holders.insert(*id);
+            }
+        }
+
+        let moving = holders
+            .iter()
+            .find_map(|id| self.move_in_progress(*id, &by_node[id]));
+        VolumeLocations {
+            holders,
+            moving,
+            by_node,
+        }
+    }
+
+    /// Returns the volumes of a slot that exist on each node. `wanted` has the names that they would have there.
+    fn existing_volumes(
+        &self,
+        name: SlotName,
+        wanted: &BTreeMap<NodeId, BTreeSet<String>>,
+    ) -> BTreeMap<NodeId, BTreeSet<String>> {
+        let mounts = &self.desired.spec.task_template.container_spec.mounts;
         // Where replicas have the same names for their volumes, those on a node belong to the replica that runs there.
         let neighbours = if self.desired.spec.shares_volumes() {
             BTreeMap::new()
         } else {
             self.other_slots_by_node(name)
         };
-        let mut by_node: BTreeMap<NodeId, BTreeSet<String>> = BTreeMap::new();
-        for (id, wanted) in &wanted {
+
+        let mut by_node = BTreeMap::new();
+        for (&id, wanted) in wanted {
+            let node = &self.cluster.nodes[&id];
             let mut found: BTreeSet<String> = wanted
                 .iter()
-                .filter(|volume| has(id, volume))
+                .filter(|volume| node.volumes.contains_key(*volume))
                 .cloned()
                 .collect();
-            if !found.is_empty() {
-                for other in neighbours.get(id).into_iter().flatten() {
-                    let theirs = names(*other, id);
-                    found.retain(|volume| !theirs.contains(volume));
-                }
+            if found.is_empty() {
+                continue;
+            }
+
+            for other in neighbours.get(&id).into_iter().flatten() {
+                let theirs = volume_names(mounts, &self.context(*other, id, node));
+                found.retain(|volume| !theirs.contains(volume));
             }
             if !found.is_empty() {
-                by_node.insert(*id, found);
+                by_node.insert(id, found);
             }
         }
-        let existing: BTreeSet<&String> = by_node.values().flatten().collect();
-        let has_all = |id: &&NodeId| {
-            wanted[*id]
-                .iter()
-                .all(|volume| has(id, volume) || !existing.contains(volume))
-        };
-        let holders: BTreeSet<NodeId> = by_node.keys().filter(has_all).copied().collect();
-        let moving = holders.iter().find_map(|id| {
-            let node = &self.cluster.nodes[id];
-            // A lost node cannot move a volume, and one that is copied for a backup stays.
-            let goes_to =
-                |volume: &String| node.volumes[volume].filter(|to| node.ready && to != id);
-            let to = by_node[id].iter().find_map(goes_to)?;
-            Some((
-                to,
-                by_node[id].iter().all(|volume| goes_to(volume) == Some(to)),
-            ))
-        });
-        VolumeLocations {
-            holders,
-            moving,
-            by_node,
+        by_node
+    }
+
+    /// Returns the node to which one of the `volumes` on node `id` is being moved, and whether all of them go there.
+    fn move_in_progress(&self, id: NodeId, volumes: &BTreeSet<String>) -> Option<(NodeId, bool)> {
+        // A lost node cannot move a volume.
+        let node = &self.cluster.nodes[&id];
+        if !node.ready {
+            return None;
         }
+
+        // A volume that is copied to its own node is being backed up, and stays.
+        let to = volumes
+            .iter()
+            .filter_map(|volume| node.volumes[volume])
+            .find(|to| *to != id)?;
+        let moves_all = volumes
+            .iter()
+            .all(|volume| node.volumes[volume] == Some(to));
+        Some((to, moves_all))
     }
 
     /// Returns the other slots that have a task on each node.
@@ -346,17 +425,14 @@ impl Reconciler<'_, '_> {
 
     /// Returns the message for a task that waits because its volumes are on different nodes.
     fn scattered_volumes_message(&self, scattered: &BTreeMap<NodeId, BTreeSet<String>>) -> String {
-        let describe = |(id, volumes): (&NodeId, &BTreeSet<String>)| {
+        let mut locations = Vec::new();
+        for (id, volumes) in scattered {
             let names: Vec<&str> = volumes.iter().map(String::as_str).collect();
             let node = &self.cluster.nodes[id];
-            format!(
-                "{} on {}{}",
-                names.join(", "),
-                node.hostname,
-                if node.ready { "" } else { ", which is down" }
-            )
-        };
-        let locations: Vec<String> = scattered.iter().map(describe).collect();
+            let state = if node.ready { "" } else { ", which is down" };
+            locations.push(format!("{} on {}{state}", names.join(", "), node.hostname));
+        }
+
         format!(
             "its volumes are on several nodes: {}; bring them together with 'shoal volume move'",
             locations.join("; ")
@@ -364,13 +440,14 @@ impl Reconciler<'_, '_> {
     }
 
     /// Returns the destination of a copy of one of the task's volumes: another node for a move, the task's own node for
-    /// a backup. The copy waits for the task to end.
+    /// a backup. The copy waits for the task to stop.
     pub(super) fn volume_copy_target(&self, task: &SlotTask) -> Option<NodeId> {
         let id = task.node?;
         let node = self.cluster.nodes.get(&id)?;
         if !node.ready || node.volumes.values().all(Option::is_none) {
             return None;
         }
+
         let slot = (self.input.report)(id, task.id)?.slot;
         self.copy_target(&template_of(task)?.container_spec.mounts, slot, id)
     }
@@ -382,19 +459,20 @@ impl Reconciler<'_, '_> {
         if !mounts.iter().any(Mount::is_local_volume) && slot != FIRST_SLOT {
             return Ok(());
         }
-        let is_copied = |(id, node): &(&NodeId, &Node)| {
-            on.is_none_or(|on| on == **id)
+
+        for (&id, node) in &self.cluster.nodes {
+            let is_backing_up = on.is_none_or(|on| on == id)
                 && node.ready
-                && node.volumes.values().any(|to| *to == Some(**id))
-                && self.copy_target(mounts, slot, **id) == Some(**id)
-        };
-        match self.cluster.nodes.iter().find(is_copied) {
-            Some((_, node)) => Err(format!(
-                "waiting for the backup of its volume on node {}",
-                node.hostname
-            )),
-            None => Ok(()),
+                && node.volumes.values().any(|to| *to == Some(id))
+                && self.copy_target(mounts, slot, id) == Some(id);
+            if is_backing_up {
+                return Err(format!(
+                    "waiting for the backup of its volume on node {}",
+                    node.hostname
+                ));
+            }
         }
+        Ok(())
     }
 
     /// Returns the destination of a copy of one of the volumes that a slot's task has on node `id`.

@@ -10,7 +10,7 @@ use shoal_protocol::{NodeId, Time, WallTime};
 use super::Reconciler;
 use crate::orchestrator::{has_ended, is_lost};
 
-/// Deadline for nodes that are waited for without a limit.
+/// Deadline for nodes that are waited for without a timeout.
 const NEVER: Time = Time(u64::MAX);
 
 impl Reconciler<'_, '_> {
@@ -36,7 +36,7 @@ impl Reconciler<'_, '_> {
     }
 
     /// Returns the time until which the service waits for a lost node; `None` if it does not wait for it. `keeps_data`
-    /// tells whether a task has data there.
+    /// is true if a task has data there.
     pub(super) fn node_wait_deadline(&self, node: NodeId, keeps_data: bool) -> Option<Time> {
         let since = self.cluster.nodes.get(&node)?.failed_since?;
         let until = match self.on_node_loss.timeout(keeps_data) {
@@ -51,9 +51,7 @@ impl Reconciler<'_, '_> {
     }
 
     pub(super) fn keeps_data(&self, task: &SlotTask) -> bool {
-        task.node
-            .and_then(|node| (self.input.report)(node, task.id))
-            .is_some_and(|report| report.keeps_data)
+        self.report(task).is_some_and(|report| report.keeps_data)
     }
 
     /// Returns whether an update has to skip a slot, because the slot's task may return with its node.
@@ -94,15 +92,12 @@ impl Reconciler<'_, '_> {
         if until == NEVER {
             return "it is back, or removed".to_owned();
         }
+
         // Rounded to the second, so that repeated plans produce the same text.
-        let left = until.since(self.input.now.time) + Duration::from_millis(500);
-        let until = WallTime(
-            self.input
-                .now
-                .wall
-                .0
-                .saturating_add(u64::try_from(left.as_nanos()).unwrap_or(u64::MAX)),
-        );
+        let now = self.input.now;
+        let left = until.since(now.time) + Duration::from_millis(500);
+        let left_nanos = u64::try_from(left.as_nanos()).unwrap_or(u64::MAX);
+        let until = WallTime(now.wall.0.saturating_add(left_nanos));
         format!("{} UTC", until.to_string()[..19].replace('T', " "))
     }
 }

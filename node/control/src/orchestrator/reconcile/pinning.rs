@@ -1,5 +1,5 @@
-//! Applies a service's [`Pin`](crate::volumes::placement::Pin): the record of a volume overrules what
-//! the names of the nodes' volumes suggest.
+//! Applies a service's [`Pin`](crate::volumes::placement::Pin): the record of a volume takes precedence over the volume
+//! names that nodes report.
 
 use shoal_protocol::NodeId;
 use shoal_protocol::value::SlotTask;
@@ -18,6 +18,7 @@ impl Reconciler<'_, '_> {
         let Some(filter) = self.request.refusal(id, self.cluster) else {
             return Ok(Some(id));
         };
+
         let hostname = self
             .cluster
             .nodes
@@ -34,17 +35,21 @@ impl Reconciler<'_, '_> {
         ))
     }
 
-    /// Returns true if a task mounts a volume whose data are on another node now, or a copy that is being promoted.
+    /// Returns true if a task mounts a volume whose data is now on another node, or a copy that is being promoted.
     pub(super) fn is_superseded(&self, task: &SlotTask) -> bool {
         let (Some(pin), Some(node)) = (&self.input.sharers.pin, task.node) else {
             return false;
         };
-        let mounts = |source: &String| {
-            let mounts = template_of(task).map(|template| template.container_spec.mounts.clone());
-            mounts.is_some_and(|mounts| mounts.iter().any(|mount| mount.source == *source))
-        };
+
         pin.allowed
             .iter()
-            .any(|(source, nodes)| !nodes.contains(&node) && mounts(source))
+            .any(|(source, nodes)| !nodes.contains(&node) && mounts_source(task, source))
     }
+}
+
+fn mounts_source(task: &SlotTask, source: &str) -> bool {
+    template_of(task).is_some_and(|template| {
+        let mounts = &template.container_spec.mounts;
+        mounts.iter().any(|mount| mount.source == source)
+    })
 }

@@ -15,6 +15,7 @@ impl Reconciler<'_, '_> {
     pub(super) fn eviction_reason(&self, task: &SlotTask) -> Option<&'static str> {
         let id = task.node?;
         let node = self.cluster.nodes.get(&id)?;
+
         if self.is_superseded(task) {
             return Some("its volume was superseded");
         }
@@ -26,6 +27,7 @@ impl Reconciler<'_, '_> {
             Some(_) => return Some("its node is unfit"),
             None => {}
         }
+
         if let Some(to) = self.volume_copy_target(task) {
             return Some(if to == id {
                 "its volume is being backed up"
@@ -33,11 +35,8 @@ impl Reconciler<'_, '_> {
                 "its volume is being moved"
             });
         }
-        if self
-            .desired
-            .moving
-            .is_some_and(|moving| moving.task == task.id)
-        {
+        let moving = self.desired.moving;
+        if moving.is_some_and(|moving| moving.task == task.id) {
             return Some("its service is rebalanced");
         }
 
@@ -70,7 +69,7 @@ impl Reconciler<'_, '_> {
         }
     }
 
-    /// Ends the tasks after `position` that should run and for which `should_stop` returns true.
+    /// Stops the tasks after `position` that should run and for which `should_stop` returns true.
     pub(super) fn stop_predecessors(
         &mut self,
         slot: &mut Slot,
@@ -79,16 +78,18 @@ impl Reconciler<'_, '_> {
     ) {
         for position in current_positions(slot, position + 1) {
             let task = &mut slot.tasks[position];
-            if should_stop(self, task) {
-                let state = self.state(task);
-                let reason = if self.is_abandoned(task) {
-                    Some("its node failed")
-                } else {
-                    self.eviction_reason(task)
-                };
-                task.note.clear(); // it told why the task was still there
-                self.shut_down(slot, position, state, reason.unwrap_or_default());
+            if !should_stop(self, task) {
+                continue;
             }
+
+            let state = self.state(task);
+            let reason = if self.is_abandoned(task) {
+                Some("its node failed")
+            } else {
+                self.eviction_reason(task)
+            };
+            task.note.clear(); // it explained why the task was still running
+            self.shut_down(slot, position, state, reason.unwrap_or_default());
         }
     }
 
@@ -132,7 +133,7 @@ impl Reconciler<'_, '_> {
         }
     }
 
-    /// Shuts down the tasks behind the new head of a slot, except those that are still of use.
+    /// Shuts down the tasks behind the new head of a slot, except those that are still needed.
     fn stop_replaced_tasks(&mut self, slot: &mut Slot, reason: &str, until: KeepUntil) {
         let has_node = slot.tasks.first().is_some_and(|task| task.node.is_some());
         let positions = current_positions(slot, 1);
@@ -140,6 +141,7 @@ impl Reconciler<'_, '_> {
             .iter()
             .copied()
             .find(|position| self.may_resume(&slot.tasks[*position]));
+
         for position in positions {
             let task = &slot.tasks[position];
             let eviction = self.eviction_reason(task);

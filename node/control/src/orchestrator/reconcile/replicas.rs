@@ -10,6 +10,10 @@ use super::Reconciler;
 use crate::orchestrator::{
     SLOTS_CREATED_MAX, is_lost, names_in_use, occupies, reported_state, slot,
 };
+use crate::scheduler::Node;
+
+/// A slot whose task runs, with the spread groups and the ID of its node.
+type RunningSlot<'a> = (SlotName, Vec<&'a str>, NodeId);
 
 /// Adds or removes slots until there are `replicas` live ones. Slots that belong to another service mode are removed.
 pub(super) fn scale(reconciler: &mut Reconciler<'_, '_>, replicas: u64) {
@@ -20,12 +24,14 @@ pub(super) fn scale(reconciler: &mut Reconciler<'_, '_>, replicas: u64) {
     for name in others {
         discard(reconciler, name);
     }
+
     if numbered.len() > wanted {
         for name in surplus(reconciler, &numbered, numbered.len() - wanted) {
             discard(reconciler, name);
         }
         return;
     }
+
     let missing = wanted - numbered.len();
     let free = (1..=u32::MAX)
         .map(SlotName::Replica)
@@ -39,14 +45,15 @@ pub(super) fn scale(reconciler: &mut Reconciler<'_, '_>, replicas: u64) {
     }
 }
 
-/// Tells all tasks of a slot to end, so that the slot can be removed.
+/// Tells all tasks of a slot to stop, so that the slot can be removed.
 pub(super) fn discard(reconciler: &mut Reconciler<'_, '_>, name: SlotName) {
     let Some(mut slot) = reconciler.slots.remove(&name) else {
         return;
     };
-    slot.tasks
-        .iter()
-        .for_each(|task| reconciler.release_resources(&slot, task));
+
+    for task in &slot.tasks {
+        reconciler.release_resources(&slot, task);
+    }
     slot::discard(&mut slot, |task| reconciler.runs_nowhere(task));
     reconciler.slots.insert(name, slot);
 }
@@ -60,6 +67,7 @@ pub(super) fn staying_and_leaving(
 ) -> (BTreeMap<NodeId, u64>, BTreeMap<NodeId, u64>) {
     let mut staying = BTreeMap::new();
     let mut leaving = BTreeMap::new();
+
     let others = reconciler
         .slots
         .values()
@@ -69,6 +77,7 @@ pub(super) fn staying_and_leaving(
         let held = head
             .map(|position| &slot.tasks[position])
             .filter(|task| slot::is_held_back(task));
+
         for (position, task) in slot.tasks.iter().enumerate() {
             let Some(node) = task.node else {
                 continue;
@@ -94,44 +103,49 @@ pub(super) fn staying_and_leaving(
 /// Chooses `count` slots to remove: first those that do not run, then those in the groups, and within them on the
 /// nodes, that have the most tasks, so that the remaining ones are spread.
 fn surplus(reconciler: &Reconciler<'_, '_>, names: &[SlotName], count: usize) -> Vec<SlotName> {
-    let mut running: Vec<(SlotName, Vec<&str>, NodeId)> = Vec::new();
+    let mut running: Vec<RunningSlot<'_>> = Vec::new();
     let mut idle = Vec::new();
     for &name in names {
-        let task = reconciler.slots.get(&name).and_then(|slot| {
-            slot.tasks.iter().find(|task| {
-                slot::should_run(task)
-                    && reported_state(task, &reconciler.input) == Some(TaskState::Running)
-                    && !is_lost(task, reconciler.cluster)
-            })
-        });
-        match task.and_then(|task| Some((task.node?, reconciler.cluster.nodes.get(&task.node?)?))) {
+        match running_node(reconciler, name) {
             Some((id, node)) => running.push((name, reconciler.request.groups_of(node), id)),
             None => idle.push(name),
         }
     }
+
     interleave(&mut running, |(_, groups, node)| (groups.clone(), *node));
     for depth in (1..=reconciler.request.spread.len()).rev() {
         interleave(&mut running, |(_, groups, _)| groups[..depth].to_vec());
     }
+
     let running = running.into_iter().rev().map(|(name, _, _)| name);
     idle.into_iter().rev().chain(running).take(count).collect()
 }
 
+/// Returns the live node on which a task of a slot runs, if any.
+fn running_node<'r>(
+    reconciler: &'r Reconciler<'_, '_>,
+    name: SlotName,
+) -> Option<(NodeId, &'r Node)> {
+    let task = reconciler.slots.get(&name)?.tasks.iter().find(|task| {
+        slot::should_run(task)
+            && reported_state(task, &reconciler.input) == Some(TaskState::Running)
+            && !is_lost(task, reconciler.cluster)
+    })?;
+    let id = task.node?;
+    Some((id, reconciler.cluster.nodes.get(&id)?))
+}
+
 /// Orders tasks by their position within their group: the first task of each group, then the second of each, and so on.
 /// Within a group they keep their order. Removing tasks from the end then leaves the groups even.
-fn interleave<'a, K: Ord>(
-    tasks: &mut Vec<(SlotName, Vec<&'a str>, NodeId)>,
-    group: impl Fn(&(SlotName, Vec<&'a str>, NodeId)) -> K,
-) {
+fn interleave<'a, K: Ord>(tasks: &mut Vec<RunningSlot<'a>>, group: impl Fn(&RunningSlot<'a>) -> K) {
     let mut counts: BTreeMap<K, u64> = BTreeMap::new();
-    let mut numbered: Vec<_> = tasks
-        .drain(..)
-        .map(|task| {
-            let count = counts.entry(group(&task)).or_default();
-            *count += 1;
-            (*count, task)
-        })
-        .collect();
+    let mut numbered = Vec::with_capacity(tasks.len());
+    for task in tasks.drain(..) {
+        let count = counts.entry(group(&task)).or_default();
+        *count += 1;
+        numbered.push((*count, task));
+    }
+
     numbered.sort_by_key(|(count, (name, ..))| (*count, *name));
     tasks.extend(numbered.into_iter().map(|(_, task)| task));
 }

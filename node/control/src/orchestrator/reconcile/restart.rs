@@ -13,7 +13,7 @@ use crate::orchestrator::slot::{
     KeepUntil, follows_an_ended_task, is_held_back, reinstate, should_run,
 };
 
-/// Time for which a slot waits after a node rejected its task. It doubles with each rejection in a row, up to
+/// Initial backoff of a slot after a node rejected its task. It doubles with each consecutive rejection, up to
 /// [`REJECTED_DELAY_MAX`].
 const REJECTED_DELAY: Duration = Duration::from_millis(250);
 const REJECTED_DELAY_MAX: Duration = Duration::from_secs(30);
@@ -28,13 +28,14 @@ impl Reconciler<'_, '_> {
         state: TaskState,
     ) {
         let now = self.input.now.time;
+        let task = &slot.tasks[position];
         let ended = self
             .observations
             .ended
-            .get(&slot.tasks[position].id)
+            .get(&task.id)
             .copied()
             .unwrap_or(now);
-        let note = self.error_of(&slot.tasks[position]);
+        let note = self.error_of(task);
         self.note_blocked_eviction(slot, position, &note);
 
         // The restart policy applies only to tasks that were started.
@@ -64,7 +65,7 @@ impl Reconciler<'_, '_> {
             return;
         }
         if self.node_takes_no_tasks(name) || (!self.starts_first && self.is_stopping(slot)) {
-            return; // if it were ended without a successor, the slot would look finished
+            return; // if the task were shut down without a successor, the slot would look finished
         }
 
         if is_rejected {
@@ -83,8 +84,9 @@ impl Reconciler<'_, '_> {
         let Some(staying) = staying else {
             return self.replace(name, slot, "", KeepUntil::Now);
         };
+
         let was_update =
-            was_held_back || self.starts_first && !self.desired.matches(&slot.tasks[staying]);
+            was_held_back || (self.starts_first && !self.desired.matches(&slot.tasks[staying]));
         if !was_update {
             reinstate(slot, staying);
             self.needs_another_round = true;
@@ -99,9 +101,9 @@ impl Reconciler<'_, '_> {
 
     /// Returns whether the ended task at `position` is restarted before an update judges its version.
     ///
-    /// A failed update goes back to the version before it. That helps nobody in a slot where that version had failed
-    /// too, so there the new one gets the attempts of the restart policy, as in Swarm. Unlimited attempts would never
-    /// end in a verdict.
+    /// A failed update returns to the previous version. That does not help in a slot where the previous version had
+    /// failed too, so there the new one gets the attempts of the restart policy, as in Swarm. Unlimited attempts would
+    /// never lead to a verdict.
     pub(super) fn is_on_trial(
         &self,
         name: SlotName,

@@ -17,8 +17,9 @@ use shoal_protocol::{NodeId, TaskState};
 
 use super::{Reconciler, replicas};
 use crate::orchestrator::slot::{is_held_back, should_run};
+use crate::orchestrator::usage::resources_of;
 use crate::orchestrator::{is_lost, occupies, template_of};
-use crate::scheduler::{self, Placed, Placer, TaskResources};
+use crate::scheduler::{self, Placed, Placer, Request, TaskResources};
 
 /// A task whose resources pass to its held-back successor.
 struct Predecessor {
@@ -38,11 +39,7 @@ impl Predecessor {
     }
 
     fn resources(&self) -> TaskResources<'_> {
-        TaskResources {
-            reservations: &self.reservations,
-            ports: &self.task.ports,
-            generic: &self.task.generic,
-        }
+        resources_of(&self.task, &self.reservations)
     }
 }
 
@@ -56,6 +53,7 @@ impl Reconciler<'_, '_> {
         {
             return false;
         }
+
         match self.volume_copy_target(task) {
             Some(to) if task.node == Some(to) => false, // its successor has to wait for the backup
             Some(_) => self.prepares,
@@ -63,11 +61,12 @@ impl Reconciler<'_, '_> {
         }
     }
 
-    /// Returns whether a running task has to end before its successor starts.
+    /// Returns whether a running task has to stop before its successor starts.
     pub(super) fn stops_first(&self, slot: &Slot) -> bool {
-        let is_moved =
-            |task: &SlotTask| self.keeps_running(task) && self.volume_copy_target(task).is_some();
-        !self.starts_first || slot.current().any(is_moved)
+        !self.starts_first
+            || slot
+                .current()
+                .any(|task| self.keeps_running(task) && self.volume_copy_target(task).is_some())
     }
 
     /// Returns whether a task of a slot, other than the one at `position`, may run on a live node.
@@ -98,9 +97,8 @@ impl Reconciler<'_, '_> {
         slot: &'s Slot,
         held: &SlotTask,
     ) -> Option<&'s SlotTask> {
-        let report = |task: &SlotTask| (self.input.report)(task.node?, task.id);
         slot.tasks.iter().find(|task| {
-            task.id != held.id && task.node == held.node && occupies(task, report(task))
+            task.id != held.id && task.node == held.node && occupies(task, self.report(task))
         })
     }
 
@@ -121,6 +119,7 @@ impl Reconciler<'_, '_> {
             self.needs_another_round = true;
             return;
         }
+
         if state >= Some(TaskState::Ready) {
             self.stop_predecessors(slot, position, |_, _| true);
         }
@@ -132,11 +131,9 @@ impl Reconciler<'_, '_> {
 
     /// Sets a note on the tasks that should leave their node but keep running because their successor cannot start.
     pub(super) fn note_blocked_eviction(&self, slot: &mut Slot, position: usize, why: &str) {
-        for task in slot.tasks[position + 1..]
-            .iter_mut()
-            .filter(|task| should_run(task))
-        {
-            if let Some(reason) = self.eviction_reason(task)
+        for task in &mut slot.tasks[position + 1..] {
+            if should_run(task)
+                && let Some(reason) = self.eviction_reason(task)
                 && self.keeps_running(task)
             {
                 let note = format!("{reason}, but its successor cannot start: {why}");
@@ -184,13 +181,7 @@ impl Reconciler<'_, '_> {
             && self.prepares
             && let Some(ending) = self.stopping_on(placed.node, slot)
         {
-            let reservations = &self.request.reservations;
-            let ports = self.request.ports;
-            let next = TaskResources {
-                reservations,
-                ports,
-                generic: &placed.generic,
-            };
+            let next = placed_resources(&self.request, &placed);
             self.cluster
                 .vacate(placed.node, self.input.service, ending.resources());
             self.cluster
@@ -219,7 +210,7 @@ impl Reconciler<'_, '_> {
         let same_node = predecessor
             .as_ref()
             .map(|predecessor| predecessor.node)
-            .filter(|&node| self.request.refusal(node, self.cluster).is_none());
+            .filter(|&node| self.accepts_task(node));
         if let Some(predecessor) = &predecessor {
             self.cluster.occupy(
                 predecessor.node,
@@ -260,26 +251,31 @@ impl Reconciler<'_, '_> {
     }
 
     fn predecessor(&self, slot: &Slot) -> Option<Predecessor> {
-        Predecessor::new(
-            slot.current()
-                .find(|task| !is_held_back(task) && self.keeps_running(task))?,
-        )
+        let task = slot
+            .current()
+            .find(|task| !is_held_back(task) && self.keeps_running(task))?;
+        Predecessor::new(task)
     }
 
-    /// Returns the newest task of a slot that takes resources on a node; `None` if a task of the slot keeps running
+    /// Returns the newest task of a slot that uses resources on a node; `None` if a task of the slot keeps running
     /// there.
     fn stopping_on(&self, node: NodeId, slot: &Slot) -> Option<Predecessor> {
-        let is_there = |task: &&SlotTask| {
-            task.node == Some(node) && occupies(task, (self.input.report)(node, task.id))
-        };
-        if slot
+        let has_running_task = slot
             .current()
-            .filter(is_there)
-            .any(|task| self.keeps_running(task))
-        {
+            .any(|task| self.occupies_node(task, node) && self.keeps_running(task));
+        if has_running_task {
             return None;
         }
-        Predecessor::new(slot.tasks.iter().find(is_there)?)
+
+        let task = slot
+            .tasks
+            .iter()
+            .find(|task| self.occupies_node(task, node))?;
+        Predecessor::new(task)
+    }
+
+    fn occupies_node(&self, task: &SlotTask, node: NodeId) -> bool {
+        task.node == Some(node) && occupies(task, self.report(task))
     }
 
     /// Assigns the next task to a node. If the predecessor runs there, the task takes over its resources.
@@ -291,13 +287,7 @@ impl Reconciler<'_, '_> {
         self.cluster
             .vacate(node, self.input.service, predecessor.resources());
         let placed = scheduler::assign(&self.request, node, self.cluster);
-        let reservations = &self.request.reservations;
-        let ports = self.request.ports;
-        let next = TaskResources {
-            reservations,
-            ports,
-            generic: &placed.generic,
-        };
+        let next = placed_resources(&self.request, &placed);
         self.cluster
             .occupy_extra(node, predecessor.resources(), next);
 
@@ -309,5 +299,14 @@ impl Reconciler<'_, '_> {
             placer.rerank(&self.request, node, self.cluster);
         }
         placed
+    }
+}
+
+/// Returns the resources of a task that was just placed for `request`.
+fn placed_resources<'r>(request: &'r Request<'_>, placed: &'r Placed) -> TaskResources<'r> {
+    TaskResources {
+        reservations: &request.reservations,
+        ports: request.ports,
+        generic: &placed.generic,
     }
 }

@@ -1,6 +1,6 @@
 //! Moves stateless tasks off the nodes that report that they [cannot work](crate::fitness).
 //!
-//! A node with a failed disk or runtime may be unable to stop a container, so nothing waits for its tasks to end: the
+//! A node with a failed disk or runtime may be unable to stop a container, so nothing waits for its tasks to exit: the
 //! successor starts first, whatever the update order. A shutdown is planned, so it keeps the order, as a drain does.
 
 use shoal_protocol::TaskState;
@@ -29,7 +29,7 @@ impl Reconciler<'_, '_> {
         fitness::is_movable(&self.desired.spec, &template_of(task)?, report).then_some(kind)
     }
 
-    /// Returns whether the end of a task is not waited for, because its node may be unable to stop it.
+    /// Returns whether nothing waits for a task to exit, because its node may be unable to stop it.
     pub(super) fn is_written_off(&self, task: &SlotTask) -> bool {
         let Some(node) = task.node.and_then(|id| self.cluster.nodes.get(&id)) else {
             return false;

@@ -11,7 +11,7 @@ use shoal_protocol::{NodeId, TaskId, TaskState};
 use super::Reconciler;
 use crate::orchestrator::slot::{self, current_positions, head, should_run};
 use crate::orchestrator::template_of;
-use crate::scheduler::TaskResources;
+use crate::orchestrator::usage::resources_of;
 use crate::updater::{self, Change, Phase};
 
 impl Reconciler<'_, '_> {
@@ -26,6 +26,7 @@ impl Reconciler<'_, '_> {
         if phases.iter().any(|(_, phase)| *phase == Phase::Unplaced) {
             self.mark_irreplaceable_tasks(&mut phases);
         }
+
         let refusal = self.refusal(&phases).or_else(|| self.pending_proof());
         let (failures, failed) = self.observations.update_failures(self.desired.update);
         let failed = failed.map(|id| (id, self.error_of_task(id)));
@@ -33,11 +34,7 @@ impl Reconciler<'_, '_> {
             policy: &self.policy,
             rolls_back: self.desired.rolled_back,
             index: self.desired.update,
-            change: match self.restart_policy().condition {
-                _ if !self.desired.has_new_tasks => Change::Other,
-                RestartCondition::Any => Change::Tasks,
-                RestartCondition::None | RestartCondition::OnFailure => Change::OneOffTasks,
-            },
+            change: self.change(),
             progress: self.progress.as_ref(),
             slots: &phases,
             failures,
@@ -45,6 +42,7 @@ impl Reconciler<'_, '_> {
             refusal: refusal.as_deref(),
             now: self.input.now,
         });
+
         if let Some(wake) = step.wake {
             self.wake_at(wake);
         }
@@ -57,6 +55,7 @@ impl Reconciler<'_, '_> {
                 Some(Phase::Settled | Phase::Unplaced | Phase::Pending)
             );
         }
+
         if let Some(progress) = step.progress {
             self.progress = progress;
             // A rollback that finds all old tasks in place is complete as it begins.
@@ -64,7 +63,18 @@ impl Reconciler<'_, '_> {
         }
     }
 
-    /// Returns why a task has failed. The note of one that was ended for its failure outlasts its node's report.
+    /// Returns what the last write of the service has changed.
+    fn change(&self) -> Change {
+        if !self.desired.has_new_tasks {
+            return Change::Other;
+        }
+        match self.restart_policy().condition {
+            RestartCondition::Any => Change::Tasks,
+            RestartCondition::None | RestartCondition::OnFailure => Change::OneOffTasks,
+        }
+    }
+
+    /// Returns why a task has failed. If it was stopped for its failure, its note outlasts its node's report.
     fn error_of_task(&self, id: TaskId) -> String {
         let mut tasks = self.slots.values().flat_map(|slot| &slot.tasks);
         match tasks.find(|task| task.id == id) {
@@ -76,7 +86,7 @@ impl Reconciler<'_, '_> {
 
     fn phase(&self, name: SlotName, slot: &Slot) -> Phase {
         if self.waits_for_node(slot) {
-            return Phase::Pending; // it is updated once its node is back or given up
+            return Phase::Pending; // it is updated once its node is back, or is no longer waited for
         }
         let Some(position) = head(slot) else {
             return if self.is_finished(slot) || !self.is_stopping(slot) {
@@ -87,10 +97,11 @@ impl Reconciler<'_, '_> {
                 Phase::Replacing
             };
         };
+
         let task = &slot.tasks[position];
         let state = self.state(task);
         if self.node_takes_no_tasks(name) {
-            return Phase::Pending; // it is updated once its node takes tasks again
+            return Phase::Pending; // it is updated once its node accepts tasks again
         }
         if !self.desired.matches(task) {
             let running = state == Some(TaskState::Running);
@@ -101,12 +112,12 @@ impl Reconciler<'_, '_> {
                 was_refused,
             };
         }
-        let is_first = slot
+
+        let kept = slot
             .tasks
             .iter()
-            .filter(|task| task.desired != TaskState::Remove)
-            .count()
-            == 1;
+            .filter(|task| task.desired != TaskState::Remove);
+        let is_first = kept.count() == 1;
         match state {
             // The task could not be prepared, and its predecessor keeps running.
             Some(state) if state.is_terminal() && slot::is_held_back(task) => Phase::Unplaced,
@@ -114,14 +125,9 @@ impl Reconciler<'_, '_> {
             Some(state) if state.is_terminal() => Phase::Settled,
             Some(TaskState::Running) if self.is_being_proved(slot, task) => Phase::Replacing,
             Some(TaskState::Running) => {
-                let since = self
-                    .observations
-                    .running
-                    .get(&task.id)
-                    .copied()
-                    .unwrap_or(self.input.now.time);
+                let since = self.observations.running.get(&task.id).copied();
                 Phase::Running {
-                    since,
+                    since: since.unwrap_or(self.input.now.time),
                     updated: self.desired.is_updated(task),
                 }
             }
@@ -147,8 +153,10 @@ impl Reconciler<'_, '_> {
             });
         }
 
-        let is_dirty = |(_, phase): &(SlotName, Phase)| matches!(phase, Phase::Dirty { .. });
-        if updater::has_placed_nothing(phases) && !phases.iter().any(is_dirty) {
+        let has_dirty_slot = phases
+            .iter()
+            .any(|(_, phase)| matches!(phase, Phase::Dirty { .. }));
+        if updater::has_placed_nothing(phases) && !has_dirty_slot {
             let slots = phases.iter().filter_map(|(name, _)| self.slots.get(name));
             let mut tasks = slots.flat_map(Slot::current);
             if let Some(pending) = tasks.find(|task| task.node.is_none()) {
@@ -156,39 +164,36 @@ impl Reconciler<'_, '_> {
             }
         }
 
-        let waits = |phase: &Phase| matches!(phase, Phase::Dirty { .. } | Phase::Replacing);
-        let slots = phases
+        let rejected = phases
             .iter()
-            .filter(|(_, phase)| waits(phase))
-            .filter_map(|(name, _)| self.slots.get(name));
-        slots
-            .filter_map(|slot| self.rejected_task(slot))
-            .map(|task| task.note.clone())
-            .next()
+            .filter(|(_, phase)| matches!(phase, Phase::Dirty { .. } | Phase::Replacing))
+            .filter_map(|(name, _)| self.slots.get(name))
+            .find_map(|slot| self.rejected_task(slot))?;
+        Some(rejected.note.clone())
     }
 
     /// Returns a past task of a slot that belongs to the update and could not be prepared.
     fn rejected_task<'s>(&self, slot: &'s Slot) -> Option<&'s SlotTask> {
-        let is_refused =
-            |task: &&SlotTask| !should_run(task) && task.last_seen == Some(TaskState::Rejected);
-        slot.tasks
-            .iter()
-            .filter(is_refused)
-            .find(|task| self.desired.is_updated(task))
+        slot.tasks.iter().find(|task| {
+            !should_run(task)
+                && task.last_seen == Some(TaskState::Rejected)
+                && self.desired.is_updated(task)
+        })
     }
 
     /// Marks the running tasks whose successor would not fit, so that the update keeps them. Called while a slot is
     /// unplaced: the update continues, but stops no task that it cannot replace. So a version that fits nowhere costs
     /// one batch.
     fn mark_irreplaceable_tasks(&mut self, phases: &mut [(SlotName, Phase)]) {
-        let is_ending = |task: &&SlotTask| !should_run(task) && !self.runs_nowhere(task);
-        let ending = self
+        // The resources of a stopping task are reserved for its own successor.
+        let mut reserved: BTreeSet<NodeId> = self
             .slots
             .values()
             .flat_map(|slot| &slot.tasks)
-            .filter(is_ending);
-        // The resources of a stopping task are reserved for its own successor.
-        let mut reserved: BTreeSet<NodeId> = ending.filter_map(|task| task.node).collect();
+            .filter(|task| !should_run(task) && !self.runs_nowhere(task))
+            .filter_map(|task| task.node)
+            .collect();
+
         for (name, phase) in phases {
             if let Phase::Dirty {
                 running: true,
@@ -196,40 +201,42 @@ impl Reconciler<'_, '_> {
                 ..
             } = phase
             {
-                let task = self
-                    .slots
-                    .get(name)
-                    .and_then(|slot| Some(slot.tasks[head(slot)?].clone()));
-                let node = task
-                    .filter(|task| self.successor_fits(task))
-                    .and_then(|task| task.node);
+                let node = self.node_fitting_successor(*name);
                 *successor_fits = node.is_some_and(|node| reserved.insert(node));
             }
         }
     }
 
-    /// Returns whether the node of a running task would take the task's successor.
+    /// Returns the node of a slot's newest task, if it would accept the task's successor.
+    fn node_fitting_successor(&mut self, name: SlotName) -> Option<NodeId> {
+        let slot = self.slots.get(&name)?;
+        let task = slot.tasks[head(slot)?].clone();
+        if self.successor_fits(&task) {
+            task.node
+        } else {
+            None
+        }
+    }
+
+    /// Returns whether the node of a running task would accept the task's successor.
     fn successor_fits(&mut self, task: &SlotTask) -> bool {
         let (Some(node), Some(template)) = (task.node, template_of(task)) else {
             return false;
         };
-        let reservations = &template.resources.reservations;
-        let resources = TaskResources {
-            reservations,
-            ports: &task.ports,
-            generic: &task.generic,
-        };
         if self.policy.order == UpdateOrder::StartFirst && !self.may_stop_first() {
-            return self.request.refusal(node, self.cluster).is_none();
+            return self.accepts_task(node);
         }
+
+        // The task stops first, so its resources count as free.
+        let resources = resources_of(task, &template.resources.reservations);
         self.cluster.vacate(node, self.input.service, resources);
-        let successor_fits = self.request.refusal(node, self.cluster).is_none();
+        let successor_fits = self.accepts_task(node);
         self.cluster.occupy(node, self.input.service, resources);
         successor_fits
     }
 
-    /// Returns whether a task replaces one that an update ended or is about to end, rather than one that failed or lost
-    /// its node.
+    /// Returns whether a task replaces one that an update stopped or is about to stop, rather than one that failed or
+    /// lost its node.
     fn replaces_old_version(&self, slot: &Slot, position: usize) -> bool {
         slot.tasks.get(position + 1).is_some_and(|predecessor| {
             predecessor.note.is_empty()
@@ -242,12 +249,14 @@ impl Reconciler<'_, '_> {
         if self.keep_up_to_date_task(slot) {
             return;
         }
+
         let stops_first = self.policy.order != UpdateOrder::StartFirst || self.stops_first(slot);
         if !stops_first || (self.prepares && slot.current().any(|task| self.keeps_running(task))) {
             self.keep_one(slot);
             self.add_task(name, slot, stops_first);
             return;
         }
+
         for position in current_positions(slot, 0) {
             self.shut_down(slot, position, None, "");
         }
@@ -256,17 +265,22 @@ impl Reconciler<'_, '_> {
         }
     }
 
-    /// If a serving task already runs the desired version, keeps it and ends all others. This happens when an update is
-    /// rolled back before it replaced the task. Returns whether there was such a task.
+    /// If a serving task already runs the desired version, keeps it and stops all others. This happens when an update
+    /// is rolled back before it replaced the task. Returns whether there was such a task.
     fn keep_up_to_date_task(&mut self, slot: &mut Slot) -> bool {
-        let is_wanted = |task: &SlotTask| self.serves(task) && self.desired.matches(task);
-        let Some(kept) = slot.tasks.iter().position(is_wanted) else {
+        let kept = slot
+            .tasks
+            .iter()
+            .position(|task| self.serves(task) && self.desired.matches(task));
+        if kept.is_none() {
             return false;
-        };
-        self.stop_others(slot, Some(kept));
+        }
+
+        self.stop_others(slot, kept);
         true
     }
 
+    /// Returns whether a task should run, does run, and does not have to leave its node.
     pub(super) fn serves(&self, task: &SlotTask) -> bool {
         let runs = self.state(task) == Some(TaskState::Running) && !self.is_abandoned(task);
         should_run(task) && runs && self.eviction_reason(task).is_none()

@@ -1,16 +1,16 @@
-//! Keeps services running without a quorum, by *provisional tasks*: tasks that a node starts on its own authority and
-//! reports in a status, so that nothing is written under a lease. `docs/design/peers.md` has the reasons.
+//! Keeps services running without a quorum, using *provisional tasks*: tasks that a node starts on its own authority
+//! and reports in its status, so that nothing is written under a lease. `docs/design/peers.md` gives the reasons.
 //!
 //! A node starts one to restart a task of its own, or to *cover* for a task of a lost node.
 //!
 //! | module | decides |
 //! | --- | --- |
-//! | `presence` | for how long there has been no quorum, and for how long each node has been silent |
+//! | `presence` | how long there has been no quorum, and how long each node has been unreachable |
 //! | `eligibility` | which tasks may run provisionally at all |
 //! | `starter` | which provisional tasks this node starts now |
 //! | `placement` | which of the survivors covers for a task |
 //! | `acceptance` | which provisional tasks of other nodes count |
-//! | `withdrawal` | when this node ends its own |
+//! | `withdrawal` | when this node stops its own |
 //! | `adoption` | which ones a lease holder writes into their slots |
 
 use std::time::Duration;
@@ -34,15 +34,15 @@ pub mod withdrawal;
 /// covering. A change of lease holders takes a third of that.
 pub const RESTART_AFTER: Duration = Duration::from_secs(10);
 
-/// Time without a quorum, and of a node's silence, after which the survivors cover for it. A daemon that has just
-/// started waits as long for the voters.
+/// Time for which the quorum has to be lost, and a node unreachable, before the survivors cover for that node. A daemon
+/// that has just started waits this long for the voters.
 pub const COVER_AFTER: Duration = Duration::from_secs(30);
 
-/// Time for which a node has to be heard before its reports end a provisional task. Until then they may be from before
-/// its reboot.
+/// Time for which a node has to be reachable before its reports can stop a provisional task. Until then they may be
+/// from before its reboot.
 const TRUSTED_AFTER: Duration = Duration::from_secs(5);
 
-/// What the decisions about provisional tasks depend on.
+/// The inputs of the decisions about provisional tasks.
 #[derive(Debug, Clone, Copy)]
 pub struct Situation<'a> {
     /// The replicated state.
@@ -63,7 +63,8 @@ impl Situation<'_> {
 
     /// Returns whether a task is known to run.
     fn serves(self, node: NodeId, task: TaskId) -> bool {
-        let is_trusted = node == self.me || self.presence.heard_for(node) >= Some(TRUSTED_AFTER);
+        let is_trusted =
+            node == self.me || self.presence.reachable_for(node) >= Some(TRUSTED_AFTER);
         is_trusted
             && self
                 .store
@@ -73,7 +74,9 @@ impl Situation<'_> {
 
     /// Returns whether a slot, as it was written, needs no provisional task: it wants no task, or has one that runs.
     fn is_satisfied(self, slot: &Slot) -> bool {
-        let serves = |task: &SlotTask| task.node.is_some_and(|node| self.serves(node, task.id));
-        slot.current().next().is_none() || slot.current().any(serves)
+        slot.current().next().is_none()
+            || slot
+                .current()
+                .any(|task| task.node.is_some_and(|node| self.serves(node, task.id)))
     }
 }

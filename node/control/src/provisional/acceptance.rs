@@ -1,14 +1,14 @@
 //! Decides which of the provisional tasks that nodes report count here. One that counts gets traffic and secrets, and
-//! may be adopted, so a node's word is not enough.
+//! may be adopted, so a node's report alone is not enough.
 //!
-//! A node may always replace a task of its own, which gives it nothing new. It may cover for another node only if the
-//! scheduler could have chosen it, and if this node has itself seen both the quorum and the task go.
+//! A node may always replace a task of its own, which gives it no new access. It may cover for another node only if the
+//! scheduler could have chosen it, and if this node has itself observed the loss of both the quorum and the task.
 
 use std::time::Duration;
 
-use shoal_protocol::TaskState;
 use shoal_protocol::spec::Availability;
-use shoal_protocol::value::SlotTask;
+use shoal_protocol::value::{Slot, SlotTask};
+use shoal_protocol::{TaskId, TaskState};
 
 use super::eligibility::Original;
 use super::{RESTART_AFTER, Situation};
@@ -16,8 +16,8 @@ use crate::scheduler::{Node, Request};
 use crate::store::{StandIn, StandIns};
 use crate::view::Health;
 
-/// Time after the return of the quorum, or after this daemon's start, in which it still accepts tasks that it had not
-/// seen. A manager that was the lost node learns of them only then.
+/// Time after the return of the quorum, or after this daemon's start, during which it still accepts tasks that it had
+/// not seen. A manager that was itself the lost node learns of them only then.
 const LATE_ACCEPTANCE: Duration = Duration::from_secs(60);
 
 /// Returns the provisional tasks that count.
@@ -40,10 +40,10 @@ fn counts(situation: Situation<'_>, stand_in: &StandIn) -> bool {
     let Some(slot) = store.written_slot(service, name) else {
         return false;
     };
-    let is_written = |id| slot.tasks.iter().any(|task| task.id == id);
-    if is_written(stand_in.id) || !is_written(stand_in.task.replaces) {
+    if has_task(slot, stand_in.id) || !has_task(slot, stand_in.task.replaces) {
         return false;
     }
+
     if stand_in.node == situation.me {
         return true;
     }
@@ -64,37 +64,53 @@ fn counts(situation: Situation<'_>, stand_in: &StandIn) -> bool {
     }
 }
 
-/// Returns whether this node has seen for itself that a slot lost its task while there was no quorum.
+fn has_task(slot: &Slot, id: TaskId) -> bool {
+    slot.tasks.iter().any(|task| task.id == id)
+}
+
+/// Returns whether this node has itself observed that a slot lost its task while there was no quorum.
 fn is_missed(situation: Situation<'_>, original: &Original<'_>) -> bool {
     let presence = situation.presence;
-    let health = |task: &SlotTask| task.node.map_or(Health::Left, |node| presence.health(node));
     let mut tasks = original
         .slot
         .current()
         .filter(|task| task.desired == TaskState::Running);
 
     match presence.with_quorum_for() {
-        Some(time) => {
-            let has_ended = |task| situation.state(task).is_some_and(TaskState::is_terminal);
-            time < LATE_ACCEPTANCE && tasks.all(|task| health(task).is_gone() || has_ended(task))
-        }
+        Some(time) => time < LATE_ACCEPTANCE && tasks.all(|task| is_gone(situation, task)),
         None => {
-            let does_not_run = |task| {
-                situation
-                    .state(task)
-                    .is_some_and(|state| state != TaskState::Running)
-            };
             presence.without_quorum_for() >= RESTART_AFTER
-                && tasks.all(|task| health(task) != Health::Alive || does_not_run(task))
+                && tasks.all(|task| seems_down(situation, task))
         }
     }
 }
 
+/// Returns whether a task has ended, or its node has failed or left.
+fn is_gone(situation: Situation<'_>, task: &SlotTask) -> bool {
+    node_health(situation, task).is_gone()
+        || situation.state(task).is_some_and(TaskState::is_terminal)
+}
+
+/// Returns whether a task is reported in another state than running, or its node is not known to be alive.
+fn seems_down(situation: Situation<'_>, task: &SlotTask) -> bool {
+    node_health(situation, task) != Health::Alive
+        || situation
+            .state(task)
+            .is_some_and(|state| state != TaskState::Running)
+}
+
+fn node_health(situation: Situation<'_>, task: &SlotTask) -> Health {
+    task.node
+        .map_or(Health::Left, |node| situation.presence.health(node))
+}
+
+/// Returns whether the node that reports a provisional task is allowed to cover for the original.
 fn may_cover(situation: Situation<'_>, stand_in: &StandIn, original: &Original<'_>) -> bool {
     let store = situation.store;
     let Some(spec) = store.node_spec(stand_in.node) else {
         return false;
     };
+
     let node = Node::new(spec, store.node_status(stand_in.node));
     let request = Request::new(original.service, &original.template, &[]);
     original.patience().is_ok()

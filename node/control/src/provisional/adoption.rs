@@ -8,20 +8,19 @@ use shoal_protocol::{ServiceId, TaskState};
 use crate::scheduler::Cluster;
 use crate::store::{StandIn, Store};
 
-/// Returns the slots of a service that adopt a provisional task, as they have to be written.
+/// Returns the new contents of those slots of a service that adopt a provisional task.
 pub fn adopt(store: &Store, service: ServiceId, cluster: &Cluster) -> Vec<(SlotName, Slot)> {
     if !store.has_stand_ins() {
         return Vec::new();
     }
-    store
-        .written_slots(service)
-        .filter_map(|(name, slot)| {
-            Some((
-                name,
-                adopt_into(store, slot, store.stand_ins(service, name), cluster)?,
-            ))
-        })
-        .collect()
+
+    let mut adopting = Vec::new();
+    for (name, slot) in store.written_slots(service) {
+        if let Some(slot) = adopt_into(store, slot, store.stand_ins(service, name), cluster) {
+            adopting.push((name, slot));
+        }
+    }
+    adopting
 }
 
 fn adopt_into(
@@ -30,44 +29,49 @@ fn adopt_into(
     stand_ins: &[StandIn],
     cluster: &Cluster,
 ) -> Option<Slot> {
-    let state = |task: &SlotTask| Some(store.report(task.node?, task.id)?.state);
-    let is_out = |task: &SlotTask| {
-        let node = task.node.and_then(|node| cluster.nodes.get(&node));
-        task.desired == TaskState::Ready
-            || node.is_none_or(|node| node.failed)
-            || state(task).is_some_and(TaskState::is_terminal)
-    };
-    if slot.current().next().is_none() || !slot.current().all(is_out) {
+    let needs_task = slot.current().next().is_some()
+        && slot
+            .current()
+            .all(|task| is_out_of_service(store, task, cluster));
+    if !needs_task {
         return None;
     }
 
-    let is_wanted = |stand_in: &&StandIn| {
-        stand_in.task.desired == TaskState::Running
-            && cluster
-                .nodes
-                .get(&stand_in.node)
-                .is_some_and(|node| node.ready)
-    };
     let stand_in = stand_ins
         .iter()
-        .filter(is_wanted)
+        .filter(|stand_in| is_adoptable(stand_in, cluster))
         .min_by_key(|stand_in| stand_in.node)?;
 
     let mut slot = slot.clone();
     slot.tasks
         .retain(|task| task.node.is_some() || task.desired > TaskState::Running);
-    for task in slot
-        .tasks
-        .iter_mut()
-        .filter(|task| task.desired <= TaskState::Running)
-    {
-        task.last_seen = state(task);
-        task.desired = TaskState::Shutdown;
-        "a provisional task took its place".clone_into(&mut task.note);
+    for task in &mut slot.tasks {
+        if task.desired <= TaskState::Running {
+            task.last_seen = reported_state(store, task);
+            task.desired = TaskState::Shutdown;
+            "a provisional task took its place".clone_into(&mut task.note);
+        }
     }
     stand_in.insert_into(&mut slot);
     slot.tasks.truncate(SLOT_TASKS_MAX);
 
     tracing::info!(task = %stand_in.id.short(), node = %stand_in.node, "adopting a provisional task");
     Some(slot)
+}
+
+/// Returns whether a task is held back, has no live node, or has ended.
+fn is_out_of_service(store: &Store, task: &SlotTask, cluster: &Cluster) -> bool {
+    let node = task.node.and_then(|node| cluster.nodes.get(&node));
+    task.desired == TaskState::Ready
+        || node.is_none_or(|node| node.failed)
+        || reported_state(store, task).is_some_and(TaskState::is_terminal)
+}
+
+fn is_adoptable(stand_in: &StandIn, cluster: &Cluster) -> bool {
+    let node = cluster.nodes.get(&stand_in.node);
+    stand_in.task.desired == TaskState::Running && node.is_some_and(|node| node.ready)
+}
+
+fn reported_state(store: &Store, task: &SlotTask) -> Option<TaskState> {
+    Some(store.report(task.node?, task.id)?.state)
 }

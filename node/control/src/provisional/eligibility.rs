@@ -6,7 +6,7 @@ use std::time::Duration;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::image_volumes::Owner;
 use shoal_protocol::spec::templates::volume_names;
-use shoal_protocol::spec::{Mount, OnNodeLoss, ServiceSpec, TaskTemplate, UpdateOrder, validate};
+use shoal_protocol::spec::{OnNodeLoss, ServiceSpec, TaskTemplate, UpdateOrder, validate};
 use shoal_protocol::value::{Slot, SlotTask};
 use shoal_protocol::{NodeId, ServiceId, TaskId};
 
@@ -21,7 +21,7 @@ pub struct Original<'a> {
     store: &'a Store,
     /// ID of its service.
     pub service: ServiceId,
-    /// Present spec of the service.
+    /// Current spec of the service.
     pub spec: &'a ServiceSpec,
     /// Name of its slot.
     pub name: SlotName,
@@ -40,9 +40,9 @@ pub struct Original<'a> {
 pub enum Excluded {
     /// It belongs to a job, whose work must not be done twice.
     Job,
-    /// It belongs to a global service, and so to its node.
+    /// It belongs to a global service, and so is tied to its node.
     Global,
-    /// It has data.
+    /// It is stateful.
     Data,
     /// Its service waits for a lost node.
     Policy,
@@ -65,13 +65,13 @@ impl<'a> Original<'a> {
         })
     }
 
-    /// Returns whether the task still should run, as far as this node knows.
+    /// Returns whether the task should still run, as far as this node knows.
     pub fn is_current(&self) -> bool {
         self.slot.current().any(|task| task.id == self.task.id)
     }
 
-    /// Returns the time for which its node has to be silent, by the service's own policy, before another one covers for
-    /// the task.
+    /// Returns the grace period of the service's own policy: how long the task's node has to be unreachable before
+    /// another node covers for the task.
     pub fn patience(&self) -> Result<Duration, Excluded> {
         if self.spec.mode.is_job() {
             return Err(Excluded::Job);
@@ -82,22 +82,23 @@ impl<'a> Original<'a> {
         if self.writes_data() || self.has_image_volumes() {
             return Err(Excluded::Data);
         }
+
         OnNodeLoss::effective(&self.spec.labels, true)
             .timeout(false)
             .ok_or(Excluded::Policy)
     }
 
     /// Returns whether nothing shows that the service may run twice: it has one replica, stops it before the next one
-    /// starts, and serves no visitors. A minority starts no such task, as the majority probably runs it.
+    /// starts, and has no route or published port. A minority starts no such task, as the majority probably runs it.
     pub fn is_singleton(&self) -> bool {
-        let serves_visitors =
+        let is_exposed =
             !self.task.ports.is_empty() || !routes_of(self.spec, self.store).is_empty();
         self.spec.tasks_at_once() == Some(1)
             && self.spec.update_policy().order != UpdateOrder::StartFirst
-            && !serves_visitors
+            && !is_exposed
     }
 
-    /// Returns whether the task's own node may start it again. `is_after_boot` is true if the node has not heard from a
+    /// Returns whether the task's own node may start it again. `is_after_boot` is true if the node has not reached a
     /// majority since its daemon started, so that anything may have happened while it was off.
     pub fn may_restart(&self, is_after_boot: bool) -> bool {
         if self.spec.mode.is_job() {
@@ -144,13 +145,12 @@ impl<'a> Original<'a> {
                 .is_some_and(|report| report.keeps_data)
     }
 
-    /// Returns whether the task mounts the data of another service, or their copy. Elsewhere it would find none.
+    /// Returns whether the task mounts another service's volume, or a copy of one. Elsewhere it would find no data.
     fn reads_recorded_volume(&self) -> bool {
-        let is_recorded = |mount: &Mount| {
+        self.template.container_spec.mounts.iter().any(|mount| {
             mount.copy_of().is_some()
-                || mount.is_local_volume() && self.store.volume(&mount.source).is_some()
-        };
-        self.template.container_spec.mounts.iter().any(is_recorded)
+                || (mount.is_local_volume() && self.store.volume(&mount.source).is_some())
+        })
     }
 
     fn has_image_volumes(&self) -> bool {
@@ -160,22 +160,25 @@ impl<'a> Original<'a> {
         volumes.any(|volume| owner.has(volume))
     }
 
-    /// Returns whether the node has each of the task's volumes, as the data and at rest.
+    /// Returns whether the node has the primary of each of the task's volumes, and none of them is being copied.
     fn has_its_volumes(&self) -> bool {
         let Some(spec) = self.store.node_spec(self.node) else {
             return false;
         };
         let node = Node::new(spec, self.store.node_status(self.node));
         let context = task_context(self.service, self.spec, self.name, self.node, &node);
-        let is_here = |name: &String| {
-            let is_primary = self
-                .store
-                .volume(name)
-                .is_none_or(|record| record.primary == self.node);
-            node.volumes.get(name) == Some(&None) && (is_primary || !self.spec.shares_volumes())
-        };
+
         volume_names(&self.template.container_spec.mounts, &context)
             .iter()
-            .all(is_here)
+            .all(|name| self.has_volume(&node, name))
+    }
+
+    fn has_volume(&self, node: &Node, name: &str) -> bool {
+        let is_at_rest = node.volumes.get(name) == Some(&None);
+        let is_primary = self
+            .store
+            .volume(name)
+            .is_none_or(|record| record.primary == self.node);
+        is_at_rest && (is_primary || !self.spec.shares_volumes())
     }
 }

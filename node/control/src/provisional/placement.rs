@@ -1,5 +1,5 @@
 //! Chooses the survivors that cover for the tasks of lost nodes. Nodes with the same replicated state and the same view
-//! come to the same result, so they need not agree on it.
+//! compute the same result, so they need no agreement protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,19 +10,19 @@ use super::eligibility::Original;
 use crate::scheduler::{self, Cluster, Placed, Refusals, Request};
 use crate::store::Store;
 
-/// Returns whether a group of nodes is large enough to run all tasks of the other members. A node that is cut off with a
-/// few others does not take on the work of the whole cluster. `members` are those that the last quorum saw alive.
+/// Returns whether a group of nodes is large enough to run all tasks of the other members. A node that is cut off with
+/// a few others does not take on the work of the whole cluster. `members` are those that the last quorum saw alive.
 pub fn is_enough(survivors: usize, members: usize) -> bool {
     survivors * 2 >= members
 }
 
-/// The survivors, and the room that they have left.
+/// The survivors, and their remaining capacity.
 #[derive(Debug)]
 pub struct Survivors<'a> {
     store: &'a Store,
     /// All nodes, of which only the survivors are ready.
     pub cluster: Cluster,
-    /// The number of addresses that the tasks placed so far take on each node, in each network.
+    /// The number of addresses that the tasks placed so far use on each node, in each network.
     taken: BTreeMap<(NodeId, ObjectId), u64>,
 }
 
@@ -36,7 +36,7 @@ pub struct Cover {
 }
 
 impl<'a> Survivors<'a> {
-    /// Takes the nodes of `group` as the only ones that get tasks.
+    /// Returns a placement in which only the nodes of `group` get tasks.
     pub fn new(store: &'a Store, mut cluster: Cluster, group: &BTreeSet<NodeId>) -> Self {
         for (id, node) in &mut cluster.nodes {
             node.ready = group.contains(id) && store.node_status(*id).is_some();
@@ -50,7 +50,7 @@ impl<'a> Survivors<'a> {
     }
 
     /// Chooses the node that covers for a task, and counts the task there. The nodes in `avoid` are a last resort, and
-    /// so are the `skip` best ones, which have had their turn.
+    /// so are the `skip` best ones, which have already had their turn.
     pub fn place(
         &mut self,
         original: &Original<'_>,
@@ -100,12 +100,15 @@ impl<'a> Survivors<'a> {
             .store
             .shares(network)
             .map_or(&[][..], |shares| shares.of_node(node));
+
         let demand = self
             .store
             .demand(node)
             .and_then(|demand| demand.networks.get(&network));
         let used = demand.map_or(0, |demand| u64::from(demand.addresses));
         let taken = self.taken.get(&(node, network)).copied().unwrap_or(0);
-        shares.iter().copied().map(Share::count).sum::<u64>() > used + taken
+
+        let assigned: u64 = shares.iter().copied().map(Share::count).sum();
+        assigned > used + taken
     }
 }

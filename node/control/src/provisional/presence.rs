@@ -1,6 +1,6 @@
-//! Measures for how long a node has had a quorum or none, and for how long it has heard each other node or not.
+//! Measures how long a node has had a quorum or none, and how long each other node has been reachable or unreachable.
 //!
-//! Without a quorum the failure detector declares nobody failed, so the time of a silence is all that there is.
+//! Without a quorum the failure detector declares no node failed, so these durations are the only evidence.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,7 +10,7 @@ use shoal_protocol::{NodeId, Time};
 use super::COVER_AFTER;
 use crate::view::Health;
 
-/// Whether something holds, and since when.
+/// Whether a condition holds, and since when.
 #[derive(Debug, Clone, Copy)]
 struct Streak {
     holds: bool,
@@ -19,9 +19,10 @@ struct Streak {
 
 impl Streak {
     fn next(before: Option<Self>, holds: bool, now: Time) -> Self {
-        before
-            .filter(|before| before.holds == holds)
-            .unwrap_or(Self { holds, since: now })
+        match before {
+            Some(before) if before.holds == holds => before,
+            Some(_) | None => Self { holds, since: now },
+        }
     }
 }
 
@@ -30,7 +31,7 @@ impl Streak {
 pub struct Presence {
     now: Time,
     quorum: Streak,
-    /// Each member's health, and whether it is heard.
+    /// Each member's health, and whether it is reachable.
     nodes: BTreeMap<NodeId, (Health, Streak)>,
 }
 
@@ -44,28 +45,30 @@ impl Presence {
         }
     }
 
-    /// Notes whether there is a quorum now.
+    /// Records whether there is a quorum now.
     pub fn observe_quorum(&mut self, has_quorum: bool, now: Time) {
         self.now = now;
         self.quorum = Streak::next(Some(self.quorum), has_quorum, now);
     }
 
-    /// Notes the health of all members, and forgets other nodes. One that only others reach counts as heard.
+    /// Records the health of all members, and forgets other nodes. A node that only others reach counts as reachable.
     pub fn observe_nodes(
         &mut self,
         members: impl Iterator<Item = (NodeId, Health)>,
         reached_by_others: &[NodeId],
     ) {
-        let observe = |(node, health): (NodeId, Health)| {
-            let is_heard = match health {
+        let mut nodes = BTreeMap::new();
+        for (node, health) in members {
+            let is_reachable = match health {
                 Health::Alive | Health::Restarting { .. } | Health::Incompatible => true,
                 Health::Suspect => reached_by_others.contains(&node),
                 Health::Unknown | Health::Failed | Health::Left => false,
             };
-            let before = self.nodes.get(&node).map(|(_, heard)| *heard);
-            (node, (health, Streak::next(before, is_heard, self.now)))
-        };
-        self.nodes = members.map(observe).collect();
+            let before = self.nodes.get(&node).map(|(_, reachable)| *reachable);
+            nodes.insert(node, (health, Streak::next(before, is_reachable, self.now)));
+        }
+
+        self.nodes = nodes;
     }
 
     /// Forgets the nodes, as they are not observed while there is a quorum and no provisional task.
@@ -73,12 +76,12 @@ impl Presence {
         self.nodes.clear();
     }
 
-    /// Returns for how long there has been a quorum; `None` if there is none.
+    /// Returns how long there has been a quorum; `None` if there is none.
     pub fn with_quorum_for(&self) -> Option<Duration> {
         self.quorum.holds.then(|| self.now.since(self.quorum.since))
     }
 
-    /// Returns for how long there has been no quorum; zero if there is one.
+    /// Returns how long there has been no quorum; zero if there is one.
     pub fn without_quorum_for(&self) -> Duration {
         if self.quorum.holds {
             Duration::ZERO
@@ -87,37 +90,41 @@ impl Presence {
         }
     }
 
-    /// Returns the health of a node. One that is no member has left.
+    /// Returns the health of a node. One that is not a member counts as having left.
     pub(super) fn health(&self, node: NodeId) -> Health {
         self.nodes
             .get(&node)
             .map_or(Health::Left, |(health, _)| *health)
     }
 
-    /// Returns for how long a node has been heard; `None` if it is not.
-    pub(super) fn heard_for(&self, node: NodeId) -> Option<Duration> {
-        let (_, heard) = self.nodes.get(&node)?;
-        heard.holds.then(|| self.now.since(heard.since))
+    /// Returns how long a node has been reachable; `None` if it is not.
+    pub(super) fn reachable_for(&self, node: NodeId) -> Option<Duration> {
+        let (_, reachable) = self.nodes.get(&node)?;
+        reachable.holds.then(|| self.now.since(reachable.since))
     }
 
-    /// Returns for how long a node has been silent; zero if it is heard.
+    /// Returns how long a node has been unreachable; zero if it is reachable.
     pub(super) fn silent_for(&self, node: NodeId) -> Duration {
         match self.nodes.get(&node) {
             None => Duration::MAX,
-            Some((_, heard)) if heard.holds => Duration::ZERO,
-            Some((_, heard)) => self.now.since(heard.since),
+            Some((_, reachable)) if reachable.holds => Duration::ZERO,
+            Some((_, reachable)) => self.now.since(reachable.since),
         }
     }
 
     /// Returns the nodes that count as lost although no quorum has declared them failed.
     pub fn lost_without_quorum(&self) -> BTreeSet<NodeId> {
-        let nodes = self.nodes.keys().copied();
-        nodes
-            .filter(|node| !self.quorum.holds && self.is_lost(*node))
+        if self.quorum.holds {
+            return BTreeSet::new();
+        }
+        self.nodes
+            .keys()
+            .copied()
+            .filter(|node| self.is_lost(*node))
             .collect()
     }
 
-    /// Returns whether a node has been silent for so long that others cover for it.
+    /// Returns whether a node has been unreachable for so long that others cover for it.
     pub(super) fn is_lost(&self, node: NodeId) -> bool {
         self.silent_for(node) >= COVER_AFTER
     }

@@ -20,10 +20,11 @@ use crate::orchestrator::restart_policy::{self, Attempts};
 use crate::scheduler::Cluster;
 use crate::view::Health;
 
-/// Time that the chosen node has to start a task before the next best one does. It may see the cluster differently.
+/// Time that the chosen node has to start a task before the next best one does. The chosen node may have another view
+/// of the cluster.
 const TURN: Duration = Duration::from_secs(20);
 
-/// Time after which a node tries a task again that it had to reject.
+/// Time after which a node retries a task that it had to reject.
 const REJECTED_DELAY: Duration = Duration::from_secs(30);
 
 /// Upper bound on the restarts that are remembered for each slot.
@@ -44,7 +45,7 @@ pub struct Starter {
 
 /// What a slot needs from this node.
 enum Need<'a> {
-    /// Nothing: a task runs or starts, or another node looks after it.
+    /// Nothing: a task runs or starts, or another node is responsible for it.
     Nothing,
     /// This task of this node does not run.
     Restart(&'a SlotTask),
@@ -55,8 +56,8 @@ enum Need<'a> {
 impl Starter {
     /// Adds the tasks that are due to this node's provisional `tasks`.
     ///
-    /// `fenced` are its tasks that wait for word from the managers before they start. `is_after_boot` is true if it has
-    /// had none since the daemon started. `cluster` is called only if a task has to be placed.
+    /// `fenced` are its tasks that wait for confirmation from the managers before they start. `is_after_boot` is true
+    /// if it has had none since the daemon started. `cluster` is called only if a task has to be placed.
     pub fn start_due(
         &mut self,
         situation: Situation<'_>,
@@ -67,12 +68,7 @@ impl Starter {
         random: &mut StdRng,
     ) {
         let store = situation.store;
-        let now = situation.now.time;
-        let own = store.slots_on(situation.me).map(|(_, _, task)| task);
-        let ended = own.filter(|task| situation.state(task).is_some_and(TaskState::is_terminal));
-        self.ended = ended
-            .map(|task| (task.id, self.ended.get(&task.id).copied().unwrap_or(now)))
-            .collect();
+        self.observe_ended_tasks(situation);
 
         let group = Group::find(situation);
         let mut missing = Vec::new();
@@ -82,21 +78,25 @@ impl Starter {
             if !matches!(need, Need::Cover(_)) && slot.current().any(|task| task.node.is_some()) {
                 reached.insert(service);
             }
+
             match need {
                 Need::Nothing => {}
                 Need::Restart(task) => {
-                    let original = original_of(situation, (service, name), task);
-                    let Some(original) = original.filter(|original| {
-                        self.is_restart_due(situation, original, task, is_after_boot)
-                            && (!is_after_boot || group.may_start_after_boot(original))
-                    }) else {
+                    let Some(original) = original_of(situation, (service, name), task) else {
                         continue;
                     };
+                    if !self.is_restart_due(situation, &original, task, is_after_boot)
+                        || (is_after_boot && !group.may_start_after_boot(&original))
+                    {
+                        continue;
+                    }
+
                     let has_run = situation
                         .state(task)
                         .is_some_and(|state| state.is_terminal() && state != TaskState::Rejected);
-                    if add(situation, tasks, &original, task.generic.clone(), random) && has_run {
-                        self.note_restart((service, name), now);
+                    let is_added = add(situation, tasks, &original, task.generic.clone(), random);
+                    if is_added && has_run {
+                        self.note_restart((service, name), situation.now.time);
                     }
                 }
                 Need::Cover(task) => missing.extend(original_of(situation, (service, name), task)),
@@ -105,7 +105,7 @@ impl Starter {
 
         missing.retain(|original| is_cover_due(situation, original));
         if group.is_minority {
-            // One replica of each service that it cannot reach at all.
+            // A minority starts only one replica of each service that it cannot reach at all.
             missing.retain(|original| !original.is_singleton() && reached.insert(original.service));
         }
         let is_due = situation.presence.without_quorum_for() >= COVER_AFTER;
@@ -113,7 +113,32 @@ impl Starter {
             return self.uncovered.clear();
         }
 
-        let mut survivors = Survivors::new(store, cluster(), &group.nodes);
+        let survivors = Survivors::new(store, cluster(), &group.nodes);
+        self.cover(situation, tasks, missing, &group, survivors, random);
+    }
+
+    /// Records when each of this node's tasks was first seen to have ended, and forgets all others.
+    fn observe_ended_tasks(&mut self, situation: Situation<'_>) {
+        let before = std::mem::take(&mut self.ended);
+        for (_, _, task) in situation.store.slots_on(situation.me) {
+            if situation.state(task).is_some_and(TaskState::is_terminal) {
+                let since = before.get(&task.id).copied().unwrap_or(situation.now.time);
+                self.ended.insert(task.id, since);
+            }
+        }
+    }
+
+    /// Places the `missing` tasks on the survivors, and adds those that this node gets to its provisional `tasks`.
+    fn cover(
+        &mut self,
+        situation: Situation<'_>,
+        tasks: &mut Vec<ProvisionalTask>,
+        missing: Vec<Original<'_>>,
+        group: &Group,
+        mut survivors: Survivors<'_>,
+        random: &mut StdRng,
+    ) {
+        let now = situation.now.time;
         let before = std::mem::take(&mut self.uncovered);
         for original in missing {
             let place = (original.service, original.name);
@@ -121,14 +146,12 @@ impl Starter {
             self.uncovered.insert(place, since);
 
             let rejected = rejections(situation, place);
+            let avoid = rejected.keys().copied().collect();
             let turns = (now.since(since).as_secs() / TURN.as_secs()) as usize;
-            let Ok(cover) = survivors.place(
-                &original,
-                rejected.keys().copied().collect(),
-                turns % group.nodes.len(),
-            ) else {
+            let Ok(cover) = survivors.place(&original, avoid, turns % group.nodes.len()) else {
                 continue;
             };
+
             let may_try = rejected
                 .get(&situation.me)
                 .is_none_or(|task| self.has_ended_for(*task, REJECTED_DELAY, now));
@@ -186,55 +209,67 @@ impl Starter {
     }
 }
 
-/// Finds what a slot needs. It has the provisional tasks that count.
+/// Finds what a slot needs. `slot` includes the provisional tasks that count.
 fn need<'a>(situation: Situation<'_>, slot: &'a Slot, fenced: &BTreeSet<TaskId>) -> Need<'a> {
-    let is_near = |task: &SlotTask| {
-        task.node
-            .is_some_and(|node| !situation.presence.is_lost(node))
-    };
-    let is_under_way = |task: &SlotTask| match situation.state(task) {
-        _ if task.desired == TaskState::Ready || is_written_off(situation, task) => false,
-        Some(state) if state >= TaskState::Starting => !state.is_terminal(),
-        Some(_) | None => task.desired == TaskState::Running && !fenced.contains(&task.id),
-    };
-    if slot
+    let is_served = slot
         .tasks
         .iter()
-        .any(|task| is_near(task) && is_under_way(task))
-    {
+        .any(|task| has_live_node(situation, task) && is_under_way(situation, task, fenced));
+    if is_served {
         return Need::Nothing;
     }
 
-    let wanted = || {
-        slot.current()
-            .filter(|task| task.desired == TaskState::Running)
-    };
-    if let Some(task) = wanted().find(|task| task.node == Some(situation.me)) {
+    if let Some(task) = wanted_tasks(slot).find(|task| task.node == Some(situation.me)) {
         return Need::Restart(task);
     }
-    if wanted().any(is_near) {
+    if wanted_tasks(slot).any(|task| has_live_node(situation, task)) {
         return Need::Nothing;
     }
 
-    // A successor that was held back will never be told to start. Its own node starts it once its own predecessor has
-    // ended, and else it is as good as lost.
+    // A successor that was held back will never be told to start. Its node starts it once the predecessor there has
+    // ended; otherwise it counts as lost.
     if let Some(held) = stranded_successor(situation, slot) {
         return Need::Restart(held);
     }
-    let is_placed = |task: &&SlotTask| task.node.is_some();
-    match wanted()
-        .find(is_placed)
-        .or_else(|| slot.current().find(is_placed))
-    {
+
+    let placed = wanted_tasks(slot)
+        .find(|task| task.node.is_some())
+        .or_else(|| slot.current().find(|task| task.node.is_some()));
+    match placed {
         Some(task) => Need::Cover(task),
         None => Need::Nothing,
     }
 }
 
-/// Returns whether a task was told to end on another node that may be unable to stop it. It gets no traffic.
+/// Returns the tasks of a slot that should run and are not held back.
+fn wanted_tasks(slot: &Slot) -> impl Iterator<Item = &SlotTask> {
+    slot.current()
+        .filter(|task| task.desired == TaskState::Running)
+}
+
+/// Returns whether a task has a node that does not count as lost.
+fn has_live_node(situation: Situation<'_>, task: &SlotTask) -> bool {
+    task.node
+        .is_some_and(|node| !situation.presence.is_lost(node))
+}
+
+/// Returns whether a task runs, is starting, or will start without any further decision.
+fn is_under_way(situation: Situation<'_>, task: &SlotTask, fenced: &BTreeSet<TaskId>) -> bool {
+    if task.desired == TaskState::Ready || is_written_off(situation, task) {
+        return false;
+    }
+    match situation.state(task) {
+        Some(state) if state >= TaskState::Starting => !state.is_terminal(),
+        Some(_) | None => task.desired == TaskState::Running && !fenced.contains(&task.id),
+    }
+}
+
+/// Returns whether a task was told to stop on another node that may be unable to stop it. It gets no traffic.
 fn is_written_off(situation: Situation<'_>, task: &SlotTask) -> bool {
-    let is_unfit = |node| node != situation.me && fitness::fault(situation.store, node).is_some();
-    task.desired > TaskState::Running && task.node.is_some_and(is_unfit)
+    task.desired > TaskState::Running
+        && task.node.is_some_and(|node| {
+            node != situation.me && fitness::fault(situation.store, node).is_some()
+        })
 }
 
 /// Returns the held-back task of this node whose predecessor ran here too, and has ended.
@@ -242,6 +277,7 @@ fn stranded_successor<'a>(situation: Situation<'_>, slot: &'a Slot) -> Option<&'
     let [held, predecessor, ..] = &slot.tasks[..] else {
         return None;
     };
+
     let are_here = [held, predecessor]
         .iter()
         .all(|task| task.node == Some(situation.me));
@@ -262,41 +298,34 @@ fn original_of<'a>(
         .stand_ins(service, name)
         .iter()
         .find(|stand_in| stand_in.id == task.id);
-    Original::find(
-        situation.store,
-        service,
-        name,
-        stand_in.map_or(task.id, |stand_in| stand_in.task.replaces),
-    )
+    let id = stand_in.map_or(task.id, |stand_in| stand_in.task.replaces);
+    Original::find(situation.store, service, name, id)
 }
 
 /// Returns whether the service of a task that runs nowhere wants another node to run it by now.
 fn is_cover_due(situation: Situation<'_>, original: &Original<'_>) -> bool {
-    let is_finished = match situation.state(original.task) {
-        Some(state @ (TaskState::Complete | TaskState::Failed)) => {
-            let attempts = Attempts {
-                seen: &[],
-                recorded: restart_policy::recorded_attempts(
-                    &original.slot.tasks,
-                    original.task.index,
-                ),
-            };
-            !restart_policy::allows(
-                &original.template.restart_policy,
-                state,
-                attempts,
-                situation.now.time,
-            )
-        }
-        Some(_) | None => false,
-    };
-    let is_patience_over = original
+    let is_grace_over = original
         .patience()
-        .is_ok_and(|patience| situation.presence.silent_for(original.node) >= patience);
-    original.is_current() && is_patience_over && !is_finished
+        .is_ok_and(|grace| situation.presence.silent_for(original.node) >= grace);
+    original.is_current() && is_grace_over && !is_finished(situation, original)
 }
 
-/// The nodes that cover for the lost ones: this one, and those that it hears and that have no quorum either.
+/// Returns whether a task has exited, and its restart policy does not restart it.
+fn is_finished(situation: Situation<'_>, original: &Original<'_>) -> bool {
+    let Some(state @ (TaskState::Complete | TaskState::Failed)) = situation.state(original.task)
+    else {
+        return false;
+    };
+
+    let attempts = Attempts {
+        seen: &[],
+        recorded: restart_policy::recorded_attempts(&original.slot.tasks, original.task.index),
+    };
+    let policy = &original.template.restart_policy;
+    !restart_policy::allows(policy, state, attempts, situation.now.time)
+}
+
+/// The nodes that cover for the lost ones: this one, and those that it reaches and that have no quorum either.
 struct Group {
     nodes: BTreeSet<NodeId>,
     /// True if they are less than half of the members that the last quorum saw alive.
@@ -320,7 +349,7 @@ impl Group {
             if health == Health::Alive && report.is_some_and(|report| report.lacks_quorum) {
                 nodes.insert(node);
             }
-            // Only a node that hears a majority declares a failure.
+            // Only a node that reaches a majority declares a failure.
             if !health.is_gone() {
                 members += 1;
             }
@@ -330,8 +359,8 @@ impl Group {
         Self { nodes, is_minority }
     }
 
-    /// Returns false for a singleton that a majority has probably started elsewhere while this machine was off. A task
-    /// with data cannot have moved.
+    /// Returns false for a singleton that a majority has probably started elsewhere while this machine was off. A
+    /// stateful task cannot have moved.
     fn may_start_after_boot(&self, original: &Original<'_>) -> bool {
         !self.is_minority || !original.is_singleton() || original.writes_data()
     }
@@ -340,11 +369,10 @@ impl Group {
 /// Returns the nodes that have rejected a provisional task of a slot, each with its last one.
 fn rejections(situation: Situation<'_>, (service, name): Place) -> BTreeMap<NodeId, TaskId> {
     let store = situation.store;
-    let stand_ins = store
+    store
         .stand_ins(service, name)
         .iter()
-        .map(|stand_in| (stand_in.node, stand_in.id));
-    stand_ins
+        .map(|stand_in| (stand_in.node, stand_in.id))
         .filter(|(node, task)| {
             store
                 .report(*node, *task)
@@ -353,8 +381,8 @@ fn rejections(situation: Situation<'_>, (service, name): Place) -> BTreeMap<Node
         .collect()
 }
 
-/// Adds a provisional task, unless this node has too many. Of its earlier ones in the slot, the last is kept for its
-/// log.
+/// Adds a provisional task, unless this node has too many, and returns whether it did. Of the node's earlier ones in
+/// the slot, the last is kept for its log.
 fn add(
     situation: Situation<'_>,
     tasks: &mut Vec<ProvisionalTask>,
@@ -363,19 +391,13 @@ fn add(
     random: &mut StdRng,
 ) -> bool {
     let place = (original.service, original.name);
-    let is_earlier = |task: &ProvisionalTask| task.place() == place;
-    if tasks.len() >= PROVISIONAL_TASKS_MAX
-        || tasks.iter().filter(|task| is_earlier(task)).count() >= PROVISIONAL_PER_SLOT_MAX
-    {
+    let in_slot = tasks.iter().filter(|task| task.place() == place).count();
+    if tasks.len() >= PROVISIONAL_TASKS_MAX || in_slot >= PROVISIONAL_PER_SLOT_MAX {
         return false;
     }
 
-    for (age, earlier) in tasks
-        .iter_mut()
-        .filter(|task| is_earlier(task))
-        .rev()
-        .enumerate()
-    {
+    let newest_first = tasks.iter_mut().filter(|task| task.place() == place).rev();
+    for (age, earlier) in newest_first.enumerate() {
         let next = if age == 0 {
             TaskState::Shutdown
         } else {
@@ -383,6 +405,7 @@ fn add(
         };
         earlier.desired = earlier.desired.max(next);
     }
+
     let task = ProvisionalTask {
         service: original.service,
         slot: original.name,

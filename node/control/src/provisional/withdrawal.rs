@@ -1,17 +1,17 @@
-//! Decides when a node ends its provisional tasks. Wherever two tasks of a slot may run side by side, the other one has
-//! to run first.
+//! Decides when a node stops its provisional tasks. Wherever two tasks of a slot may run side by side, the provisional
+//! one stops only once the other one runs.
 
 use std::time::Duration;
 
-use shoal_protocol::value::{ProvisionalTask, SlotTask};
+use shoal_protocol::value::ProvisionalTask;
 use shoal_protocol::{TaskId, TaskState};
 
 use super::Situation;
 use super::eligibility::Original;
 use crate::store::StandIn;
 
-/// Time with a quorum after which a task that was not adopted ends in any case. Its successor may be waiting for its
-/// room.
+/// Time with a quorum after which a task that was not adopted is stopped in any case. Its successor may be waiting for
+/// its resources.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 /// Updates the desired states of this node's provisional `tasks`, and drops those that are adopted or removed.
@@ -26,16 +26,18 @@ pub fn review(situation: Situation<'_>, tasks: &mut Vec<ProvisionalTask>) {
         }
 
         if task.desired != TaskState::Remove
-            && let Some(reason) = reason_to_end(situation, task, id)
+            && let Some(reason) = reason_to_stop(situation, task, id)
         {
             tracing::info!(task = %id.short(), reason, "removing a provisional task");
             task.desired = TaskState::Remove;
         }
-        // This tells the other survivors to try it.
+
+        // This tells the other survivors to try the task.
         if task.desired == TaskState::Running
             && state == Some(TaskState::Rejected)
             && is_cover(situation, task)
         {
+            tracing::debug!(task = %id.short(), "leaving a rejected provisional task to the other survivors");
             task.desired = TaskState::Shutdown;
         }
         true
@@ -47,7 +49,7 @@ fn is_cover(situation: Situation<'_>, task: &ProvisionalTask) -> bool {
         .is_some_and(|original| original.node != situation.me)
 }
 
-fn reason_to_end(
+fn reason_to_stop(
     situation: Situation<'_>,
     task: &ProvisionalTask,
     id: TaskId,
@@ -58,6 +60,7 @@ fn reason_to_end(
         presence,
         ..
     } = situation;
+
     let Some(original) = Original::find(store, task.service, task.slot, task.replaces) else {
         return Some("its service was removed");
     };
@@ -69,31 +72,31 @@ fn reason_to_end(
     }
 
     let is_running = situation.serves(me, id);
-    let is_successor_here =
-        |other: &SlotTask| other.desired == TaskState::Running && other.node == Some(me);
     let mut newer = original
         .slot
         .tasks
         .iter()
         .take_while(|other| other.id != task.replaces);
-    if newer.any(is_successor_here) {
+    if newer.any(|other| other.desired == TaskState::Running && other.node == Some(me)) {
         return Some("its successor starts on this node");
     }
     if !original.is_current() && (!is_running || original.writes_data()) {
         return Some("the managers have replaced its task");
     }
 
-    // Of two nodes that cover for one task, that with the lower ID never gives way, so one of them remains.
-    let prevails = |other: &StandIn| {
-        let is_heard = presence.heard_for(other.node).is_some();
-        other.node < me
-            && other.task.desired == TaskState::Running
-            && (situation.serves(other.node, other.id) || is_heard && !is_running)
-    };
     let is_duplicate = task.desired == TaskState::Running
         && store
             .stand_ins(task.service, task.slot)
             .iter()
-            .any(prevails);
+            .any(|other| prevails(situation, other, is_running));
     is_duplicate.then_some("another node runs it")
+}
+
+/// Returns whether this node's provisional task, which runs if `is_running`, has to give way to `other`. Of two nodes
+/// that cover for one task, the one with the lower ID never gives way, so one of them remains.
+fn prevails(situation: Situation<'_>, other: &StandIn, is_running: bool) -> bool {
+    let is_reachable = situation.presence.reachable_for(other.node).is_some();
+    other.node < situation.me
+        && other.task.desired == TaskState::Running
+        && (situation.serves(other.node, other.id) || (is_reachable && !is_running))
 }

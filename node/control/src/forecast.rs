@@ -1,7 +1,7 @@
-//! Predicts what the loss of a node would do to each service. It asks the code that would decide: the planner if the
-//! other nodes keep a quorum, and else the placement of provisional tasks.
+//! Predicts what the loss of a node would do to each service. It runs the code that would make the real decision: the
+//! planner if the other nodes keep a quorum, and otherwise the placement of provisional tasks.
 //!
-//! It looks past all waits that end by themselves, and so tells the final outcome and not its time.
+//! It skips all waits that time out, so it predicts the final outcome but not when that is reached.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -30,15 +30,18 @@ mod fate;
 mod groups;
 mod needs;
 
-/// A time after which every wait for a lost node has ended, unless it has no limit.
+/// A duration after which every limited wait for a lost node has timed out.
 const LONG_AFTER: Duration = Duration::from_secs(100 * 365 * 86_400);
 
-/// A cluster at one moment.
+/// The remedy for a service that stays down because the quorum is lost.
+const MORE_MANAGERS: &str = "have three managers or more: 'shoal node promote'";
+
+/// A snapshot of a cluster.
 #[derive(Debug, Clone)]
 pub struct Scene {
     /// The replicated state.
     pub store: Store,
-    /// The nodes, with their health and what tasks take of them.
+    /// The nodes, with their health and the resources that tasks use on them.
     pub cluster: Cluster,
     /// The voters.
     pub voters: VoterSet,
@@ -46,9 +49,9 @@ pub struct Scene {
     pub topology: Topology,
     /// The pairs of nodes that reach each other only through a relay, or not at all. The lower ID comes first.
     pub indirect: BTreeSet<[NodeId; 2]>,
-    /// What the nodes have on their disks. One that is missing here is taken to have everything.
+    /// What the nodes have on their disks. A node without an entry is assumed to have everything.
     pub inventories: BTreeMap<NodeId, Inventory>,
-    /// The moment.
+    /// The time of the snapshot.
     pub now: Now,
 }
 
@@ -74,52 +77,22 @@ struct Affected<'a> {
 impl Scene {
     /// Predicts what would happen if a node were lost now.
     pub fn if_lost(&self, lost: NodeId) -> NodeLoss {
-        let mut cluster = self.cluster.clone();
-        if let Some(node) = cluster.nodes.get_mut(&lost) {
-            (node.ready, node.failed, node.failed_since) = (false, true, Some(self.now.time));
-        }
-        // Without a quorum a node that is gone stays suspect.
-        let survives = |node: &scheduler::Node| node.ready && !node.suspect;
-        let alive: BTreeSet<NodeId> = cluster
-            .nodes
-            .iter()
-            .filter(|(_, node)| survives(node))
-            .map(|(id, _)| *id)
-            .collect();
-        let survivors = groups::largest(&alive, &self.indirect, &self.voters.members);
-        set_ready(&mut cluster, alive.difference(&survivors).copied(), false);
-
-        let voters = self
-            .voters
-            .members
-            .iter()
-            .filter(|voter| survivors.contains(voter) && self.has_caught_up(**voter))
-            .filter(|voter| fitness::can_vote(&self.store, **voter))
-            .count();
-        let keeps_quorum = voters >= self.voters.majority();
-        let mut loss = Loss {
-            scene: self,
-            lost,
-            survivors,
-            keeps_quorum,
-            cluster,
-        };
+        let mut loss = Loss::new(self, lost);
 
         let mut affected: BTreeMap<ServiceId, BTreeMap<SlotName, TaskId>> = BTreeMap::new();
-        for (service, name, task) in self
-            .store
-            .slots_on(lost)
-            .filter(|(_, _, task)| self.runs(task))
-        {
-            affected.entry(service).or_default().insert(name, task.id);
+        for (service, name, task) in self.store.slots_on(lost) {
+            if self.runs(task) {
+                affected.entry(service).or_default().insert(name, task.id);
+            }
         }
+
         let mut services = Vec::new();
         for (&id, tasks) in &affected {
             if let Some(spec) = self.store.service_spec(id) {
                 services.push(loss.of_service(Affected { id, spec, tasks }));
             }
         }
-        if !keeps_quorum {
+        if !loss.keeps_quorum {
             services.extend(loss.fenced_services());
         }
         services.sort_by(|one, other| one.service.cmp(&other.service));
@@ -127,7 +100,7 @@ impl Scene {
         NodeLoss {
             node: self.store.hostname_or_id(lost),
             node_id: lost.to_string(),
-            keeps_quorum,
+            keeps_quorum: loss.keeps_quorum,
             services,
         }
     }
@@ -139,26 +112,65 @@ impl Scene {
             && report.is_none_or(|report| !report.state.is_terminal())
     }
 
-    /// A new voter votes only once it has heard from a majority of the previous ones, which a loss may prevent.
+    /// Returns whether enough of the `survivors` can vote to form a majority.
+    fn has_quorum(&self, survivors: &BTreeSet<NodeId>) -> bool {
+        let voters = self
+            .voters
+            .members
+            .iter()
+            .filter(|voter| survivors.contains(voter) && self.has_caught_up(**voter))
+            .filter(|voter| fitness::can_vote(&self.store, **voter))
+            .count();
+        voters >= self.voters.majority()
+    }
+
+    /// A new voter votes only once it has reached a majority of the previous voters, which a loss may prevent.
     fn has_caught_up(&self, voter: NodeId) -> bool {
         let status = self.store.node_status(voter);
         status.is_some_and(|status| status.votes >= self.voters.version)
     }
 }
 
-impl Loss<'_> {
+impl<'a> Loss<'a> {
+    fn new(scene: &'a Scene, lost: NodeId) -> Self {
+        let mut cluster = scene.cluster.clone();
+        if let Some(node) = cluster.nodes.get_mut(&lost) {
+            node.ready = false;
+            node.failed = true;
+            node.failed_since = Some(scene.now.time);
+        }
+
+        // Without a quorum a node that is gone stays suspect.
+        let alive: BTreeSet<NodeId> = cluster
+            .nodes
+            .iter()
+            .filter(|(_, node)| node.ready && !node.suspect)
+            .map(|(id, _)| *id)
+            .collect();
+        let survivors = groups::largest(&alive, &scene.indirect, &scene.voters.members);
+        set_ready(&mut cluster, alive.difference(&survivors).copied(), false);
+
+        Self {
+            scene,
+            lost,
+            keeps_quorum: scene.has_quorum(&survivors),
+            survivors,
+            cluster,
+        }
+    }
+
     fn of_service(&mut self, service: Affected<'_>) -> ServiceLoss {
         let store = &self.scene.store;
         let needs = Needs::find(self.scene, service.spec, &self.survivors);
+        let is_global = service
+            .tasks
+            .keys()
+            .any(|name| matches!(name, SlotName::Node(_)));
 
         // A node that lacks what the tasks need rejects them, and they are tried elsewhere.
         let mut cluster = std::mem::take(&mut self.cluster);
         set_ready(&mut cluster, needs.unfit(), false);
-        let (fates, mut cluster) = if service
-            .tasks
-            .keys()
-            .any(|name| matches!(name, SlotName::Node(_)))
-        {
+        let (fates, mut cluster) = if is_global {
             (vec![Fate::Continues], cluster)
         } else if self.keeps_quorum {
             (self.plan(service, &needs, &mut cluster), cluster)
@@ -168,16 +180,10 @@ impl Loss<'_> {
         set_ready(&mut cluster, needs.unfit(), true);
         self.cluster = cluster;
 
-        let runs_on = |slot: &Slot, is_counted: &dyn Fn(NodeId) -> bool| {
-            slot.tasks
-                .iter()
-                .any(|task| self.scene.runs(task) && task.node.is_some_and(is_counted))
-        };
-        let is_untouched = |(name, slot): &(SlotName, &Slot)| {
-            !service.tasks.contains_key(name)
-                && runs_on(slot, &|node| self.survivors.contains(&node))
-        };
-        let untouched = store.slots(service.id).filter(is_untouched).count() as u64;
+        let untouched = store
+            .slots(service.id)
+            .filter(|(name, slot)| !service.tasks.contains_key(name) && self.runs_on_survivor(slot))
+            .count() as u64;
         fate::summarize(
             store,
             service.spec,
@@ -188,7 +194,13 @@ impl Loss<'_> {
         )
     }
 
-    /// Describes the services on other nodes that stop because they lose their standby with the quorum.
+    fn runs_on_survivor(&self, slot: &Slot) -> bool {
+        slot.tasks.iter().any(|task| {
+            self.scene.runs(task) && task.node.is_some_and(|node| self.survivors.contains(&node))
+        })
+    }
+
+    /// Describes the services on other nodes that stop because they lose both their standby and the quorum.
     fn fenced_services(&self) -> Vec<ServiceLoss> {
         let store = &self.scene.store;
         let fate = Fate::down(
@@ -196,8 +208,9 @@ impl Loss<'_> {
             "its node hears neither a quorum nor its standby, and stops it".to_owned(),
             "have three managers or more, or give it '--on-node-loss wait'",
         );
-        let services = fence::stopped_services(store, &self.survivors).into_iter();
-        services
+
+        fence::stopped_services(store, &self.survivors)
+            .into_iter()
             .filter_map(|service| store.service_spec(service))
             .map(|spec| {
                 fate::summarize(
@@ -212,7 +225,7 @@ impl Loss<'_> {
             .collect()
     }
 
-    /// Runs the planner, and reads from its plan what becomes of each task.
+    /// Runs the planner, and derives the fate of each task from its plan.
     fn plan(&self, service: Affected<'_>, needs: &Needs, cluster: &mut Cluster) -> Vec<Fate> {
         let Scene { store, now, .. } = self.scene;
         let stored = Stored {
@@ -225,6 +238,7 @@ impl Loss<'_> {
             time: now.time + LONG_AFTER,
             ..*now
         };
+
         let mut ids = (1..).map(TaskId);
         let plan = stored.plan(
             cluster,
@@ -236,15 +250,17 @@ impl Loss<'_> {
 
         let mut fates = Vec::new();
         for (&name, &task) in service.tasks {
-            let slot = planned
-                .get(&name)
-                .map_or(store.written_slot(service.id, name), Option::as_ref);
+            let slot = match planned.get(&name) {
+                Some(slot) => slot.as_ref(),
+                None => store.written_slot(service.id, name),
+            };
             let next = slot
                 .and_then(|slot| slot.current().next())
                 .map(|task| task.node);
             let has_data = store
                 .report(self.lost, task)
                 .is_some_and(|report| report.keeps_data);
+
             fates.push(match next {
                 Some(Some(node)) if node == self.lost => self.wait(service, has_data, cluster),
                 Some(Some(node)) => Fate::Moves {
@@ -252,44 +268,30 @@ impl Loss<'_> {
                     leaves_data: has_data || self.leaves_image_volumes(service, name),
                     is_provisional: false,
                 },
-                Some(None) | None => {
-                    let request = Request::new(
-                        service.id,
-                        &service.spec.task_template,
-                        ports(store, service.id),
-                    );
-                    match scheduler::place(&request, cluster) {
-                        Err(refusals) => needs.explain(&refusals),
-                        Ok(_) => Fate::Waits {
-                            has_data: true,
-                            copy: None,
-                        },
-                    }
-                }
+                Some(None) | None => match scheduler::place(&service.request(store), cluster) {
+                    Err(refusals) => needs.explain(&refusals),
+                    Ok(_) => Fate::Waits {
+                        has_data: true,
+                        copy: None,
+                    },
+                },
             });
         }
         fates
     }
 
-    /// Returns true if a slot keeps volumes for its image. They hold no task back, so it starts without them.
+    /// Returns true if a slot keeps volumes for its image. A task does not wait for those, so it starts without them.
     fn leaves_image_volumes(&self, service: Affected<'_>, slot: SlotName) -> bool {
         let volumes = data::image_volumes(&self.scene.store, (service.id, service.spec));
         slot == data::FIRST_SLOT && !volumes.is_empty()
     }
 
-    /// Returns the fate of a task for which the planner waits: its copy may take over.
+    /// Returns the fate of a task whose node the planner waits for. The standby copy of its volume may be promoted.
     fn wait(&self, service: Affected<'_>, has_data: bool, cluster: &mut Cluster) -> Fate {
         let Scene { store, now, .. } = self.scene;
-        let liveness = |node| {
-            if self.survivors.contains(&node) {
-                Liveness::Up
-            } else {
-                Liveness::Down(Duration::ZERO)
-            }
-        };
         let facts = Facts {
             store,
-            liveness: &liveness,
+            liveness: &|node| self.liveness(node),
         };
         let Some(copy) = promotion::forecast(facts, service.id, now.wall) else {
             return Fate::Waits {
@@ -304,11 +306,7 @@ impl Loss<'_> {
             };
         }
 
-        let request = Request::new(
-            service.id,
-            &service.spec.task_template,
-            ports(store, service.id),
-        );
+        let request = service.request(store);
         match request.refusal(copy.node, cluster) {
             Some(filter) => Fate::down(
                 LossReason::Room,
@@ -323,6 +321,14 @@ impl Loss<'_> {
                 scheduler::assign(&request, copy.node, cluster);
                 Fate::Promoted(copy)
             }
+        }
+    }
+
+    fn liveness(&self, node: NodeId) -> Liveness {
+        if self.survivors.contains(&node) {
+            Liveness::Up
+        } else {
+            Liveness::Down(Duration::ZERO)
         }
     }
 
@@ -348,13 +354,8 @@ impl Loss<'_> {
                 .stand_ins(service.id, name)
                 .iter()
                 .find(|stand_in| stand_in.id == task);
-            let original = Original::find(
-                store,
-                service.id,
-                name,
-                stand_in.map_or(task, |stand_in| stand_in.task.replaces),
-            );
-            if let Some(original) = original {
+            let replaced = stand_in.map_or(task, |stand_in| stand_in.task.replaces);
+            if let Some(original) = Original::find(store, service.id, name, replaced) {
                 let is_served = is_reached || !fates.is_empty();
                 fates.push(self.cover_task(&original, is_served, needs, &mut survivors));
             }
@@ -370,69 +371,11 @@ impl Loss<'_> {
         needs: &Needs,
         survivors: &mut Survivors<'_>,
     ) -> Fate {
-        let without_quorum = |why: &str, remedy: &str| {
-            Fate::down(
-                LossReason::Quorum,
-                format!("there is no quorum, and {why}"),
-                remedy,
-            )
-        };
-        let more_managers = "have three managers or more: 'shoal node promote'";
-        let policy =
-            OnNodeLoss::effective(&original.spec.labels, self.scene.store.waits_for_data());
-        let waits = !matches!(policy, OnNodeLoss::Promote(_)) && policy.timeout(true).is_none();
-        match original.patience() {
-            Ok(_) => {}
-            Err(Excluded::Policy) => {
-                return Fate::Waits {
-                    has_data: false,
-                    copy: None,
-                };
-            }
-            Err(Excluded::Data) if waits => {
-                return Fate::Waits {
-                    has_data: true,
-                    copy: None,
-                };
-            }
-            Err(Excluded::Data) => {
-                return without_quorum("a task with data moves only with one", more_managers);
-            }
-            Err(Excluded::Job | Excluded::Global) => {
-                return without_quorum("a job needs one", more_managers);
-            }
+        if let Err(excluded) = original.patience() {
+            return self.excluded_fate(original, excluded);
         }
-
-        let Scene {
-            store, topology, ..
-        } = self.scene;
-        let has_hub = !topology.is_star()
-            || topology
-                .hubs()
-                .iter()
-                .any(|hub| self.survivors.contains(hub));
-        if !store.covers_lost_nodes() {
-            let remedy = if store.level() < Level::PEERS {
-                "finish the upgrade, then run 'shoal swarm update --provisional-tasks'"
-            } else {
-                "run 'shoal swarm update --provisional-tasks'"
-            };
-            return without_quorum("provisional tasks are off", remedy);
-        }
-        let nodes = self.scene.cluster.nodes.values();
-        let members = nodes.filter(|node| !node.failed).count();
-        let is_minority = !placement::is_enough(self.survivors.len(), members);
-        if is_minority && (is_served || original.is_singleton()) {
-            return without_quorum(
-                "less than half of the nodes stay connected",
-                "add nodes, and let all reach each other directly",
-            );
-        }
-        if !has_hub && topology.size() > FALLBACK_MESH_MAX {
-            return without_quorum(
-                "so many nodes do not hear each other without a manager",
-                more_managers,
-            );
+        if let Some(fate) = self.cover_refusal(original, is_served) {
+            return fate;
         }
 
         match survivors.place(original, BTreeSet::new(), 0) {
@@ -445,7 +388,7 @@ impl Loss<'_> {
             Ok(_) if needs.lacks_secrets => Fate::down(
                 LossReason::Secret,
                 "no manager is left to decrypt its secrets".to_owned(),
-                more_managers,
+                MORE_MANAGERS,
             ),
             Ok(cover) => Fate::Moves {
                 node: cover.placed.node,
@@ -454,6 +397,80 @@ impl Loss<'_> {
             },
         }
     }
+
+    /// Returns the fate of a task that is not eligible for a provisional replacement.
+    fn excluded_fate(&self, original: &Original<'_>, excluded: Excluded) -> Fate {
+        let policy =
+            OnNodeLoss::effective(&original.spec.labels, self.scene.store.waits_for_data());
+        let waits = !matches!(policy, OnNodeLoss::Promote(_)) && policy.timeout(true).is_none();
+
+        match excluded {
+            Excluded::Policy => Fate::Waits {
+                has_data: false,
+                copy: None,
+            },
+            Excluded::Data if waits => Fate::Waits {
+                has_data: true,
+                copy: None,
+            },
+            Excluded::Data => without_quorum("a task with data moves only with one", MORE_MANAGERS),
+            Excluded::Job | Excluded::Global => without_quorum("a job needs one", MORE_MANAGERS),
+        }
+    }
+
+    /// Returns the fate of an eligible task if the survivors would not replace it, or `None` if they would try to.
+    fn cover_refusal(&self, original: &Original<'_>, is_served: bool) -> Option<Fate> {
+        let Scene {
+            store, topology, ..
+        } = self.scene;
+        if !store.covers_lost_nodes() {
+            let remedy = if store.level() < Level::PEERS {
+                "finish the upgrade, then run 'shoal swarm update --provisional-tasks'"
+            } else {
+                "run 'shoal swarm update --provisional-tasks'"
+            };
+            return Some(without_quorum("provisional tasks are off", remedy));
+        }
+
+        let nodes = self.scene.cluster.nodes.values();
+        let members = nodes.filter(|node| !node.failed).count();
+        let is_minority = !placement::is_enough(self.survivors.len(), members);
+        if is_minority && (is_served || original.is_singleton()) {
+            return Some(without_quorum(
+                "less than half of the nodes stay connected",
+                "add nodes, and let all reach each other directly",
+            ));
+        }
+
+        let has_hub = !topology.is_star()
+            || topology
+                .hubs()
+                .iter()
+                .any(|hub| self.survivors.contains(hub));
+        if !has_hub && topology.size() > FALLBACK_MESH_MAX {
+            return Some(without_quorum(
+                "so many nodes do not hear each other without a manager",
+                MORE_MANAGERS,
+            ));
+        }
+        None
+    }
+}
+
+impl<'a> Affected<'a> {
+    /// Returns the scheduler's request for a new task of the service.
+    fn request(&self, store: &'a Store) -> Request<'a> {
+        Request::new(self.id, &self.spec.task_template, ports(store, self.id))
+    }
+}
+
+/// Returns the fate of a task that stays down because the quorum is lost.
+fn without_quorum(why: &str, remedy: &str) -> Fate {
+    Fate::down(
+        LossReason::Quorum,
+        format!("there is no quorum, and {why}"),
+        remedy,
+    )
 }
 
 fn set_ready(cluster: &mut Cluster, nodes: impl Iterator<Item = NodeId>, is_ready: bool) {

@@ -1,7 +1,7 @@
-//! Answers what a deployment would meet, without changing anything.
+//! Dry runs: predicts the result of a deployment without changing anything.
 //!
-//! It runs the rules of real writes on a copy of the replicated state, and asks the scheduler for nodes. So a dry run
-//! and the deployment cannot disagree, unless the cluster changes between them.
+//! It applies the rules of real writes to a copy of the replicated state, and asks the scheduler for nodes. So a dry
+//! run and the deployment cannot disagree, unless the cluster changes between them.
 
 use std::collections::BTreeMap;
 
@@ -24,6 +24,7 @@ use crate::task::plan;
 pub fn data_warnings(store: &Store, after: Service<'_>) -> Vec<String> {
     let (id, _) = after;
     let before = store.service_spec(id).map(|spec| (id, spec));
+
     let mut warnings = Vec::new();
     if let Some(before) = before {
         let changes = changes::compare(store, before, after);
@@ -36,7 +37,7 @@ pub fn data_warnings(store: &Store, after: Service<'_>) -> Vec<String> {
 }
 
 impl Scene {
-    /// Carries out the writes of a deployment on a copy of the state.
+    /// Applies the writes of a deployment to a copy of the state.
     pub fn review(&self, request: &PlanRequest) -> PlanReview {
         let mut rehearsal = Rehearsal {
             scene: self,
@@ -62,13 +63,14 @@ impl Scene {
                 rehearsal.create_object(kind, name, spec.to_json());
             }
         }
+
         for write in &request.writes {
             rehearsal.write_service(write);
         }
         rehearsal.review
     }
 
-    /// Chooses a node for each group of services. Later groups find the resources of earlier ones taken.
+    /// Chooses a node for each group of services. The resources of earlier groups are not available to later ones.
     pub fn choose_nodes(&self, requests: &[NodeRequest]) -> Vec<NodeChoice> {
         let mut cluster = self.cluster.clone();
         requests
@@ -98,6 +100,7 @@ impl Scene {
         for task in &tasks {
             self.vacate(task.service, cluster);
         }
+
         let mut refusals = Refusals::default();
         for candidates in &request.candidates {
             let nodes = candidates.iter().filter_map(|id| id.parse().ok());
@@ -116,15 +119,16 @@ impl Scene {
 
     /// Frees the resources of a service's tasks, which its next tasks take over.
     fn vacate(&self, service: ServiceId, cluster: &mut Cluster) {
-        for task in self
+        let tasks = self
             .store
             .slots(service)
-            .flat_map(|(_, slot)| slot.current())
-        {
+            .flat_map(|(_, slot)| slot.current());
+        for task in tasks {
             let template = self.store.template(service, task).map(plan::read);
             let (Some(node), Some(Ok(template))) = (task.node, template) else {
                 continue;
             };
+
             let resources = TaskResources {
                 reservations: &Reservations::clone(&template.resources.reservations),
                 ports: &task.ports,
@@ -156,9 +160,12 @@ fn best_node(
         });
         match refusal {
             Some(filter) => refusals.count(filter),
-            None => drop(fitting.insert(id, node.clone())),
+            None => {
+                fitting.insert(id, node.clone());
+            }
         }
     }
+
     scheduler::place(tasks.first()?, &Cluster::new(fitting)).ok()
 }
 
@@ -167,7 +174,7 @@ fn find_service(store: &Store, name: &str) -> Option<ServiceId> {
     Some(id)
 }
 
-/// A deployment that is carried out on a copy of the state.
+/// A deployment that is applied to a copy of the state.
 struct Rehearsal<'a> {
     scene: &'a Scene,
     store: Store,
@@ -183,7 +190,7 @@ impl Rehearsal<'_> {
         let id = ObjectId(self.last_id);
         self.new_objects.insert((kind, name.to_owned()), id);
 
-        // The data of secrets and configs are not sent, so each has one byte.
+        // The data of secrets and configs is not sent, so each gets a placeholder of one byte.
         let bytes = match kind {
             Kind::Network => 0,
             Kind::Config => 1,
@@ -194,7 +201,10 @@ impl Rehearsal<'_> {
             id,
             spec,
             data: vec![0; bytes],
-            key_generation: self.store.cluster().map_or(0, |it| it.key_generation),
+            key_generation: self
+                .store
+                .cluster()
+                .map_or(0, |cluster| cluster.key_generation),
         };
         self.apply(&format!("{} {name}", kind.name()), &write);
     }
@@ -257,7 +267,7 @@ impl Rehearsal<'_> {
         }
     }
 
-    /// Compares a service with the state before the deployment, and its writers with those at its step.
+    /// Compares a service's storage with the state before the deployment, and its writers with the state at this step.
     fn review_data(&mut self, after: Service<'_>, renamed_from: &str) {
         let original = &self.scene.store;
         let (id, _) = after;
@@ -319,8 +329,9 @@ impl Rehearsal<'_> {
                 seq: last.seq + 1,
                 ..last
             };
-            let put = self.store.put(key, stamp, NodeId(0), value.as_ref());
-            put.map_err(WriteError::invalid)?;
+            self.store
+                .put(key, stamp, NodeId(0), value.as_ref())
+                .map_err(WriteError::invalid)?;
         }
         Ok(planned.written.warnings)
     }

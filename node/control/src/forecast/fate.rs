@@ -1,4 +1,4 @@
-//! What becomes of one task on a lost node, and the words for what becomes of its service.
+//! The fate of a task on a lost node, and the summary that users get for its service.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use crate::volumes::promotion::Takeover;
 /// What becomes of a task.
 #[derive(Debug, Clone)]
 pub(super) enum Fate {
-    /// It belongs to its node, as its service is global.
+    /// It is not replaced, because its service is global.
     Continues,
     Moves {
         node: NodeId,
@@ -44,10 +44,18 @@ impl Fate {
     fn runs_again(&self) -> bool {
         matches!(self, Self::Moves { .. } | Self::Promoted(_))
     }
+
+    /// Returns the node to which the task moves, if it does.
+    fn destination(&self) -> Option<NodeId> {
+        match self {
+            Self::Moves { node, .. } => Some(*node),
+            Self::Continues | Self::Promoted(_) | Self::Waits { .. } | Self::Down { .. } => None,
+        }
+    }
 }
 
-/// Describes a service by the worst fate of its tasks on the `lost` node. `untouched` of its tasks run elsewhere, and the
-/// nodes in `pulling` could get its image only from the registry.
+/// Describes a service by the worst fate of its tasks on the `lost` node. `untouched` of its tasks run elsewhere, and
+/// the nodes in `pulling` could get its image only from the registry.
 pub(super) fn summarize(
     store: &Store,
     spec: &ServiceSpec,
@@ -56,16 +64,7 @@ pub(super) fn summarize(
     fates: Vec<Fate>,
     pulling: &BTreeSet<NodeId>,
 ) -> ServiceLoss {
-    let targets: BTreeSet<NodeId> = fates
-        .iter()
-        .filter_map(|fate| {
-            if let Fate::Moves { node, .. } = fate {
-                Some(*node)
-            } else {
-                None
-            }
-        })
-        .collect();
+    let targets: BTreeSet<NodeId> = fates.iter().filter_map(Fate::destination).collect();
     let mut loss = ServiceLoss {
         service: spec.name.clone(),
         tasks: untouched + fates.len() as u64,
@@ -74,11 +73,8 @@ pub(super) fn summarize(
     };
     let lost = store.hostname_or_id(lost);
 
-    match fates
-        .into_iter()
-        .min_by_key(Fate::runs_again)
-        .unwrap_or(Fate::Continues)
-    {
+    let worst = fates.into_iter().min_by_key(Fate::runs_again);
+    match worst.unwrap_or(Fate::Continues) {
         Fate::Continues if untouched > 0 => {
             loss.outcome = LossOutcome::Continues;
             loss.message = "goes on with its tasks on other nodes".to_owned();
@@ -132,18 +128,7 @@ pub(super) fn summarize(
             (loss.outcome, loss.reason) = (LossOutcome::Waits, Some(LossReason::Data));
             loss.message = format!("waits for its data on {lost}");
             loss.loses_seconds = copy.as_ref().map(|copy| copy.age.as_secs());
-            loss.remedy = match copy {
-                Some(copy) => format!(
-                    "'shoal volume promote {}' would go on at {}, and lose the last {}",
-                    copy.volume,
-                    store.hostname_or_id(copy.node),
-                    age_text(copy.age.as_secs())
-                ),
-                None if spec.standby().is_some() => {
-                    "its copy can take over only with a quorum, and once it is whole".to_owned()
-                }
-                None => "keep a copy on another node with '--standby'".to_owned(),
-            };
+            loss.remedy = remedy_for_waiting(store, spec, copy);
         }
         Fate::Down {
             reason,
@@ -156,4 +141,20 @@ pub(super) fn summarize(
         }
     }
     loss
+}
+
+/// Returns the remedy for a service that waits for its data. `copy` is the standby copy that could be promoted.
+fn remedy_for_waiting(store: &Store, spec: &ServiceSpec, copy: Option<Takeover>) -> String {
+    match copy {
+        Some(copy) => format!(
+            "'shoal volume promote {}' would go on at {}, and lose the last {}",
+            copy.volume,
+            store.hostname_or_id(copy.node),
+            age_text(copy.age.as_secs())
+        ),
+        None if spec.standby().is_some() => {
+            "its copy can take over only with a quorum, and once it is whole".to_owned()
+        }
+        None => "keep a copy on another node with '--standby'".to_owned(),
+    }
 }

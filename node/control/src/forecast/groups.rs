@@ -1,4 +1,4 @@
-//! Finds the nodes that stay connected after a loss. Those that the lost node relayed for may no longer be.
+//! Finds the nodes that stay connected after a loss. Nodes that used the lost node as their relay may be cut off.
 
 use std::collections::BTreeSet;
 

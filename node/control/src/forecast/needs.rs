@@ -1,5 +1,5 @@
-//! Finds what the tasks of a service need that the scheduler does not know of: their image, the sources of their bind
-//! mounts, and a manager for their secrets.
+//! Checks the requirements of a service's tasks that the scheduler does not know about: their image, the sources of
+//! their bind mounts, and a manager for their secrets.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use shoal_protocol::{Kind, NodeId, ServiceId};
 use super::Scene;
 use super::fate::Fate;
 use crate::images;
-use crate::scheduler::{Filter, Refusals, Request};
+use crate::scheduler::{Filter, Node, Refusals, Request};
 
 /// What a node has on its disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,43 +58,40 @@ pub fn bind_sources(container: &ContainerSpec) -> impl Iterator<Item = &String> 
 impl Needs {
     pub(super) fn find(scene: &Scene, spec: &ServiceSpec, survivors: &BTreeSet<NodeId>) -> Self {
         let container = &spec.task_template.container_spec;
-        let nodes = || {
-            scene
-                .cluster
-                .nodes
-                .iter()
-                .filter(|(id, _)| survivors.contains(id))
-        };
-        let names = names_of(container);
-        let has_image = |id: &NodeId| {
-            scene
-                .inventories
-                .get(id)
-                .is_none_or(|has| !has.images.is_disjoint(&names))
-        };
+        let nodes: Vec<(NodeId, &Node)> = scene
+            .cluster
+            .nodes
+            .iter()
+            .filter(|(id, _)| survivors.contains(id))
+            .map(|(id, node)| (*id, node))
+            .collect();
 
+        let names = names_of(container);
         let is_shared = !images::pins(container).is_empty()
-            && nodes().any(|(id, node)| !node.has_engine && has_image(id));
+            && nodes
+                .iter()
+                .any(|&(id, node)| !node.has_engine && has_image(scene, id, &names));
         let is_on_manager = is_built(&container.image)
-            && nodes().any(|(id, node)| node.role == Role::Manager && has_image(id));
+            && nodes
+                .iter()
+                .any(|&(id, node)| node.role == Role::Manager && has_image(scene, id, &names));
         let has_registry = container.image_ids().is_empty() && !is_built(&container.image);
 
         let has_secrets = container.files().any(|file| file.kind == Kind::Secret);
         let mut needs = Self {
-            lacks_secrets: has_secrets && nodes().all(|(_, node)| node.role != Role::Manager),
+            lacks_secrets: has_secrets && nodes.iter().all(|(_, node)| node.role != Role::Manager),
             ..Self::default()
         };
-        let request = Request::new(ServiceId(0), &spec.task_template, &[]);
-        for (&id, node) in nodes().filter(|(id, node)| request.matches_node(**id, node)) {
-            let is_missing = |path: &&String| {
-                scene
-                    .inventories
-                    .get(&id)
-                    .is_some_and(|has| has.missing_paths.contains(*path))
-            };
-            let gets_image = has_image(&id) || is_on_manager || is_shared && !node.has_engine;
 
-            if let Some(path) = bind_sources(container).find(is_missing) {
+        let request = Request::new(ServiceId(0), &spec.task_template, &[]);
+        for (id, node) in nodes {
+            if !request.matches_node(id, node) {
+                continue;
+            }
+
+            let gets_image =
+                has_image(scene, id, &names) || is_on_manager || (is_shared && !node.has_engine);
+            if let Some(path) = missing_bind_source(scene, id, container) {
                 needs.unfit.insert(id, Lack::BindSource(path.clone()));
             } else if !gets_image && !has_registry {
                 needs.unfit.insert(id, Lack::Image(container.image.clone()));
@@ -110,20 +107,23 @@ impl Needs {
         self.unfit.keys().copied()
     }
 
-    /// Returns why a task that no node takes stays down. It names the cause that is nearest to a remedy.
+    /// Returns why a task that no node accepts stays down. Of several causes, it names the one closest to a remedy.
     pub(super) fn explain(&self, refusals: &Refusals) -> Fate {
-        let any = |filters: &[Filter]| {
-            filters
-                .iter()
-                .any(|filter| refusals.refused_by(*filter) > 0)
-        };
-        if any(&[Filter::Resources, Filter::HostPorts, Filter::MaxReplicas]) {
+        if refused_by_any(
+            refusals,
+            &[Filter::Resources, Filter::HostPorts, Filter::MaxReplicas],
+        ) {
             return Fate::down(
                 LossReason::Room,
                 refusals.to_string(),
                 "add a node, or ask for less of each",
             );
         }
+
+        let is_constrained = refused_by_any(
+            refusals,
+            &[Filter::Constraints, Filter::Platform, Filter::Driver],
+        );
         match self.unfit.values().next() {
             Some(Lack::BindSource(path)) => Fate::down(
                 LossReason::BindSource,
@@ -135,7 +135,7 @@ impl Needs {
                 format!("no other node has the image {image}"),
                 "run 'shoal image load --all', or push it to a registry",
             ),
-            None if any(&[Filter::Constraints, Filter::Platform, Filter::Driver]) => Fate::down(
+            None if is_constrained => Fate::down(
                 LossReason::Constraint,
                 refusals.to_string(),
                 "let a second node satisfy its constraints",
@@ -149,13 +149,40 @@ impl Needs {
     }
 }
 
+/// Returns whether a node has an image under one of its `names`. A node without an inventory is assumed to have it.
+fn has_image(scene: &Scene, node: NodeId, names: &BTreeSet<String>) -> bool {
+    let inventory = scene.inventories.get(&node);
+    inventory.is_none_or(|inventory| !inventory.images.is_disjoint(names))
+}
+
+/// Returns the first source of a container's bind mounts that a node is known to lack.
+fn missing_bind_source<'a>(
+    scene: &Scene,
+    node: NodeId,
+    container: &'a ContainerSpec,
+) -> Option<&'a String> {
+    let inventory = scene.inventories.get(&node)?;
+    bind_sources(container).find(|path| inventory.missing_paths.contains(*path))
+}
+
+fn refused_by_any(refusals: &Refusals, filters: &[Filter]) -> bool {
+    filters
+        .iter()
+        .any(|filter| refusals.refused_by(*filter) > 0)
+}
+
 /// Returns the names by which an [`Inventory`] may list the image of a container.
 fn names_of(container: &ContainerSpec) -> BTreeSet<String> {
     let pins = images::pins(container);
-    let digests = pins.iter().map(|pin| images::digest_of(pin).to_owned());
-    let tag = Reference::parse(&container.image)
-        .and_then(|reference| reference.with_default_tag().tagged());
-    digests
-        .chain(tag.filter(|_| pins.is_empty() || is_built(&container.image)))
-        .collect()
+    let mut names: BTreeSet<String> = pins
+        .iter()
+        .map(|pin| images::digest_of(pin).to_owned())
+        .collect();
+
+    if pins.is_empty() || is_built(&container.image) {
+        let tag = Reference::parse(&container.image)
+            .and_then(|reference| reference.with_default_tag().tagged());
+        names.extend(tag);
+    }
+    names
 }

@@ -1,6 +1,6 @@
-//! Spreads the replicas of services again, on request or by their label.
+//! Rebalances the replicas of services, on request or because of their label.
 //!
-//! The holder of the catalog lease names one task of a service at a time, in the service's record. The holder of its
+//! The holder of the catalog lease writes one move at a time into the service's record. The holder of the service's
 //! shard then replaces that task as in a drain. Since one node chooses all moves, no node gets two tasks at once.
 
 use std::cell::LazyCell;
@@ -8,13 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use shoal_protocol::spec::rebalance::is_automatic;
-use shoal_protocol::value::{Rebalance, RebalanceState, ServiceObject, SlotTask, TaskMove};
+use shoal_protocol::value::{Rebalance, RebalanceState, SlotTask, TaskMove, TaskReport};
 use shoal_protocol::write::Write;
 use shoal_protocol::{NodeId, ServiceId, TaskState, Time};
 
 use self::stability::Stability;
 use crate::findings::one_line;
-use crate::orchestrator::{effective, occupies};
+use crate::orchestrator::{effective, is_lost, occupies};
 use crate::scheduler::Cluster;
 use crate::store::Store;
 
@@ -55,8 +55,8 @@ impl Rebalancer {
         now: Time,
     ) -> Vec<Write> {
         let mut cluster = LazyCell::new(cluster);
-        let scans = now >= self.next_scan;
-        if scans {
+        let is_scan_due = now >= self.next_scan;
+        if is_scan_due {
             self.next_scan = now + SCAN_INTERVAL;
             if store.services().any(|(_, _, spec)| is_automatic(spec)) {
                 self.stability.observe(&cluster, now);
@@ -64,53 +64,51 @@ impl Rebalancer {
                 self.stability = Stability::default();
             }
         }
-        let is_active =
-            |object: &ServiceObject| object.rebalance.as_ref().is_some_and(Rebalance::is_active);
-        self.waits
-            .retain(|id, _| store.service(*id).is_some_and(is_active));
-        let moving = store
+
+        self.waits.retain(|id, _| is_rebalancing(store, *id));
+
+        // The nodes to which a task is already moving.
+        let mut busy: BTreeSet<NodeId> = store
             .services()
-            .filter_map(|(_, object, _)| object.rebalance.as_ref()?.moving());
-        let mut busy: BTreeSet<NodeId> = moving.map(|moving| moving.to).collect();
+            .filter_map(|(_, object, _)| object.rebalance.as_ref()?.moving())
+            .map(|moving| moving.to)
+            .collect();
+
         let mut writes = Vec::new();
         for (id, object, spec) in store.services() {
             let after = match object.rebalance.as_ref().map(|last| (last, &last.state)) {
                 Some((last, RebalanceState::Moving(moving))) => self
                     .follow(id, *moving, store, &cluster, now)
-                    .map(|result| match result {
-                        Ok(()) => Rebalance {
-                            moved: last.moved + 1,
-                            state: RebalanceState::Pending,
-                            ..*last
-                        },
-                        Err(reason) => Rebalance {
-                            state: RebalanceState::Failed(one_line(&reason)),
-                            ..*last
-                        },
-                    }),
+                    .map(|result| after_move(last, result)),
                 Some((last, RebalanceState::Pending)) => {
                     self.choose(id, last, store, &mut cluster, now)
                 }
-                None | Some((_, RebalanceState::Completed)) if scans && is_automatic(spec) => self
-                    .choose(id, &Rebalance::new(false), store, &mut cluster, now)
-                    .filter(Rebalance::is_active),
+                None | Some((_, RebalanceState::Completed))
+                    if is_scan_due && is_automatic(spec) =>
+                {
+                    self.choose(id, &Rebalance::new(false), store, &mut cluster, now)
+                        .filter(Rebalance::is_active)
+                }
                 None | Some((_, RebalanceState::Completed | RebalanceState::Failed(_))) => None,
             };
-            if let Some(after) =
-                after.filter(|after| after.moving().is_none_or(|moving| busy.insert(moving.to)))
+            let Some(after) = after else { continue };
+
+            if let Some(moving) = after.moving()
+                && !busy.insert(moving.to)
             {
-                writes.push(Write::Rebalance {
-                    id,
-                    version: object.index,
-                    before: object.rebalance.clone(),
-                    after: after.into(),
-                });
+                continue;
             }
+            writes.push(Write::Rebalance {
+                id,
+                version: object.index,
+                before: object.rebalance.clone(),
+                after: after.into(),
+            });
         }
         writes
     }
 
-    /// Notes that a node has failed or left.
+    /// Records that a node has failed or left.
     pub(crate) fn note_outage(&mut self, node: NodeId) {
         self.stability.note_outage(node);
     }
@@ -138,20 +136,22 @@ impl Rebalancer {
                 |node| last.is_requested || self.stability.is_stable(node, now),
                 1,
             )
+            .map_err(|reason| reason.to_string())
         };
+
         let state = match next {
-            Ok(moves) => moves
-                .first()
-                .copied()
-                .map_or(RebalanceState::Completed, RebalanceState::Moving),
+            Ok(moves) => match moves.first() {
+                Some(moving) => RebalanceState::Moving(*moving),
+                None => RebalanceState::Completed,
+            },
             Err(reason) if last.is_requested => RebalanceState::Failed(reason),
-            // No move has failed, so a later scan may go on.
+            // No move has failed, so a later scan may continue.
             Err(_) => RebalanceState::Completed,
         };
         Some(Rebalance { state, ..*last })
     }
 
-    /// Returns the result of a move once the new task has failed, or has run for as long as an update would watch it.
+    /// Returns the result of a move once the new task has failed, or has run for as long as an update would monitor it.
     fn follow(
         &mut self,
         id: ServiceId,
@@ -161,61 +161,88 @@ impl Rebalancer {
         now: Time,
     ) -> Option<Result<(), String>> {
         let spec = store.service_spec(id)?;
-        let failed = |cause: &str| {
-            Some(Err(format!(
-                "failed to move {}.{} to {}: {cause}",
-                spec.name,
-                moving.slot,
-                store.hostname_or_id(moving.to)
-            )))
-        };
         let tasks = store
             .slot(id, moving.slot)
             .map_or(&[][..], |slot| &slot.tasks);
-        let report = |task: &SlotTask| store.report(task.node?, task.id);
-        let is_lost = |task: &SlotTask| {
-            task.node
-                .is_some_and(|node| cluster.nodes.get(&node).is_none_or(|node| node.failed))
-        };
         let successor = tasks
             .iter()
             .take_while(|task| task.id != moving.task)
             .last();
-        match successor.map(|task| effective(task, report(task), is_lost(task))) {
+        let view =
+            successor.map(|task| effective(task, report_of(store, task), is_lost(task, cluster)));
+
+        let cause = match view {
             Some(view) if view.state == TaskState::Running => {
                 let policy = spec.update_policy();
                 let period = Duration::from_nanos(policy.monitor.max(policy.delay));
-                let is_alone = tasks
+                let is_monitored = self.waited(id, Wait::Monitor(moving), now) >= period;
+                let live = tasks
                     .iter()
-                    .filter(|task| occupies(task, report(task)) && !is_lost(task))
-                    .count()
-                    == 1;
-                (self.waited(id, Wait::Monitor(moving), now) >= period && is_alone)
-                    .then_some(Ok(()))
+                    .filter(|task| {
+                        occupies(task, report_of(store, task)) && !is_lost(task, cluster)
+                    })
+                    .count();
+                return (is_monitored && live == 1).then_some(Ok(()));
             }
             Some(view) if view.state == TaskState::Pending || view.state > TaskState::Running => {
-                failed(if view.error.is_empty() {
-                    &view.message
+                if view.error.is_empty() {
+                    view.message
                 } else {
-                    &view.error
-                })
+                    view.error
+                }
             }
-            Some(_) | None if self.waited(id, Wait::Start(moving), now) < STEP_TIMEOUT => None,
-            Some(_) | None => failed(&format!(
-                "it did not run within {} minutes",
-                STEP_TIMEOUT.as_secs() / 60
-            )),
-        }
+            Some(_) | None => {
+                if self.waited(id, Wait::Start(moving), now) < STEP_TIMEOUT {
+                    return None;
+                }
+                format!(
+                    "it did not run within {} minutes",
+                    STEP_TIMEOUT.as_secs() / 60
+                )
+            }
+        };
+
+        Some(Err(format!(
+            "failed to move {}.{} to {}: {cause}",
+            spec.name,
+            moving.slot,
+            store.hostname_or_id(moving.to)
+        )))
     }
 
-    /// Returns for how long a service has been waiting for the same thing.
+    /// Records what a service waits for, and returns how long it has been waiting for that.
     fn waited(&mut self, id: ServiceId, wait: Wait, now: Time) -> Duration {
-        let since = self
-            .waits
-            .get(&id)
-            .filter(|(known, _)| *known == wait)
-            .map_or(now, |(_, since)| *since);
+        let since = match self.waits.get(&id) {
+            Some((known, since)) if *known == wait => *since,
+            Some(_) | None => now,
+        };
         self.waits.insert(id, (wait, since));
         now.since(since)
     }
+}
+
+fn is_rebalancing(store: &Store, service: ServiceId) -> bool {
+    let rebalance = store
+        .service(service)
+        .and_then(|object| object.rebalance.as_ref());
+    rebalance.is_some_and(Rebalance::is_active)
+}
+
+/// Returns the state of a rebalancing after one of its moves has finished with `result`.
+fn after_move(last: &Rebalance, result: Result<(), String>) -> Rebalance {
+    match result {
+        Ok(()) => Rebalance {
+            moved: last.moved + 1,
+            state: RebalanceState::Pending,
+            ..*last
+        },
+        Err(reason) => Rebalance {
+            state: RebalanceState::Failed(one_line(&reason)),
+            ..*last
+        },
+    }
+}
+
+fn report_of<'a>(store: &'a Store, task: &SlotTask) -> Option<&'a TaskReport> {
+    store.report(task.node?, task.id)
 }

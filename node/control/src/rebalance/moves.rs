@@ -1,7 +1,7 @@
-//! Chooses the tasks to move, by their number on each node.
+//! Chooses the tasks to move, based on the number of tasks on each node.
 //!
-//! A task moves if the scheduler would place it on a node that has at least two tasks of the service fewer than its
-//! own. Each such move lowers the sum of the squares of these numbers, so the moves come to an end.
+//! A task moves if the scheduler would place it on a node that has at least two fewer tasks of the service than its
+//! current node. Each such move lowers the sum of the squares of these numbers, so rebalancing terminates.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +10,7 @@ use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::mount::MountKind;
 use shoal_protocol::spec::node_loss::NODE;
 use shoal_protocol::spec::{Availability, GenericResources, ModeKind, ServiceSpec};
-use shoal_protocol::value::{ServiceObject, SlotTask, TaskMove, UpdateState};
+use shoal_protocol::value::{ServiceObject, SlotTask, TaskMove, TaskReport, UpdateState};
 use shoal_protocol::{NodeId, ServiceId, TaskState};
 
 use crate::scheduler::{self, Cluster, Request, TaskResources};
@@ -18,6 +18,25 @@ use crate::store::Store;
 
 /// The running tasks of a service that have not moved yet, by node.
 type Replicas<'a> = BTreeMap<NodeId, Vec<(SlotName, &'a SlotTask)>>;
+
+/// The reason why the tasks of a service must stay where they are.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Immovable {
+    #[error("its record cannot be read")]
+    Unreadable,
+    #[error("it is not a replicated service")]
+    NotReplicated,
+    #[error(
+        "its tasks have data on their nodes; 'shoal service move' moves tasks with their volumes"
+    )]
+    Stateful,
+    #[error("its label {NODE} asks for one node; remove that label first")]
+    RequestedNode,
+    #[error("its update is not complete")]
+    Updating,
+    #[error("not all of its tasks run; see 'shoal service ps {service}'")]
+    NotRunning { service: String },
+}
 
 /// Returns up to `limit` moves in their order, or the reason why the service's tasks must stay. Tasks only move to
 /// nodes for which `may_get` holds. The moves are counted in `cluster`.
@@ -27,18 +46,20 @@ pub(super) fn plan(
     cluster: &mut Cluster,
     may_get: impl Fn(NodeId) -> bool,
     limit: usize,
-) -> Result<Vec<TaskMove>, String> {
-    let (object, spec) = store
-        .service(service)
-        .zip(store.service_spec(service))
-        .ok_or("its record cannot be read")?;
+) -> Result<Vec<TaskMove>, Immovable> {
+    let (Some(object), Some(spec)) = (store.service(service), store.service_spec(service)) else {
+        return Err(Immovable::Unreadable);
+    };
     let mut replicas = movable_replicas(service, object, spec, store, cluster)?;
+
     let mut request = Request::new(service, &spec.task_template, &object.ports);
-    Ok(
-        std::iter::from_fn(|| next_move(&mut request, &mut replicas, cluster, &may_get))
-            .take(limit)
-            .collect(),
-    )
+    let mut moves = Vec::new();
+    while moves.len() < limit
+        && let Some(next) = next_move(&mut request, &mut replicas, cluster, &may_get)
+    {
+        moves.push(next);
+    }
+    Ok(moves)
 }
 
 fn movable_replicas<'a>(
@@ -47,61 +68,56 @@ fn movable_replicas<'a>(
     spec: &ServiceSpec,
     store: &'a Store,
     cluster: &Cluster,
-) -> Result<Replicas<'a>, String> {
-    const HAS_DATA: &str =
-        "its tasks have data on their nodes; 'shoal service move' moves tasks with their volumes";
+) -> Result<Replicas<'a>, Immovable> {
     let ModeKind::Replicated { replicas: wanted } = spec.mode.kind() else {
-        return Err("it is not a replicated service".to_owned());
+        return Err(Immovable::NotReplicated);
     };
-    if spec
-        .task_template
-        .container_spec
-        .mounts
-        .iter()
-        .any(|mount| mount.kind == MountKind::Volume)
-    {
-        return Err(HAS_DATA.to_owned());
+    let mounts = &spec.task_template.container_spec.mounts;
+    if mounts.iter().any(|mount| mount.kind == MountKind::Volume) {
+        return Err(Immovable::Stateful);
     }
     if spec.requested_node().is_some() {
-        return Err(format!(
-            "its label {NODE} asks for one node; remove that label first"
-        ));
+        return Err(Immovable::RequestedNode);
     }
     if is_updating(service, object, spec, store) {
-        return Err("its update is not complete".to_owned());
+        return Err(Immovable::Updating);
     }
-    let not_running = || {
-        format!(
-            "not all of its tasks run; see 'shoal service ps {}'",
-            spec.name
-        )
-    };
+
     let mut replicas = Replicas::new();
-    for (name, task) in store
-        .slots(service)
-        .flat_map(|(name, slot)| slot.current().map(move |task| (name, task)))
-    {
-        let node = task
-            .node
-            .filter(|node| cluster.nodes.get(node).is_some_and(|node| node.ready));
-        let node = node.ok_or_else(not_running)?;
-        let report = store
-            .report(node, task.id)
-            .filter(|report| report.state == TaskState::Running);
-        if report.ok_or_else(not_running)?.keeps_data {
-            return Err(HAS_DATA.to_owned());
+    for (name, slot) in store.slots(service) {
+        for task in slot.current() {
+            let (node, report) =
+                running_on(task, store, cluster).ok_or_else(|| not_running(spec))?;
+            if report.keeps_data {
+                return Err(Immovable::Stateful);
+            }
+            replicas.entry(node).or_default().push((name, task));
         }
-        replicas.entry(node).or_default().push((name, task));
     }
-    if replicas
-        .values()
-        .map(|tasks| tasks.len() as u64)
-        .sum::<u64>()
-        != wanted
-    {
-        return Err(not_running());
+
+    let running: u64 = replicas.values().map(|tasks| tasks.len() as u64).sum();
+    if running != wanted {
+        return Err(not_running(spec));
     }
     Ok(replicas)
+}
+
+/// Returns the node of a task and its report, if the node is ready and the task runs.
+fn running_on<'a>(
+    task: &SlotTask,
+    store: &'a Store,
+    cluster: &Cluster,
+) -> Option<(NodeId, &'a TaskReport)> {
+    let node = task.node?;
+    let is_ready = cluster.nodes.get(&node)?.ready;
+    let report = store.report(node, task.id)?;
+    (is_ready && report.state == TaskState::Running).then_some((node, report))
+}
+
+fn not_running(spec: &ServiceSpec) -> Immovable {
+    Immovable::NotRunning {
+        service: spec.name.clone(),
+    }
 }
 
 fn is_updating(
@@ -116,13 +132,20 @@ fn is_updating(
             UpdateState::Completed | UpdateState::RollbackCompleted
         );
     }
+
     // An update that was just written has no progress yet.
-    let previous = || ServiceSpec::read(object.previous_spec.as_deref()?).ok();
     let mut tasks = store.slots(service).flat_map(|(_, slot)| slot.current());
-    tasks.any(|task| task.index < object.update_index())
-        && previous().is_some_and(|old| !old.has_same_tasks(spec))
+    if !tasks.any(|task| task.index < object.update_index()) {
+        return false;
+    }
+    let previous = object
+        .previous_spec
+        .as_deref()
+        .and_then(|json| ServiceSpec::read(json).ok());
+    previous.is_some_and(|old| !old.has_same_tasks(spec))
 }
 
+/// Chooses the next move and counts it in `cluster`. Returns `None` if no move would improve the spread.
 fn next_move(
     request: &mut Request<'_>,
     replicas: &mut Replicas<'_>,
@@ -131,8 +154,11 @@ fn next_move(
 ) -> Option<TaskMove> {
     let service = request.service;
     let counts = cluster.tasks_of(service).clone();
+
     for from in sources(request, replicas, cluster) {
         let (slot, task) = *replicas.get(&from)?.last()?;
+
+        // Ask the scheduler where it would place the task if that were not on its node.
         cluster.vacate(from, service, resources(request, &task.generic));
         request.staying.clone_from(cluster.tasks_of(service));
         request.avoid = cluster
@@ -141,9 +167,9 @@ fn next_move(
             .copied()
             .filter(|node| *node != from && !may_get(*node))
             .collect();
-        let count = |node| counts.get(&node).copied().unwrap_or(0);
+
         match scheduler::place(request, cluster) {
-            Ok(to) if may_get(to) && count(to) + 2 <= count(from) => {
+            Ok(to) if may_get(to) && evens_out(&counts, from, to) => {
                 scheduler::assign(request, to, cluster);
                 replicas.get_mut(&from)?.pop();
                 return Some(TaskMove {
@@ -159,6 +185,13 @@ fn next_move(
     None
 }
 
+/// Returns whether `to` has at least two fewer tasks than `from`.
+fn evens_out(counts: &BTreeMap<NodeId, u64>, from: NodeId, to: NodeId) -> bool {
+    let on_source = counts.get(&from).copied().unwrap_or(0);
+    let on_target = counts.get(&to).copied().unwrap_or(0);
+    on_target + 2 <= on_source
+}
+
 /// Returns the fullest node in each group of the placement preferences, the fullest first. Paused nodes keep their
 /// tasks.
 fn sources(request: &Request<'_>, replicas: &Replicas<'_>, cluster: &Cluster) -> Vec<NodeId> {
@@ -168,6 +201,7 @@ fn sources(request: &Request<'_>, replicas: &Replicas<'_>, cluster: &Cluster) ->
         .map(|(node, _)| *node)
         .collect();
     nodes.sort_by_key(|node| Reverse(replicas[node].len()));
+
     let mut groups = BTreeSet::new();
     nodes.retain(|id| {
         let node = cluster

@@ -1,11 +1,11 @@
-//! Tells users what a rebalancing does or would do, and which services need one.
+//! Reports to users what a rebalancing does or would do, and which services need one.
 
 use std::cell::LazyCell;
 
-use shoal_protocol::ServiceId;
 use shoal_protocol::docker_api::{PlannedMove, RebalanceStatus};
 use shoal_protocol::spec::rebalance::is_automatic;
 use shoal_protocol::value::{Rebalance, RebalanceState, TaskMove};
+use shoal_protocol::{NodeId, ServiceId};
 
 use super::moves;
 use crate::findings::Findings;
@@ -28,49 +28,55 @@ pub(crate) fn status(
         .service(service)
         .and_then(|object| object.rebalance.as_ref());
     let active = last.filter(|last| last.is_active());
+
     let moves = match active {
         Some(active) => Ok(Vec::from_iter(active.moving())),
         None => moves::plan(service, store, &mut cluster(), |_| true, LISTED_MOVES_MAX),
     };
-    let name = store.service_spec(service).map_or("", |spec| &spec.name);
-    let describe = |TaskMove { slot, from, to, .. }: &TaskMove| PlannedMove {
-        task: format!("{name}.{slot}"),
-        from: store.hostname_or_id(*from),
-        to: store.hostname_or_id(*to),
+    let (moves, refusal) = match moves {
+        Ok(moves) => (moves, String::new()),
+        Err(reason) => (Vec::new(), reason.to_string()),
     };
+
+    let name = store.service_spec(service).map_or("", |spec| &spec.name);
     RebalanceStatus {
         active: active.is_some(),
-        moves: moves.iter().flatten().map(describe).collect(),
-        refusal: moves.err().unwrap_or_default(),
+        moves: moves
+            .iter()
+            .map(|moving| describe_move(moving, name, store))
+            .collect(),
+        refusal,
         moved: last.map(|last| last.moved),
         error: last.and_then(failure).unwrap_or_default().to_owned(),
     }
 }
 
-/// Reports services whose replicas share one node although others could take some, and labels that no longer act.
+fn describe_move(moving: &TaskMove, name: &str, store: &Store) -> PlannedMove {
+    let TaskMove { slot, from, to, .. } = moving;
+    PlannedMove {
+        task: format!("{name}.{slot}"),
+        from: store.hostname_or_id(*from),
+        to: store.hostname_or_id(*to),
+    }
+}
+
+/// Reports services whose replicas share one node although others could run some, and services whose automatic
+/// rebalancing has stopped after a failure.
 pub(crate) fn check(store: &Store, cluster: impl FnOnce() -> Cluster, findings: &mut Findings) {
     let mut cluster = LazyCell::new(cluster);
     let mut listed = 0;
+
     for (id, object, spec) in store.services() {
         let name = &spec.name;
-        if let Some(reason) = object
-            .rebalance
-            .as_ref()
-            .and_then(failure)
-            .filter(|_| is_automatic(spec))
+        if let Some(reason) = object.rebalance.as_ref().and_then(failure)
+            && is_automatic(spec)
         {
             findings.note(format!(
                 "{name} is no longer rebalanced: {reason}; 'shoal service rebalance {name}' goes on"
             ));
         }
-        let mut nodes = store
-            .slots(id)
-            .flat_map(|(_, slot)| slot.current())
-            .filter_map(|task| task.node)
-            .peekable();
-        if let Some(node) = nodes.next()
-            && nodes.peek().is_some()
-            && nodes.all(|other| other == node)
+
+        if let Some(node) = shared_node(id, store)
             && listed < LISTED_SERVICES_MAX
             && moves::plan(id, store, &mut cluster, |_| true, 1)
                 .is_ok_and(|moves| !moves.is_empty())
@@ -83,6 +89,19 @@ pub(crate) fn check(store: &Store, cluster: impl FnOnce() -> Cluster, findings: 
             ));
         }
     }
+}
+
+/// Returns the node that has all placed tasks of a service, if there are at least two of them.
+fn shared_node(service: ServiceId, store: &Store) -> Option<NodeId> {
+    let mut nodes = store
+        .slots(service)
+        .flat_map(|(_, slot)| slot.current())
+        .filter_map(|task| task.node)
+        .peekable();
+
+    let first = nodes.next()?;
+    let is_shared = nodes.peek().is_some() && nodes.all(|other| other == first);
+    is_shared.then_some(first)
 }
 
 fn failure(rebalance: &Rebalance) -> Option<&str> {

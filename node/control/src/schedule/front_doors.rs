@@ -1,7 +1,7 @@
-//! Decides when the jobs that follow the front doors run, and with which addresses.
+//! Decides when the jobs that follow the ingress nodes run, and with which addresses.
 //!
 //! The job's record has the addresses of its last run, so a new holder of the catalog lease repeats nothing and misses
-//! nothing. Only the debouncing and the backoff are in memory. The end of a run is followed as for any schedule.
+//! nothing. Only the debouncing and the backoff are in memory. The end of a run is tracked as for any schedule.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -22,15 +22,15 @@ use crate::view::Health;
 /// Time for which an address has to be healthy, or not, before it joins or leaves the set.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
-/// Bounds on the pause after a failed run.
+/// Bounds on the backoff after a failed run.
 const RETRY_MIN: Duration = Duration::from_secs(10);
 const RETRY_MAX: Duration = Duration::from_secs(300);
 
-/// The memory of one term of the catalog lease.
+/// The in-memory state of one term of the catalog lease.
 #[derive(Debug, Default)]
 pub(crate) struct Trigger {
-    /// The state of each address, and since when it has that. Each settles by itself, so a node that flaps does not
-    /// keep a dead one in the set.
+    /// The state of each address, and the time of its last change. Each address settles separately, so a node that
+    /// flaps does not keep a dead one in the set.
     addresses: BTreeMap<IpAddr, (State, Time)>,
     retries: BTreeMap<ServiceId, Retry>,
 }
@@ -103,7 +103,7 @@ impl Trigger {
         }
     }
 
-    /// Returns the set that follows `last`. An address that has not settled stays in or out as it was.
+    /// Returns the set of addresses that succeeds `last`. An address that has not settled stays in or out as it was.
     fn settled(&self, last: &[IpAddr], now: Time) -> Vec<IpAddr> {
         let last = BTreeSet::from_iter(last);
         let mut next = Vec::new();
@@ -122,10 +122,10 @@ impl Trigger {
 }
 
 impl Retry {
-    /// Returns true once the pause that began with the first call is over.
+    /// Returns true once the backoff that began with the first call has expired.
     fn take(&mut self, now: Time) -> bool {
-        let pause = backoff::exponential(RETRY_MIN, RETRY_MAX, self.count);
-        if now < *self.due.get_or_insert(now + pause) {
+        let delay = backoff::exponential(RETRY_MIN, RETRY_MAX, self.count);
+        if now < *self.due.get_or_insert(now + delay) {
             return false;
         }
 

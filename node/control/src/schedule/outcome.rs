@@ -1,4 +1,4 @@
-//! Reads from a job's slots how far one of its runs is.
+//! Derives the state of a job's run from the job's slots.
 //!
 //! A task has ended once its slot says so. Its node's report is not enough, as the task may still be restarted.
 
@@ -13,7 +13,7 @@ use crate::store::Store;
 
 /// The state of a run.
 pub(super) enum Outcome {
-    /// Work remains. Has a task that is not done, and what holds it up, if either is known.
+    /// Work remains. Contains a task that is not done, and what blocks it, if either is known.
     InProgress {
         task: Option<TaskId>,
         error: String,
@@ -43,10 +43,14 @@ pub(super) fn of_run(
         ModeKind::ReplicatedJob { completions, .. } => completions,
         ModeKind::GlobalJob | ModeKind::Global | ModeKind::Replicated { .. } => 1,
     };
-    let is_wanted = |name: &SlotName| !matches!(name, SlotName::Replica(number) if u64::from(*number) >= wanted);
+
     let mut ended = 0;
     let mut failure = None;
-    for (name, slot) in store.slots(service).filter(|(name, _)| is_wanted(name)) {
+    for (name, slot) in store.slots(service) {
+        if matches!(name, SlotName::Replica(number) if u64::from(number) >= wanted) {
+            continue;
+        }
+
         let mut tasks = slot.tasks.iter().filter(|task| task.index == index);
         let Some(newest) = tasks.clone().next() else {
             continue;
@@ -55,33 +59,17 @@ pub(super) fn of_run(
         if tasks.any(|task| is_complete(task, None, index)) {
             continue;
         }
-        let task = newest.node.map(|_| newest.id);
-        let is_given_up = newest.desired == TaskState::Shutdown;
-        let reason = match name {
-            _ if is_given_up
-                && matches!(
-                    newest.last_seen,
-                    Some(TaskState::Failed | TaskState::Shutdown)
-                ) =>
-            {
-                error_of(newest, store).unwrap_or_else(|| "its task was stopped".to_owned())
-            }
-            // No other node can do this work, and the next runs on the others must not wait for it.
-            SlotName::Node(node) if is_down(node) => {
-                format!("node {} is down", store.hostname_or_id(node))
-            }
-            SlotName::Node(node) if is_given_up => {
-                format!("its task had to leave node {}", store.hostname_or_id(node))
-            }
-            SlotName::Node(_) | SlotName::Replica(_) => {
-                return Outcome::InProgress {
-                    task,
-                    error: error_of(newest, store).unwrap_or_default(),
-                };
-            }
+
+        let task = newest.node.is_some().then_some(newest.id);
+        let Some(reason) = failure_reason(name, newest, store, &is_down) else {
+            return Outcome::InProgress {
+                task,
+                error: error_of(newest, store).unwrap_or_default(),
+            };
         };
         failure.get_or_insert(Outcome::Failed { task, reason });
     }
+
     if ended < wanted {
         return Outcome::InProgress {
             task: None,
@@ -89,6 +77,35 @@ pub(super) fn of_run(
         };
     }
     failure.unwrap_or(Outcome::Succeeded)
+}
+
+/// Returns why the work of a slot has failed for good, judging by its `newest` task; `None` if it may still succeed.
+fn failure_reason(
+    name: SlotName,
+    newest: &SlotTask,
+    store: &Store,
+    is_down: impl Fn(NodeId) -> bool,
+) -> Option<String> {
+    let is_given_up = newest.desired == TaskState::Shutdown;
+    let has_ended = matches!(
+        newest.last_seen,
+        Some(TaskState::Failed | TaskState::Shutdown)
+    );
+    if is_given_up && has_ended {
+        return Some(error_of(newest, store).unwrap_or_else(|| "its task was stopped".to_owned()));
+    }
+
+    match name {
+        // No other node can do this work, and the next runs on the others must not wait for it.
+        SlotName::Node(node) if is_down(node) => {
+            Some(format!("node {} is down", store.hostname_or_id(node)))
+        }
+        SlotName::Node(node) if is_given_up => Some(format!(
+            "its task had to leave node {}",
+            store.hostname_or_id(node)
+        )),
+        SlotName::Node(_) | SlotName::Replica(_) => None,
+    }
 }
 
 fn error_of(task: &SlotTask, store: &Store) -> Option<String> {

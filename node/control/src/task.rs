@@ -1,7 +1,7 @@
 //! Runs the tasks of one node: turns what the cluster wants and what the driver reports into driver calls and status.
 //!
 //! [`Agent`] manages all tasks of a node. [`lifecycle`] is the state machine of a single task, [`admission`] decides
-//! whether the node has room for it, [`writers`] whether it may write to its data yet, [`plan`] resolves what the
+//! whether the node has capacity for it, [`writers`] whether it may write to its data yet, [`plan`] resolves what the
 //! driver needs, and [`health`] evaluates health checks. Which task runs on which node is decided elsewhere and
 //! arrives as [`Assignment`].
 //!
@@ -110,7 +110,7 @@ pub struct PlannedFile {
 pub struct PreStop {
     /// Minimum time for which the container keeps running, so that other nodes learn not to open new connections to it.
     pub delay: Duration,
-    /// Maximum time to wait for the container's open connections to end.
+    /// Maximum time to wait for the container's open connections to close.
     pub drain: Duration,
     /// A process of the container if it is in an overlay network, where it has connections that this node does not
     /// forward.
@@ -125,7 +125,7 @@ pub enum DriverCall {
     Check {
         /// Plan of the container that is to replace a running one.
         plan: Box<ContainerPlan>,
-        /// Its host-mode ports that no other task of the node has.
+        /// Its host-mode ports that no other task of the node uses.
         new_ports: Vec<PublishedPort>,
     },
     /// Gets the image and creates the container.
@@ -145,7 +145,7 @@ pub enum DriverCall {
     /// Removes a container and everything that belongs to it. Idempotent.
     Remove(TaskId),
     /// Cancels the pull that the task's outstanding call waits for, because the task is no longer wanted. That call is
-    /// then answered; this one gets no answer of its own.
+    /// then completed; this one gets no response of its own.
     CancelPull(TaskId),
     /// Tries for about a second to connect to a running container. It neither waits for other calls nor delays them.
     ProbePort {
@@ -176,8 +176,8 @@ pub struct Running {
     pub unnamed_volumes: Option<UnnamedVolumes>,
 }
 
-/// A report of a driver about one task. Every call but [`DriverCall::CancelPull`] is answered by exactly one report.
-/// [`DriverReport::Pulling`], [`DriverReport::Exited`] and [`DriverReport::Health`] answer no call and may arrive at
+/// A report of a driver about one task. Every call but [`DriverCall::CancelPull`] gets exactly one report in response.
+/// [`DriverReport::Pulling`], [`DriverReport::Exited`] and [`DriverReport::Health`] are unsolicited and may arrive at
 /// any time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DriverReport {
@@ -213,14 +213,14 @@ pub enum DriverReport {
     },
     /// The container runs.
     Started(Running),
-    /// The container ended, by itself or because it was stopped.
+    /// The container exited, by itself or because it was stopped.
     Exited {
         /// Exit code; 128 + signal number if the process was killed.
         code: i32,
         /// Error to show to users; empty if the exit code explains everything.
         error: String,
     },
-    /// The container does not run any more, but its engine cannot tell yet how it ended.
+    /// The container no longer runs, but its engine cannot tell yet how it exited.
     Lost,
     /// The result of the container's health check changed.
     Health {
@@ -231,8 +231,8 @@ pub enum DriverReport {
     },
     /// The result of [`DriverCall::ProbePort`].
     PortProbed(readiness::PortState),
-    /// A call to stop the container has finished, and it does not run any more. If the driver saw how it ended, it
-    /// reported that before.
+    /// A call to stop the container has finished, and it no longer runs. If the driver saw how it exited, it reported
+    /// that before.
     Stopped,
     /// The container was removed completely.
     Removed,
@@ -260,7 +260,7 @@ pub enum FoundState {
     Created,
     /// The container is still running.
     Running(Running),
-    /// Ended while no daemon was running.
+    /// Exited while no daemon was running.
     Exited {
         /// Exit code of the container.
         code: i32,

@@ -1,4 +1,4 @@
-//! Admission control: decides whether a node has room for one more task.
+//! Admission control: decides whether a node has capacity for one more task.
 //!
 //! The scheduler has checked this already, but two lease holders may have given away the same resources at the same
 //! time, so the node checks again.
@@ -12,7 +12,7 @@ use shoal_protocol::value::NodeStatus;
 
 use crate::scheduler::{GenericUsage, conflict, difference};
 
-/// Upper bound on the time for which a task waits for others to end, or for its service's record. After that it is
+/// Upper bound on the time for which a task waits for others to stop, or for its service's record. After that it is
 /// rejected, so that another node can run it.
 pub const ADMISSION_WAIT_MAX: Duration = Duration::from_secs(60);
 
@@ -51,7 +51,7 @@ impl Capacity {
     }
 }
 
-/// The resources that one task takes of its node.
+/// The resources that one task uses on its node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Claims {
     /// Reserved CPU and memory.
@@ -88,6 +88,7 @@ impl Claims {
             .filter(|port| !other.host_ports.contains(port))
             .copied()
             .collect();
+
         Self {
             reservations: Reservations {
                 nano_cpus: own.nano_cpus.saturating_sub(others.nano_cpus),
@@ -105,20 +106,20 @@ impl Claims {
 pub struct Allocation<'a> {
     /// ID of the task.
     pub task: TaskId,
-    /// Resources that the task takes.
+    /// Resources that the task uses.
     pub claims: Cow<'a, Claims>,
-    /// True if the task is about to end.
+    /// True if the task is about to stop.
     pub leaving: bool,
 }
 
 /// The result of an admission check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Admission {
-    /// The node has room for the task.
+    /// The node has capacity for the task.
     Admit,
-    /// The node will have room once tasks that are about to end have ended. Contains the reason.
+    /// The node will have capacity once the tasks that are leaving have stopped. Contains the reason.
     Wait(String),
-    /// The node has no room for the task. Contains the reason.
+    /// The node has no capacity for the task. Contains the reason.
     Reject(String),
 }
 
@@ -129,30 +130,34 @@ pub fn admit(
     capacity: &Capacity,
     hostname: &str,
 ) -> Admission {
-    let staying = || allocations.iter().filter(|held| !held.leaving);
+    let staying = allocations.iter().filter(|held| !held.leaving);
     if let Err(reason) = fit(claims, staying, capacity, hostname) {
         return Admission::Reject(reason);
     }
-    match fit(claims, || allocations.iter(), capacity, hostname) {
+
+    match fit(claims, allocations.iter(), capacity, hostname) {
         Ok(()) => Admission::Admit,
         Err(reason) => Admission::Wait(reason),
     }
 }
 
-fn fit<'a, I: Iterator<Item = &'a Allocation<'a>>>(
+/// Returns an error with the reason if `claims` do not fit beside the allocations that are `held`.
+fn fit<'a>(
     claims: &Claims,
-    held: impl Fn() -> I,
+    held: impl Iterator<Item = &'a Allocation<'a>> + Clone,
     capacity: &Capacity,
     hostname: &str,
 ) -> Result<(), String> {
-    let cpu_used = sum(held().map(|held| held.claims.reservations.nano_cpus));
-    let memory_used = sum(held().map(|held| held.claims.reservations.memory_bytes));
+    let cpu_used = sum(held.clone().map(|held| held.claims.reservations.nano_cpus));
+    let memory_used = sum(held
+        .clone()
+        .map(|held| held.claims.reservations.memory_bytes));
     let Reservations {
         nano_cpus,
         memory_bytes,
         ..
     } = claims.reservations;
-    for (what, unit, wanted, total, used) in [
+    let resources = [
         (
             "CPU",
             "billionths of a core",
@@ -167,24 +172,33 @@ fn fit<'a, I: Iterator<Item = &'a Allocation<'a>>>(
             capacity.memory_bytes,
             memory_used,
         ),
-    ] {
+    ];
+
+    for (resource, unit, wanted, total, used) in resources {
         let free = total.saturating_sub(used);
         if wanted > free {
             return Err(format!(
-                "insufficient {what} on {hostname}: {wanted} {unit} wanted, {free} of {total} not reserved"
+                "insufficient {resource} on {hostname}: {wanted} {unit} wanted, {free} of {total} not reserved"
             ));
         }
     }
+
     for port in &claims.host_ports {
-        if let Some(held) = held().find(|held| held.claims.host_ports.contains(port)) {
+        if let Some(held) = held
+            .clone()
+            .find(|held| held.claims.host_ports.contains(port))
+        {
             return Err(format!(
                 "host port {port} on {hostname} is in use by task {}",
                 held.task
             ));
         }
     }
+
     let mut taken = GenericUsage::default();
-    held().for_each(|held| taken.add(&held.claims.generic));
+    for allocation in held {
+        taken.add(&allocation.claims.generic);
+    }
     match conflict(&claims.generic, &taken, &capacity.generic) {
         None => Ok(()),
         Some((kind, None)) => Err(format!(

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use shoal_protocol::record::SlotName;
-use shoal_protocol::spec::{OnNodeLoss, PublishedPort};
+use shoal_protocol::spec::{OnNodeLoss, PublishedPort, TaskTemplate};
 use shoal_protocol::value::TaskReport;
 use shoal_protocol::{Now, ServiceId, TaskId, TaskState, Time};
 
@@ -17,8 +17,8 @@ use super::lifecycle::{self, Call, Container, Goal, Lifecycle};
 use super::writers::{self, Writer, Written};
 use super::{Assignment, DriverCall, DriverReport, FoundContainer, FoundState, NodeIdentity, plan};
 
-/// Time after the expiry of a lease in which a killed writer is taken for the watchdog's work. The driver may report
-/// the exit only after the lease was renewed.
+/// Time after the expiry of a lease during which the kill of a writer is attributed to the watchdog. The driver may
+/// report the exit only after the lease was renewed.
 const WATCHDOG_REPORT_DELAY: Duration = Duration::from_secs(10);
 
 /// An action that the agent requests from the daemon.
@@ -26,7 +26,7 @@ const WATCHDOG_REPORT_DELAY: Duration = Duration::from_secs(10);
 pub enum AgentAction {
     /// Make this call to the driver.
     Call(TaskId, DriverCall),
-    /// Have the driver watch a found container, to learn when it ends.
+    /// Have the driver watch a found container, to learn when it exits.
     Adopt(TaskId),
     /// Publish this report about a task of this node.
     Report(TaskId, TaskReport),
@@ -38,7 +38,7 @@ pub enum AgentAction {
 struct Entry {
     life: Lifecycle,
     wanted: Option<Assignment>,
-    /// Resources that the task takes of the node. Kept when `wanted` is gone, as the container may still exist.
+    /// Resources that the task uses on the node. Kept when `wanted` is gone, as the container may still exist.
     claims: Claims,
     /// The storage that the task writes to; `None` until its template and its service are known.
     written: Option<Vec<Written>>,
@@ -53,12 +53,12 @@ struct Entry {
     waits_since: Option<Time>,
     /// True if an earlier daemon already recorded how the task ended.
     has_final_report: bool,
-    /// True if the container had ended before this daemon started.
+    /// True if the container had exited before this daemon started.
     was_found_ended: bool,
 }
 
-/// The agent for all tasks of one node. It does nothing until [`Agent::found`] has told which containers exist, and it
-/// keeps unwanted containers until [`Agent::sync_complete`].
+/// The agent for all tasks of one node. It does nothing until [`Agent::found`] has listed the existing containers, and
+/// it keeps unwanted containers until [`Agent::sync_complete`].
 ///
 /// Its queues are bounded by the number of tasks: each has at most one call, one probe, one report and one withdrawal.
 #[derive(Debug)]
@@ -109,20 +109,16 @@ impl Agent {
         }
     }
 
-    fn entry(&self, task: TaskId, mut life: Lifecycle) -> Entry {
-        let ended = self
-            .ended
-            .get(&task)
-            .filter(|_| life.container != Container::Running)
-            .cloned();
-        let has_final_report = ended.is_some();
-        if let Some(report) = ended {
-            life.status = report;
+    /// Returns a new entry for a task. Unless its container runs, it keeps the final report of an earlier daemon.
+    fn new_entry(&self, task: TaskId, life: Lifecycle) -> Entry {
+        let mut entry = Entry::new(life);
+        if entry.life.container != Container::Running
+            && let Some(report) = self.ended.get(&task)
+        {
+            entry.life.status = report.clone();
+            entry.has_final_report = true;
         }
-        Entry {
-            has_final_report,
-            ..Entry::new(life)
-        }
+        entry
     }
 
     /// Replaces the list of wanted tasks. It has to contain every task that any slot places on this node, including
@@ -139,10 +135,12 @@ impl Agent {
 
         // The tasks that are left in the list are new to this node.
         for (task, wanted) in wanted {
-            let mut entry = self.entry(task, Lifecycle::assigned(wanted.service, wanted.slot, now));
+            let mut entry =
+                self.new_entry(task, Lifecycle::assigned(wanted.service, wanted.slot, now));
             entry.set_wanted(task, Some(wanted), &self.node, now);
             self.tasks.insert(task, entry);
         }
+
         self.advance_all(now);
     }
 
@@ -151,49 +149,57 @@ impl Agent {
         self.node.capacity = capacity;
     }
 
-    /// Takes the containers that the driver listed. The first call, after the start, enables the agent; later calls
+    /// Records the containers that the driver listed. The first call, after the start, enables the agent; later calls
     /// only add containers of unknown tasks.
     pub fn found(&mut self, found: Vec<FoundContainer>, now: Now) {
-        for found in found {
-            let known = self.tasks.get(&found.task);
-            if self.listed && known.is_some() {
-                continue;
+        for container in found {
+            if !self.listed || !self.tasks.contains_key(&container.task) {
+                self.add_found(container, now);
             }
-            let wanted = known.and_then(|entry| entry.wanted.clone());
-            match found.state {
-                FoundState::Running(_) => {
-                    self.adopt.insert(found.task);
-                }
-                FoundState::Created | FoundState::Exited { .. } => {}
-            }
-            let task = found.task;
-            let mut entry = self.entry(task, Lifecycle::adopted(&found, false, now));
-            if let FoundState::Running(running) = &found.state
-                && running.health.is_none()
-                && running.address.is_some()
-                && self.unready.remove(&task)
-            {
-                entry.life.resume_starting();
-            }
-            entry.was_found_ended = entry.life.container == Container::Ended;
-            entry.found = Some(found);
-            entry.set_wanted(task, wanted, &self.node, now);
-            self.tasks.insert(task, entry);
         }
+
         self.listed = true;
         self.advance_all(now);
     }
 
-    /// Records that this node has heard a manager since it started, so that tasks which no slot names can be removed.
+    /// Creates the entry for a found container. Of an existing entry, only the assignment is kept.
+    fn add_found(&mut self, found: FoundContainer, now: Now) {
+        let task = found.task;
+        let wanted = self.tasks.get(&task).and_then(|entry| entry.wanted.clone());
+        let mut entry = self.new_entry(task, Lifecycle::adopted(&found, false, now));
+
+        match &found.state {
+            FoundState::Running(running) => {
+                tracing::debug!(task = %task.short(), "adopting a container that was found running");
+                self.adopt.insert(task);
+                if running.health.is_none()
+                    && running.address.is_some()
+                    && self.unready.remove(&task)
+                {
+                    entry.life.resume_starting();
+                }
+            }
+            FoundState::Created | FoundState::Exited { .. } => {}
+        }
+
+        entry.was_found_ended = entry.life.container == Container::Ended;
+        entry.found = Some(found);
+        entry.set_wanted(task, wanted, &self.node, now);
+        self.tasks.insert(task, entry);
+    }
+
+    /// Records that this node has reached a manager since it started, so that tasks without a slot can be removed.
     pub fn sync_complete(&mut self, now: Now) {
         self.synced = true;
         self.advance_all(now);
     }
 
-    /// Processes a report of the driver. Reports about unknown tasks, and reports that answer no outstanding call, are
+    /// Processes a report of the driver. Reports about unknown tasks, and responses without an outstanding call, are
     /// ignored.
     pub fn handle_report(&mut self, task: TaskId, report: DriverReport, now: Now) {
         self.advance(task, Some(report), now);
+
+        // The report may have freed the resources or the data that other tasks wait for.
         let waiting: Vec<TaskId> = self
             .tasks
             .iter()
@@ -217,9 +223,9 @@ impl Agent {
 
     /// Makes [`Agent::poll_action`] return the reports of all tasks again.
     pub fn report_again(&mut self) {
-        self.tasks
-            .values_mut()
-            .for_each(|entry| entry.published = None);
+        for entry in self.tasks.values_mut() {
+            entry.published = None;
+        }
         self.dirty.extend(self.tasks.keys());
     }
 
@@ -231,6 +237,7 @@ impl Agent {
         if let Some(task) = self.adopt.pop_first() {
             return Some(AgentAction::Adopt(task));
         }
+
         while let Some(task) = self.dirty.pop_first() {
             let Some(entry) = self.tasks.get_mut(&task) else {
                 continue;
@@ -240,6 +247,7 @@ impl Agent {
                 return Some(AgentAction::Report(task, entry.life.status.clone()));
             }
         }
+
         self.calls
             .pop_front()
             .map(|(task, call)| AgentAction::Call(task, call))
@@ -247,17 +255,7 @@ impl Agent {
 
     /// Returns when [`Agent::handle_timeout`] is next due; `None` if nothing is waiting.
     pub fn poll_timeout(&self) -> Option<Time> {
-        self.tasks
-            .values()
-            .filter_map(|entry| {
-                let retry = (entry.life.attempts > 0 && entry.life.call.is_none())
-                    .then_some(entry.life.retry);
-                let wait = entry
-                    .waits_since
-                    .map(|since| since + admission::next_deadline(&entry.life.status.error));
-                retry.into_iter().chain(wait).min()
-            })
-            .min()
+        self.tasks.values().filter_map(Entry::next_timeout).min()
     }
 
     /// Returns the reports about all wanted tasks.
@@ -273,7 +271,7 @@ impl Agent {
         self.listed
     }
 
-    /// Returns whether the preparation of a task's container is over.
+    /// Returns whether the preparation of a task's container has finished.
     pub fn is_prepared(&self, task: TaskId) -> bool {
         self.tasks
             .get(&task)
@@ -311,13 +309,18 @@ impl Agent {
         let Some(entry) = self.tasks.get(&task) else {
             return;
         };
+
         let goal = goal(entry.wanted.as_ref(), self.synced);
         if matches!(goal, Goal::Ready | Goal::Run) && entry.life.status.state <= TaskState::Assigned
         {
             self.try_admit(task, now);
         }
 
-        let other_writer = self.other_writer(task).filter(|_| goal == Goal::Run);
+        let other_writer = if goal == Goal::Run {
+            self.other_writer(task)
+        } else {
+            None
+        };
         let has_lease_expired = self
             .lease_expired
             .is_some_and(|at| now.time.since(at) < WATCHDOG_REPORT_DELAY);
@@ -335,6 +338,7 @@ impl Agent {
         entry.life = life;
         entry.set_other_writer(task, other_writer);
         entry.explain_kill(task, has_lease_expired);
+
         if matches!(goal, Goal::Keep | Goal::Run)
             && let Some(address) = entry.life.next_probe()
         {
@@ -377,6 +381,7 @@ impl Agent {
         let Some(entry) = self.tasks.get_mut(&task) else {
             return;
         };
+
         match admission {
             Admission::Admit => {
                 entry.life.status.error.clear();
@@ -386,20 +391,7 @@ impl Agent {
             }
             Admission::Reject(reason) => entry.life.fail(TaskState::Rejected, &reason, now),
             Admission::Wait(reason) => {
-                let since = *entry.waits_since.get_or_insert(now.time);
-                if now.time >= since + ADMISSION_WAIT_MAX {
-                    entry.life.fail(TaskState::Rejected, &reason, now);
-                } else {
-                    let waiting = if is_assignment_complete {
-                        "waiting for tasks to end"
-                    } else {
-                        "waiting"
-                    };
-                    entry.life.status.message = format!("{waiting}: {reason}");
-                    if now.time >= since + QUIET_WAIT_MAX {
-                        entry.life.status.error = reason;
-                    }
-                }
+                entry.wait_for_admission(reason, is_assignment_complete, now)
             }
         }
     }
@@ -437,31 +429,30 @@ impl Agent {
         others.find_map(|other| own.conflict(&other.writer()))
     }
 
-    /// Returns the host-mode ports of a task that no other task of the node has now.
+    /// Returns the host-mode ports of a task that no other task of the node uses now.
     fn new_ports(&self, task: TaskId) -> Vec<PublishedPort> {
-        let others = self
-            .tasks
-            .iter()
-            .filter(|(id, entry)| **id != task && entry.is_admitted());
-        let others = || others.clone().map(|(_, entry)| &entry.claims.host_ports);
-        let own = self
-            .tasks
-            .get(&task)
-            .into_iter()
-            .flat_map(|entry| &entry.claims.host_ports);
-        own.filter(|port| !others().any(|ports| ports.contains(port)))
-            .copied()
-            .collect()
+        let Some(entry) = self.tasks.get(&task) else {
+            return Vec::new();
+        };
+
+        let mut ports = entry.claims.host_ports.clone();
+        for (id, other) in &self.tasks {
+            if *id != task && other.is_admitted() {
+                ports.retain(|port| !other.claims.host_ports.contains(port));
+            }
+        }
+        ports
     }
 
     /// Returns the resources on this node that `requester` cannot have: those of admitted tasks, until their containers
-    /// have ended. A held-back task takes over from the running task of its slot, so what both claim counts once.
+    /// have exited. A held-back task takes over from the running task of its slot, so what both claim counts once.
     fn allocations(&self, requester: TaskId) -> Vec<Allocation<'_>> {
         let held: BTreeMap<_, (&TaskId, &Entry)> = self
             .tasks
             .iter()
             .filter_map(|(id, entry)| Some((entry.held_back_slot()?, (id, entry))))
             .collect();
+
         let mut allocations = Vec::new();
         for (task, entry) in self.tasks.iter().filter(|(_, entry)| entry.is_admitted()) {
             let leaving = match goal(entry.wanted.as_ref(), self.synced) {
@@ -478,6 +469,7 @@ impl Agent {
                 }
                 Some(_) | None => Cow::Borrowed(&entry.claims),
             };
+
             allocations.push(Allocation {
                 task: *task,
                 claims,
@@ -516,6 +508,7 @@ impl Entry {
         let Some(wanted) = &mut self.wanted else {
             return;
         };
+
         self.has_service = wanted.annotations.is_ok();
         // The service may be removed before its task has ended, so name and labels are kept.
         if wanted.annotations.is_err()
@@ -526,6 +519,7 @@ impl Entry {
         {
             wanted.annotations = Ok(known);
         }
+
         if let Ok(service) = &wanted.annotations {
             self.life.readiness.set_ports(&service.routed_ports);
             self.life.readiness.expect_port(service.expected_port);
@@ -543,6 +537,7 @@ impl Entry {
             let context = plan::context(task, wanted, service, node);
             self.written = Some(writers::written(&template.container_spec, &context));
         }
+
         let should_stop = wanted.desired > TaskState::Running;
         if let Some(found) = self.found.take()
             && should_stop
@@ -557,6 +552,36 @@ impl Entry {
     /// Returns whether the task was admitted and has not ended.
     fn is_admitted(&self) -> bool {
         (TaskState::Accepted..=TaskState::Running).contains(&self.life.status.state)
+    }
+
+    /// Returns when the task's next retry, or the next deadline of its wait for admission, is due.
+    fn next_timeout(&self) -> Option<Time> {
+        let life = &self.life;
+        let is_backing_off = life.attempts > 0 && life.call.is_none();
+        let retry = is_backing_off.then_some(life.retry);
+        let wait = self
+            .waits_since
+            .map(|since| since + admission::next_deadline(&life.status.error));
+        [retry, wait].into_iter().flatten().min()
+    }
+
+    /// Shows in the task's report why it is not admitted yet, or rejects it once it has waited for too long.
+    fn wait_for_admission(&mut self, reason: String, is_assignment_complete: bool, now: Now) {
+        let since = *self.waits_since.get_or_insert(now.time);
+        if now.time >= since + ADMISSION_WAIT_MAX {
+            self.life.fail(TaskState::Rejected, &reason, now);
+            return;
+        }
+
+        let waiting = if is_assignment_complete {
+            "waiting for tasks to end"
+        } else {
+            "waiting"
+        };
+        self.life.status.message = format!("{waiting}: {reason}");
+        if now.time >= since + QUIET_WAIT_MAX {
+            self.life.status.error = reason;
+        }
     }
 
     /// Returns whether the task's container runs, or may run at any moment.
@@ -578,8 +603,13 @@ impl Entry {
     /// Shows in the task's report why it does not start, for as long as that holds.
     fn set_other_writer(&mut self, task: TaskId, reason: Option<String>) {
         let status = &mut self.life.status;
-        let reason = reason.filter(|_| status.state == TaskState::Ready);
+        let reason = if status.state == TaskState::Ready {
+            reason
+        } else {
+            None
+        };
         let has_waited = std::mem::replace(&mut self.waits_for_writer, reason.is_some());
+
         match reason {
             Some(reason) => {
                 if !has_waited {
@@ -618,6 +648,10 @@ impl Entry {
         Some((wanted.service, wanted.slot))
     }
 
+    fn template(&self) -> Option<&TaskTemplate> {
+        self.wanted.as_ref()?.template.as_deref().ok()
+    }
+
     fn driver_call(
         &mut self,
         task: TaskId,
@@ -625,57 +659,59 @@ impl Entry {
         node: &NodeIdentity,
         now: Now,
     ) -> Option<DriverCall> {
-        let template = self
-            .wanted
-            .as_ref()
-            .and_then(|wanted| wanted.template.as_ref().ok());
         match call {
-            Call::Prepare => {
-                let planned = match self.wanted.as_ref().zip(template) {
-                    Some((wanted, template)) => plan::container_plan(task, wanted, template, node),
-                    None => Err(plan::PlanError::NoTemplate),
-                };
-                match planned {
-                    Ok(plan) => {
-                        let attachments = plan.attachments.iter();
-                        self.life.status.networks = attachments
-                            .map(|attachment| (attachment.network, attachment.address))
-                            .collect();
-                        let plan = Box::new(plan);
-                        Some(match self.held_back_slot() {
-                            Some(_) => DriverCall::Check {
-                                plan,
-                                new_ports: Vec::new(),
-                            },
-                            None => DriverCall::Prepare(plan),
-                        })
-                    }
-                    Err(error) => {
-                        self.life.call = None;
-                        self.life.fail(TaskState::Rejected, &error.to_string(), now);
-                        None
-                    }
-                }
-            }
+            Call::Prepare => self.prepare_call(task, node, now),
             Call::Start => Some(DriverCall::Start(task)),
-            Call::Stop => {
-                let grace = template.map_or(plan::STOP_GRACE_UNKNOWN, |template| {
-                    plan::stop_grace(template)
-                });
-                let in_network =
-                    (!self.life.status.networks.is_empty()).then_some(self.life.status.pid);
-                let pre_stop = self
-                    .wanted
-                    .as_ref()
-                    .map(|wanted| plan::pre_stop(&wanted.ports, in_network, grace));
-                Some(DriverCall::Stop {
-                    task,
-                    grace,
-                    pre_stop: pre_stop.unwrap_or_default(),
-                })
-            }
+            Call::Stop => Some(self.stop_call(task)),
             Call::Remove => Some(DriverCall::Remove(task)),
             Call::CancelPull => Some(DriverCall::CancelPull(task)),
+        }
+    }
+
+    /// Returns the call that prepares the task's container. If the task cannot be resolved, rejects it instead.
+    fn prepare_call(&mut self, task: TaskId, node: &NodeIdentity, now: Now) -> Option<DriverCall> {
+        let planned = match self.wanted.as_ref().zip(self.template()) {
+            Some((wanted, template)) => plan::container_plan(task, wanted, template, node),
+            None => Err(plan::PlanError::NoTemplate),
+        };
+        let plan = match planned {
+            Ok(plan) => Box::new(plan),
+            Err(error) => {
+                self.life.call = None;
+                self.life.fail(TaskState::Rejected, &error.to_string(), now);
+                return None;
+            }
+        };
+
+        self.life.status.networks = plan
+            .attachments
+            .iter()
+            .map(|attachment| (attachment.network, attachment.address))
+            .collect();
+
+        if self.held_back_slot().is_some() {
+            // `Agent::advance` fills in the ports, which depend on the other tasks.
+            let new_ports = Vec::new();
+            return Some(DriverCall::Check { plan, new_ports });
+        }
+        Some(DriverCall::Prepare(plan))
+    }
+
+    fn stop_call(&self, task: TaskId) -> DriverCall {
+        let grace = self
+            .template()
+            .map_or(plan::STOP_GRACE_UNKNOWN, plan::stop_grace);
+        let status = &self.life.status;
+        let in_network = (!status.networks.is_empty()).then_some(status.pid);
+        let pre_stop = self
+            .wanted
+            .as_ref()
+            .map(|wanted| plan::pre_stop(&wanted.ports, in_network, grace));
+
+        DriverCall::Stop {
+            task,
+            grace,
+            pre_stop: pre_stop.unwrap_or_default(),
         }
     }
 }
@@ -685,6 +721,7 @@ fn goal(wanted: Option<&Assignment>, synced: bool) -> Goal {
     let Some(wanted) = wanted else {
         return if synced { Goal::Discard } else { Goal::Keep };
     };
+
     match wanted.desired {
         TaskState::New | TaskState::Pending | TaskState::Assigned | TaskState::Accepted => {
             Goal::Keep

@@ -56,11 +56,11 @@ pub struct ServiceAnnotations {
     pub name: String,
     /// Labels of the service, which templates may use.
     pub labels: BTreeMap<String, String>,
-    /// The ports of the task to which routes lead.
+    /// The ports of the task that routes forward to.
     pub routed_ports: BTreeSet<u16>,
     /// A published port on which the task is expected to listen before it takes over from one that may still serve.
     pub expected_port: Option<u16>,
-    /// What the tasks of the service may write to at once.
+    /// The storage that several tasks of the service may write to concurrently.
     pub sharing: Sharing,
 }
 
@@ -84,8 +84,8 @@ pub struct Assignment {
     pub ports: Vec<PortConfig>,
     /// Generic resources of this node that the task was given.
     pub generic: GenericResources,
-    /// True if the slot was written under an older epoch than the highest known one, if this node has not heard a
+    /// True if the slot was written under an older epoch than the highest known one, if this node has not reached a
     /// manager since it started, or if the task's template has not arrived yet. No task is started because of such a
-    /// slot. Running tasks are kept, and tasks that should end do so, since no later writer takes that back.
+    /// slot. Running tasks are kept, and tasks that should stop do so, since no later writer reverts that.
     pub fenced: bool,
 }

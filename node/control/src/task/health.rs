@@ -31,7 +31,7 @@ pub const OUTPUT_BYTES_MAX: usize = 4096;
 pub enum HealthStatus {
     /// No check has succeeded yet, and too few have failed to call the container unhealthy.
     Starting,
-    /// A check has succeeded, and fewer have failed in a row since than the policy's retries.
+    /// A check has succeeded, and since then fewer checks have failed in a row than the policy has retries.
     Healthy,
     /// As many checks failed in a row as the policy has retries.
     Unhealthy,
@@ -40,7 +40,7 @@ pub enum HealthStatus {
 /// A health check with all defaults filled in.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Policy {
-    /// Program with its arguments; never empty.
+    /// Binary with its arguments; never empty.
     pub command: Vec<String>,
     /// Time from the end of one check to the start of the next.
     pub interval: Duration,
@@ -59,39 +59,54 @@ impl Policy {
     /// `None` if there is no check: none is set, it is `NONE`, or it is of a kind that Docker does not know either.
     pub fn resolve(wanted: Option<&Healthcheck>, image: Option<&Healthcheck>) -> Option<Self> {
         let empty = Healthcheck::default();
-        let none = Healthcheck::default();
         let wanted = wanted.unwrap_or(&empty);
-        let image = image.unwrap_or(&none);
+        let image = image.unwrap_or(&empty);
+
         let test = if wanted.test.is_empty() {
             &image.test
         } else {
             &wanted.test
         };
-        let command: Vec<String> =
-            match test.split_first().map(|(kind, rest)| (kind.as_str(), rest)) {
-                Some(("CMD", command @ [_, ..])) => command.to_vec(),
-                Some(("CMD-SHELL", line @ [_, ..])) => SHELL
-                    .map(str::to_owned)
-                    .into_iter()
-                    .chain(line.iter().cloned())
-                    .collect(),
-                Some(_) | None => return None,
-            };
-        let nanos = |wanted: u64, image: u64, default: Duration| match (wanted, image) {
-            (0, 0) => default,
-            (0, nanos) | (nanos, _) => Duration::from_nanos(nanos),
-        };
+        let command = parse_command(test)?;
         let retries = [wanted.retries, image.retries]
             .into_iter()
             .find(|retries| *retries > 0);
+
         Some(Self {
             command,
-            interval: nanos(wanted.interval, image.interval, INTERVAL),
-            timeout: nanos(wanted.timeout, image.timeout, TIMEOUT),
-            start_period: nanos(wanted.start_period, image.start_period, Duration::ZERO),
-            start_interval: nanos(wanted.start_interval, image.start_interval, START_INTERVAL),
+            interval: first_set(wanted.interval, image.interval, INTERVAL),
+            timeout: first_set(wanted.timeout, image.timeout, TIMEOUT),
+            start_period: first_set(wanted.start_period, image.start_period, Duration::ZERO),
+            start_interval: first_set(wanted.start_interval, image.start_interval, START_INTERVAL),
             retries: retries.unwrap_or(RETRIES),
         })
+    }
+}
+
+/// Returns the command that the `test` of a health check runs, or `None` if it runs none.
+fn parse_command(test: &[String]) -> Option<Vec<String>> {
+    let (kind, arguments) = test.split_first()?;
+    if arguments.is_empty() {
+        return None;
+    }
+
+    match kind.as_str() {
+        "CMD" => Some(arguments.to_vec()),
+        "CMD-SHELL" => {
+            let mut command = Vec::from(SHELL.map(str::to_owned));
+            command.extend_from_slice(arguments);
+            Some(command)
+        }
+        _ => None,
+    }
+}
+
+/// Returns the service's duration, or else the image's, or else the default. The first two are in nanoseconds, and 0
+/// means unset.
+fn first_set(wanted: u64, image: u64, default: Duration) -> Duration {
+    match (wanted, image) {
+        (0, 0) => default,
+        (0, nanos) | (nanos, _) => Duration::from_nanos(nanos),
     }
 }
 
@@ -122,7 +137,7 @@ impl Checks {
         self.status
     }
 
-    /// Returns the number of failed checks since the last success, without those that the start period excuses.
+    /// Returns the number of failed checks since the last success, not counting those in the start period.
     pub fn failures(&self) -> u64 {
         self.failures
     }
@@ -134,24 +149,26 @@ impl Checks {
 
     /// Records the result of a check that began at `began`. The caller reports a timeout as a failure.
     pub fn record_result(&mut self, policy: &Policy, began: Time, succeeded: bool, now: Time) {
-        let forgiven = self.status == HealthStatus::Starting
-            && began.since(self.started) < policy.start_period;
         if succeeded {
             self.failures = 0;
             self.status = HealthStatus::Healthy;
-        } else if !forgiven {
+        } else if !self.is_in_start_period(policy, began) {
             self.failures = self.failures.saturating_add(1);
             if self.failures >= policy.retries {
                 self.status = HealthStatus::Unhealthy;
             }
         }
+
         self.due = now + self.interval(policy, now).max(INTERVAL_MIN);
     }
 
+    /// Returns whether the start period applies at `time`. It ends early with the first success.
+    fn is_in_start_period(&self, policy: &Policy, time: Time) -> bool {
+        self.status == HealthStatus::Starting && time.since(self.started) < policy.start_period
+    }
+
     fn interval(&self, policy: &Policy, now: Time) -> Duration {
-        let starts =
-            self.status == HealthStatus::Starting && now.since(self.started) < policy.start_period;
-        if starts {
+        if self.is_in_start_period(policy, now) {
             policy.start_interval
         } else {
             policy.interval

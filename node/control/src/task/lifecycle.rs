@@ -37,11 +37,11 @@ pub const PREPARE_DELAY_MIN: Duration = Duration::from_millis(250);
 /// Upper bound on the backoff between attempts to prepare a task.
 pub const PREPARE_DELAY_MAX: Duration = Duration::from_secs(8);
 
-/// Upper bound on a stored error text in bytes. Drivers pass on errors of other programs, and the text is sent to every
-/// node.
+/// Upper bound on a stored error text in bytes. Drivers pass on errors of other processes, and the text is sent to
+/// every node.
 pub const ERROR_BYTES_MAX: usize = 512;
 
-/// Exit code of a process that SIGKILL has ended.
+/// Exit code of a process that was killed by SIGKILL.
 const KILLED_CODE: i32 = 137;
 
 /// Upper bound on the output of the last health check that is included in an error, in bytes.
@@ -56,9 +56,9 @@ pub enum Container {
     Created,
     /// The container runs.
     Running,
-    /// The container has ended and still exists.
+    /// The container has exited and still exists.
     Ended,
-    /// Starting the container failed in a way that does not tell whether it runs.
+    /// Starting the container failed in a way that leaves open whether it runs.
     Unknown,
 }
 
@@ -73,7 +73,7 @@ pub enum Call {
     Stop,
     /// Remove the container and everything that belongs to it.
     Remove,
-    /// Cancel the pull of the image for which the outstanding [`Call::Prepare`] waits. Is never outstanding itself.
+    /// Cancel the image pull that the outstanding [`Call::Prepare`] waits for. This call is never outstanding itself.
     CancelPull,
 }
 
@@ -92,6 +92,12 @@ pub enum Goal {
     Discard,
 }
 
+impl Goal {
+    fn stops_container(self) -> bool {
+        matches!(self, Self::Stop | Self::Discard)
+    }
+}
+
 /// The state of one task on its node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lifecycle {
@@ -99,7 +105,7 @@ pub struct Lifecycle {
     pub status: TaskReport,
     /// State of the task's container.
     pub container: Container,
-    /// Driver call that has not been answered yet.
+    /// Driver call that has no response yet.
     pub call: Option<Call>,
     /// Number of failed attempts in a row to prepare, stop or remove the container.
     pub attempts: u32,
@@ -107,14 +113,14 @@ pub struct Lifecycle {
     pub retry: Time,
     /// Reason for stopping a running container because its health check failed; once set, it is never cleared.
     pub unhealthy: Option<String>,
-    /// Final state and error of a task whose start failed. They are reported once the container has surely ended: until
-    /// then the task may run, and no other one may take its place.
+    /// Final state and error of a task whose start failed. They are reported once the container has certainly exited:
+    /// until then the task may run, and no other one may take its place.
     pub start_failure: Option<(TaskState, String)>,
-    /// The probes of the ports to which routes lead.
+    /// The probes of the ports that routes forward to.
     pub readiness: Readiness,
-    /// True while the task is starting until these ports accept, since its container has no health check.
+    /// True while the task is starting until these ports accept connections, since its container has no health check.
     pub waits_for_ports: bool,
-    /// True if the task has failed by a SIGKILL for which its driver knows no cause.
+    /// True if the task has failed because of a SIGKILL whose cause the driver does not know.
     pub was_killed: bool,
 }
 
@@ -152,6 +158,7 @@ impl Lifecycle {
             keeps_data: false,
             unnamed_volumes: None,
         };
+
         Self {
             status,
             container: Container::Absent,
@@ -167,10 +174,11 @@ impl Lifecycle {
     }
 
     /// Returns the state of a task whose container existed when the daemon started. `should_stop` is true if the
-    /// cluster wants the task to have ended; an exit code that a stop can cause then counts as a normal shutdown.
+    /// cluster wants the task to have stopped; an exit code that a stop can cause then counts as a normal shutdown.
     pub fn adopted(found: &FoundContainer, should_stop: bool, now: Now) -> Self {
         let mut life = Self::assigned(found.service, found.slot, now);
         life.status.networks.clone_from(&found.networks);
+
         match &found.state {
             FoundState::Created => life.container = Container::Created,
             FoundState::Running(running) => life.on_started(running.clone(), now),
@@ -183,7 +191,7 @@ impl Lifecycle {
         life
     }
 
-    /// Goes on waiting for the ports of an adopted task, which an earlier daemon had not found ready.
+    /// Resumes waiting for the ports of an adopted task, which an earlier daemon had not found ready.
     pub(super) fn resume_starting(&mut self) {
         self.status.state = TaskState::Starting;
         self.waits_for_ports = true;
@@ -213,12 +221,14 @@ impl Lifecycle {
         {
             self.status.error = diagnosis.to_owned();
         }
-        if self.waits_for_ports && self.readiness.is_ready() {
+
+        if !self.waits_for_ports {
+            return;
+        }
+        if self.readiness.is_ready() {
             self.waits_for_ports = false;
             self.advance(TaskState::Running, "started", now.wall);
-        } else if self.waits_for_ports
-            && let Some(port) = self.readiness.pending_port()
-        {
+        } else if let Some(port) = self.readiness.pending_port() {
             self.status.message = format!("waiting for port {port}");
         }
     }
@@ -232,7 +242,7 @@ impl Lifecycle {
         }
     }
 
-    /// Ends the task with an error. The message stays, and tells how far the task had come.
+    /// Ends the task with an error. The message stays, and shows how far the task had come.
     pub fn fail(&mut self, state: TaskState, error: &str, now: Now) {
         if !self.status.state.is_terminal() {
             self.status.state = state;
@@ -241,7 +251,7 @@ impl Lifecycle {
         }
     }
 
-    /// Reports a kill as the watchdog's. The program has not failed, so the task counts as rejected by its node, to
+    /// Attributes a kill to the watchdog. The process has not failed, so the task counts as rejected by its node, to
     /// which no restart policy applies.
     pub(super) fn blame_watchdog(&mut self) {
         if self.status.state == TaskState::Failed {
@@ -280,12 +290,7 @@ impl Lifecycle {
             }
             DriverReport::RetryLater { reason } => {
                 if self.complete_call(Call::Prepare) {
-                    self.retry = now.time
-                        + backoff::exponential(PREPARE_DELAY_MIN, PREPARE_DELAY_MAX, self.attempts);
-                    self.attempts = self.attempts.saturating_add(1);
-                    if !self.status.state.is_terminal() {
-                        self.status.error = ellipsize(&reason, ERROR_BYTES_MAX);
-                    }
+                    self.back_off(PREPARE_DELAY_MIN, PREPARE_DELAY_MAX, &reason, now);
                 }
             }
             DriverReport::Started(running) => {
@@ -296,12 +301,7 @@ impl Lifecycle {
             DriverReport::Rejected { error } => self.call_failed(TaskState::Rejected, &error, now),
             DriverReport::Failed { error } => self.call_failed(TaskState::Failed, &error, now),
             DriverReport::Exited { code, error } => {
-                self.on_exited(
-                    code,
-                    &error,
-                    matches!(goal, Goal::Stop | Goal::Discard),
-                    now,
-                );
+                self.on_exited(code, &error, goal.stops_container(), now);
             }
             // Stop routing to the task. The next step depends on the exit code, so wait for that.
             DriverReport::Lost => self.status.address = None,
@@ -320,56 +320,67 @@ impl Lifecycle {
         }
     }
 
+    /// Returns the next driver call, if one is due, and records it as outstanding.
     fn decide(&mut self, goal: Goal, now: Now) -> Option<Call> {
-        if self.call.is_some() {
-            let is_unwanted =
-                matches!(goal, Goal::Stop | Goal::Discard) && self.call == Some(Call::Prepare);
+        if let Some(outstanding) = self.call {
+            let is_unwanted = outstanding == Call::Prepare && goal.stops_container();
             if is_unwanted && !self.status.state.is_terminal() {
                 self.advance_to_shutdown(now);
                 return Some(Call::CancelPull);
             }
             return None;
         }
-        let ends = matches!(goal, Goal::Stop | Goal::Discard);
+
+        // The backoff between attempts to prepare a task does not delay its shutdown.
         let is_preparing = matches!(self.status.state, TaskState::Preparing | TaskState::Ready);
-        if now.time < self.retry && !(ends && is_preparing) {
+        if now.time < self.retry && !(goal.stops_container() && is_preparing) {
             return None;
         }
+
         let call = match goal {
             Goal::Keep => self.stop_if_unfit(),
             Goal::Ready | Goal::Run => self.next_start_call(goal, now),
-            Goal::Stop => match self.container {
-                Container::Running | Container::Unknown => Some(self.stop_or_force()),
-                // The container has no output to keep. It is removed here because an earlier daemon may have been
-                // killed while it was starting the container.
-                Container::Created => {
-                    self.advance_to_shutdown(now);
-                    Some(Call::Remove)
-                }
-                Container::Absent | Container::Ended => {
-                    self.advance_to_shutdown(now);
-                    None
-                }
-            },
-            Goal::Discard => match self.container {
-                Container::Running | Container::Unknown => Some(self.stop_or_force()),
-                Container::Created | Container::Ended => {
-                    self.advance_to_shutdown(now);
-                    Some(Call::Remove)
-                }
-                Container::Absent => {
-                    self.advance_to_shutdown(now);
-                    self.advance(TaskState::Remove, "removed", now.wall);
-                    None
-                }
-            },
+            Goal::Stop => self.next_stop_call(now),
+            Goal::Discard => self.next_discard_call(now),
         };
+
         if call.is_none() {
             self.attempts = 0; // nothing is left to retry
             self.retry = Time(0);
         }
         self.call = call;
         call
+    }
+
+    fn next_stop_call(&mut self, now: Now) -> Option<Call> {
+        match self.container {
+            Container::Running | Container::Unknown => Some(self.stop_or_force()),
+            // The container has no output to keep. It is removed here because an earlier daemon may have been killed
+            // while it was starting the container.
+            Container::Created => {
+                self.advance_to_shutdown(now);
+                Some(Call::Remove)
+            }
+            Container::Absent | Container::Ended => {
+                self.advance_to_shutdown(now);
+                None
+            }
+        }
+    }
+
+    fn next_discard_call(&mut self, now: Now) -> Option<Call> {
+        match self.container {
+            Container::Running | Container::Unknown => Some(self.stop_or_force()),
+            Container::Created | Container::Ended => {
+                self.advance_to_shutdown(now);
+                Some(Call::Remove)
+            }
+            Container::Absent => {
+                self.advance_to_shutdown(now);
+                self.advance(TaskState::Remove, "removed", now.wall);
+                None
+            }
+        }
     }
 
     fn next_start_call(&mut self, goal: Goal, now: Now) -> Option<Call> {
@@ -421,12 +432,13 @@ impl Lifecycle {
         }
     }
 
+    /// Clears the outstanding call if it is `call`, and returns whether it was.
     fn complete_call(&mut self, call: Call) -> bool {
-        let answered = self.call == Some(call);
-        if answered {
+        let is_outstanding = self.call == Some(call);
+        if is_outstanding {
             self.call = None;
         }
-        answered
+        is_outstanding
     }
 
     fn call_failed(&mut self, state: TaskState, error: &str, now: Now) {
@@ -443,15 +455,17 @@ impl Lifecycle {
         }
     }
 
-    fn retry_later(&mut self, what: &str, error: &str, now: Now) {
-        self.retry =
-            now.time + backoff::exponential(RETRY_DELAY_MIN, RETRY_DELAY_MAX, self.attempts);
+    fn retry_later(&mut self, action: &str, error: &str, now: Now) {
+        let error = format!("failed to {action} its container: {error}");
+        self.back_off(RETRY_DELAY_MIN, RETRY_DELAY_MAX, &error, now);
+    }
+
+    /// Counts a failed attempt, delays the next one by `min` to `max`, and shows `error` unless the task has ended.
+    fn back_off(&mut self, min: Duration, max: Duration, error: &str, now: Now) {
+        self.retry = now.time + backoff::exponential(min, max, self.attempts);
         self.attempts = self.attempts.saturating_add(1);
         if !self.status.state.is_terminal() {
-            self.status.error = ellipsize(
-                &format!("failed to {what} its container: {error}"),
-                ERROR_BYTES_MAX,
-            );
+            self.status.error = ellipsize(error, ERROR_BYTES_MAX);
         }
     }
 
@@ -470,6 +484,7 @@ impl Lifecycle {
         self.status.address = running.address;
         self.status.keeps_data = running.keeps_data;
         self.status.unnamed_volumes = running.unnamed_volumes;
+
         match running.health {
             None if running.address.is_some() && self.readiness.pending_port().is_some() => {
                 self.waits_for_ports = true;
@@ -494,6 +509,7 @@ impl Lifecycle {
         if self.container != Container::Running || self.unhealthy.is_some() {
             return;
         }
+
         match status {
             HealthStatus::Starting => {}
             HealthStatus::Healthy => self.advance(TaskState::Running, "started", now.wall),
@@ -512,11 +528,12 @@ impl Lifecycle {
         self.container = container;
         self.status.pid = 0;
         self.status.address = None;
+
         if let Some((state, error)) = self.start_failure.take() {
             return self.fail(state, &error, now);
         }
         match self.unhealthy.clone() {
-            Some(why) if !matches!(goal, Goal::Stop | Goal::Discard) => {
+            Some(why) if !goal.stops_container() => {
                 self.fail(TaskState::Failed, &format!("task: {why}"), now);
             }
             Some(_) | None => self.advance_to_shutdown(now),
@@ -528,9 +545,11 @@ impl Lifecycle {
             Container::Absent | Container::Created | Container::Ended => return,
             Container::Running | Container::Unknown => self.container = Container::Ended,
         }
+
         self.status.pid = 0;
         self.status.address = None;
         self.status.exit_code = Some(code);
+
         if let Some((state, error)) = self.start_failure.take() {
             self.fail(state, &error, now);
         } else if stopped {
@@ -570,6 +589,7 @@ pub fn ellipsize(text: &str, bytes_max: usize) -> String {
     if text.len() <= bytes_max {
         return text.to_owned();
     }
+
     let mut end = bytes_max;
     while !text.is_char_boundary(end) {
         end -= 1;

@@ -12,12 +12,13 @@ use shoal_protocol::spec::{
 use shoal_protocol::{Kind, ObjectId, TaskId};
 
 use super::{Assignment, ContainerPlan, NodeIdentity, PlannedFile, PreStop, ServiceAnnotations};
+use crate::overlay::Attachment;
 
-/// Upper bound on the time for which a task's connections may end by themselves before its stop signal is sent.
+/// Upper bound on the time that a task's connections get to close before its stop signal is sent.
 pub const DRAIN_MAX: Duration = Duration::from_secs(5);
 
-/// Time for which a task in a network keeps running after it was told to stop. Its clients connect to it without
-/// passing its node, and it takes some milliseconds until all nodes know and have updated their packet rules.
+/// Time for which a task in a network keeps running after it was told to stop. Its node does not forward the
+/// connections of its clients, and it takes some milliseconds until all nodes have updated their packet rules.
 pub const PRE_STOP_DELAY: Duration = Duration::from_millis(100);
 
 /// Label with the ID of the cluster.
@@ -68,7 +69,7 @@ pub fn networks(label: &str) -> BTreeMap<ObjectId, Ipv4Addr> {
         .collect()
 }
 
-/// Grace period that is assumed for a container whose template is unknown, because no slot names its task any more.
+/// Grace period that is assumed for a container whose template is unknown, because its task is no longer in any slot.
 pub const STOP_GRACE_UNKNOWN: Duration = Duration::from_secs(300);
 
 /// Returns the grace period of a template: the time between the stop signal and SIGKILL.
@@ -82,23 +83,26 @@ pub fn stop_grace(template: &TaskTemplate) -> Duration {
 }
 
 /// Returns the steps before the stop signal of a task while other tasks of its service serve. Open connections get time
-/// to finish, since many programs drop requests when they get the signal. That time is bounded, so that long-lived
+/// to finish, since many servers drop requests when they get the signal. That time is bounded, so that long-lived
 /// connections cannot delay an update. `in_network` is a process of the container if that is in a network.
 pub fn pre_stop(ports: &[PortConfig], in_network: Option<u32>, grace: Duration) -> PreStop {
-    let has_connections = |port: &PortConfig| {
-        port.publish_mode == PublishMode::Ingress && port.protocol == Transport::Tcp
-    };
-    let drain = if in_network.is_some() || ports.iter().any(has_connections) {
+    let has_connections = in_network.is_some()
+        || ports.iter().any(|port| {
+            port.publish_mode == PublishMode::Ingress && port.protocol == Transport::Tcp
+        });
+    let drain = if has_connections {
         grace.min(DRAIN_MAX)
     } else {
         Duration::ZERO
     };
+    let delay = if in_network.is_some() {
+        PRE_STOP_DELAY
+    } else {
+        Duration::ZERO
+    };
+
     PreStop {
-        delay: if in_network.is_some() {
-            PRE_STOP_DELAY
-        } else {
-            Duration::ZERO
-        },
+        delay,
         drain,
         pid: in_network,
     }
@@ -117,40 +121,23 @@ pub fn container_plan(
         .as_ref()
         .map_err(|reason| PlanError::NoService(reason.clone()))?;
     let attachments = wanted.attachments.clone().map_err(PlanError::NoAddresses)?;
+
     let context = context(task, wanted, service, node);
     let name = context.task_name.clone();
     let spec = templates::expand(&template.container_spec, &context)?;
+
     let mut env = spec.env.clone();
     env.extend(wanted.generic.variables());
-    env.extend([
-        format!("SHOAL_NODE_ID={}", node.id),
-        format!("SHOAL_NODE_HOSTNAME={}", node.hostname),
-        format!("SHOAL_SERVICE_NAME={}", service.name),
-        format!("SHOAL_TASK_ID={task}"),
-        format!("SHOAL_TASK_SLOT={}", wanted.slot),
-    ]);
+    env.extend(identity_variables(task, wanted, service, node));
+
     let mut labels = spec.labels.clone();
-    let networks: Vec<String> = attachments
-        .iter()
-        .map(|attachment| format!("{}={}", attachment.network, attachment.address))
-        .collect();
-    if !networks.is_empty() {
-        labels.insert(LABEL_NETWORKS.to_owned(), networks.join(","));
+    if !attachments.is_empty() {
+        labels.insert(LABEL_NETWORKS.to_owned(), networks_label(&attachments));
     }
-    labels.extend(
-        [
-            (LABEL_CLUSTER, node.cluster.to_string()),
-            (LABEL_NODE, node.id.to_string()),
-            (LABEL_SLOT, wanted.slot.to_string()),
-            ("com.docker.swarm.node.id", node.id.to_string()),
-            (LABEL_SERVICE, wanted.service.to_string()),
-            ("com.docker.swarm.service.name", service.name.clone()),
-            ("com.docker.swarm.task", String::new()),
-            (LABEL_TASK, task.to_string()),
-            ("com.docker.swarm.task.name", name.clone()),
-        ]
-        .map(|(key, value)| (key.to_owned(), value)),
-    );
+    for (key, value) in identity_labels(task, &name, wanted, service, node) {
+        labels.insert(key.to_owned(), value);
+    }
+
     Ok(ContainerPlan {
         task,
         service: wanted.service,
@@ -187,6 +174,52 @@ pub fn container_plan(
     })
 }
 
+/// Returns the environment variables that identify a task, its service and its node.
+fn identity_variables(
+    task: TaskId,
+    wanted: &Assignment,
+    service: &ServiceAnnotations,
+    node: &NodeIdentity,
+) -> [String; 5] {
+    [
+        format!("SHOAL_NODE_ID={}", node.id),
+        format!("SHOAL_NODE_HOSTNAME={}", node.hostname),
+        format!("SHOAL_SERVICE_NAME={}", service.name),
+        format!("SHOAL_TASK_ID={task}"),
+        format!("SHOAL_TASK_SLOT={}", wanted.slot),
+    ]
+}
+
+/// Returns the container labels that identify a task called `name`, its service, its node and its cluster.
+fn identity_labels(
+    task: TaskId,
+    name: &str,
+    wanted: &Assignment,
+    service: &ServiceAnnotations,
+    node: &NodeIdentity,
+) -> [(&'static str, String); 9] {
+    [
+        (LABEL_CLUSTER, node.cluster.to_string()),
+        (LABEL_NODE, node.id.to_string()),
+        (LABEL_SLOT, wanted.slot.to_string()),
+        ("com.docker.swarm.node.id", node.id.to_string()),
+        (LABEL_SERVICE, wanted.service.to_string()),
+        ("com.docker.swarm.service.name", service.name.clone()),
+        ("com.docker.swarm.task", String::new()),
+        (LABEL_TASK, task.to_string()),
+        ("com.docker.swarm.task.name", name.to_owned()),
+    ]
+}
+
+/// Returns the value of [`LABEL_NETWORKS`].
+fn networks_label(attachments: &[Attachment]) -> String {
+    let networks: Vec<String> = attachments
+        .iter()
+        .map(|attachment| format!("{}={}", attachment.network, attachment.address))
+        .collect();
+    networks.join(",")
+}
+
 /// Returns the values for the placeholders in a task's templates.
 pub fn context(
     task: TaskId,
@@ -211,10 +244,9 @@ pub fn context(
 /// Parses a stored template. The error names what this version does not support.
 pub fn read(json: &str) -> Result<TaskTemplate, PlanError> {
     let template = validate::read_template(json)?;
-    template
-        .container_spec
-        .files()
-        .try_for_each(|reference| file(reference).map(drop))?;
+    for reference in template.container_spec.files() {
+        file(reference)?;
+    }
     Ok(template)
 }
 
@@ -226,16 +258,18 @@ fn file(reference: FileReference<'_>) -> Result<PlannedFile, PlanError> {
         name,
         file,
     } = reference;
-    let malformed = || PlanError::MalformedReference { kind };
-    let (uid, gid, mode) = file.ok_or_else(malformed)?.owner_and_mode()?;
-    let id = id.parse().map_err(|_| malformed())?;
-    let target = file.map(|file| file.name.clone()).unwrap_or_default();
-    let path = reference.path().ok_or_else(malformed)?;
+
+    let file = file.ok_or(PlanError::MalformedReference { kind })?;
+    let (uid, gid, mode) = file.owner_and_mode()?;
+    let (Ok(id), Some(path)) = (id.parse(), reference.path()) else {
+        return Err(PlanError::MalformedReference { kind });
+    };
+
     Ok(PlannedFile {
         kind,
         id,
         name: name.to_owned(),
-        target,
+        target: file.name.clone(),
         path,
         uid,
         gid,

@@ -1,7 +1,7 @@
-//! Decides whether a task accepts connections on the ports of its routes, and says why not.
+//! Decides whether a task accepts connections on the ports of its routes, and explains why not.
 //!
-//! A task is never stopped for that. No limit would suit every program, and a wrong label can be corrected while the
-//! task runs.
+//! A task is never stopped because it does not listen. No timeout would suit every application, and a wrong label can
+//! be corrected while the task runs.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -10,14 +10,16 @@ use std::time::Duration;
 use shoal_protocol::Time;
 use shoal_protocol::docker_api::TaskBlocker;
 
-/// Time after which it is a problem that a task listens elsewhere, and that it listens nowhere.
-const ELSEWHERE_PATIENCE: Duration = Duration::from_secs(10);
-const NOWHERE_PATIENCE: Duration = Duration::from_secs(60);
+/// Time after which it is a problem that a task listens only on other ports or addresses.
+const ELSEWHERE_GRACE: Duration = Duration::from_secs(10);
+
+/// Time after which it is a problem that a task listens on no port at all.
+const NOWHERE_GRACE: Duration = Duration::from_secs(60);
 
 /// Upper bound on the addresses that a diagnosis names.
 const ADDRESSES_MAX: usize = 4;
 
-/// The result of trying a port for a while.
+/// The result of trying to connect to a port for a while.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PortState {
     /// It accepted a connection.
@@ -26,7 +28,7 @@ pub enum PortState {
     Closed(Vec<SocketAddr>),
 }
 
-/// The probes of one task's ports. A port that has accepted once is not tried again.
+/// The probes of one task's ports. A port that has accepted a connection once is not probed again.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Readiness {
     /// The ports of its routes; `None` until they are known.
@@ -49,12 +51,13 @@ impl Readiness {
         }
     }
 
-    /// Sets the expected port. It counts only for a task without routes, whose ports say more.
+    /// Sets the expected port. It applies only to a task without routes, since the ports of routes take precedence.
     pub(super) fn expect_port(&mut self, port: Option<u16>) {
-        self.expected = port.filter(|_| self.ports.as_ref().is_some_and(BTreeSet::is_empty));
+        let has_no_routes = self.ports.as_ref().is_some_and(BTreeSet::is_empty);
+        self.expected = if has_no_routes { port } else { None };
     }
 
-    /// Returns a port that has not accepted yet.
+    /// Returns a port that has not accepted a connection yet.
     pub(super) fn pending_port(&self) -> Option<u16> {
         let mut ports = self.ports.as_ref()?.iter().copied().chain(self.expected);
         ports.find(|port| !self.open.contains(port))
@@ -64,7 +67,7 @@ impl Readiness {
         self.ports.is_some() && self.pending_port().is_none()
     }
 
-    /// Returns why a port that is overdue does not accept.
+    /// Returns why a port that is overdue accepts no connections.
     pub(super) fn diagnosis(&self) -> Option<&str> {
         self.diagnosis.as_deref()
     }
@@ -78,16 +81,15 @@ impl Readiness {
         self.probed
     }
 
-    /// Takes the result of the outstanding probe.
+    /// Records the result of the outstanding probe.
     pub(super) fn record(&mut self, state: PortState, now: Time) {
-        // The labels may have changed meanwhile.
-        let Some(port) = self
-            .probed
-            .take()
-            .filter(|port| Some(*port) == self.pending_port())
-        else {
+        let Some(port) = self.probed.take() else {
             return;
         };
+        // The labels may have changed meanwhile.
+        if self.pending_port() != Some(port) {
+            return;
+        }
 
         match state {
             PortState::Open => {
@@ -98,7 +100,7 @@ impl Readiness {
                 let waited = now.since(*self.closed_since.get_or_insert(now));
                 if self.expected != Some(port) {
                     self.diagnosis = diagnose(port, &listeners, waited);
-                } else if !listeners.is_empty() || waited >= NOWHERE_PATIENCE {
+                } else if !listeners.is_empty() || waited >= NOWHERE_GRACE {
                     self.open.insert(port);
                 }
             }
@@ -110,21 +112,21 @@ fn diagnose(port: u16, listeners: &[SocketAddr], waited: Duration) -> Option<Str
     let listens_on = TaskBlocker::NotListening;
     if listeners.is_empty() {
         let text = format!("{listens_on}no port; the label says {port}; see 'shoal service logs'");
-        return (waited >= NOWHERE_PATIENCE).then_some(text);
+        return (waited >= NOWHERE_GRACE).then_some(text);
     }
-    if waited < ELSEWHERE_PATIENCE {
+    if waited < ELSEWHERE_GRACE {
         return None;
     }
 
-    let is_public = |address: &SocketAddr| address.ip().is_unspecified();
     let remedy = match listeners.iter().find(|address| address.port() == port) {
-        Some(address) if is_public(address) => {
+        Some(address) if is_wildcard(address) => {
             "check that it takes IPv4, and that no firewall is in the way"
         }
         Some(_) => "make it listen on 0.0.0.0",
-        None if listeners.iter().any(is_public) => "correct the label",
+        None if listeners.iter().any(is_wildcard) => "correct the label",
         None => "make it listen on 0.0.0.0, and correct the label",
     };
+
     let shown: Vec<String> = listeners
         .iter()
         .take(ADDRESSES_MAX)
@@ -134,6 +136,10 @@ fn diagnose(port: u16, listeners: &[SocketAddr], waited: Duration) -> Option<Str
         "{listens_on}{}; the label says {port}; {remedy}",
         shown.join(", ")
     ))
+}
+
+fn is_wildcard(address: &SocketAddr) -> bool {
+    address.ip().is_unspecified()
 }
 
 #[cfg(test)]

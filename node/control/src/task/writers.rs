@@ -1,8 +1,8 @@
 //! Keeps a container from starting while another one writes to its data, unless the user has asked for sharing.
 //!
-//! This is the last check before a start, so it holds whichever client or manager has caused the overlap. A task waits
-//! for three kinds of writer: its predecessor in the slot, a task that was removed, and a task of a service with which
-//! its own is related by [`shoal_protocol::spec::data::REPLACES`].
+//! This is the last check before a start, so it applies whichever client or manager has caused the overlap. A task
+//! waits for three kinds of writer: its predecessor in the slot, a task that was removed, and a task of a service that
+//! is related to its own by [`shoal_protocol::spec::data::REPLACES`].
 
 use shoal_protocol::spec::data::{DataMount, REPLACES, Storage, replaced};
 use shoal_protocol::spec::image_volumes::Owner;
@@ -21,11 +21,13 @@ pub struct Written {
     is_per_slot: bool,
 }
 
-/// Returns the data that a task's mounts name, with their templates expanded.
+/// Returns the storage that a task's mounts write to, with their templates expanded.
 pub fn written(container: &ContainerSpec, context: &TaskContext) -> Vec<Written> {
     let mut written = Vec::new();
-    for mount in container.mounts.iter().filter(|it| it.data().is_some()) {
-        if let Some(data) = expand_source(mount, context).and_then(|it| it.data()) {
+    for mount in &container.mounts {
+        if mount.data().is_some()
+            && let Some(data) = expand_source(mount, context).and_then(|expanded| expanded.data())
+        {
             written.push(Written {
                 mount: data,
                 is_per_slot: mount.source.contains("{{"),
@@ -35,7 +37,7 @@ pub fn written(container: &ContainerSpec, context: &TaskContext) -> Vec<Written>
     written
 }
 
-/// A task of this node, as far as it matters here.
+/// A task of this node, reduced to what decides conflicts between writers.
 #[derive(Debug, Clone, Copy)]
 pub struct Writer<'a> {
     /// Its report.
@@ -56,7 +58,7 @@ impl Writer<'_> {
         let their_name = other.service.map_or("", |service| &service.name);
 
         // Two services of one name cannot both exist, even if this node has missed the removal so far.
-        if other.is_removed || !is_same_service && own.name == their_name {
+        if other.is_removed || (!is_same_service && own.name == their_name) {
             let storage = self.overlaps(other).into_iter().next()?.mount.storage;
             return Some(format!(
                 "a removed task may write to {storage} until it has stopped"
@@ -82,6 +84,7 @@ impl Writer<'_> {
         } else {
             return None;
         };
+
         let storage = self.overlaps(other).into_iter().next()?.mount.storage;
         Some(format!(
             "service {their_name} writes to {storage}; remove it or scale it to 0, or let both write by removing the \
@@ -91,13 +94,15 @@ impl Writer<'_> {
         ))
     }
 
-    /// Returns the storage that this task would write to, and `other` does.
+    /// Returns the storage that this task would write to, and that `other` writes to.
     fn overlaps(&self, other: &Self) -> Vec<Written> {
         let their_image_volumes = other.image_volumes();
         let mut found = Vec::new();
         for own in self.written.unwrap_or_default() {
             let is_written = match other.written {
-                Some(written) => written.iter().any(|it| it.mount.overlaps(&own.mount)),
+                Some(written) => written
+                    .iter()
+                    .any(|theirs| theirs.mount.overlaps(&own.mount)),
                 None => matches!(own.mount.storage, Storage::Volume(_)),
             };
             if is_written || their_image_volumes.contains(&own.mount.storage.name()) {
@@ -114,7 +119,7 @@ impl Writer<'_> {
                 self.status.slot,
             )
         {
-            for volume in their_image_volumes.iter().filter(|it| owner.has(it)) {
+            for volume in their_image_volumes.iter().filter(|name| owner.has(name)) {
                 found.push(Written {
                     mount: DataMount::of_volume(volume, ""),
                     is_per_slot: true,

@@ -34,7 +34,7 @@ mod needs;
 const LONG_AFTER: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 /// The remedy for a service that stays down because the quorum is lost.
-const MORE_MANAGERS: &str = "have three managers or more: 'shoal node promote'";
+const MORE_MANAGERS: &str = "run 'shoal node promote' to get at least three managers";
 
 /// A snapshot of a cluster.
 #[derive(Debug, Clone)]
@@ -205,8 +205,8 @@ impl<'a> Loss<'a> {
         let store = &self.scene.store;
         let fate = Fate::down(
             LossReason::Quorum,
-            "its node hears neither a quorum nor its standby, and stops it".to_owned(),
-            "have three managers or more, or give it '--on-node-loss wait'",
+            "its node reaches neither a quorum nor its standby, and stops it".to_owned(),
+            "use at least three managers, or give it '--on-node-loss wait'",
         );
 
         fence::stopped_services(store, &self.survivors)
@@ -311,11 +311,11 @@ impl<'a> Loss<'a> {
             Some(filter) => Fate::down(
                 LossReason::Room,
                 format!(
-                    "{}, which has its copy, does not take it: {}",
+                    "{}, which has its standby copy, cannot run it: {}",
                     store.hostname_or_id(copy.node),
                     scheduler::Refusals::from(filter)
                 ),
-                "make room there, and give it the image and the sources of bind mounts",
+                "free up capacity on that node, and give it the image and the sources of bind mounts",
             ),
             None => {
                 scheduler::assign(&request, copy.node, cluster);
@@ -413,7 +413,9 @@ impl<'a> Loss<'a> {
                 has_data: true,
                 copy: None,
             },
-            Excluded::Data => without_quorum("a task with data moves only with one", MORE_MANAGERS),
+            Excluded::Data => {
+                without_quorum("a stateful task cannot move without one", MORE_MANAGERS)
+            }
             Excluded::Job | Excluded::Global => without_quorum("a job needs one", MORE_MANAGERS),
         }
     }
@@ -449,7 +451,7 @@ impl<'a> Loss<'a> {
                 .any(|hub| self.survivors.contains(hub));
         if !has_hub && topology.size() > FALLBACK_MESH_MAX {
             return Some(without_quorum(
-                "so many nodes do not hear each other without a manager",
+                "there are too many nodes to stay connected without a manager",
                 MORE_MANAGERS,
             ));
         }

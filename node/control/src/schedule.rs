@@ -148,7 +148,7 @@ fn start(runs: &mut Runs, run: Run, schedule: &Schedule, now: WallTime) {
     {
         let deadline = format_duration(deadline);
         let reason = format!(
-            "it was not started within {deadline}, as the managers were away or their clocks wrong"
+            "it was not started within {deadline}, as the managers were unavailable or their clocks were wrong"
         );
         fail(runs, run, reason, None);
         return;
@@ -217,7 +217,7 @@ fn check_runs(
     {
         let time = format_time(spec, run.time);
         findings.note(format!(
-            "the run of {name} for {time} was not over when the next one was due, which was skipped"
+            "the run of {name} for {time} was still active when the next one was due, so that one was skipped"
         ));
     }
 
@@ -225,7 +225,7 @@ fn check_runs(
         && now.since(to) < REWIND_REPORTED_FOR
     {
         findings.note(format!(
-            "the managers' clocks went back from {} to {}; the schedule of {name} goes on from there",
+            "the managers' clocks went back from {} to {}; the schedule of {name} continues from there",
             format_time(spec, from),
             format_time(spec, to)
         ));

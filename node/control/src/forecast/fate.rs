@@ -77,7 +77,7 @@ pub(super) fn summarize(
     match worst.unwrap_or(Fate::Continues) {
         Fate::Continues if untouched > 0 => {
             loss.outcome = LossOutcome::Continues;
-            loss.message = "goes on with its tasks on other nodes".to_owned();
+            loss.message = "keeps running on other nodes".to_owned();
         }
         Fate::Continues => {
             (loss.outcome, loss.reason) = (LossOutcome::StaysDown, Some(LossReason::Constraint));
@@ -101,7 +101,7 @@ pub(super) fn summarize(
                 loss.reason = Some(LossReason::Data);
                 loss.message += ", without its data";
                 loss.remedy =
-                    "to keep them, give it '--on-node-loss wait' or '--standby'".to_owned();
+                    "to keep the data, give it '--on-node-loss wait' or '--standby'".to_owned();
             } else if !targets.is_disjoint(pulling) {
                 loss.reason = Some(LossReason::Image);
                 loss.message += ", which has to pull its image from the registry";
@@ -120,7 +120,7 @@ pub(super) fn summarize(
             has_data: false, ..
         } => {
             (loss.outcome, loss.reason) = (LossOutcome::Waits, Some(LossReason::Policy));
-            loss.message = format!("waits for {lost}, as it asks");
+            loss.message = format!("waits for {lost}, as its node loss policy requires");
             loss.remedy =
                 "if it may run twice for a while, give it '--on-node-loss reschedule'".to_owned();
         }
@@ -147,13 +147,13 @@ pub(super) fn summarize(
 fn remedy_for_waiting(store: &Store, spec: &ServiceSpec, copy: Option<Takeover>) -> String {
     match copy {
         Some(copy) => format!(
-            "'shoal volume promote {}' would go on at {}, and lose the last {}",
+            "'shoal volume promote {}' would fail over to {} and lose the last {}",
             copy.volume,
             store.hostname_or_id(copy.node),
             age_text(copy.age.as_secs())
         ),
         None if spec.standby().is_some() => {
-            "its copy can take over only with a quorum, and once it is whole".to_owned()
+            "failover needs a quorum and a complete standby copy".to_owned()
         }
         None => "keep a copy on another node with '--standby'".to_owned(),
     }

@@ -116,7 +116,7 @@ impl Needs {
             return Fate::down(
                 LossReason::Room,
                 refusals.to_string(),
-                "add a node, or ask for less of each",
+                "add a node, or request less from each node",
             );
         }
 

@@ -27,14 +27,14 @@ pub(super) enum Immovable {
     #[error("it is not a replicated service")]
     NotReplicated,
     #[error(
-        "its tasks have data on their nodes; 'shoal service move' moves tasks with their volumes"
+        "its tasks have data on their nodes; run 'shoal service move' to move tasks with their volumes"
     )]
     Stateful,
     #[error("its label {NODE} asks for one node; remove that label first")]
     RequestedNode,
     #[error("its update is not complete")]
     Updating,
-    #[error("not all of its tasks run; see 'shoal service ps {service}'")]
+    #[error("not all of its tasks are running; see 'shoal service ps {service}'")]
     NotRunning { service: String },
 }
 

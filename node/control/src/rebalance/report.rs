@@ -72,7 +72,7 @@ pub(crate) fn check(store: &Store, cluster: impl FnOnce() -> Cluster, findings: 
             && is_automatic(spec)
         {
             findings.note(format!(
-                "{name} is no longer rebalanced: {reason}; 'shoal service rebalance {name}' goes on"
+                "{name} is no longer rebalanced: {reason}; run 'shoal service rebalance {name}' to resume"
             ));
         }
 
@@ -83,8 +83,8 @@ pub(crate) fn check(store: &Store, cluster: impl FnOnce() -> Cluster, findings: 
         {
             listed += 1;
             findings.note(format!(
-                "all replicas of {name} run on {}, although other nodes are free; 'shoal service rebalance {name}' \
-                 spreads them",
+                "all replicas of {name} run on {}, although other nodes are free; run \
+                 'shoal service rebalance {name}' to spread them",
                 store.hostname_or_id(node)
             ));
         }

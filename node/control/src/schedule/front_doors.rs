@@ -81,7 +81,7 @@ impl Trigger {
             }
 
             let cause = if addresses != job.front_doors {
-                "the front doors have changed"
+                "the ingress nodes have changed"
             } else if job.run_index() < job.index {
                 "the job has changed"
             } else if runs.is_failing && self.retries.entry(id).or_default().take(now) {
@@ -89,7 +89,7 @@ impl Trigger {
             } else {
                 continue;
             };
-            info!(service = %id, ?addresses, cause, "running a job that follows the front doors");
+            info!(service = %id, ?addresses, cause, "running a job that follows the ingress nodes");
             writes.push(Write::RunForFrontDoors { id, addresses });
         }
         writes

@@ -73,7 +73,7 @@ pub(super) fn of_run(
     if ended < wanted {
         return Outcome::InProgress {
             task: None,
-            error: "no node took its tasks".to_owned(),
+            error: "no node accepted its tasks".to_owned(),
         };
     }
     failure.unwrap_or(Outcome::Succeeded)

@@ -574,7 +574,7 @@ impl Entry {
         }
 
         let waiting = if is_assignment_complete {
-            "waiting for tasks to end"
+            "waiting for tasks to stop"
         } else {
             "waiting"
         };

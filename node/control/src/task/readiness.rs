@@ -120,7 +120,7 @@ fn diagnose(port: u16, listeners: &[SocketAddr], waited: Duration) -> Option<Str
 
     let remedy = match listeners.iter().find(|address| address.port() == port) {
         Some(address) if is_wildcard(address) => {
-            "check that it takes IPv4, and that no firewall is in the way"
+            "check that it accepts IPv4 connections, and that no firewall blocks them"
         }
         Some(_) => "make it listen on 0.0.0.0",
         None if listeners.iter().any(is_wildcard) => "correct the label",

@@ -25,7 +25,7 @@ impl Reconciler<'_, '_> {
             (Some((id, service)), _) => {
                 let hostname = &self.cluster.nodes[id].hostname;
                 Err(format!(
-                    "waiting for room on node {hostname}, where it shares a volume with {service}"
+                    "waiting for capacity on node {hostname}, where it shares a volume with {service}"
                 ))
             }
             (None, Some(service)) => Err(format!(

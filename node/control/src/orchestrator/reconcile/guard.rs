@@ -229,7 +229,7 @@ impl Reconciler<'_, '_> {
 
         let cause = match self.verdict(task) {
             Some(Verdict::Waiting(cause)) => one_line(cause),
-            Some(_) | None => "no front door has checked it; see 'shoal route ls'".to_owned(),
+            Some(_) | None => "no ingress node has checked it; see 'shoal route ls'".to_owned(),
         };
         Some((*self.observations.running.get(&task.id)?, cause))
     }

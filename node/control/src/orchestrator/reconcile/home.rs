@@ -78,8 +78,8 @@ impl Reconciler<'_, '_> {
         let volumes = self.own_volumes(name);
         if has_left && !volumes.is_empty() && holders.iter().all(|holder| *holder == home) {
             return Err(format!(
-                "node {hostname} has left the cluster with its volume {}; join that machine again, use 'shoal volume \
-                 restore', or begin with no data by 'shoal volume create'",
+                "node {hostname} has left the cluster with its volume {}; join that machine again, run 'shoal volume \
+                 restore', or run 'shoal volume create' to start with an empty volume",
                 Vec::from_iter(volumes).join(", ")
             ));
         }
@@ -91,12 +91,12 @@ impl Reconciler<'_, '_> {
 
         let state = match node {
             _ if has_left => "has left the cluster",
-            Some(node) if node.ready && !self.accepts_task(home) => "does not take it now",
+            Some(node) if node.ready && !self.accepts_task(home) => "cannot run it now",
             Some(_) | None => return Ok(()),
         };
         Err(format!(
-            "its data is in {} on node {hostname}, which {state}; copy that to another node, and go on there with \
-             'shoal service move'",
+            "its data is in {} on node {hostname}, which {state}; copy the data to another node and run \
+             'shoal service move' to continue there",
             directories.join(", ")
         ))
     }

@@ -124,7 +124,7 @@ impl Reconciler<'_, '_> {
         }
         if !self.accepts_task(to) {
             return Err(format!(
-                "waiting for room on node {hostname}, to which its data is being moved"
+                "waiting for capacity on node {hostname}, to which its data is being moved"
             ));
         }
         Ok(to)
@@ -205,11 +205,12 @@ impl Reconciler<'_, '_> {
             let remedy = match other {
                 None => "move it with 'shoal volume move'",
                 Some(_) => {
-                    "remove the other volumes of its name and move it, or use one of those by 'shoal service move'"
+                    "remove the other volumes with the same name and move it, or run 'shoal service move' to use one \
+                     of them"
                 }
             };
             return Err(format!(
-                "its data is on node {hostname}, which does not take it now; {remedy}"
+                "its data is on node {hostname}, which cannot run it now; {remedy}"
             ));
         }
         if last.is_none() && !holders.iter().any(|id| self.is_up(*id)) {

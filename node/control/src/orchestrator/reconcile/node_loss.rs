@@ -90,7 +90,7 @@ impl Reconciler<'_, '_> {
 
     pub(super) fn describe_deadline(&self, until: Time) -> String {
         if until == NEVER {
-            return "it is back, or removed".to_owned();
+            return "it returns or is removed".to_owned();
         }
 
         // Rounded to the second, so that repeated plans produce the same text.

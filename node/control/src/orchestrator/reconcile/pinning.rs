@@ -30,7 +30,7 @@ impl Reconciler<'_, '_> {
             "; move it with 'shoal volume move'"
         };
         Err(format!(
-            "its data is on node {hostname}, which does not take it now: {}{remedy}",
+            "its data is on node {hostname}, which cannot run it now: {}{remedy}",
             Refusals::from(filter)
         ))
     }

@@ -90,7 +90,7 @@ fn a_service_follows_an_older_one_that_mounts_its_volume() {
     world.settle();
     assert_eq!(
         world.current()[0].1.note,
-        "waiting for room on node n3, where it shares a volume with app"
+        "waiting for capacity on node n3, where it shares a volume with app"
     );
     world.set_availability(3, Availability::Active);
     world.settle();

@@ -108,7 +108,7 @@ fn a_bad_version_costs_no_old_task() {
             },
             "not ready after 90 s: no response",
         ),
-        (|world| world.after(90), "no front door has checked it"),
+        (|world| world.after(90), "no ingress node has checked it"),
         (
             |world| {
                 world.judge(&Verdict::Passed);

@@ -37,7 +37,7 @@ fn the_only_replica_that_writes_to_a_directory_stays_on_its_drained_node() {
     let mut world = settled(&with_directory(1, "a", "b"));
     world.set_availability(1, Availability::Drain);
     world.settle();
-    let why = "its data is in /srv/pg on node n1, which does not take it now";
+    let why = "its data is in /srv/pg on node n1, which cannot run it now";
     assert!(world.notes().contains(why), "{}", world.notes());
     assert_eq!(world.nodes_used(), [1]);
 

@@ -245,7 +245,7 @@ fn a_task_waits_if_the_node_of_its_volume_is_full() {
         (task.node, &*task.note),
         (
             None,
-            "waiting for room on node n3, to which its data is being moved"
+            "waiting for capacity on node n3, to which its data is being moved"
         )
     );
 }

@@ -110,7 +110,7 @@ pub const STANDBY: Label = service(
 pub const STANDBY_MAX_PAUSE: Label = service(
     "shoal.standby.max-pause",
     DurationBetween("1ms", "1m"),
-    "longest time for which a replication cycle freezes the writers",
+    "longest time for which a replication cycle freezes the writers; 1s by default",
 )
 .needing(STANDBYS);
 
@@ -118,7 +118,7 @@ pub const STANDBY_MAX_PAUSE: Label = service(
 pub const STANDBY_MAX_RATE: Label = service(
     "shoal.standby.max-rate",
     RateFrom("64k"),
-    "bandwidth limit of a replication cycle",
+    "bandwidth limit of a replication cycle, after compression; 32m by default",
 )
 .needing(STANDBYS);
 
@@ -135,7 +135,7 @@ pub const SCHEDULE: Label = service(
 pub const SCHEDULE_ZONE: Label = service(
     "shoal.schedule.zone",
     Text("an IANA time zone"),
-    "the time zone of the schedule",
+    "the time zone of the schedule; UTC by default",
 )
 .with_flag("--schedule-zone")
 .needing(SCHEDULES);
@@ -144,7 +144,7 @@ pub const SCHEDULE_ZONE: Label = service(
 pub const SCHEDULE_TIMEOUT: Label = service(
     "shoal.schedule.timeout",
     Duration,
-    "time after which a run is stopped",
+    "time after which a run is stopped and counts as failed; 12h by default, 0s for no limit",
 )
 .with_flag("--schedule-timeout")
 .needing(SCHEDULES);
@@ -153,7 +153,7 @@ pub const SCHEDULE_TIMEOUT: Label = service(
 pub const SCHEDULE_DEADLINE: Label = service(
     "shoal.schedule.deadline",
     Duration,
-    "how late a run may start",
+    "how late a run may start; 6h by default, 0s for no limit",
 )
 .with_flag("--schedule-deadline")
 .needing(SCHEDULES);
@@ -217,13 +217,13 @@ pub const ALL: &[Label] = &[
     service(
         "shoal.http.PORT.tls",
         Text("auto, internal, secret:NAME or off"),
-        "the source of their certificates",
+        "the source of their certificates; auto by default",
     )
     .needing(ROUTES),
     service(
         "shoal.http.PORT.protocol",
         Choice(&["http", "h2c", "https"]),
-        "the protocol that the containers use",
+        "the protocol that the containers use; http by default",
     )
     .needing(Feature {
         only_for: Some("https"),
@@ -232,31 +232,31 @@ pub const ALL: &[Label] = &[
     service(
         "shoal.http.PORT.timeout",
         Duration,
-        "timeout for a container's response",
+        "time to wait for a response to start, after which the client gets 504; 60s by default",
     )
     .needing(ROUTES),
     service(
         "shoal.http.PORT.hsts",
         Duration,
-        "`max-age` of `Strict-Transport-Security`",
+        "`max-age` of `Strict-Transport-Security`, such as 8760h; no header by default",
     )
     .needing(ROUTES),
     service(
         "shoal.http.PORT.sticky",
         Choice(&["cookie", "off"]),
-        "whether a cookie pins each browser to one task",
+        "whether a cookie pins each browser to one task; off by default",
     )
     .needing(feature("affinity", Level::FRONT_DOORS)),
     service(
         "shoal.http.PORT.canonical",
         Text("a host name"),
-        "the host name to which the others redirect",
+        "the host name to which the others redirect with 308",
     )
     .needing(feature("a canonical name", Level::FRONT_DOORS)),
     service(
         "shoal.http.PORT.strip-prefix",
         Choice(&["true", "false"]),
-        "whether tasks get the path without the route's prefix",
+        "whether tasks get the path without the route's prefix; false by default",
     )
     .needing(feature("stripping a prefix", Level::FRONT_DOORS)),
     service(

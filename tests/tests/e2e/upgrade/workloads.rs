@@ -1,5 +1,4 @@
-//! A route, a standby copy and a schedule of version 0.3, which work after each step of an upgrade and of the way
-//! back.
+//! A route, a standby copy and a schedule of a released version work after each step of an upgrade and of a downgrade.
 
 use std::fs;
 use std::net::TcpStream;
@@ -12,19 +11,29 @@ use shoal_tests::shoal::text;
 use shoal_tests::standby::wait_for_copies;
 use shoal_tests::wait::{wait_for, wait_until};
 
-use super::{V0_3, containers, replace};
+use super::{V0_3, V0_4, containers, replace};
 use crate::{CREATE, WAIT, check, cluster};
 
 const SITE: &str = "site.lan";
 
 #[test]
 #[ignore = "needs root"]
-fn a_route_a_standby_and_a_schedule_go_forward_and_back_with_no_container_replaced() -> Result<()> {
+fn workloads_of_0_3_with_roles_go_forward_and_back_with_no_container_replaced() -> Result<()> {
     let old = released_programs(V0_3)?;
     let cluster = cluster(3, Driver::Embedded, |config| {
         config.use_roles();
         config.bin_dir = old.clone();
     })?;
+    cluster.form()?;
+    cluster.load_image()?;
+    check(&cluster, go_forward_and_back(&cluster, &old, &bin_dir()?))
+}
+
+#[test]
+#[ignore = "needs root"]
+fn workloads_of_0_4_on_peers_go_forward_and_back_with_no_container_replaced() -> Result<()> {
+    let old = released_programs(V0_4)?;
+    let cluster = cluster(3, Driver::Embedded, |config| config.bin_dir = old.clone())?;
     cluster.form()?;
     cluster.load_image()?;
     check(&cluster, go_forward_and_back(&cluster, &old, &bin_dir()?))

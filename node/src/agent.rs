@@ -39,7 +39,7 @@ mod preflight;
 struct Timeouts {
     /// Preparing may copy an image's files into volumes.
     prepare: Duration,
-    /// Starting takes milliseconds, and only longer on an overloaded node.
+    /// Starting takes milliseconds unless the node is overloaded.
     start: Duration,
     /// Time that a stop may take in addition to the grace period of its task.
     stop_extra: Duration,
@@ -54,12 +54,12 @@ const TIMEOUTS: Timeouts = Timeouts {
     remove: Duration::from_secs(60),
 };
 
-/// Upper bound on containers that are prepared at the same time, and on those that are started at the same time. Others
-/// wait, so that a hundred tasks do not stall a node.
+/// Upper bound on containers that are prepared concurrently, and on those that are started concurrently. The rest wait,
+/// so that a hundred tasks do not stall a node.
 pub const CONCURRENCY_MAX: usize = 4;
 
-/// Upper bound on calls that wait for the worker of one task. The agent never has more than one outstanding, so more is
-/// an error of the caller, and the call is answered as failed.
+/// Upper bound on queued calls for one task. The agent never has more than one outstanding, so exceeding this is a bug
+/// in the caller, and the call is reported as failed.
 pub const CALLS_MAX: usize = 4;
 
 /// How long the report of a stop waits for the container's exit to be reported first.
@@ -82,8 +82,8 @@ pub struct Agent;
 
 impl Agent {
     /// Starts the agent and returns its handle. A task's connections in `tracker` are drained before it is stopped, and
-    /// `volumes` admits it to its data before it is prepared. Workers wait while `reports` is full. Dropping the last
-    /// handle cancels all work and leaves the containers running.
+    /// `volumes` must grant access to its data before it is prepared. Workers wait while `reports` is full. Dropping
+    /// the last handle cancels all work and leaves the containers running.
     pub fn spawn(
         driver: Arc<dyn Driver>,
         files: TaskFiles,
@@ -127,6 +127,7 @@ impl Agent {
             tasks: Mutex::default(),
             archiver: OnceLock::new(),
         });
+
         AgentHandle {
             shared,
             _guard: Arc::new(cancelled.drop_guard()),
@@ -168,7 +169,7 @@ struct Tasks {
 
 #[derive(Default)]
 struct Worker {
-    /// Waiting calls, without the one in progress.
+    /// Queued calls, excluding the one in progress.
     calls: VecDeque<DriverCall>,
     /// Cancelled when the task is no longer wanted, which aborts its pull.
     unwanted: CancellationToken,
@@ -192,10 +193,14 @@ impl AgentHandle {
         }
 
         let mut tasks = self.shared.lock();
-        match tasks.workers.get_mut(&task) {
-            worker if matches!(call, DriverCall::CancelPull(_)) => {
-                worker.iter().for_each(|worker| worker.unwanted.cancel())
+        if matches!(call, DriverCall::CancelPull(_)) {
+            if let Some(worker) = tasks.workers.get(&task) {
+                worker.unwanted.cancel();
             }
+            return;
+        }
+
+        match tasks.workers.get_mut(&task) {
             Some(worker) if worker.calls.len() < CALLS_MAX => worker.calls.push_back(call),
             Some(worker) => {
                 tracing::error!(%task, waiting = worker.calls.len(), "too many driver calls for one task");
@@ -206,13 +211,12 @@ impl AgentHandle {
                 );
             }
             None => {
-                tasks.workers.insert(
-                    task,
-                    Worker {
-                        calls: VecDeque::from([call]),
-                        ..Worker::default()
-                    },
-                );
+                let worker = Worker {
+                    calls: VecDeque::from([call]),
+                    ..Worker::default()
+                };
+                tasks.workers.insert(task, worker);
+
                 let shared = Arc::clone(&self.shared);
                 tokio::spawn(async move {
                     let cancelled = shared.cancelled.clone();
@@ -231,18 +235,19 @@ impl AgentHandle {
             timeouts,
             ..
         } = &*self.shared;
-        for (running, limit) in [(prepares, timeouts.prepare), (starts, timeouts.start)] {
-            let idle =
-                tokio::time::timeout(limit, running.acquire_many(CONCURRENCY_MAX as u32)).await;
-            if idle.is_err() {
+
+        for (semaphore, limit) in [(prepares, timeouts.prepare), (starts, timeouts.start)] {
+            let permits =
+                tokio::time::timeout(limit, semaphore.acquire_many(CONCURRENCY_MAX as u32)).await;
+            if permits.is_err() {
                 tracing::warn!("containers are still being created or started");
             }
-            running.close();
-            drop(idle); // after closing, or queued calls would get the permits
+            semaphore.close();
+            drop(permits); // after closing, or queued calls would get the permits
         }
     }
 
-    /// Pulls an image for which this node has no task, unless it has the image.
+    /// Pulls a spare image, which no task on this node uses, unless it is already present.
     pub async fn keep_image(&self, spare: &Spare) -> Result<(), FileError> {
         self.shared
             .ensure_image(spare.task, &spare.container)
@@ -250,12 +255,12 @@ impl AgentHandle {
             .map(drop)
     }
 
-    /// Ends all work and all reports for good. The next daemon finds out what has become of the containers.
+    /// Cancels all work and all reports permanently. The next daemon process rediscovers the state of the containers.
     pub fn abandon(&self) {
         self.shared.cancelled.cancel();
     }
 
-    /// Returns why a task of a service could not start here. `pull_error` is why its spare image has not arrived.
+    /// Returns why a task of a service could not start here. `pull_error` is why the pull of its spare image failed.
     pub async fn find_obstacle(
         &self,
         spec: &ServiceSpec,
@@ -264,7 +269,7 @@ impl AgentHandle {
         self.shared.find_obstacle(spec, pull_error).await
     }
 
-    /// Watches a container that runs already.
+    /// Watches a container that is already running.
     pub fn adopt(&self, task: TaskId) {
         self.shared.watch(task);
     }
@@ -344,15 +349,20 @@ impl Shared {
     }
 
     async fn perform_stop(&self, task: TaskId, grace: Duration, pre_stop: PreStop) -> DriverReport {
-        // `retired` is held until the container has exited. Meanwhile, connections from nodes that do not know of the
+        // `guard` is held until the container has exited. Meanwhile, connections from nodes that do not know of the
         // stop yet are refused, and those nodes try another task.
         let drain = pre_stop.drain;
-        let (retired, ()) = tokio::join!(
+        let (guard, ()) = tokio::join!(
             self.tracker.drain(task, drain),
             connection_drain::wait(pre_stop)
         );
-        if retired.remaining > 0 && !drain.is_zero() {
-            tracing::info!(%task, connections = retired.remaining, ?drain, "stopping task although it still has connections");
+        if guard.remaining > 0 && !drain.is_zero() {
+            tracing::info!(
+                %task,
+                connections = guard.remaining,
+                ?drain,
+                "stopping task although it still has connections"
+            );
         }
 
         let limit = grace.saturating_add(self.timeouts.stop_extra);
@@ -409,13 +419,14 @@ impl Shared {
         } = plan;
         tracing::debug!(%task, %service, name, image = plan.spec.image, "preparing a task");
         let image = self.ensure_image(plan.task, &plan.spec).await?;
+
         let mut names = volume_names(&plan.spec.mounts, &plan.context);
         names.extend(self.guarded_image_volumes(plan));
         let has_volumes = !names.is_empty() || plan.spec.mounts.iter().any(Mount::is_named_volume);
         let mut plan = plan.clone();
         let _admission = match &self.volumes {
             Some(volumes) if has_volumes => {
-                // A rejected task would be tried again for ever, and its run would never fail.
+                // A rejected task would be retried forever, and its run would never fail.
                 if let Some(reason) = volumes.refuses_backup(*service, &plan.spec).await {
                     return Err(DriverError::Invalid(reason).into());
                 }
@@ -423,8 +434,10 @@ impl Shared {
             }
             Some(_) | None => None,
         };
+
         let mut plan = self.files.provide(&plan).await?;
         plan.spec.image = image;
+
         let _permit = self.prepares.acquire().await.map_err(closed_error)?;
         Ok(with_timeout(self.timeouts.prepare, "prepare", self.driver.prepare(&plan)).await?)
     }
@@ -457,11 +470,12 @@ impl Shared {
             .watched
             .get(&task)
             .map(|watched| watched.exit_reported.clone());
-        if let Some(mut exit_reported) = exit_reported
-            && tokio::time::timeout(
-                EXIT_REPORT_TIMEOUT,
-                exit_reported.wait_for(|exit_reported| *exit_reported),
-            )
+        let Some(mut exit_reported) = exit_reported else {
+            return;
+        };
+
+        let reported = exit_reported.wait_for(|is_reported| *is_reported);
+        if tokio::time::timeout(EXIT_REPORT_TIMEOUT, reported)
             .await
             .is_err()
         {
@@ -469,47 +483,52 @@ impl Shared {
         }
     }
 
+    /// Starts to report a container's health and exit, unless it is already being watched.
     fn watch(self: &Arc<Self>, task: TaskId) {
         let mut tasks = self.lock();
-        if tasks
+        let is_watched = tasks
             .watched
             .get(&task)
-            .is_some_and(|watched| !*watched.exit_reported.borrow())
-        {
+            .is_some_and(|watched| !*watched.exit_reported.borrow());
+        if is_watched {
             return;
         }
+
         let (sender, exit_reported) = watch::channel(false);
         let cancelled = self.cancelled.child_token();
-        tasks.watched.insert(
-            task,
-            ExitWatch {
-                exit_reported,
-                cancelled: cancelled.clone(),
-            },
-        );
+        let watched = ExitWatch {
+            exit_reported,
+            cancelled: cancelled.clone(),
+        };
+        tasks.watched.insert(task, watched);
+
         let shared = Arc::clone(self);
         tokio::spawn(async move {
             cancelled
-                .run_until_cancelled(async {
-                    let Exit { code, error } = tokio::select! {
-                        exit = shared.wait_for_exit(task) => exit,
-                        never = shared.watch_health(task) => match never {},
-                    };
-                    shared.files.remove(task);
-                    shared.tracker.notify_exit(task);
-                    shared
-                        .report(task, DriverReport::Exited { code, error })
-                        .await;
-                    sender.send_replace(true);
-                })
+                .run_until_cancelled(shared.watch_until_exit(task, &sender))
                 .await;
         });
+    }
+
+    /// Reports a container's health until it exits, then reports the exit and sets `exit_reported`.
+    async fn watch_until_exit(&self, task: TaskId, exit_reported: &watch::Sender<bool>) {
+        let Exit { code, error } = tokio::select! {
+            exit = self.wait_for_exit(task) => exit,
+            never = self.watch_health(task) => match never {},
+        };
+
+        self.files.remove(task);
+        self.tracker.notify_exit(task);
+        self.report(task, DriverReport::Exited { code, error })
+            .await;
+        exit_reported.send_replace(true);
     }
 
     /// Reports every change of a container's health status. Never returns.
     async fn watch_health(&self, task: TaskId) -> Infallible {
         let mut last_status = None;
         let mut retries = 0;
+
         loop {
             match self.driver.health(task, last_status).await {
                 Ok(Some(HealthReport { status, output })) => {
@@ -520,8 +539,12 @@ impl Shared {
                 }
                 Ok(None) => return future::pending().await,
                 Err(error) => {
-                    // If the container has ended, `wait` reports it.
-                    tracing::debug!(%task, error = error_chain(&error), "failed to read a container's health; retrying");
+                    // If the container has exited, `wait` reports it.
+                    tracing::debug!(
+                        %task,
+                        error = error_chain(&error),
+                        "failed to read a container's health; retrying"
+                    );
                     tokio::time::sleep(backoff::exponential(BACKOFF_MIN, BACKOFF_MAX, retries))
                         .await;
                     retries = retries.saturating_add(1);
@@ -560,11 +583,11 @@ impl Shared {
                 ) => {
                     tracing::debug!(%task, error = error_chain(&error), "failed to wait for a container; retrying");
                     let delay = backoff::exponential(BACKOFF_MIN, BACKOFF_MAX, retries);
+
                     // Most containers die with their engine, which takes seconds to restart and report their exit.
-                    if tokio::time::timeout(delay, self.wait_for_process_exit(task))
-                        .await
-                        .is_ok()
-                    {
+                    let exited =
+                        tokio::time::timeout(delay, self.wait_for_process_exit(task)).await;
+                    if exited.is_ok() {
                         self.report(task, DriverReport::Lost).await;
                         tokio::time::sleep(delay).await;
                     }
@@ -597,6 +620,7 @@ async fn with_timeout<T>(
 fn failure_report(task: TaskId, what: &str, error: &DriverError) -> DriverReport {
     let text = error_chain(error);
     tracing::warn!(%task, call = what, error = text, "driver call failed");
+
     match error {
         DriverError::NoSuchImage { .. }
         | DriverError::NotPulled { .. }
@@ -609,7 +633,7 @@ fn failure_report(task: TaskId, what: &str, error: &DriverError) -> DriverReport
     }
 }
 
-/// Returns the text of an error and of its sources, except those that the text contains already.
+/// Returns the message of an error followed by those of its sources, omitting any that it already contains.
 fn error_chain(error: &DriverError) -> String {
     let mut text = error.to_string();
     let mut source = std::error::Error::source(error);

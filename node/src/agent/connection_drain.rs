@@ -12,9 +12,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// States of a socket. Source: Linux, `include/net/tcp_states.h`.
 const ESTABLISHED: &str = "01";
 const SYN_RECV: &str = "03";
-/// The client has finished sending, and may wait for its answer.
+/// The client has finished sending, and may be waiting for the response.
 const CLOSE_WAIT: &str = "08";
 pub(super) const LISTEN: &str = "0A";
+
+/// A row of the kernel's TCP socket table. The port and the state are in hexadecimal.
+struct Socket<'a> {
+    port: &'a str,
+    state: &'a str,
+    /// True if both ends have the same IP address.
+    is_local: bool,
+}
 
 /// Gives all nodes time to learn that the task is stopping, then waits for its remaining connections.
 pub(super) async fn wait(pre_stop: PreStop) {
@@ -29,32 +37,40 @@ pub(super) async fn wait(pre_stop: PreStop) {
 /// Reads the TCP socket tables of a process's network namespace. A table is empty if the process has exited or its
 /// address family is disabled.
 pub(super) async fn read_socket_tables(pid: u32) -> String {
-    let read = async |name: &str| {
-        tokio::fs::read_to_string(format!("/proc/{pid}/net/{name}"))
-            .await
-            .unwrap_or_default()
-    };
-    read("tcp").await + &read("tcp6").await
+    read_socket_table(pid, "tcp").await + &read_socket_table(pid, "tcp6").await
 }
 
-/// Returns true if another container is connected to a port on which this one listens. Source: proc_net(5).
+async fn read_socket_table(pid: u32, name: &str) -> String {
+    tokio::fs::read_to_string(format!("/proc/{pid}/net/{name}"))
+        .await
+        .unwrap_or_default()
+}
+
+/// Returns true if another container is connected to a port on which this one listens.
 fn has_clients(tables: &str) -> bool {
-    let sockets = || {
-        tables.lines().filter_map(|line| {
-            let mut fields = line.split_whitespace().skip(1);
-            let (local, port) = fields.next()?.split_once(':')?;
-            let (remote, _) = fields.next()?.split_once(':')?;
-            Some((port, fields.next()?, local == remote))
-        })
-    };
-    let listen_ports: BTreeSet<&str> = sockets()
-        .filter(|(_, state, _)| *state == LISTEN)
-        .map(|(port, ..)| port)
+    let listen_ports: BTreeSet<&str> = sockets(tables)
+        .filter(|socket| socket.state == LISTEN)
+        .map(|socket| socket.port)
         .collect();
-    sockets().any(|(port, state, is_local)| {
-        matches!(state, ESTABLISHED | SYN_RECV | CLOSE_WAIT)
-            && listen_ports.contains(port)
-            && !is_local
+
+    sockets(tables).any(|socket| {
+        matches!(socket.state, ESTABLISHED | SYN_RECV | CLOSE_WAIT)
+            && listen_ports.contains(socket.port)
+            && !socket.is_local
+    })
+}
+
+/// Parses the rows of socket tables. Source: proc_net(5).
+fn sockets(tables: &str) -> impl Iterator<Item = Socket<'_>> {
+    tables.lines().filter_map(|line| {
+        let mut fields = line.split_whitespace().skip(1);
+        let (local, port) = fields.next()?.split_once(':')?;
+        let (remote, _) = fields.next()?.split_once(':')?;
+        Some(Socket {
+            port,
+            state: fields.next()?,
+            is_local: local == remote,
+        })
     })
 }
 

@@ -19,7 +19,7 @@ use super::{PULL_POLL_INTERVAL, Shared, with_timeout};
 /// Timeout for downloading and storing a built image, as for a pull.
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
-/// The source of the images that `shoal stack deploy` has built, which no registry has.
+/// The source of the images built by `shoal stack deploy`, which are in no registry.
 #[async_trait]
 pub trait BuiltImages: Send + Sync {
     /// Returns the image of a task as an archive, or why it is not available.
@@ -36,30 +36,26 @@ impl Shared {
         if let Some(name) = self.find_pinned_image(spec).await? {
             return Ok(name);
         }
+
         let image = spec.image_to_pull();
-        let has_image = with_timeout(
-            self.timeouts.start,
-            "look for the image",
-            self.driver.has_image(image),
-        )
-        .await?;
-        // If the service is pinned to an ID, the image that this node has under the tag is another one.
-        let is_other = !spec.image_ids().is_empty() && !is_built(image);
-        if !has_image || is_other {
-            self.pull(task, spec, has_image).await?;
+        // The tag of a built image pins it, even on a node whose engine computes IDs differently.
+        let is_pinned_by_id = !spec.image_ids().is_empty() && !is_built(image);
+        let has_tag = self.has_tag(image).await?;
+
+        // The pinned image was not found above, so a local image with its tag is a different one.
+        if !has_tag || is_pinned_by_id {
+            self.pull(task, spec, has_tag).await?;
         }
-        // The tag of a built image pins it, also on a node whose engine computes IDs differently.
-        if spec.image_ids().is_empty() || is_built(image) {
+        if !is_pinned_by_id {
             return Ok(image.to_owned());
         }
+
         let mismatch = format!(
             "this node has another image {image} than the service: bring that one to all nodes with 'shoal image load \
              --all', or deploy again"
         );
-        Ok(self
-            .find_pinned_image(spec)
-            .await?
-            .ok_or(DriverError::Refused(mismatch))?)
+        let pinned = self.find_pinned_image(spec).await?;
+        Ok(pinned.ok_or(DriverError::Refused(mismatch))?)
     }
 
     /// Returns true if [`Shared::ensure_image`] would have nothing to pull.
@@ -68,6 +64,11 @@ impl Shared {
         if !spec.image_ids().is_empty() && !is_built(image) {
             return Ok(self.find_pinned_image(spec).await?.is_some());
         }
+        self.has_tag(image).await
+    }
+
+    /// Returns true if the driver has any image under this name.
+    async fn has_tag(&self, image: &str) -> Result<bool, DriverError> {
         with_timeout(
             self.timeouts.start,
             "look for the image",
@@ -83,6 +84,7 @@ impl Shared {
         if ids.is_empty() {
             return Ok(None);
         }
+
         let mut images = with_timeout(
             self.timeouts.start,
             "look for the image",
@@ -90,6 +92,7 @@ impl Shared {
         )
         .await?;
         images.retain(|image| ids.contains(&image.id.as_str()));
+
         let tag = Reference::parse(&spec.image)
             .and_then(|reference| reference.with_default_tag().tagged());
         if tag.is_some_and(|tag| images.iter().any(|image| image.tags.contains(&tag))) {
@@ -99,31 +102,28 @@ impl Shared {
     }
 
     async fn download_built(&self, task: TaskId, image: &str) -> Result<(), DriverError> {
-        let failed = |cause: &str| {
-            DriverError::Refused(format!(
-                "failed to get the built image {image} from a manager: {cause}; run 'shoal stack deploy --build'"
-            ))
+        let Some(source) = &self.built_images else {
+            return Err(download_error(image, "this node has none"));
         };
-        let source = self
-            .built_images
-            .as_ref()
-            .ok_or_else(|| failed("this node has none"))?
-            .lock()
-            .await;
-        if !self.driver.has_image(image).await? {
-            let archive = source
-                .download(task)
-                .await
-                .map_err(|cause| failed(&cause))?;
-            self.driver
-                .load_image(&mut StreamReader::new(archive))
-                .await?;
+
+        // Another replica may have downloaded the image while this one waited for the lock.
+        let source = source.lock().await;
+        if self.driver.has_image(image).await? {
+            return Ok(());
         }
+
+        let archive = source
+            .download(task)
+            .await
+            .map_err(|cause| download_error(image, &cause))?;
+        self.driver
+            .load_image(&mut StreamReader::new(archive))
+            .await?;
         Ok(())
     }
 
-    /// The driver limits the time of a pull. No permit is held meanwhile, so that a slow pull does not delay tasks
-    /// whose images are there.
+    /// Downloads an image and reports the progress. The driver enforces the timeout. No permit is held meanwhile, so
+    /// that a slow pull does not delay tasks whose images are present.
     async fn pull(
         &self,
         task: TaskId,
@@ -136,6 +136,7 @@ impl Shared {
             .get(&task)
             .map(|worker| worker.unwanted.clone())
             .unwrap_or_default();
+
         let progress = PullProgress::default();
         let pull = async {
             tokio::select! {
@@ -143,18 +144,17 @@ impl Shared {
                 never = self.report_pull_progress(task, &progress) => match never {},
             }
         };
-        let cancelled = || {
-            DriverError::Refused(
-                "the pull was cancelled because the task is no longer wanted".to_owned(),
-            )
-        };
-        unwanted
-            .run_until_cancelled(pull)
-            .await
-            .unwrap_or_else(|| Err(cancelled().into()))
+
+        match unwanted.run_until_cancelled(pull).await {
+            Some(result) => result,
+            None => {
+                let reason = "the pull was cancelled because the task is no longer wanted";
+                Err(DriverError::Refused(reason.to_owned()).into())
+            }
+        }
     }
 
-    /// Asks other nodes first, which needs neither the registry nor a manager for the credentials.
+    /// Downloads an image. Tries other nodes first, which needs neither the registry nor credentials from a manager.
     async fn download(
         &self,
         task: TaskId,
@@ -163,7 +163,7 @@ impl Shared {
         progress: &PullProgress,
     ) -> Result<(), FileError> {
         let image = spec.image_to_pull();
-        let tag = Some(image).filter(|image| is_built(image));
+        let tag = is_built(image).then_some(image);
         for pin in pins(spec) {
             if self.driver.pull_from_peers(pin, tag, progress).await {
                 return Ok(());
@@ -173,13 +173,10 @@ impl Shared {
         if only_from_peers {
             Ok(())
         } else if is_built(image) {
-            Ok(with_timeout(
-                DOWNLOAD_TIMEOUT,
-                "download the image",
-                self.download_built(task, image),
-            )
-            .await?)
+            let download = self.download_built(task, image);
+            Ok(with_timeout(DOWNLOAD_TIMEOUT, "download the image", download).await?)
         } else {
+            tracing::debug!(%task, image, "no peer provided the image; pulling it from the registry");
             let auth = self.files.credentials(task).await?;
             Ok(self.driver.pull(image, auth.as_ref(), progress).await?)
         }
@@ -199,4 +196,10 @@ impl Shared {
             }
         }
     }
+}
+
+fn download_error(image: &str, cause: &str) -> DriverError {
+    DriverError::Refused(format!(
+        "failed to get the built image {image} from a manager: {cause}; run 'shoal stack deploy --build'"
+    ))
 }

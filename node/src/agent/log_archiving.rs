@@ -1,4 +1,4 @@
-//! Copies a task's output into the node's archive before its container is removed. No failure holds up the removal.
+//! Copies a task's output into the node's archive before its container is removed. A failure never blocks the removal.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,7 +23,7 @@ pub(super) struct Archiver {
 }
 
 impl AgentHandle {
-    /// Keeps the output of the tasks that are removed from now on.
+    /// Archives the output of the tasks that are removed from now on.
     pub fn archive_logs_in(&self, archive: Arc<LogArchive>) {
         self.shared.archiver.get_or_init(|| Archiver {
             archive,
@@ -43,10 +43,11 @@ impl Archiver {
     async fn copy(&self, driver: &dyn Driver, task: TaskId) -> io::Result<()> {
         let lines = match driver.logs(task, LogQuery::default()).await {
             Ok(lines) => lines,
-            // It has no container, or its log driver stores nothing.
+            // The task has no container, or its log driver stores nothing.
             Err(DriverError::NoSuchTask(_) | DriverError::Invalid(_)) => return Ok(()),
             Err(error) => return Err(io::Error::other(error)),
         };
+
         match self.slot_of(driver, task).await.map_err(io::Error::other)? {
             Some((service, slot)) => self.archive.add(service, slot, task, lines).await,
             None => Ok(()),

@@ -1,4 +1,4 @@
-//! Tries whether a container accepts connections on a port, and finds out where it listens instead.
+//! Probes whether a container accepts connections on a port and, if it does not, finds where it listens instead.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use super::connection_drain::{LISTEN, read_socket_tables};
 
-/// Time for which one probe tries, and the pause between its attempts.
+/// How long one probe keeps trying, and the delay between its attempts.
 const DURATION: Duration = Duration::from_secs(1);
 const INTERVAL: Duration = Duration::from_millis(50);
 
@@ -28,7 +28,7 @@ pub(super) async fn run(address: SocketAddr, pid: u32) -> PortState {
     }
 }
 
-/// Returns the listening sockets, except that of the DNS server which the node has put there. Source: proc_net(5).
+/// Returns the listening sockets, except that of the node's DNS resolver. Source: proc_net(5).
 fn listeners(tables: &str) -> Vec<SocketAddr> {
     let mut found = BTreeSet::new();
     for line in tables.lines() {
@@ -39,22 +39,22 @@ fn listeners(tables: &str) -> Vec<SocketAddr> {
     found.into_iter().collect()
 }
 
-/// Parses an address that the kernel has printed as words of 32 bits in its own byte order.
+/// Parses an address that the kernel has printed as 32-bit words in native byte order.
 fn parse_address(text: &str) -> Option<SocketAddr> {
     let (words, port) = text.split_once(':')?;
     let mut bytes = hex::decode(words).ok()?;
     if cfg!(target_endian = "little") {
-        bytes.chunks_mut(4).for_each(<[u8]>::reverse);
+        for word in bytes.chunks_mut(4) {
+            word.reverse();
+        }
     }
 
     let ip = match <[u8; 4]>::try_from(&*bytes) {
         Ok(v4) => IpAddr::from(v4),
         Err(_) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?),
     };
-    Some(SocketAddr::new(
-        ip.to_canonical(),
-        u16::from_str_radix(port, 16).ok()?,
-    ))
+    let port = u16::from_str_radix(port, 16).ok()?;
+    Some(SocketAddr::new(ip.to_canonical(), port))
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
 //! Preflight check for updates: tests whether the new container can start while the old one still runs, so that a
-//! broken version does not take down the working one. A standby makes the checks that need no container.
+//! broken version does not take down the working one. A standby runs only the checks that need no container.
 
 use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
@@ -33,7 +33,7 @@ impl Shared {
         let name = plan.name.clone();
         let mut names = volume_names(&plan.spec.mounts, &plan.context);
 
-        // The volumes of the image are left out like named ones, which the label would otherwise mount.
+        // The image's volumes are left out like named ones. The label would otherwise mount them.
         let image_volumes = self.guarded_image_volumes(&plan);
         let is_trial =
             !image_volumes.is_empty() || plan.spec.mounts.iter().any(Mount::is_named_volume);
@@ -62,6 +62,7 @@ impl Shared {
                 self.report_for_prepare_error(task, error)
             }
         };
+
         if let (Some(volumes), DriverReport::Rejected { error } | DriverReport::Failed { error }) =
             (&self.volumes, &report)
         {
@@ -72,6 +73,7 @@ impl Shared {
         report
     }
 
+    /// Returns why a task of a service could not start here, without creating a container.
     pub(super) async fn find_obstacle(
         &self,
         spec: &ServiceSpec,
@@ -96,9 +98,12 @@ impl Shared {
         }
 
         let pull_error = pull_error?;
-        let is_missing = matches!(self.has_image(container).await, Ok(false));
-        is_missing
-            .then(|| format!("its image is missing; use 'shoal image load --all': {pull_error}"))
+        if matches!(self.has_image(container).await, Ok(false)) {
+            return Some(format!(
+                "its image is missing; use 'shoal image load --all': {pull_error}"
+            ));
+        }
+        None
     }
 
     async fn try_prepare(
@@ -110,6 +115,7 @@ impl Shared {
         for port in new_ports {
             wait_for_free_port(*port).await?;
         }
+
         let id = self.prepare(plan).await?;
         with_timeout(
             self.timeouts.start,

@@ -28,7 +28,7 @@ pub mod preflight;
 /// Default port for connections between nodes; the same as in Docker Swarm.
 pub const PORT_DEFAULT: u16 = 2377;
 
-/// Default UDP port of WireGuard. Its usual one is left to the machine's own VPN.
+/// Default UDP port of WireGuard. The usual port is left free for the machine's own VPN.
 const WIREGUARD_PORT_DEFAULT: u16 = 2378;
 
 /// Default socket of the API.
@@ -39,7 +39,7 @@ const TLSCACERT_DEFAULT: &str = "/etc/shoal/ca.pem";
 const TLSCERT_DEFAULT: &str = "/etc/shoal/cert.pem";
 const TLSKEY_DEFAULT: &str = "/etc/shoal/key.pem";
 
-/// End of the help text: uses of the program that clap does not list.
+/// Footer of the help text: the invocations that clap does not list.
 const AFTER_HELP: &str = "'shoald config' prints the effective configuration.\n\
                           'shoald check-host' checks that this machine can run tasks.\n\
                           'shoald end-containers' ends the containers of this node, after the daemon has ended.\n\
@@ -235,8 +235,8 @@ pub struct Config {
     pub image_min_free: u64,
 
     /// Remove images that were loaded from archives in the same way; no registry may have them
-    #[arg(long, env = "SHOALD_IMAGE_REMOVE_LOADED", value_name = "BOOL", default_value_t = false, action = ArgAction::Set,
-        num_args = 0..=1, require_equals = true, default_missing_value = "true",
+    #[arg(long, env = "SHOALD_IMAGE_REMOVE_LOADED", value_name = "BOOL", default_value_t = false,
+        action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true",
         value_parser = clap::builder::BoolishValueParser::new())]
     pub image_remove_loaded: bool,
 
@@ -411,6 +411,7 @@ impl FromStr for Address {
             },
             _ => return Err("expected IP or IP:PORT".to_owned()),
         };
+
         if address.ip.is_unspecified() {
             return Err("other nodes cannot reach an unspecified address".to_owned());
         }
@@ -418,7 +419,7 @@ impl FromStr for Address {
     }
 }
 
-/// A time for which something is kept; `None`, written `off` or `0`, means for ever.
+/// How long something is kept. `None`, written `off` or `0`, means forever.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Retention(pub Option<Duration>);
 
@@ -429,12 +430,14 @@ impl FromStr for Retention {
         if text == "off" {
             return Ok(Self(None));
         }
+
         let Nanos(nanos) = text
             .parse::<Nanos>()
             .map_err(|_| "expected a duration such as 168h or 30m, or off".to_owned())?;
-        Ok(Self(
-            Some(Duration::from_nanos(nanos)).filter(|time| !time.is_zero()),
-        ))
+        if nanos == 0 {
+            return Ok(Self(None));
+        }
+        Ok(Self(Some(Duration::from_nanos(nanos))))
     }
 }
 
@@ -461,102 +464,125 @@ impl FromStr for Label {
     }
 }
 
+/// An invalid combination of flags.
+#[derive(Debug, thiserror::Error)]
+pub enum FlagError {
+    #[error("--token and --token-file need --join with the address of a member")]
+    TokenWithoutJoin,
+    #[error("--join needs --token or --token-file, or --cluster-secret-file")]
+    JoinWithoutCredential,
+    #[error("--cluster-secret-file needs --join with the addresses of seeds")]
+    SecretWithoutJoin,
+    #[error("--bootstrap-expect needs --cluster-secret-file and --join")]
+    BootstrapWithoutSecret,
+    #[error(
+        "--bootstrap-expect has to be at least {FOUNDERS_MIN}; for one machine, run 'shoal init' and 'shoal \
+         cluster-secret --rotate'"
+    )]
+    TooFewFounders,
+    #[error(
+        "--bootstrap-expect {0} needs the addresses of {0} machines in --join, as the founders are the seeds"
+    )]
+    TooFewSeeds(usize),
+    #[error("--generic-resource: {0}")]
+    GenericResource(SpecError),
+    #[error(
+        "--host and --docker-host name one socket: let the engine listen elsewhere and name that with --docker-host"
+    )]
+    SharedSocket,
+    #[error("--tls and --tlsverify are for the API over TCP: --host names no tcp://HOST[:PORT]")]
+    TlsWithoutTcp,
+    #[error("--tlscert and --tlskey need --tlsverify (or --tls)")]
+    CertificateWithoutTls,
+    #[error("--tlscacert needs --tlsverify: without it client certificates are not checked")]
+    CaWithoutVerify,
+}
+
 impl Config {
-    /// Checks for flags that need or exclude each other.
-    pub fn validate(&self) -> Result<(), String> {
-        if self.join.is_empty() && (self.token.is_some() || self.token_file.is_some()) {
-            return Err(
-                "--token and --token-file need --join with the address of a member".to_owned(),
-            );
+    /// Checks for flags that require or exclude each other.
+    pub fn validate(&self) -> Result<(), FlagError> {
+        let has_token = self.token.is_some() || self.token_file.is_some();
+        if self.join.is_empty() && has_token {
+            return Err(FlagError::TokenWithoutJoin);
         }
-        let has_credential =
-            self.token.is_some() || self.token_file.is_some() || self.cluster_secret_file.is_some();
-        if !self.join.is_empty() && !has_credential {
-            return Err(
-                "--join needs --token or --token-file, or --cluster-secret-file".to_owned(),
-            );
+        if !self.join.is_empty() && !has_token && self.cluster_secret_file.is_none() {
+            return Err(FlagError::JoinWithoutCredential);
         }
-        self.validate_founding()?;
+        self.validate_bootstrap()?;
+
         self.generic_resources()
-            .map_err(|error| format!("--generic-resource: {error}"))?;
+            .map_err(FlagError::GenericResource)?;
         if self.driver == DriverChoice::Docker && self.serves_docker_socket() {
-            let text = "--host and --docker-host name one socket: let the engine listen elsewhere and name that with --docker-host";
-            return Err(text.to_owned());
+            return Err(FlagError::SharedSocket);
         }
         self.validate_tls()
     }
 
-    /// Refuses a configuration of peers that could never found a cluster, or could found a second one.
-    fn validate_founding(&self) -> Result<(), String> {
+    /// Rejects a configuration of peers that could never bootstrap a cluster, or could bootstrap a second one.
+    fn validate_bootstrap(&self) -> Result<(), FlagError> {
         if self.cluster_secret_file.is_some() && self.join.is_empty() {
-            return Err(
-                "--cluster-secret-file needs --join with the addresses of seeds".to_owned(),
-            );
+            return Err(FlagError::SecretWithoutJoin);
         }
+
         let Some(expected) = self.bootstrap_expect else {
             return Ok(());
         };
         if self.cluster_secret_file.is_none() {
-            return Err("--bootstrap-expect needs --cluster-secret-file and --join".to_owned());
+            return Err(FlagError::BootstrapWithoutSecret);
         }
         if expected < FOUNDERS_MIN {
-            return Err(format!(
-                "--bootstrap-expect has to be at least {FOUNDERS_MIN}; for one machine, run 'shoal init' and 'shoal cluster-secret --rotate'"
-            ));
+            return Err(FlagError::TooFewFounders);
         }
 
-        // A name may have any number of addresses.
-        let is_address = |seed: &String| seed.parse::<Address>().is_ok();
-        if self.join.len() < expected && self.join.iter().all(is_address) {
-            return Err(format!(
-                "--bootstrap-expect {expected} needs the addresses of {expected} machines in --join, as the founders are the seeds"
-            ));
+        // A host name may resolve to any number of addresses.
+        let has_name = self
+            .join
+            .iter()
+            .any(|seed| seed.parse::<Address>().is_err());
+        if self.join.len() < expected && !has_name {
+            return Err(FlagError::TooFewSeeds(expected));
         }
         Ok(())
     }
 
-    /// Refuses TLS flags that would have no effect: an operator who sets one expects it to protect something.
-    fn validate_tls(&self) -> Result<(), String> {
+    /// Rejects TLS flags that would have no effect: an operator who sets one expects it to protect something.
+    fn validate_tls(&self) -> Result<(), FlagError> {
         let uses_tls = self.tls || self.tlsverify;
-        if uses_tls
-            && !self
-                .all_hosts()
-                .any(|(host, _)| matches!(host, Endpoint::Tcp(_)))
-        {
-            return Err(
-                "--tls and --tlsverify are for the API over TCP: --host names no tcp://HOST[:PORT]"
-                    .to_owned(),
-            );
+        let uses_tcp = self
+            .all_hosts()
+            .any(|(host, _)| matches!(host, Endpoint::Tcp(_)));
+
+        if uses_tls && !uses_tcp {
+            return Err(FlagError::TlsWithoutTcp);
         }
         if !uses_tls && (self.tlscert.is_some() || self.tlskey.is_some()) {
-            return Err("--tlscert and --tlskey need --tlsverify (or --tls)".to_owned());
+            return Err(FlagError::CertificateWithoutTls);
         }
         if !self.tlsverify && self.tlscacert.is_some() {
-            return Err(
-                "--tlscacert needs --tlsverify: without it client certificates are not checked"
-                    .to_owned(),
-            );
+            return Err(FlagError::CaWithoutVerify);
         }
         Ok(())
     }
 
     /// Returns the certificate and key files for the API over TCP; `None` without TLS.
     pub fn tls_files(&self) -> Option<TlsFiles> {
-        let or =
-            |file: &Option<PathBuf>, default: &str| file.clone().unwrap_or_else(|| default.into());
-        (self.tls || self.tlsverify).then(|| TlsFiles {
-            cert: or(&self.tlscert, TLSCERT_DEFAULT),
-            key: or(&self.tlskey, TLSKEY_DEFAULT),
+        if !self.tls && !self.tlsverify {
+            return None;
+        }
+
+        Some(TlsFiles {
+            cert: path_or(&self.tlscert, TLSCERT_DEFAULT),
+            key: path_or(&self.tlskey, TLSKEY_DEFAULT),
             client_ca: self
                 .tlsverify
-                .then(|| or(&self.tlscacert, TLSCACERT_DEFAULT)),
+                .then(|| path_or(&self.tlscacert, TLSCACERT_DEFAULT)),
         })
     }
 
-    /// Returns all API endpoints, each with true if it is read-only.
+    /// Returns all API endpoints, each with whether it is read-only.
     pub fn all_hosts(&self) -> impl Iterator<Item = (&Endpoint, bool)> {
-        let readers = self.read_only_hosts.iter().map(|host| (host, true));
-        self.hosts.iter().map(|host| (host, false)).chain(readers)
+        let read_only = self.read_only_hosts.iter().map(|host| (host, true));
+        self.hosts.iter().map(|host| (host, false)).chain(read_only)
     }
 
     /// Returns the path of the API's first Unix socket; `None` if there are only TCP ports.
@@ -599,9 +625,8 @@ impl Config {
 
     /// Returns the rules for garbage collection of unused images.
     pub fn image_rules(&self) -> GcPolicy {
-        let Retention(kept) = self.image_retention;
         GcPolicy {
-            retention: kept,
+            retention: self.image_retention.0,
             free_percent: self.image_min_free,
             removes_loaded: self.image_remove_loaded,
         }
@@ -622,23 +647,27 @@ impl Config {
 
     /// Returns the address to advertise to other nodes, given the address of the default route.
     pub fn advertised(&self, route: Option<IpAddr>) -> Option<SocketAddr> {
-        let listens = self.listen_addr;
+        let listen = self.listen_addr;
         match self.advertise_addr {
-            Some(Address { ip, port }) => Some(SocketAddr::new(ip, port.unwrap_or(listens.port()))),
-            None if !listens.ip().is_unspecified() => Some(listens),
-            None => route.map(|ip| SocketAddr::new(ip, listens.port())),
+            Some(Address { ip, port }) => Some(SocketAddr::new(ip, port.unwrap_or(listen.port()))),
+            None if !listen.ip().is_unspecified() => Some(listen),
+            None => route.map(|ip| SocketAddr::new(ip, listen.port())),
         }
     }
 
     /// Returns the address on which published ports listen; `None` means all addresses, as with Docker. An address that
-    /// the user gives on joining a cluster does not count here.
+    /// the user gives when joining a cluster is ignored here.
     pub fn publish_address(&self) -> Option<IpAddr> {
         let advertised = self.advertised(None).map(|address| address.ip());
         self.publish_addr.or(advertised.filter(IpAddr::is_loopback))
     }
 }
 
-/// Reads the address for metrics; without a host it means all addresses, as with dockerd.
+fn path_or(path: &Option<PathBuf>, default: &str) -> PathBuf {
+    path.clone().unwrap_or_else(|| default.into())
+}
+
+/// Parses the address for metrics. Without a host it means all addresses, as with dockerd.
 fn metrics_addr(text: &str) -> Result<SocketAddr, String> {
     let everywhere = text.strip_prefix(':').map(|port| format!("0.0.0.0:{port}"));
     let address = everywhere.as_deref().unwrap_or(text).parse();
@@ -652,7 +681,8 @@ mod tests {
     fn parse(arguments: &[&str]) -> Result<Config, String> {
         let arguments = std::iter::once(&"shoald").chain(arguments);
         let config = Config::try_parse_from(arguments).map_err(|error| error.to_string())?;
-        config.validate().map(|()| config)
+        config.validate().map_err(|error| error.to_string())?;
+        Ok(config)
     }
 
     #[test]

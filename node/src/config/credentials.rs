@@ -9,10 +9,10 @@ use shoal_protocol::token::{InvalidToken, JoinToken};
 
 use super::Config;
 
-/// Number of bytes that are read of a file. No token or secret is that long, so a longer file is found invalid.
+/// Maximum number of bytes read from a file. No token or secret is that long, so a longer file fails to parse.
 const FILE_BYTES_MAX: u64 = 4096;
 
-/// The reason why the configuration gives no token or secret.
+/// An error in reading the join token or the cluster secret.
 #[derive(Debug, thiserror::Error)]
 pub enum CredentialError {
     #[error("--join needs --token or --token-file")]
@@ -45,17 +45,19 @@ pub fn secret(file: &Path) -> Result<PeerSecret, CredentialError> {
     })
 }
 
-/// Reads a line of text, as any editor saves it.
+/// Reads a short text file in any encoding that an editor may use, and trims it.
 fn read_text(path: &Path) -> Result<String, CredentialError> {
-    let unreadable = |error| CredentialError::Unreadable {
+    read_trimmed(path).map_err(|error| CredentialError::Unreadable {
         path: path.to_owned(),
         error,
-    };
+    })
+}
 
+fn read_trimmed(path: &Path) -> io::Result<String> {
     let mut bytes = Vec::new();
-    File::open(path)
-        .and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes))
-        .map_err(unreadable)?;
-    let text = shoal_protocol::text::decode(&bytes).map_err(|error| unreadable(error.into()))?;
+    File::open(path)?
+        .take(FILE_BYTES_MAX)
+        .read_to_end(&mut bytes)?;
+    let text = shoal_protocol::text::decode(&bytes)?;
     Ok(text.trim().to_owned())
 }

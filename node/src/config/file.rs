@@ -1,5 +1,5 @@
-//! Loads the daemon's configuration. A flag wins over an environment variable, which wins over the configuration file,
-//! which wins over the default.
+//! Loads the daemon's configuration. The order of precedence is: flag, environment variable, configuration file,
+//! default.
 //!
 //! The file's keys are the long names of the flags. Its values go through the parser of the flags, so they have the
 //! same meaning and the same errors, which also name the line.
@@ -24,10 +24,10 @@ pub const FILE_DEFAULT: &str = "/etc/shoal/shoald.toml";
 /// Maximum size of the configuration file in bytes; a larger file is refused.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// Flags for a single run of the program, which the file cannot set.
+/// Flags that apply to a single invocation, which the file cannot set.
 const NOT_IN_FILE: [&str; 5] = ["config", "validate", "check", "help", "version"];
 
-/// An error on loading the configuration.
+/// An error in loading the configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
     /// The command line is invalid or asks for help.
@@ -56,8 +56,7 @@ pub struct Loaded {
     command: Command,
     matches: ArgMatches,
     entries: Vec<Entry>,
-    /// Keys in the file that this version does not know. They may be those of a later version that ran on this node
-    /// before.
+    /// Keys in the file that this version does not know. They may be left over from a later version, after a downgrade.
     pub unknown: Vec<LoadError>,
     path: Option<PathBuf>,
 }
@@ -74,7 +73,7 @@ struct Entry {
 }
 
 /// Loads the configuration from the command line, the environment and the file. `command` has the flags of [`Config`];
-/// the first argument is the name of the program.
+/// the first argument is the name of the binary.
 pub fn load(command: Command, arguments: Vec<OsString>) -> Result<Loaded, LoadError> {
     load_with_default(command, arguments, Path::new(FILE_DEFAULT))
 }
@@ -88,17 +87,17 @@ fn load_with_default(
         .clone()
         .try_get_matches_from(&arguments)
         .map_err(LoadError::CommandLine)?;
-    let named = given.get_one::<PathBuf>("config").cloned();
-    let path = named.or_else(|| {
-        default
-            .try_exists()
-            .unwrap_or(true)
-            .then(|| default.to_owned())
-    });
+
+    let path = match given.get_one::<PathBuf>("config") {
+        Some(named) => Some(named.clone()),
+        None if default.try_exists().unwrap_or(true) => Some(default.to_owned()),
+        None => None,
+    };
     let (mut entries, unknown) = match &path {
         Some(path) => read(&command, path)?,
         None => Default::default(),
     };
+
     for entry in &mut entries {
         let source = given.value_source(&id_of(&command, &entry.key));
         entry.is_effective = !matches!(
@@ -109,32 +108,16 @@ fn load_with_default(
             arguments.extend(entry.arguments.iter().map(OsString::from));
         }
     }
+
     let matches = command
         .clone()
         .try_get_matches_from(&arguments)
-        .map_err(|error| {
-            let text = error.to_string();
-            let words: Vec<&str> = text
-                .split(|c: char| c.is_whitespace() || c == '\'')
-                .collect();
-            let is_mentioned = |entry: &&Entry| {
-                entry.is_effective && words.contains(&format!("--{}", entry.key).as_str())
-            };
-            match (entries.iter().find(is_mentioned), &path) {
-                (Some(entry), Some(path)) => {
-                    let reason = first_line(&error);
-                    let key = &entry.key;
-                    let line = entry.line;
-                    LoadError::Conflict(format!(
-                        "{reason}\n{key} is set in {}:{line}",
-                        path.display()
-                    ))
-                }
-                _ => LoadError::CommandLine(error),
-            }
-        })?;
+        .map_err(|error| locate_error(error, &entries, path.as_deref()))?;
     let config = Config::from_arg_matches(&matches).map_err(LoadError::CommandLine)?;
-    config.validate().map_err(LoadError::Conflict)?;
+    config
+        .validate()
+        .map_err(|error| LoadError::Conflict(error.to_string()))?;
+
     Ok(Loaded {
         config,
         command,
@@ -145,67 +128,91 @@ fn load_with_default(
     })
 }
 
-/// Reads the file. Returns its settings, and an error for each key that is not known and not misspelled either.
+/// Adds the file and line to a parse error that mentions a setting from the file.
+fn locate_error(error: clap::Error, entries: &[Entry], path: Option<&Path>) -> LoadError {
+    let text = error.to_string();
+    let words: Vec<&str> = text
+        .split(|c: char| c.is_whitespace() || c == '\'')
+        .collect();
+    let mentioned = entries
+        .iter()
+        .find(|entry| entry.is_effective && words.contains(&format!("--{}", entry.key).as_str()));
+
+    let (Some(Entry { key, line, .. }), Some(path)) = (mentioned, path) else {
+        return LoadError::CommandLine(error);
+    };
+    let reason = first_line(&error);
+    LoadError::Conflict(format!(
+        "{reason}\n{key} is set in {}:{line}",
+        path.display()
+    ))
+}
+
+/// Reads the file. Returns its settings, and an error for each unknown key. A misspelled key fails the whole file.
 fn read(command: &Command, path: &Path) -> Result<(Vec<Entry>, Vec<LoadError>), LoadError> {
-    let unreadable = |source| LoadError::Unreadable {
+    let text = read_text(path).map_err(|source| LoadError::Unreadable {
         path: path.to_owned(),
         source,
-    };
-    let length = fs::metadata(path).map_err(unreadable)?.len();
-    if length > FILE_BYTES_MAX {
-        return Err(unreadable(io::Error::other(format!(
-            "it has {length} bytes, more than {FILE_BYTES_MAX}"
-        ))));
-    }
-    let bytes = fs::read(path).map_err(unreadable)?;
-    let text = shoal_protocol::text::decode(&bytes).map_err(|error| unreadable(error.into()))?;
-    let line_of = |at: usize| {
-        text.as_bytes()[..at.min(text.len())]
-            .iter()
-            .filter(|byte| **byte == b'\n')
-            .count()
-            + 1
-    };
-    let at = |at: usize, reason: String| LoadError::Line {
-        path: path.to_owned(),
-        line: line_of(at),
-        reason,
-    };
-    let table = DeTable::parse(&text).map_err(|error| {
-        at(
-            error.span().map_or(0, |span| span.start),
-            error.message().to_owned(),
-        )
     })?;
+    let table = DeTable::parse(&text).map_err(|error| {
+        let offset = error.span().map_or(0, |span| span.start);
+        line_error(path, line_number(&text, offset), error.message().to_owned())
+    })?;
+
     let mut entries = Vec::new();
     let mut unknown = Vec::new();
     for (key, value) in table.get_ref() {
-        let begin = key.span().start;
+        let line = line_number(&text, key.span().start);
         let name = key.get_ref();
         let Some(argument) = find_setting(command, name) else {
             if let Some(meant) = suggest_key(command, name) {
-                return Err(at(
-                    begin,
-                    format!("unknown key '{name}': did you mean '{meant}'?"),
-                ));
+                let reason = format!("unknown key '{name}': did you mean '{meant}'?");
+                return Err(line_error(path, line, reason));
             }
-            unknown.push(at(
-                begin,
-                format!("unknown key '{name}': keys are the long names of shoald's flags"),
-            ));
+            let reason = format!("unknown key '{name}': keys are the long names of shoald's flags");
+            unknown.push(line_error(path, line, reason));
             continue;
         };
-        let arguments = arguments(argument, value.get_ref()).map_err(|reason| at(begin, reason))?;
-        check(command, &arguments).map_err(|reason| at(begin, reason))?;
+
+        let arguments = arguments(argument, value.get_ref())
+            .map_err(|reason| line_error(path, line, reason))?;
+        check(command, &arguments).map_err(|reason| line_error(path, line, reason))?;
         entries.push(Entry {
-            key: key.get_ref().to_string(),
-            line: line_of(begin),
+            key: name.to_string(),
+            line,
             arguments,
             is_effective: false,
         });
     }
+
     entries.sort_by_key(|entry| entry.line);
     Ok((entries, unknown))
+}
+
+fn read_text(path: &Path) -> io::Result<String> {
+    let length = fs::metadata(path)?.len();
+    if length > FILE_BYTES_MAX {
+        return Err(io::Error::other(format!(
+            "it has {length} bytes, more than {FILE_BYTES_MAX}"
+        )));
+    }
+
+    let bytes = fs::read(path)?;
+    Ok(shoal_protocol::text::decode(&bytes)?.into_owned())
+}
+
+/// Returns the number of the line that contains a byte offset, counted from 1.
+fn line_number(text: &str, offset: usize) -> usize {
+    let before = &text.as_bytes()[..offset.min(text.len())];
+    before.iter().filter(|byte| **byte == b'\n').count() + 1
+}
+
+fn line_error(path: &Path, line: usize, reason: String) -> LoadError {
+    LoadError::Line {
+        path: path.to_owned(),
+        line,
+        reason,
+    }
 }
 
 /// Returns the flags that the file may set.
@@ -224,23 +231,29 @@ fn find_setting<'a>(command: &'a Command, key: &str) -> Option<&'a Arg> {
 /// Suggests the correct key for one that is written with underscores or with dockerd's name.
 fn suggest_key<'a>(command: &'a Command, key: &str) -> Option<&'a str> {
     let dashed = key.to_lowercase().replace('_', "-");
-    let other = |name: &str| {
-        let is_alias = |argument: &&Arg| {
-            argument
-                .get_all_aliases()
-                .is_some_and(|aliases| aliases.contains(&name))
-        };
-        find_setting(command, name).or_else(|| settings(command).find(is_alias))
-    };
     // Docker's configuration file has plural names for lists, such as `hosts`.
-    other(&dashed)
-        .or_else(|| other(dashed.trim_end_matches('s')))
+    let singular = dashed.trim_end_matches('s');
+
+    find_setting_or_alias(command, &dashed)
+        .or_else(|| find_setting_or_alias(command, singular))
         .and_then(Arg::get_long)
 }
 
+fn find_setting_or_alias<'a>(command: &'a Command, name: &str) -> Option<&'a Arg> {
+    find_setting(command, name).or_else(|| {
+        settings(command).find(|argument| {
+            argument
+                .get_all_aliases()
+                .is_some_and(|aliases| aliases.contains(&name))
+        })
+    })
+}
+
 fn id_of(command: &Command, key: &str) -> String {
-    find_setting(command, key)
-        .map_or_else(|| key.to_owned(), |argument| argument.get_id().to_string())
+    match find_setting(command, key) {
+        Some(argument) => argument.get_id().to_string(),
+        None => key.to_owned(),
+    }
 }
 
 fn is_boolean(argument: &Arg) -> bool {
@@ -260,7 +273,7 @@ fn is_number(argument: &Arg) -> bool {
         .any(|integer| argument.get_value_parser().type_id() == *integer)
 }
 
-/// Returns true for sizes and times, which have a unit unless they are 0 or a number of bytes.
+/// Returns true for sizes and durations, which have a unit unless they are 0 or a number of bytes.
 fn is_quantity(argument: &Arg) -> bool {
     let parsed = argument.get_value_parser().type_id();
     parsed == TypeId::of::<Bytes>() || parsed == TypeId::of::<Retention>()
@@ -273,64 +286,66 @@ fn is_list(argument: &Arg) -> bool {
 /// Translates a value of the file to arguments of the command line.
 fn arguments(argument: &Arg, value: &DeValue<'_>) -> Result<Vec<String>, String> {
     let key = argument.get_long().unwrap_or_default();
-    let wrong = |wants: &str, value: &DeValue<'_>| {
-        format!(
-            "'{key}' takes {wants}, not {}",
-            with_article(value.type_str())
-        )
-    };
     match value {
         DeValue::Boolean(on) if is_boolean(argument) => Ok(match argument.get_action() {
             ArgAction::SetTrue if *on => vec![format!("--{key}")],
             ArgAction::SetTrue => Vec::new(),
             _ => vec![format!("--{key}={on}")],
         }),
-        other if is_boolean(argument) => Err(wrong("true or false", other)),
+        other if is_boolean(argument) => Err(type_error(key, "true or false", other)),
         DeValue::Integer(number) if is_number(argument) || is_quantity(argument) => {
             match number.as_str().parse::<u64>() {
                 Ok(whole) if number.radix() == 10 => Ok(vec![format!("--{key}={whole}")]),
-                _ => Err(wrong("a whole number", value)),
+                _ => Err(type_error(key, "a whole number", value)),
             }
         }
-        // Version 0.4.0 took some numbers only in quotes.
+        // Version 0.4.0 accepted some numbers only in quotes.
         DeValue::String(text) if is_number(argument) && text.parse::<u64>().is_ok() => {
             Ok(vec![format!("--{key}={text}")])
         }
-        other if is_number(argument) => Err(wrong("a whole number", other)),
+        other if is_number(argument) => Err(type_error(key, "a whole number", other)),
         DeValue::Array(values) if is_list(argument) => values
             .iter()
-            .map(|value| match value.get_ref() {
-                DeValue::String(text)
-                    if argument
-                        .get_value_delimiter()
-                        .is_some_and(|mark| text.contains(mark)) =>
-                {
-                    Err(format!(
-                        "'{text}' has a comma, which separates values of '{key}'"
-                    ))
-                }
-                DeValue::String(text) => Ok(format!("--{key}={text}")),
-                other => Err(wrong("strings", other)),
-            })
+            .map(|value| list_argument(argument, key, value.get_ref()))
             .collect(),
         DeValue::String(text) => Ok(vec![format!("--{key}={text}")]),
-        other if is_list(argument) => Err(wrong("a string or an array of strings", other)),
-        other => Err(wrong("a string", other)),
+        other if is_list(argument) => {
+            Err(type_error(key, "a string or an array of strings", other))
+        }
+        other => Err(type_error(key, "a string", other)),
     }
 }
 
-fn with_article(kind: &str) -> String {
+/// Translates one element of an array to an argument of the command line.
+fn list_argument(argument: &Arg, key: &str, value: &DeValue<'_>) -> Result<String, String> {
+    let DeValue::String(text) = value else {
+        return Err(type_error(key, "strings", value));
+    };
+
+    if let Some(delimiter) = argument.get_value_delimiter()
+        && text.contains(delimiter)
+    {
+        return Err(format!(
+            "'{text}' has a comma, which separates values of '{key}'"
+        ));
+    }
+    Ok(format!("--{key}={text}"))
+}
+
+fn type_error(key: &str, expected: &str, value: &DeValue<'_>) -> String {
     format!(
-        "{} {kind}",
-        if kind.starts_with(['a', 'e', 'i', 'o', 'u']) {
-            "an"
-        } else {
-            "a"
-        }
+        "'{key}' takes {expected}, not {}",
+        with_article(value.type_str())
     )
 }
 
-/// Parses one setting without the others, so that an error is about this one.
+fn with_article(kind: &str) -> String {
+    let starts_with_vowel = kind.starts_with(['a', 'e', 'i', 'o', 'u']);
+    let article = if starts_with_vowel { "an" } else { "a" };
+    format!("{article} {kind}")
+}
+
+/// Parses one setting in isolation, so that any error can be attributed to it.
 fn check(command: &Command, arguments: &[String]) -> Result<(), String> {
     let alone = command
         .clone()
@@ -351,41 +366,21 @@ fn first_line(error: &clap::Error) -> String {
 impl Loaded {
     /// Returns true if the configuration is only to be checked.
     pub fn is_check(&self) -> bool {
-        self.config.validate
-            || self
-                .matches
-                .try_get_one::<bool>("check")
-                .ok()
-                .flatten()
-                .is_some_and(|check| *check)
+        self.config.validate || matches!(self.matches.try_get_one::<bool>("check"), Ok(Some(true)))
     }
 
     /// Returns the effective configuration in the format of the file, with the origin of each setting as a comment.
     pub fn effective(&self) -> String {
         let mut text = String::new();
         for argument in settings(&self.command) {
-            let id = argument.get_id().as_str();
             let key = argument.get_long().unwrap_or_default();
             let origin = self.origin(argument, key);
-            let values: Vec<String> = if is_boolean(argument) {
-                self.matches
-                    .get_one::<bool>(id)
-                    .map(bool::to_string)
-                    .into_iter()
-                    .collect()
-            } else if is_number(argument) {
-                let raw = self.matches.get_raw(id).into_iter().flatten();
-                let numbers = raw.filter_map(|value| value.to_str()?.parse::<u64>().ok());
-                numbers.map(|number| number.to_string()).collect()
-            } else {
-                let raw = self.matches.get_raw(id).into_iter().flatten();
-                raw.map(|value| quoted(&value.to_string_lossy())).collect()
-            };
-            let value = match values.as_slice() {
+            let value = match self.toml_values(argument).as_slice() {
                 [] => None,
                 values if is_list(argument) => Some(format!("[{}]", values.join(", "))),
                 values => values.first().cloned(),
             };
+
             // Writing to a string cannot fail.
             let _ = match value {
                 None => writeln!(text, "# {key} is not set"),
@@ -398,6 +393,26 @@ impl Loaded {
         text
     }
 
+    /// Returns the values of a setting, each as a TOML literal.
+    fn toml_values(&self, argument: &Arg) -> Vec<String> {
+        let id = argument.get_id().as_str();
+        if is_boolean(argument) {
+            return match self.matches.get_one::<bool>(id) {
+                Some(on) => vec![on.to_string()],
+                None => Vec::new(),
+            };
+        }
+
+        let raw = self.matches.get_raw(id).into_iter().flatten();
+        if is_number(argument) {
+            let numbers = raw.filter_map(|value| value.to_str()?.parse::<u64>().ok());
+            numbers.map(|number| number.to_string()).collect()
+        } else {
+            raw.map(|value| quoted(&value.to_string_lossy())).collect()
+        }
+    }
+
+    /// Returns where a setting comes from: a line of the file, a flag, an environment variable or the default.
     fn origin(&self, argument: &Arg, key: &str) -> String {
         let entry = self
             .entries
@@ -406,17 +421,19 @@ impl Loaded {
         if let (Some(entry), Some(path)) = (entry, &self.path) {
             return format!("{}:{}", path.display(), entry.line);
         }
+
         match self.matches.value_source(argument.get_id().as_str()) {
             Some(ValueSource::CommandLine) => "flag".to_owned(),
-            Some(ValueSource::EnvVariable) => argument
-                .get_env()
-                .map_or_else(String::new, |name| name.to_string_lossy().into_owned()),
+            Some(ValueSource::EnvVariable) => {
+                let name = argument.get_env().unwrap_or_default();
+                name.to_string_lossy().into_owned()
+            }
             _ => "default".to_owned(),
         }
     }
 }
 
-/// Quotes a string for TOML. Its basic strings know all escapes of JSON, and DEL has to be escaped as well.
+/// Quotes a string for TOML. Its basic strings support all of JSON's escapes, but also require DEL to be escaped.
 fn quoted(text: &str) -> String {
     serde_json::Value::from(text)
         .to_string()

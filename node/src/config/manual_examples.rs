@@ -74,6 +74,7 @@ fn every_command_line_of_the_manual_is_accepted() {
             Some("watchdog" | "end-containers" | "check-host") => continue, // they take no flags of their own
             Some(_) | None => Config::command().try_get_matches_from(&words),
         };
+
         if let Err(error) = parsed {
             let shows_text = matches!(
                 error.kind(),

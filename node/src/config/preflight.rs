@@ -1,8 +1,8 @@
 //! Checks a configuration against the machine, for `--validate` and `shoald config --check`.
 //!
-//! It rejects what would make the daemon exit at its start, and calls the same functions to find out. It changes
-//! nothing, so it can run beside the daemon. What the daemon would wait for, such as an address, is not an error,
-//! unless it can never come.
+//! It rejects whatever would make the daemon exit at startup, by calling the same functions. It changes nothing, so it
+//! can run alongside the daemon. Something that the daemon would wait for, such as an address, is an error only if it
+//! can never become available.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -34,7 +34,7 @@ pub enum PreflightError {
     Credential(#[from] CredentialError),
 }
 
-/// Fails if the daemon would exit at its start because of its configuration.
+/// Fails if the daemon would exit at startup because of its configuration.
 pub fn check(config: &Config) -> Result<(), PreflightError> {
     check_data_dir(&config.data_dir)?;
     if config.driver == DriverChoice::Docker && config.docker_host.parse::<Address>().is_err() {
@@ -51,6 +51,7 @@ pub fn check(config: &Config) -> Result<(), PreflightError> {
     if may_be_member || config.join.is_empty() {
         return Ok(());
     }
+
     check_seeds(config)?;
     match &config.cluster_secret_file {
         Some(file) => drop(credentials::secret(file)?),
@@ -59,7 +60,7 @@ pub fn check(config: &Config) -> Result<(), PreflightError> {
     Ok(())
 }
 
-/// Rejects seeds with which the daemon would wait for ever.
+/// Rejects seeds with which the daemon would wait forever.
 fn check_seeds(config: &Config) -> Result<(), PreflightError> {
     let mut addresses = BTreeSet::new();
     let mut has_name = false;

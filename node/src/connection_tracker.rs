@@ -48,12 +48,12 @@ impl Connection {
     }
 }
 
-/// Keeps new connections away from a task until this is dropped.
+/// Blocks new connections to a task until this is dropped.
 #[derive(Debug)]
 pub struct DrainGuard {
     tracker: Arc<ConnectionTracker>,
     task: TaskId,
-    /// Number of connections that were still open when the time limit was reached.
+    /// Number of connections that were still open at the timeout.
     pub remaining: usize,
 }
 
@@ -65,6 +65,7 @@ impl ConnectionTracker {
         if connections.drains > 0 {
             return None;
         }
+
         connections.open += 1;
         Some(Connection {
             tracker: self.clone(),
@@ -87,7 +88,7 @@ impl ConnectionTracker {
             .is_some_and(|connections| connections.drains > 0)
     }
 
-    /// Refuses new connections to a task and waits until its open ones have ended, at most for `limit`.
+    /// Refuses new connections to a task and waits at most `limit` for its open ones to close.
     pub async fn drain(self: &Arc<Self>, task: TaskId, limit: Duration) -> DrainGuard {
         self.tasks().entry(task).or_default().drains += 1;
         let mut guard = DrainGuard {
@@ -95,12 +96,13 @@ impl ConnectionTracker {
             task,
             remaining: 0,
         };
+
         let deadline = Instant::now() + limit;
         loop {
             // Created before the count is read, so that no notification is missed.
-            let ended = self.connection_closed.notified();
+            let closed = self.connection_closed.notified();
             guard.remaining = self.open(task);
-            if guard.remaining == 0 || timeout_at(deadline, ended).await.is_err() {
+            if guard.remaining == 0 || timeout_at(deadline, closed).await.is_err() {
                 return guard;
             }
         }
@@ -113,6 +115,7 @@ impl ConnectionTracker {
             .map_or(0, |connections| connections.open)
     }
 
+    /// Updates a task's entry if it has one, and removes the entry once it is unused.
     fn update(&self, task: TaskId, change: impl FnOnce(&mut TaskConnections)) {
         let mut tasks = self.tasks();
         let Some(connections) = tasks.get_mut(&task) else {

@@ -9,8 +9,8 @@ use std::thread;
 use tokio::runtime::{Builder, Handle};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// A thread that runs only the tasks that are spawned on [`DedicatedRuntime::runtime`]. It ends when this is dropped,
-/// and its tasks with it.
+/// A thread that runs only the tasks that are spawned on [`DedicatedRuntime::runtime`]. Dropping this stops the thread
+/// and cancels its tasks.
 #[derive(Debug)]
 pub struct DedicatedRuntime {
     runtime: Handle,
@@ -22,11 +22,13 @@ impl DedicatedRuntime {
     pub fn start(name: String) -> io::Result<Self> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
-        let ended = CancellationToken::new();
-        let running = ended.clone().drop_guard();
+
+        let stop = CancellationToken::new();
+        let running = stop.clone().drop_guard();
         thread::Builder::new()
             .name(name)
-            .spawn(move || runtime.block_on(ended.cancelled()))?;
+            .spawn(move || runtime.block_on(stop.cancelled()))?;
+
         Ok(Self {
             runtime: handle,
             _running: running,

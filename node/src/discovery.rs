@@ -25,13 +25,13 @@ pub const GROUP: Ipv4Addr = Ipv4Addr::new(239, 255, 23, 77);
 /// UDP port of the announcements, the same on all nodes.
 pub const PORT: u16 = 2377;
 
-/// Upper bound on received announcements that wait for their reader. More are dropped, as nodes repeat them.
+/// Upper bound on queued announcements. Further ones are dropped, as nodes repeat them.
 pub const RECEIVED_MAX: usize = 64;
 
-/// Upper bound on datagrams read within [`WINDOW`]; the kernel drops more than fit in the socket's buffer.
+/// Upper bound on datagrams read within [`WINDOW`]. The kernel drops those that overflow the socket's buffer.
 const READ_MAX: u32 = 256;
 
-/// Period for which [`READ_MAX`] counts.
+/// The window of the rate limit [`READ_MAX`].
 const WINDOW: Duration = Duration::from_millis(250);
 
 /// Delay between attempts to open the sockets, as the link may not be up yet.
@@ -44,7 +44,7 @@ pub struct BeaconConfig {
     pub cluster: ClusterId,
     /// Announcement that this node sends.
     pub announcement: Announcement,
-    /// Addresses of this node, whose links are tried in this order. Those that do not fit, such as IPv6 addresses, are
+    /// Addresses of this node, whose links are tried in this order. Unsuitable ones, such as IPv6 addresses, are
     /// skipped.
     pub links: Vec<IpAddr>,
     /// UDP port; differs from [`PORT`] only in tests.
@@ -63,11 +63,9 @@ impl Beacon {
     pub fn spawn(config: BeaconConfig, discovered: mpsc::Sender<(NodeId, SocketAddr)>) -> Self {
         let announce = Arc::new(Notify::new());
         let stop = CancellationToken::new();
-        tokio::spawn(stop.clone().run_until_cancelled_owned(run(
-            config,
-            announce.clone(),
-            discovered,
-        )));
+        let task = run(config, announce.clone(), discovered);
+        tokio::spawn(stop.clone().run_until_cancelled_owned(task));
+
         Self {
             announce,
             _stop: stop.drop_guard(),
@@ -92,6 +90,7 @@ async fn run(
             return tracing::error!(%error, "failed to encode the announcement for other members");
         }
     };
+
     let mut has_warned = false;
     loop {
         let error = match open(&config) {
@@ -110,7 +109,9 @@ async fn run(
             }
             Err(error) => error,
         };
-        if !std::mem::replace(&mut has_warned, true) {
+
+        if !has_warned {
+            has_warned = true;
             tracing::warn!(%error, "failed to use multicast on the local link; trying again");
         }
         tokio::time::sleep(REOPEN_DELAY).await;
@@ -130,6 +131,7 @@ async fn serve(
     let mut buffer = [0; DATAGRAM_BYTES_MAX + 1];
     let mut window = Instant::now();
     let mut read = 0;
+
     loop {
         let received = async {
             if read >= READ_MAX {
@@ -148,16 +150,24 @@ async fn serve(
                     Ok(received) => received,
                     Err(error) => return error,
                 };
+
                 if window.elapsed() >= WINDOW {
                     (window, read) = (Instant::now(), 0);
                 }
                 read += 1;
+
                 match Announcement::decode(&buffer[..bytes], config.cluster) {
                     // Dropped if the channel is full, as nodes repeat their announcements.
                     Ok(Announcement { node, port }) => {
                         let _ = discovered.try_send((node, SocketAddr::new(from.ip(), port)));
                     }
-                    Err(error) => tracing::trace!(address = %from, %error, "ignored a datagram that is not an announcement of this cluster"),
+                    Err(error) => {
+                        tracing::trace!(
+                            address = %from,
+                            %error,
+                            "ignored a datagram that is not an announcement of this cluster"
+                        );
+                    }
                 }
             }
         }
@@ -170,14 +180,15 @@ fn open(config: &BeaconConfig) -> io::Result<(Ipv4Addr, UdpSocket, UdpSocket)> {
         IpAddr::V4(link) if !link.is_unspecified() => Some(*link),
         IpAddr::V4(_) | IpAddr::V6(_) => None,
     });
-    let mut last = io::Error::from(io::ErrorKind::AddrNotAvailable);
+
+    let mut last_error = io::Error::from(io::ErrorKind::AddrNotAvailable);
     for link in links.chain([Ipv4Addr::UNSPECIFIED]) {
         match open_on(link, config.port) {
             Ok((sender, receiver)) => return Ok((link, sender, receiver)),
-            Err(error) => last = error,
+            Err(error) => last_error = error,
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
 fn open_on(link: Ipv4Addr, port: u16) -> io::Result<(UdpSocket, UdpSocket)> {
@@ -189,6 +200,7 @@ fn open_on(link: Ipv4Addr, port: u16) -> io::Result<(UdpSocket, UdpSocket)> {
     // Other nodes on this machine have to receive the announcements as well.
     sender.set_multicast_loop_v4(true)?;
     sender.set_nonblocking(true)?;
+
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let receiver = rustix::net::socket_with(AddressFamily::INET, SocketType::DGRAM, flags, None)?;
     // Lets each node on a machine get a copy of what is sent to the group. Datagrams to the machine's own address do
@@ -197,6 +209,7 @@ fn open_on(link: Ipv4Addr, port: u16) -> io::Result<(UdpSocket, UdpSocket)> {
     rustix::net::bind(&receiver, &SocketAddrV4::new(GROUP, port))?;
     let receiver = std::net::UdpSocket::from(receiver);
     receiver.join_multicast_v4(&GROUP, &link)?;
+
     Ok((UdpSocket::from_std(sender)?, UdpSocket::from_std(receiver)?))
 }
 

@@ -1,4 +1,4 @@
-//! `shoald check-host`: tries what a task needs from this machine, before the machine joins a cluster.
+//! `shoald check-host`: tests that this machine has what tasks need, before it joins a cluster.
 
 use std::io;
 
@@ -11,16 +11,16 @@ use crate::config::{Config, DriverChoice};
 /// The name of the subcommand.
 pub const SUBCOMMAND: &str = "check-host";
 
-/// What this machine lacks. Each text names the remedy.
+/// What this machine lacks. Each message includes the fix.
 #[derive(Debug, Default)]
 pub struct HostReport {
-    /// What would make tasks fail.
+    /// Problems that would make tasks fail.
     pub errors: Vec<String>,
-    /// What tasks can run without.
+    /// Missing features that tasks can run without.
     pub warnings: Vec<String>,
 }
 
-/// Checks the machine for the container driver that the daemon would choose. It can run beside the daemon.
+/// Checks the machine for the container driver that the daemon would choose. It can run alongside the daemon.
 pub fn run(config: &Config) -> io::Result<HostReport> {
     let mut report = HostReport {
         errors: shoal_network::host_check::find_problems(),

@@ -1,9 +1,9 @@
-//! Translates a log filter that uses other programs' words for levels, or the module paths of an earlier release.
+//! Translates a log filter that uses other tools' names for levels, or the module paths of an earlier release.
 
 /// Modules that log and have moved since 0.2.0. Each line has the path in that release, and the current one.
 const MOVED_SINCE_0_2: &str = include_str!("log_targets/moved.txt");
 
-/// Modules of 0.1, when the daemon was one package, with their paths in 0.2.0. The first match counts.
+/// Modules of 0.1, when the daemon was one package, with their paths in 0.2.0. The first match wins.
 const MOVED_SINCE_0_1: [(&str, &[&str]); 9] = [
     (
         "shoal_node::driver::embedded",
@@ -48,20 +48,25 @@ pub fn translate(filter: &str) -> String {
 fn follow_moves(filter: &str, moves: &str) -> String {
     let directives: Vec<(&str, &str)> = filter.split(',').map(split_target).collect();
     let mut translated = vec![filter.to_owned()];
+
     for (former, current) in moves.lines().filter_map(|line| line.split_once(' ')) {
-        let names_current =
-            |(target, _): &(&str, &str)| current.starts_with(target) && !former.starts_with(target);
-        // As in `EnvFilter`, a target is a prefix, and the longest one counts.
-        let matching = directives
+        // As in `EnvFilter`, a target is a prefix, and the longest one wins.
+        let longest = directives
             .iter()
-            .filter(|(target, _)| former.starts_with(target));
-        if let Some((target, rest)) = matching.max_by_key(|(target, _)| target.len())
-            && !current.starts_with(target)
-            && !directives.iter().any(names_current)
-        {
+            .filter(|(target, _)| former.starts_with(target))
+            .max_by_key(|(target, _)| target.len());
+        let Some((target, rest)) = longest else {
+            continue;
+        };
+
+        let has_own_directive = directives
+            .iter()
+            .any(|(target, _)| current.starts_with(target) && !former.starts_with(target));
+        if !current.starts_with(target) && !has_own_directive {
             translated.push(format!("{current}{rest}"));
         }
     }
+
     translated.join(",")
 }
 
@@ -79,20 +84,25 @@ fn split_target(directive: &str) -> (&str, &str) {
     (target.trim(), rest)
 }
 
-/// Returns a word of a filter that is no level, and hardly a module. Alone, it would turn the log off.
+/// Returns a word of a filter that is not a level and is unlikely to be a module. Alone, it would turn logging off.
 pub fn unknown_word(filter: &str) -> Option<&str> {
-    let is_level = |word: &str| {
-        normalize(word)
-            .parse::<tracing::level_filters::LevelFilter>()
-            .is_ok()
-    };
-    let is_module = |word: &str| word.contains([':', '=', '[', '_']);
     filter
         .split(',')
         .map(str::trim)
-        .find(|word| !word.is_empty() && !is_level(word) && !is_module(word))
+        .find(|word| !word.is_empty() && !is_level(word) && !looks_like_module(word))
 }
 
+fn is_level(word: &str) -> bool {
+    normalize(word)
+        .parse::<tracing::level_filters::LevelFilter>()
+        .is_ok()
+}
+
+fn looks_like_module(word: &str) -> bool {
+    word.contains([':', '=', '[', '_'])
+}
+
+/// Replaces an alias of a level, or a module path of 0.1, in one directive.
 fn normalize(directive: &str) -> String {
     let directive = directive.trim();
     match directive.to_ascii_lowercase().as_str() {
@@ -101,18 +111,19 @@ fn normalize(directive: &str) -> String {
         "fatal" | "panic" => return "error".to_owned(),
         _ => {}
     }
+
     let (name, rest) = split_target(directive);
-    for (former, present) in MOVED_SINCE_0_1 {
+    for (former, current) in MOVED_SINCE_0_1 {
         match name.strip_prefix(former) {
             Some("") => {
-                return present
+                return current
                     .iter()
                     .map(|name| format!("{name}{rest}"))
                     .collect::<Vec<_>>()
                     .join(",");
             }
             Some(inner) if inner.starts_with("::") => {
-                return format!("{}{inner}{rest}", present[0]);
+                return format!("{}{inner}{rest}", current[0]);
             }
             _ => {}
         }

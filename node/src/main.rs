@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::ExitCode;
 
+use anyhow::Context;
 use clap::CommandFactory;
 use shoal_api::server::listen::Tls;
 use shoal_containers::embedded::shutdown::stop_all;
@@ -15,6 +16,13 @@ use tracing_subscriber::EnvFilter;
 
 /// Worker threads of the runtime. The daemon waits more than it computes, and each thread costs memory.
 const THREADS: usize = 2;
+
+/// The subcommand that stops the containers of a node, for the unit `shoal-containers`.
+const END_CONTAINERS: &str = "end-containers";
+
+/// The packages in the binaries of this version, one per line with version and licence. A test compares the list with
+/// cargo's.
+const LICENCES: &str = include_str!("../licences.txt");
 
 fn main() -> ExitCode {
     // A process that forks containers must never have had a second thread, so these subcommands run before anything
@@ -37,6 +45,7 @@ fn main() -> ExitCode {
         Some("man") => return write_man(arguments.next()),
         Some(_) | None => {}
     }
+
     if is_verbose_version(std::env::args_os().skip(1)) {
         print(verbose_version());
         return ExitCode::SUCCESS;
@@ -50,22 +59,7 @@ fn main() -> ExitCode {
     ]
     .into_iter()
     .find(|name| first == *name);
-    let is_show_config = subcommand == Some(ShowConfig::SUBCOMMAND);
-    let loaded = match subcommand {
-        // The remaining arguments are the daemon's flags.
-        Some(name) => {
-            let command = if is_show_config {
-                ShowConfig::command()
-            } else {
-                Config::command()
-            };
-            let program = OsString::from(format!("shoald {name}"));
-            let arguments = std::iter::once(program).chain(std::env::args_os().skip(2));
-            load(command, arguments.collect())
-        }
-        None => load(Config::command(), std::env::args_os().collect()),
-    };
-    let loaded = match loaded {
+    let loaded = match load_config(subcommand) {
         Ok(loaded) => loaded,
         Err(LoadError::CommandLine(error)) => error.exit(),
         Err(error) => {
@@ -73,6 +67,8 @@ fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
+
+    let is_show_config = subcommand == Some(ShowConfig::SUBCOMMAND);
     if loaded.config.validate || is_show_config {
         if let Some(error) = loaded.unknown.first() {
             eprintln!("shoald: {error}");
@@ -88,22 +84,30 @@ fn main() -> ExitCode {
     }
 }
 
-/// The subcommand that ends the containers of a node, for the unit `shoal-containers`.
-const END_CONTAINERS: &str = "end-containers";
+/// Loads the configuration. The arguments that follow a subcommand are the daemon's flags.
+fn load_config(subcommand: Option<&str>) -> Result<Loaded, LoadError> {
+    let Some(name) = subcommand else {
+        return load(Config::command(), std::env::args_os().collect());
+    };
 
-/// The packages inside the binaries of this version, one a line with version and licence. A test compares the list with
-/// cargo's.
-const LICENCES: &str = include_str!("../licences.txt");
+    let command = if name == ShowConfig::SUBCOMMAND {
+        ShowConfig::command()
+    } else {
+        Config::command()
+    };
+    let mut arguments = vec![OsString::from(format!("shoald {name}"))];
+    arguments.extend(std::env::args_os().skip(2));
+    load(command, arguments)
+}
 
 /// Returns true if the arguments are `--version` and `--verbose`.
 fn is_verbose_version(arguments: impl Iterator<Item = OsString>) -> bool {
     let arguments: Vec<_> = arguments.collect();
-    let is = |names: &[&str]| {
-        arguments
-            .iter()
-            .any(|argument| names.iter().any(|name| argument == name))
-    };
-    arguments.len() == 2 && is(&["--version", "-V"]) && is(&["--verbose"])
+    let has_version = arguments
+        .iter()
+        .any(|argument| argument == "--version" || argument == "-V");
+    let has_verbose = arguments.iter().any(|argument| argument == "--verbose");
+    arguments.len() == 2 && has_version && has_verbose
 }
 
 fn verbose_version() -> String {
@@ -125,6 +129,7 @@ fn write_man(directory: Option<String>) -> ExitCode {
         eprintln!("shoald: man needs a directory to write to, which must exist");
         return ExitCode::from(2);
     };
+
     let page = clap_mangen::Man::new(Config::command()).section("8");
     match page.generate_to(&directory) {
         Ok(_) => ExitCode::SUCCESS,
@@ -135,15 +140,10 @@ fn write_man(directory: Option<String>) -> ExitCode {
     }
 }
 
-/// Checks the configuration, then prints it or only that it is valid.
+/// Checks the configuration, then prints it or only confirms that it is valid.
 fn show(loaded: &Loaded, wants_text: bool) -> ExitCode {
     let config = &loaded.config;
-    if let Err(error) = log_filter(config).and_then(|_| {
-        Ok(config
-            .tls_files()
-            .map(|files| Tls::read(&files))
-            .transpose()?)
-    }) {
+    if let Err(error) = check_logging_and_tls(config) {
         eprintln!("shoald: {error:#}");
         return ExitCode::from(2);
     }
@@ -158,6 +158,15 @@ fn show(loaded: &Loaded, wants_text: bool) -> ExitCode {
     }
     eprintln!("configuration OK");
     ExitCode::SUCCESS
+}
+
+/// Fails if the log filter is invalid or the TLS files cannot be read.
+fn check_logging_and_tls(config: &Config) -> anyhow::Result<()> {
+    log_filter(config)?;
+    if let Some(files) = config.tls_files() {
+        Tls::read(&files)?;
+    }
+    Ok(())
 }
 
 /// Prints what this machine lacks, in the lines that `shoal machine` reads. Fails if tasks could not run.
@@ -184,15 +193,9 @@ fn check_host(config: &Config) -> ExitCode {
     }
 }
 
-/// Ends the containers that outlive the daemon.
+/// Stops the containers that outlive the daemon.
 fn end_containers(config: &Config) -> ExitCode {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build();
-    let ended = runtime
-        .map_err(anyhow::Error::new)
-        .and_then(|runtime| Ok(runtime.block_on(stop_all(&config.data_dir))?));
-    match ended {
+    match stop_containers(config) {
         Ok(count) => {
             eprintln!("containers ended: {count}");
             ExitCode::SUCCESS
@@ -202,6 +205,14 @@ fn end_containers(config: &Config) -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// Stops all containers and returns their number.
+fn stop_containers(config: &Config) -> anyhow::Result<usize> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    Ok(runtime.block_on(stop_all(&config.data_dir))?)
 }
 
 fn run(
@@ -214,31 +225,15 @@ fn run(
         return ExitCode::from(2);
     }
     // After a downgrade, the file may still have keys of the newer version.
-    unknown
-        .iter()
-        .for_each(|error| tracing::warn!(%error, "a setting is ignored"));
+    for error in &unknown {
+        tracing::warn!(%error, "a setting is ignored");
+    }
+
     // SAFETY: the process has one thread, and has not touched the descriptors that it inherited.
     unsafe { shoal_network::systemd::inherit_sockets() };
     keep_code_in_memory();
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(THREADS)
-        .enable_all()
-        .build();
-    let result = match runtime {
-        Ok(runtime) => {
-            let daemon = shoal_node::runtime::run(config);
-            let ended = catch_unwind(AssertUnwindSafe(|| {
-                main_thread::run(runtime.handle(), daemon)
-            }));
-            let result =
-                ended.unwrap_or_else(|_| Err(anyhow::anyhow!("the daemon's main task failed")));
-            // Only reads and transfers for clients still run in the background, and nothing depends on their end.
-            runtime.shutdown_background();
-            result
-        }
-        Err(error) => Err(anyhow::Error::new(error).context("failed to start the runtime")),
-    };
-    match result {
+
+    match run_daemon(config) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!("{error:#}");
@@ -250,8 +245,27 @@ fn run(
     }
 }
 
+/// Starts the async runtime, and runs the event loop on this thread until it exits or panics.
+fn run_daemon(config: Config) -> anyhow::Result<()> {
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(THREADS)
+        .enable_all()
+        .build()
+        .context("failed to start the runtime")?;
+
+    let daemon = shoal_node::runtime::run(config);
+    let outcome = catch_unwind(AssertUnwindSafe(|| {
+        main_thread::run(runtime.handle(), daemon)
+    }));
+    let result = outcome.unwrap_or_else(|_| Err(anyhow::anyhow!("the daemon's main task failed")));
+
+    // Only reads and transfers for clients still run in the background, and nothing depends on their completion.
+    runtime.shutdown_background();
+    result
+}
+
 /// Locks the pages of the binary and its libraries as they are used. Under memory pressure the kernel would evict them,
-/// and the daemon would wait for the disk at every step. The heap and the threads that come later are not locked.
+/// and the daemon would wait for the disk at every step. The heap and threads created later are not locked.
 fn keep_code_in_memory() {
     // SAFETY: the call changes no memory, only whether it may be evicted.
     if unsafe { libc::mlockall(libc::MCL_CURRENT | libc::MCL_ONFAULT) } != 0 {
@@ -271,9 +285,10 @@ fn log_filter(config: &Config) -> anyhow::Result<EnvFilter> {
     } else if directives.is_empty() {
         directives.push_str("info");
     }
+
     let filter = EnvFilter::try_new(directives)
         .map_err(|error| anyhow::anyhow!("--log-level {}: {error}", config.log_level))?;
-    // This module prints whole messages, among them WireGuard's private key.
+    // This module logs whole messages, including WireGuard's private key.
     let filter = filter.add_directive("netlink_proto::codecs=off".parse()?);
     // This library warns of every cgroup controller that the machine lacks, for every container.
     Ok(filter.add_directive("libcgroups=error".parse()?))
@@ -287,6 +302,7 @@ fn log_to_stderr(config: &Config) -> anyhow::Result<()> {
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
         .with_ansi(ansi);
+
     match config.log_format {
         LogFormat::Text => logs.init(),
         LogFormat::Json => logs.json().init(),

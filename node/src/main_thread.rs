@@ -26,11 +26,12 @@ impl Wake for Unpark {
     }
 }
 
-/// Runs a future to its end. The tasks that it spawns, and its I/O and timers of tokio, belong to `runtime`.
+/// Runs a future to completion. The tasks that it spawns, and its tokio I/O and timers, belong to `runtime`.
 pub fn run<T>(runtime: &Handle, future: impl Future<Output = T>) -> T {
     let _entered = runtime.enter();
     let mut future = pin!(future);
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
+
     loop {
         if let Poll::Ready(result) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
             return result;

@@ -20,7 +20,7 @@ mod sample;
 /// One type of message.
 struct Kind {
     name: &'static str,
-    /// Returns frames of made-up messages.
+    /// Returns frames of sample messages.
     write: fn() -> Vec<Vec<u8>>,
     /// Reads a frame and writes the same message again; `None` if it cannot be read.
     rewrite: fn(&[u8]) -> Option<Vec<u8>>,
@@ -34,11 +34,13 @@ impl Kind {
                 .map(|message| codec::encode(message).unwrap())
                 .collect()
         }
+
         fn rewrite<T: Serialize + DeserializeOwned>(frame: &[u8]) -> Option<Vec<u8>> {
             codec::decode::<T>(frame)
                 .ok()
                 .map(|message| codec::encode(&message).unwrap())
         }
+
         Self {
             name,
             write: write::<T>,
@@ -59,23 +61,27 @@ const KINDS: [Kind; 9] = [
     Kind::new::<tunnel::Reply>("tunnel-reply"),
 ];
 
+/// Returns the lines of `handshakes.txt` for the sample messages of one type.
+fn sample_lines(kind: &Kind) -> Vec<String> {
+    (kind.write)()
+        .iter()
+        .map(|frame| format!("{} {}\n", kind.name, hex::encode(frame)))
+        .collect()
+}
+
 #[test]
 fn handshakes_of_released_versions_are_read_and_written_as_before() {
     if let Some(directory) = env::var_os("SHOAL_RELEASE") {
-        let lines = |kind: &Kind| -> Vec<String> {
-            (kind.write)()
-                .iter()
-                .map(|frame| format!("{} {}\n", kind.name, hex::encode(frame)))
-                .collect()
-        };
-        let text: String = KINDS.iter().flat_map(lines).collect();
+        let text: String = KINDS.iter().flat_map(sample_lines).collect();
         fs::write(PathBuf::from(directory).join("handshakes.txt"), text).unwrap();
         return;
     }
+
     let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/released");
     let files = fs::read_dir(released)
         .unwrap()
         .map(|entry| entry.unwrap().path().join("handshakes.txt"));
+
     let mut read = BTreeSet::new();
     for file in files.filter(|file| file.exists()) {
         for line in fs::read_to_string(&file).unwrap().lines() {
@@ -94,6 +100,7 @@ fn handshakes_of_released_versions_are_read_and_written_as_before() {
             read.insert(kind.name);
         }
     }
+
     assert_eq!(
         read.len(),
         KINDS.len(),

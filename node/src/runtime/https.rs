@@ -1,5 +1,7 @@
-//! Connects the certificates of HTTP routes to the event loop. Three tasks run beside each membership: two on behalf of
-//! the holder of the catalog lease, and one that gets this node's keys.
+//! Connects the certificates of HTTP routes to the event loop. Three tasks run alongside each membership: two on behalf
+//! of the holder of the catalog lease, and one that fetches this node's keys.
+
+use std::fmt::Display;
 
 use shoal_control::core::AccessError;
 use shoal_control::http::maintenance;
@@ -14,22 +16,18 @@ use zeroize::Zeroizing;
 use super::clock;
 use super::command::LoopHandle;
 use super::member::Member;
-use crate::certificates::bundle::Bundle;
+use crate::certificates::bundle::{Bundle, BundleError};
 use crate::certificates::keyring::Keyring;
 use crate::config::Config;
 
 mod issuance;
 mod site_keys;
 
-/// Upper bound on the attempts at a user's renewal. The user gets the error then.
+/// Upper bound on the attempts at a renewal that a user requested. After that, the error is returned.
 const RENEW_ATTEMPTS_MAX: usize = 5;
 
-/// Starts the tasks. They end with the membership.
+/// Starts the tasks. They stop when the membership ends.
 pub(super) fn spawn(member: &Member, event_loop: &LoopHandle, config: &Config) {
-    let holder = || issuance::Holder {
-        event_loop: event_loop.clone(),
-        changes: member.shells.changed.subscribe(),
-    };
     let keys = site_keys::Fetcher {
         event_loop: event_loop.clone(),
         transport: member.transport.clone(),
@@ -38,10 +36,11 @@ pub(super) fn spawn(member: &Member, event_loop: &LoopHandle, config: &Config) {
         served: member.ingress.certificates(),
     };
     let tasks = futures::future::join3(
-        holder().order(config.lets_encrypt),
-        holder().maintain(),
+        issuance::Holder::new(member, event_loop).order(config.lets_encrypt),
+        issuance::Holder::new(member, event_loop).maintain(),
         keys.run(),
     );
+
     let events = member.shells.events.clone();
     tokio::spawn(async move {
         tokio::select! {
@@ -52,7 +51,7 @@ pub(super) fn spawn(member: &Member, event_loop: &LoopHandle, config: &Config) {
     });
 }
 
-/// Checks the secrets from which these routes take their certificates.
+/// Checks the secrets that hold the certificates of these routes.
 pub(super) async fn check_secrets(
     event_loop: &LoopHandle,
     routes: &[HttpRoute],
@@ -61,24 +60,29 @@ pub(super) async fn check_secrets(
         let TlsMode::Secret(name) = &routes[0].options.tls else {
             continue;
         };
+
         let wanted = name.clone();
         let pem = event_loop
             .read_member(move |member| member.secret_by_name(&wanted).map_err(WriteError::Invalid))
             .await?;
-        let checked = Bundle::parse(&pem).and_then(|bundle| {
-            bundle.check_chain(clock::now().wall)?;
-            routes
-                .iter()
-                .try_for_each(|route| bundle.check_name(&route.host))
-        });
-        checked.map_err(|error| {
+        check_bundle(&pem, routes).map_err(|error| {
             WriteError::Invalid(format!("failed to use secret {name} for TLS: {error}"))
         })?;
     }
     Ok(())
 }
 
-/// Makes keys due. The holder of the lease may be writing the same records, so a lost race is tried again.
+/// Checks that a PEM bundle has a valid chain and covers the hosts of all routes.
+fn check_bundle(pem: &[u8], routes: &[HttpRoute]) -> Result<(), BundleError> {
+    let bundle = Bundle::parse(pem)?;
+    bundle.check_chain(clock::now().wall)?;
+    for route in routes {
+        bundle.check_name(&route.host)?;
+    }
+    Ok(())
+}
+
+/// Marks keys as due for renewal. The holder of the lease may be writing the same records, so a conflict is retried.
 pub(super) async fn renew(
     event_loop: &LoopHandle,
     request: &RenewRequest,
@@ -90,11 +94,14 @@ pub(super) async fn renew(
         let Some(write) = planned.await? else {
             return Ok(());
         };
+
         match event_loop
             .call_member(|member, reply| member.write(write, reply))
             .await
         {
-            Err(WriteError::OutOfSequence) => {}
+            Err(WriteError::OutOfSequence) => {
+                tracing::debug!("a renewal of certificates conflicted with another write");
+            }
             result => return result.map(drop),
         }
     }
@@ -109,14 +116,14 @@ impl Member {
         site: Key,
         id: u128,
     ) -> Result<Zeroizing<Vec<u8>>, AccessError> {
-        let keyring = self
-            .keyring()
-            .map_err(|error| AccessError::NotYet(error.to_string()))?;
+        let keyring = self.keyring().map_err(not_yet)?;
         let table = self.ingress.http_tables().borrow().clone();
-        let certificate = authorize_key(self.control.store(), &table, node, site, id)
-            .map_err(|error| AccessError::NotYet(error.to_string()))?;
-        let key = keyring.open(Purpose::Tls(site), &certificate.key);
-        let key = key.map_err(|error| AccessError::NotYet(error.to_string()))?;
+        let certificate =
+            authorize_key(self.control.store(), &table, node, site, id).map_err(not_yet)?;
+
+        let key = keyring
+            .open(Purpose::Tls(site), &certificate.key)
+            .map_err(not_yet)?;
         Ok(Zeroizing::new(
             [certificate.chain.as_bytes(), &key].concat(),
         ))
@@ -133,7 +140,7 @@ impl Member {
         })
     }
 
-    /// Decrypts a secret. [`WriteError::Invalid`] means that no manager ever will.
+    /// Decrypts a secret. [`WriteError::Invalid`] means that no manager will ever be able to.
     fn open_secret(&self, id: ObjectId) -> Result<Zeroizing<Vec<u8>>, WriteError> {
         let object = self.control.store().object_with_data(Kind::Secret, id);
         let object =
@@ -142,8 +149,13 @@ impl Member {
             key_generation: object.head.key_generation,
             data: object.data,
         };
+
         self.keyring()?
             .open(id.into(), &sealed)
             .map_err(|error| WriteError::Invalid(error.to_string()))
     }
+}
+
+fn not_yet(error: impl Display) -> AccessError {
+    AccessError::NotYet(error.to_string())
 }

@@ -1,4 +1,4 @@
-//! The loops that get certificates while this node holds the catalog lease. ACME has one of its own, so that a slow CA
+//! The loops that obtain certificates while this node holds the catalog lease. ACME has its own loop, so that a slow CA
 //! delays nothing else.
 
 use std::time::Duration;
@@ -21,20 +21,20 @@ use crate::runtime::clock;
 use crate::runtime::command::LoopHandle;
 use crate::runtime::member::Member;
 
-/// Pause after a change, so that a burst of changes is planned once.
+/// Delay after a change, so that a burst of changes is planned once.
 const DEBOUNCE: Duration = Duration::from_millis(100);
 /// Upper bound on the time between two plans.
 const IDLE_MAX: Duration = Duration::from_secs(60);
-/// Pause after a write has failed.
+/// Delay after a failed write.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 
 /// Access to the catalog for one loop.
 pub(super) struct Holder {
-    pub(super) event_loop: LoopHandle,
-    pub(super) changes: watch::Receiver<()>,
+    event_loop: LoopHandle,
+    changes: watch::Receiver<()>,
 }
 
-/// The ACME machine in one term of the lease, and the result that it has not seen yet.
+/// The ACME state machine in one term of the lease, and the reply that it has not handled yet.
 #[derive(Default)]
 struct Term {
     epoch: Option<u64>,
@@ -51,38 +51,52 @@ enum MaintenanceError {
 }
 
 impl Holder {
-    /// Runs the ACME machine.
+    pub(super) fn new(member: &Member, event_loop: &LoopHandle) -> Self {
+        Self {
+            event_loop: event_loop.clone(),
+            changes: member.shells.changed.subscribe(),
+        }
+    }
+
+    /// Runs the ACME state machine.
     pub(super) async fn order(mut self, allows_lets_encrypt: bool) {
         let mut client = AcmeClient::new(allows_lets_encrypt);
         let mut term = Term::default();
+
         while let Ok((step, advanced)) = self
             .event_loop
             .read_member(|member| Ok(term.advance(member)))
             .await
         {
             term = advanced;
-            let result = match step {
-                Step::Wait(pause) => {
-                    self.wait(pause).await;
-                    continue;
-                }
-                Step::Write(write) => self
-                    .write(write)
-                    .await
-                    .map(|()| term.machine.handle_written()),
-                Step::Call(call) => self
-                    .call(&mut client, &call)
-                    .await
-                    .map(|reply| term.reply = Some((*call, reply))),
-            };
-            if let Err(error) = result {
+            if let Err(error) = self.run_step(step, &mut term, &mut client).await {
                 tracing::warn!(%error, "failed to go on with the order of a certificate; retrying");
                 sleep(RETRY_DELAY).await;
             }
         }
     }
 
-    /// Carries out the work that needs no CA.
+    async fn run_step(
+        &mut self,
+        step: Step,
+        term: &mut Term,
+        client: &mut AcmeClient,
+    ) -> Result<(), WriteError> {
+        match step {
+            Step::Wait(delay) => self.wait(delay).await,
+            Step::Write(write) => {
+                self.write(write).await?;
+                term.machine.handle_written();
+            }
+            Step::Call(call) => {
+                let reply = self.call(client, &call).await?;
+                term.reply = Some((*call, reply));
+            }
+        }
+        Ok(())
+    }
+
+    /// Performs the work that needs no CA.
     pub(super) async fn maintain(mut self) {
         loop {
             match self.maintain_batch().await {
@@ -99,6 +113,7 @@ impl Holder {
         }
     }
 
+    /// Sends one request to the CA. The outer error means that this node could not read the credentials.
     async fn call(
         &self,
         client: &mut AcmeClient,
@@ -107,48 +122,36 @@ impl Holder {
         let eab_secret = call.settings.eab_secret.clone();
         let read = self.event_loop.read_member(move |member| {
             let eab_key = member.secret_by_name(&eab_secret).ok();
-            Ok((
-                Credentials {
-                    keyring: member.keyring()?,
-                    eab_key,
-                },
-                member.control.cluster_time(clock::now()),
-            ))
+            let credentials = Credentials {
+                keyring: member.keyring()?,
+                eab_key,
+            };
+            Ok((credentials, member.control.cluster_time(clock::now())))
         });
         let (credentials, now) = read.await?;
+
         let reply = client.call(call, &credentials, now).await;
-        let host = &call.host;
-        match &reply {
-            Ok(Reply::Ordered(order)) => tracing::info!(host, order.url, "ordered a certificate"),
-            Ok(Reply::Issued(it)) => {
-                tracing::info!(host, expires = %it.not_after, "received a certificate")
-            }
-            Ok(Reply::Revoked) => tracing::info!(host, "revoked the former certificate"),
-            Ok(_) => {}
-            // Many CAs have no ARI.
-            Err(failure)
-                if failure.problem.is_some()
-                    && matches!(call.operation, Operation::RenewalInfo(_)) => {}
-            Err(Failure {
-                problem, detail, ..
-            }) => tracing::warn!(host, problem, detail, "a request to the CA failed"),
-        }
+        log_reply(call, &reply);
         Ok(reply)
     }
 
-    /// Makes one write. Returns false if there was nothing to do.
+    /// Performs one batch of work in one write. Returns false if there was nothing to do.
     async fn maintain_batch(&self) -> Result<bool, MaintenanceError> {
         let planned = self.event_loop.read_member(|member| {
             let now = member.control.cluster_time(clock::now());
-            let batch = epoch(member).map(|_| maintenance::plan(member.control.store(), now));
-            batch
-                .filter(|batch| !batch.is_empty())
-                .map(|batch| Ok((batch, member.keyring()?, now)))
-                .transpose()
+            if epoch(member).is_none() {
+                return Ok(None);
+            }
+            let batch = maintenance::plan(member.control.store(), now);
+            if batch.is_empty() {
+                return Ok(None);
+            }
+            Ok(Some((batch, member.keyring()?, now)))
         });
         let Some((batch, keyring, now)) = planned.await? else {
             return Ok(false);
         };
+
         let mut changes = Vec::new();
         for (key, expected, work) in batch {
             changes.push(TlsChange {
@@ -158,6 +161,7 @@ impl Holder {
             });
             tokio::task::yield_now().await;
         }
+
         self.write(Write::UpdateTls { changes }).await?;
         Ok(true)
     }
@@ -171,17 +175,16 @@ impl Holder {
         now: WallTime,
     ) -> Result<Option<TlsRecord>, MaintenanceError> {
         Ok(match work {
-            Work::CreateRoot => Some(TlsRecord::Root(
-                private_ca::create_root()?.seal(key, keyring)?,
-            )),
+            Work::CreateRoot => {
+                let root = private_ca::create_root()?.seal(key, keyring)?;
+                Some(TlsRecord::Root(root))
+            }
             Work::Sign(mut site, root) => {
                 let root_key = keyring
                     .open(Purpose::Tls(TlsRecord::ROOT), &root.key)
                     .map_err(BundleError::from)?;
-                site.install(
-                    private_ca::sign(&site.host, &root.chain, &root_key, now)?
-                        .seal(key, keyring)?,
-                );
+                let bundle = private_ca::sign(&site.host, &root.chain, &root_key, now)?;
+                site.install(bundle.seal(key, keyring)?);
                 Some(TlsRecord::Site(site))
             }
             Work::Import(mut site, secret) => {
@@ -215,11 +218,10 @@ impl Holder {
             .map(drop)
     }
 
-    async fn wait(&mut self, pause: Duration) {
-        if timeout(pause.min(IDLE_MAX), self.changes.changed())
-            .await
-            .is_ok()
-        {
+    /// Waits until the replicated state changes, for at most `limit`.
+    async fn wait(&mut self, limit: Duration) {
+        let changed = timeout(limit.min(IDLE_MAX), self.changes.changed()).await;
+        if changed.is_ok() {
             sleep(DEBOUNCE).await;
             self.changes.mark_unchanged();
         }
@@ -227,6 +229,7 @@ impl Holder {
 }
 
 impl Term {
+    /// Handles the pending reply and returns the next step. The state machine is reset when the epoch changes.
     fn advance(mut self, member: &Member) -> (Step, Self) {
         let epoch = epoch(member);
         if epoch != self.epoch {
@@ -235,23 +238,43 @@ impl Term {
                 ..Self::default()
             };
         }
+
         let store = member.control.store();
+        let nodes = member.control.nodes();
         let now = clock::now().time;
         if let Some((call, reply)) = self.reply.take() {
-            let is_down = |node| member.control.nodes().health(node).is_gone();
-            self.machine.handle_reply(call, reply, store, is_down, now);
+            self.machine
+                .handle_reply(call, reply, store, |node| nodes.health(node).is_gone(), now);
         }
-        (
-            if epoch.is_some() {
-                self.machine.next_step(store, now)
-            } else {
-                Step::Wait(IDLE_MAX)
-            },
-            self,
-        )
+
+        let step = match epoch {
+            Some(_) => self.machine.next_step(store, now),
+            None => Step::Wait(IDLE_MAX),
+        };
+        (step, self)
     }
 }
 
+fn log_reply(call: &Call, reply: &Result<Reply, Failure>) {
+    let host = &call.host;
+    match reply {
+        Ok(Reply::Ordered(order)) => tracing::info!(host, order.url, "ordered a certificate"),
+        Ok(Reply::Issued(certificate)) => {
+            tracing::info!(host, expires = %certificate.not_after, "received a certificate")
+        }
+        Ok(Reply::Revoked) => tracing::info!(host, "revoked the former certificate"),
+        Ok(_) => {}
+        // Many CAs do not support ACME Renewal Information (ARI).
+        Err(failure)
+            if failure.problem.is_some() && matches!(call.operation, Operation::RenewalInfo(_)) => {
+        }
+        Err(Failure {
+            problem, detail, ..
+        }) => tracing::warn!(host, problem, detail, "a request to the CA failed"),
+    }
+}
+
+/// Returns the epoch of the catalog lease if this node may write under it.
 fn epoch(member: &Member) -> Option<u64> {
     member
         .control
@@ -270,28 +293,34 @@ fn reseal(
         .collect();
     let Ok(opened) = opened else {
         tracing::error!("a private key for HTTPS was lost with the managers' key; replacing it");
-        return Ok(match record {
-            TlsRecord::Root(_) => None,
-            TlsRecord::Account(account) => Some(
-                Account {
-                    registration: None,
-                    ..*account
-                }
-                .into(),
-            ),
-            TlsRecord::Site(site) => Some(
-                Site {
-                    certificate: None,
-                    order: None,
-                    renew_at: WallTime(0),
-                    ..*site
-                }
-                .into(),
-            ),
-        });
+        return Ok(without_keys(record));
     };
+
     for (sealed, plain) in record.sealed_mut().zip(opened) {
         *sealed = keyring.seal(Purpose::Tls(key), &plain)?;
     }
     Ok(Some(record))
+}
+
+/// Returns what remains of a record once its private keys are lost.
+fn without_keys(record: TlsRecord) -> Option<TlsRecord> {
+    match record {
+        TlsRecord::Root(_) => None,
+        TlsRecord::Account(account) => {
+            let account = Account {
+                registration: None,
+                ..*account
+            };
+            Some(account.into())
+        }
+        TlsRecord::Site(site) => {
+            let site = Site {
+                certificate: None,
+                order: None,
+                renew_at: WallTime(0),
+                ..*site
+            };
+            Some(site.into())
+        }
+    }
 }

@@ -1,5 +1,5 @@
-//! Gets the private keys of this front door from a manager, or from this node if it is one. A name keeps its former
-//! certificate until the next has arrived.
+//! Fetches the private keys of this ingress node from a manager, or locally if it is one. A host name keeps its
+//! previous certificate until the next one has arrived.
 
 use std::io;
 use std::path::PathBuf;
@@ -23,7 +23,7 @@ use crate::transport::{SecretKind, TransportHandle};
 
 /// Upper bound on the keys that are fetched at once.
 const CONCURRENCY_MAX: usize = 8;
-/// Bounds on the pause after a failure.
+/// Bounds on the backoff after a failure.
 const RETRY_MIN: Duration = Duration::from_millis(100);
 const RETRY_MAX: Duration = Duration::from_secs(5);
 /// Number of retries after which a failure is logged. The first ones are normal while links come up.
@@ -38,44 +38,51 @@ pub(super) struct Fetcher {
 }
 
 impl Fetcher {
-    /// Follows the node's table until the ingress ends.
+    /// Follows the node's route table until the ingress stops.
     pub(super) async fn run(mut self) -> Result<(), watch::error::RecvError> {
         let data_dir = self.data_dir.clone();
         let mut bundles = spawn_blocking(move || key_cache::load(&data_dir))
             .await
             .unwrap_or_default();
-        // Before the first table nothing is wanted, which would remove the copies.
+
+        // Until the first table arrives no key is wanted, so the cached keys would be removed.
         self.tables.changed().await?;
+
         let mut retries = 0;
         loop {
             let keys = self.tables.borrow_and_update().keys.clone();
             let fetched = self.fetch_missing(&keys, &mut bundles).await;
             let result = fetched.and(self.cache(&keys, &bundles).await);
+
             let changed = self.tables.wait_for(|table| table.keys != keys);
             let Err(error) = result else {
                 retries = 0;
                 changed.await?;
                 continue;
             };
+
             if retries == WARN_AFTER {
                 tracing::warn!(%error, "failed to get or store the keys for HTTPS; retrying");
             }
-            timeout(backoff::exponential(RETRY_MIN, RETRY_MAX, retries), changed)
-                .await
-                .ok()
-                .transpose()?;
+            let delay = backoff::exponential(RETRY_MIN, RETRY_MAX, retries);
+            if let Ok(Err(closed)) = timeout(delay, changed).await {
+                return Err(closed);
+            }
             retries = retries.saturating_add(1);
         }
     }
 
+    /// Drops the bundles that are no longer wanted, and fetches those that are missing. Returns the last error.
     async fn fetch_missing(&self, keys: &SiteKeys, bundles: &mut Bundles) -> io::Result<()> {
         bundles.retain(|host, _| keys.wanted.contains_key(host));
         self.serve(bundles);
-        let missing = keys
+
+        let missing: Vec<_> = keys
             .wanted
             .iter()
-            .filter(|(host, (_, id))| bundles.get(*host).is_none_or(|it| it.id() != *id));
-        let missing: Vec<_> = missing.collect();
+            .filter(|(host, (_, id))| bundles.get(*host).is_none_or(|bundle| bundle.id() != *id))
+            .collect();
+
         let mut result = Ok(());
         for batch in missing.chunks(CONCURRENCY_MAX) {
             let fetched =
@@ -97,6 +104,7 @@ impl Fetcher {
                 .site_key_for(member.control.me(), site, id)
                 .map_err(|_| member.linked_managers()))
         });
+
         let pem = match local.await.map_err(io::Error::other)? {
             Ok(pem) => pem,
             Err(managers) => {
@@ -110,18 +118,18 @@ impl Fetcher {
                 request.await.map_err(io::Error::other)?
             }
         };
+
         spawn_blocking(move || Bundle::parse(&pem))
             .await?
             .map_err(io::Error::other)
     }
 
     fn serve(&self, bundles: &Bundles) {
-        self.served.send_replace(
-            bundles
-                .iter()
-                .map(|(host, it)| (host.clone(), it.certified.clone()))
-                .collect(),
-        );
+        let certificates = bundles
+            .iter()
+            .map(|(host, bundle)| (host.clone(), bundle.certified.clone()))
+            .collect();
+        self.served.send_replace(certificates);
     }
 
     async fn cache(&self, keys: &SiteKeys, bundles: &Bundles) -> io::Result<()> {

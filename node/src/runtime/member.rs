@@ -41,13 +41,13 @@ pub(super) mod persist;
 mod port_errors;
 mod transport_events;
 
-use drain::Drainer;
+use drain::{DrainError, Drainer};
 use event_publisher::EventPublisher;
 use link_state::LinkState;
 use peer_discovery::PeerDiscovery;
 use port_errors::by_number;
 
-/// Upper bound on events that wait for the loop.
+/// Upper bound on events queued for the loop.
 pub(super) const EVENTS_MAX: usize = 1024;
 
 /// An input for a member.
@@ -61,10 +61,10 @@ pub(super) enum MemberEvent {
     Announcement(NodeId, SocketAddr),
     /// A task of this node needs a secret, a config or registry credentials.
     File(FileRequest),
-    /// An attempt to renew this node's certificate has ended.
+    /// An attempt to renew this node's certificate has finished.
     Renewed(Box<Outcome>),
     /// A manager has drained or resumed this node at its request, or has failed to.
-    Drain(Result<DrainRequest, String>),
+    Drain(Result<DrainRequest, DrainError>),
     TaskFindings,
     PortErrors,
     PathObstacles,
@@ -174,16 +174,26 @@ impl Member {
     pub(super) async fn next(&mut self) -> MemberEvent {
         // Unbiased, so that no input can starve the others.
         tokio::select! {
-            event = self.events.recv() => event.map_or(MemberEvent::ShellStopped("store"), MemberEvent::Event),
-            event = self.transport_events.recv() => event.map_or(MemberEvent::ShellStopped("transport"), MemberEvent::Transport),
-            report = self.driver_reports.recv() => {
-                report.map_or(MemberEvent::ShellStopped("agent"), |(task, report)| MemberEvent::Driver(task, report))
-            }
+            event = self.events.recv() => match event {
+                Some(event) => MemberEvent::Event(event),
+                None => MemberEvent::ShellStopped("store"),
+            },
+            event = self.transport_events.recv() => match event {
+                Some(event) => MemberEvent::Transport(event),
+                None => MemberEvent::ShellStopped("transport"),
+            },
+            report = self.driver_reports.recv() => match report {
+                Some((task, report)) => MemberEvent::Driver(task, report),
+                None => MemberEvent::ShellStopped("agent"),
+            },
             Some(request) = self.file_requests.recv() => MemberEvent::File(request),
-            changed = self.links.gossiped.changed() => changed.map_or(MemberEvent::ShellStopped("gossip"), |()| MemberEvent::Gossip),
+            changed = self.links.gossiped.changed() => match changed {
+                Ok(()) => MemberEvent::Gossip,
+                Err(_) => MemberEvent::ShellStopped("gossip"),
+            },
             (node, address) = self.discovery.next() => MemberEvent::Announcement(node, address),
             renewed = self.renewer.next() => MemberEvent::Renewed(Box::new(renewed)),
-            answer = self.drainer.next() => MemberEvent::Drain(answer),
+            result = self.drainer.next() => MemberEvent::Drain(result),
             Ok(()) = self.task_findings.changed() => MemberEvent::TaskFindings,
             Ok(()) = self.port_errors.changed() => MemberEvent::PortErrors,
             Ok(()) = self.path_obstacles.changed() => MemberEvent::PathObstacles,
@@ -196,22 +206,25 @@ impl Member {
         self.handle(Event::Tick);
     }
 
+    /// Passes an event to `Control`, then records its telemetry and publishes the changes.
     pub(super) fn handle(&mut self, event: Event) {
         let started = Instant::now();
         self.control.handle_event(event, clock::now());
-        let took = started.elapsed();
+        let elapsed = started.elapsed();
+
         let TelemetryBatch {
             notices,
             counts,
             changes,
         } = self.control.take_telemetry();
-        self.telemetry.record_event(counts, took);
+        self.telemetry.record_event(counts, elapsed);
         for notice in notices {
             if let Notice::Health { node, .. } = notice {
                 self.update_patience(node);
             }
             self.telemetry.record_notice(notice);
         }
+
         if !changes.is_empty() {
             self.shells.changed.send_replace(());
             self.publisher
@@ -233,61 +246,63 @@ impl Member {
                 self.handle_discovery(discovery::Event::Announced { node, address })
             }
             MemberEvent::File(request) => self.handle_file_request(request),
-            MemberEvent::Renewed(renewed) => {
-                if let Some(membership) = self.renewer.handle_result(*renewed, clock::now()) {
-                    let granted = membership.granted;
-                    if granted.role != self.membership.role() {
-                        tracing::info!(role = %granted.role, "this node has a new role");
-                    }
-                    self.membership = membership;
-                    self.handle(Event::CertificateChanged(granted));
-                }
-            }
-            MemberEvent::Drain(answer) => self.drainer.handle_result(answer, clock::now().time),
+            MemberEvent::Renewed(outcome) => self.handle_renewal(*outcome),
+            MemberEvent::Drain(result) => self.drainer.handle_result(result, clock::now().time),
             MemberEvent::TaskFindings => {
                 let findings = self.task_findings.borrow_and_update().clone();
-                let status = self.control.local_status().clone();
-                self.handle(Event::Status(Box::new(NodeStatus {
-                    failing_tasks: findings.failing,
-                    verdicts: findings.verdicts,
-                    ..status
-                })));
+                self.update_status(|status| {
+                    status.failing_tasks = findings.failing;
+                    status.verdicts = findings.verdicts;
+                });
             }
             MemberEvent::PortErrors => {
-                let port_errors = by_number(&self.port_errors.borrow_and_update());
-                let status = self.control.local_status().clone();
-                self.handle(Event::Status(Box::new(NodeStatus {
-                    port_errors,
-                    ..status
-                })));
+                let errors = by_number(&self.port_errors.borrow_and_update());
+                self.update_status(|status| status.port_errors = errors);
             }
             MemberEvent::PathObstacles => {
-                let path_obstacles = self.path_obstacles.borrow_and_update().clone();
-                let status = self.control.local_status().clone();
-                self.handle(Event::Status(Box::new(NodeStatus {
-                    path_obstacles,
-                    ..status
-                })));
+                let obstacles = self.path_obstacles.borrow_and_update().clone();
+                self.update_status(|status| status.path_obstacles = obstacles);
             }
-            MemberEvent::Volumes => {
-                let volumes = self.volumes.borrow_and_update().clone();
-                let Reported {
-                    reports,
-                    checks,
-                    oversized,
-                } = self.standby.borrow_and_update().clone();
-                let status = self.control.local_status().clone();
-                self.handle(Event::Status(Box::new(NodeStatus {
-                    volumes,
-                    standby: reports,
-                    volume_checks: checks,
-                    oversized_copies: oversized,
-                    ..status
-                })));
-            }
+            MemberEvent::Volumes => self.report_volumes(),
             MemberEvent::ShellStopped(shell) => return Err(ShellStopped(shell)),
         }
         Ok(())
+    }
+
+    fn handle_renewal(&mut self, outcome: Outcome) {
+        let Some(membership) = self.renewer.handle_result(outcome, clock::now()) else {
+            return;
+        };
+
+        let granted = membership.granted;
+        if granted.role != self.membership.role() {
+            tracing::info!(role = %granted.role, "this node has a new role");
+        }
+        self.membership = membership;
+        self.handle(Event::CertificateChanged(granted));
+    }
+
+    fn report_volumes(&mut self) {
+        let volumes = self.volumes.borrow_and_update().clone();
+        let Reported {
+            reports,
+            checks,
+            oversized,
+        } = self.standby.borrow_and_update().clone();
+
+        self.update_status(|status| {
+            status.volumes = volumes;
+            status.standby = reports;
+            status.volume_checks = checks;
+            status.oversized_copies = oversized;
+        });
+    }
+
+    /// Changes the status that this node reports to the cluster.
+    pub(super) fn update_status(&mut self, change: impl FnOnce(&mut NodeStatus)) {
+        let mut status = self.control.local_status().clone();
+        change(&mut status);
+        self.handle(Event::Status(Box::new(status)));
     }
 
     /// Starts a write for a client of the API.
@@ -305,6 +320,7 @@ impl Member {
         if refusal.as_deref() != self.control.storage_refusal() {
             self.handle(Event::Storage(refusal));
         }
+
         self.submit_write(write, WriteWaiter::Api(reply, tracing::Span::current()));
     }
 
@@ -333,6 +349,7 @@ impl Member {
         self.update_links_if_due();
         self.renew_if_due();
         self.request_drain_if_due();
+
         let mut stop_reason = None;
         while let Some(action) = self.control.poll_action() {
             match action {
@@ -392,19 +409,27 @@ impl Member {
                 Action::Removed => stop_reason = Some(StopReason::Removed),
             }
         }
-        self.waiters
-            .reservations
-            .retain(|id, waiter| match self.control.reserved(*id) {
-                Some(attachments) => {
-                    waiter.send(attachments.clone()).is_ok() && attachments.is_err()
-                }
-                None => !waiter.is_closed(),
-            });
+
+        self.update_reservations();
         self.telemetry
             .update_gauges(&self.control, clock::now().time);
         stop_reason
     }
 
+    /// Sends each waiting caller the state of its reservation. Forgets those that have their addresses or have gone.
+    fn update_reservations(&mut self) {
+        self.waiters
+            .reservations
+            .retain(|id, waiter| match self.control.reserved(*id) {
+                Some(attachments) => {
+                    let is_listening = waiter.send(attachments.clone()).is_ok();
+                    is_listening && attachments.is_err()
+                }
+                None => !waiter.is_closed(),
+            });
+    }
+
+    /// Delivers the result of a write to its waiter.
     fn reply(&mut self, request: RequestId, result: Result<Written, WriteError>) {
         match self.waiters.writes.remove(&request) {
             Some(WriteWaiter::Api(reply, span)) => {
@@ -426,11 +451,11 @@ impl Member {
                 role,
                 reply,
             }) => {
-                let answer = match result {
+                let response = match result {
                     Ok(written) => self.join_reply(&request, role, written.index),
                     Err(error) => Err(JoinRefusal::Unavailable(error.to_string())),
                 };
-                match &answer {
+                match &response {
                     Ok(_) => {
                         tracing::info!(node = %request.node, %role, "node admitted to the cluster")
                     }
@@ -438,7 +463,7 @@ impl Member {
                         tracing::warn!(node = %request.node, %role, %refusal, "failed to admit a node");
                     }
                 }
-                let _ = reply.send(answer);
+                let _ = reply.send(response);
             }
             None => {}
         }
@@ -449,10 +474,15 @@ impl Member {
         let Some(engine) = self.shells.driver.clone().standalone() else {
             return;
         };
+
         tokio::spawn(async move {
             for attachment in attachments {
                 if let Err(error) = engine.open_network(&attachment).await {
-                    tracing::warn!(network = attachment.name, %error, "failed to set up a network in the Docker Engine; its containers are cut off");
+                    tracing::warn!(
+                        network = attachment.name,
+                        %error,
+                        "failed to set up a network in the Docker Engine; its containers are cut off"
+                    );
                 }
             }
         });
@@ -461,21 +491,22 @@ impl Member {
     fn probe(&self, node: NodeId, address: Option<SocketAddr>, request: u64, timeout: Duration) {
         let transport = self.transport.clone();
         let sender = self.shells.events.clone();
-        let probed = self.telemetry.probe_recorder();
+        let record = self.telemetry.probe_recorder();
+
         tokio::spawn(async move {
             let outcome = match address {
                 Some(address) => transport.probe(node, address, timeout).await,
                 None => ProbeOutcome::Silent,
             };
-            probed(node, outcome == ProbeOutcome::Answered);
-            // The loop may have ended meanwhile.
-            let _ = sender
-                .send(Event::Probed {
-                    node,
-                    request,
-                    outcome,
-                })
-                .await;
+            record(node, outcome == ProbeOutcome::Answered);
+
+            let event = Event::Probed {
+                node,
+                request,
+                outcome,
+            };
+            // The loop may have stopped meanwhile.
+            let _ = sender.send(event).await;
         });
     }
 
@@ -495,11 +526,13 @@ impl Member {
             .into_iter()
             .map(|(node, addresses)| (node, addresses.into_iter().collect()))
             .collect();
+
         if let Some(moves) = self.shells.moves.clone() {
             let gone = banned.clone();
             tokio::task::spawn_blocking(move || moves.handle_removed_nodes(&gone)); // writes to the disk
         }
         self.transport.set_banned(banned);
+
         let near = known
             .keys()
             .filter(|node| !far.contains(node))
@@ -522,17 +555,17 @@ impl Member {
         }
     }
 
-    /// Starts to drain this node; `timeout` is the upper bound on the time for that.
+    /// Starts to drain this node, for at most `timeout`.
     pub(super) fn start_drain(&mut self, timeout: Duration) {
         self.drainer.start(timeout, clock::now().time);
     }
 
-    /// Returns how the drain has ended; `None` while it is in progress.
+    /// Returns the outcome of the drain; `None` while it is in progress.
     pub(super) fn drain_outcome(&self) -> Option<DrainOutcome> {
         self.drainer.outcome(&self.control, clock::now().time)
     }
 
-    /// Tells the other nodes that this node leaves or, if `restarting`, comes back soon.
+    /// Tells the other nodes that this node is leaving or, if `restarting`, will be back soon.
     pub(super) fn announce_leave(&mut self, restarting: bool) {
         self.handle(Event::Leave { restarting });
     }

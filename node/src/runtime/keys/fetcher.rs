@@ -16,7 +16,7 @@ use zeroize::Zeroizing;
 
 use crate::transport::{SecretError, SecretKind, TransportHandle};
 
-/// Upper bound on requests that wait for the event loop; then senders wait.
+/// Upper bound on requests queued for the event loop. Beyond it, senders wait.
 const REQUESTS_MAX: usize = 16;
 
 /// Upper bound on managers that are asked for one secret per attempt. They are chosen at random.
@@ -47,9 +47,9 @@ pub(super) struct Authorized {
 
 /// Where the plaintext is available.
 pub(super) enum Location {
-    /// The data are here, decrypted.
+    /// The data is available here, decrypted.
     Local(Content),
-    /// The data are encrypted, and one of these managers can decrypt them.
+    /// The data is encrypted, and any of these managers can decrypt it.
     Managers(Vec<NodeId>),
 }
 
@@ -59,24 +59,19 @@ struct Fetcher {
     transport: TransportHandle,
 }
 
-/// Returns the source of files for a node's tasks, and the receiver of its requests, which the member answers.
+/// Returns the source of files for a node's tasks, and the receiver of its requests, which the member handles.
 pub(in crate::runtime) fn start(
     node: NodeId,
     transport: TransportHandle,
     socket: Option<PathBuf>,
 ) -> (TaskFiles, mpsc::Receiver<FileRequest>) {
     let (requests, receiver) = mpsc::channel(REQUESTS_MAX);
-    (
-        TaskFiles::new(
-            node,
-            Arc::new(Fetcher {
-                requests,
-                transport,
-            }),
-        )
-        .with_socket(socket),
-        receiver,
-    )
+    let fetcher = Fetcher {
+        requests,
+        transport,
+    };
+    let files = TaskFiles::new(node, Arc::new(fetcher)).with_socket(socket);
+    (files, receiver)
 }
 
 #[async_trait]
@@ -100,6 +95,7 @@ impl FileSource for Fetcher {
         if bytes.is_empty() {
             return Ok(None);
         }
+
         let auth = serde_json::from_slice(&bytes).map_err(|_| {
             AccessError::Refused("the registry credentials are malformed".to_owned())
         })?;
@@ -108,15 +104,14 @@ impl FileSource for Fetcher {
 }
 
 impl Fetcher {
-    /// Asks this node's event loop.
+    /// Asks this node's event loop whether a task may read the data, and where it is.
     async fn authorize(&self, task: TaskId, what: Requested) -> Result<Authorized, AccessError> {
-        let ended = || AccessError::NotYet("the daemon is shutting down".to_owned());
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.requests
             .send(FileRequest { task, what, reply })
             .await
-            .map_err(|_| ended())?;
-        answer.await.map_err(|_| ended())?
+            .map_err(|_| shutting_down())?;
+        response.await.map_err(|_| shutting_down())?
     }
 
     /// Returns the data, from a manager if necessary.
@@ -131,6 +126,7 @@ impl Fetcher {
             Location::Managers(managers) => managers,
         };
         managers.shuffle(&mut rand::rng());
+
         let mut last_error = "no manager is connected".to_owned();
         for manager in managers.into_iter().take(MANAGERS_TRIED_MAX) {
             match self.transport.secret(manager, task, what).await {
@@ -146,4 +142,8 @@ impl Fetcher {
         }
         Err(AccessError::NotYet(last_error))
     }
+}
+
+fn shutting_down() -> AccessError {
+    AccessError::NotYet("the daemon is shutting down".to_owned())
 }

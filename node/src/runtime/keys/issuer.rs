@@ -1,13 +1,16 @@
 //! The certificate authority: a manager admits joining nodes and issues certificates. Also starts this node's own
 //! renewal.
 
+use std::fmt::Display;
+use std::net::SocketAddr;
+
 use shoal_control::core::{Trust, keys};
 use shoal_control::renewal::Source;
 use shoal_identity::{Membership, Root};
-use shoal_protocol::NodeId;
 use shoal_protocol::settings::CERTIFICATE_DEFAULT;
 use shoal_protocol::token::{Role, RoleGrant};
 use shoal_protocol::write::Write;
+use shoal_protocol::{NodeId, Now};
 use tokio::sync::oneshot;
 
 use super::renewal::{Issuer, Requirements};
@@ -26,51 +29,60 @@ impl Member {
         }
     }
 
-    /// Handles a node's request to join. The token's secret determines the role. The node is admitted once that is
-    /// written.
+    /// Handles a node's request to join. The token's secret determines the role. The node is admitted once its record
+    /// is written.
     pub(in crate::runtime) fn handle_join_request(
         &mut self,
         request: JoinRequest,
         reply: oneshot::Sender<Result<JoinReply, JoinRefusal>>,
     ) {
-        let role = match self.secrets() {
-            Ok((secrets, _)) => secrets
-                .role_of(&request.secret)
-                .ok_or(JoinRefusal::InvalidToken),
-            Err(error) => Err(JoinRefusal::Unavailable(error.to_string())),
-        };
-        match role {
-            Ok(_) if self.control.store().is_banned(request.node) => {
-                let _ = reply.send(Err(JoinRefusal::Banned));
-            }
-            Ok(_) if request.level < self.control.store().level() => {
-                tracing::warn!(node = %request.node, source = %request.source, "refused a node of an older version");
-                let _ = reply.send(Err(JoinRefusal::Unavailable(transport::outdated_message())));
-            }
-            Ok(role) => {
-                let write = Write::AdmitNode {
-                    id: request.node,
-                    role,
-                    availability: request.availability,
-                };
-                self.submit_write(
-                    write,
-                    WriteWaiter::Join {
-                        request,
-                        role,
-                        reply,
-                    },
-                );
-            }
+        let role = match self.role_for_token(&request) {
+            Ok(role) => role,
             Err(refusal) => {
-                tracing::warn!(node = %request.node, source = %request.source, %refusal, "refused a node's request to join");
+                tracing::warn!(
+                    node = %request.node,
+                    source = %request.source,
+                    %refusal,
+                    "refused a node's request to join"
+                );
                 let _ = reply.send(Err(refusal));
+                return;
             }
+        };
+
+        if self.control.store().is_banned(request.node) {
+            tracing::debug!(node = %request.node, source = %request.source, "refused a node that was removed");
+            let _ = reply.send(Err(JoinRefusal::Banned));
+            return;
         }
+        if request.level < self.control.store().level() {
+            tracing::warn!(node = %request.node, source = %request.source, "refused a node of an older version");
+            let _ = reply.send(Err(JoinRefusal::Unavailable(transport::outdated_message())));
+            return;
+        }
+
+        let write = Write::AdmitNode {
+            id: request.node,
+            role,
+            availability: request.availability,
+        };
+        let waiter = WriteWaiter::Join {
+            request,
+            role,
+            reply,
+        };
+        self.submit_write(write, waiter);
     }
 
-    /// Gives a node that proves the cluster secret the managers' join token.
-    pub(in crate::runtime) fn answer_peer(&self, request: &PeerRequest) -> PeerResponse {
+    fn role_for_token(&self, request: &JoinRequest) -> Result<Role, JoinRefusal> {
+        let (secrets, _) = self.secrets().map_err(unavailable)?;
+        secrets
+            .role_of(&request.secret)
+            .ok_or(JoinRefusal::InvalidToken)
+    }
+
+    /// Responds with the managers' join token to a node that proves that it knows the cluster secret.
+    pub(in crate::runtime) fn respond_to_peer(&self, request: &PeerRequest) -> PeerResponse {
         let (secrets, root) = match self.secrets() {
             Ok(opened) => opened,
             Err(error) => return PeerResponse::Refused(error.to_string()),
@@ -80,25 +92,21 @@ impl Member {
                 "its cluster has no cluster secret; run 'shoal cluster-secret --rotate' there";
             return PeerResponse::Refused(reason.to_owned());
         };
-        request.answer(
-            secret,
-            Standing::Member(secrets.token(&root, Role::Manager).to_string()),
-        )
+
+        let token = secrets.token(&root, Role::Manager).to_string();
+        request.answer(secret, Standing::Member(token))
     }
 
+    /// Issues the membership of a node whose admission was written at `index`.
     pub(in crate::runtime) fn join_reply(
         &self,
         request: &JoinRequest,
         role: Role,
         index: u64,
     ) -> Result<JoinReply, JoinRefusal> {
-        let unavailable = |error: String| JoinRefusal::Unavailable(error);
-        let (secrets, root) = self
-            .secrets()
-            .map_err(|error| unavailable(error.to_string()))?;
-        let (key, cluster) = self
-            .managers_key()
-            .map_err(|error| unavailable(error.to_string()))?;
+        let (secrets, root) = self.secrets().map_err(unavailable)?;
+        let (key, cluster) = self.managers_key().map_err(unavailable)?;
+
         let granted = RoleGrant {
             role,
             index,
@@ -107,7 +115,8 @@ impl Member {
         let valid = (clock::now().wall, cluster.settings.certificate());
         let certificate = secrets
             .issue(&root, &request.public_key, granted, valid)
-            .map_err(|error| unavailable(error.to_string()))?;
+            .map_err(unavailable)?;
+
         // The node was just admitted as a manager, which also records that it has the key.
         let (manager_key, lock) = match role {
             Role::Manager => (Some(key), secrets.lock(cluster)),
@@ -120,25 +129,29 @@ impl Member {
             manager_key,
             lock,
         };
-        let own = self
+
+        let peers = self.initial_peers();
+        Ok(JoinReply { membership, peers })
+    }
+
+    /// Returns the nodes that a new member dials until it has the replicated state, beginning with this one.
+    fn initial_peers(&self) -> Vec<(NodeId, SocketAddr)> {
+        let own_address = self
             .control
             .local_status()
             .address
             .unwrap_or_else(|| self.transport.advertise_address());
-        let own = (self.control.me(), own);
-        // The node dials all of them until it has the replicated state.
+        let mut peers = vec![(self.control.me(), own_address)];
+
         let topology = self.control.nodes().topology();
-        let others = self
-            .transport
-            .peers()
-            .into_iter()
-            .filter(|peer| !topology.is_star() || topology.is_hub(peer.node));
-        let others = others.map(|peer| (peer.node, peer.address));
-        let peers = std::iter::once(own)
-            .chain(others)
-            .take(JOIN_PEERS_MAX)
-            .collect();
-        Ok(JoinReply { membership, peers })
+        for peer in self.transport.peers() {
+            if !topology.is_star() || topology.is_hub(peer.node) {
+                peers.push((peer.node, peer.address));
+            }
+        }
+
+        peers.truncate(JOIN_PEERS_MAX);
+        peers
     }
 
     /// Renews this node's own certificate if that is due.
@@ -153,47 +166,52 @@ impl Member {
             .map_or(CERTIFICATE_DEFAULT, |cluster| {
                 cluster.settings.certificate()
             });
-        if !self.renewer.is_due(
-            self.control.roles().is_outdated() || !has_current_lock,
-            lifetime,
-            now,
-        ) {
+        let is_outdated = self.control.roles().is_outdated() || !has_current_lock;
+        if !self.renewer.is_due(is_outdated, lifetime, now) {
             return;
         }
+
         let role = self.control.roles().wanted();
         let Some(root) = self.wanted_root() else {
             return;
         };
-        // A manager does not sign a change of its own role. Another manager has to.
-        let can_sign = role == self.membership.role() && self.managers_key().is_ok();
-        let linked = self
-            .transport
-            .peers()
-            .into_iter()
-            .filter(|peer| peer.granted.role == Role::Manager);
-        let managers = linked.map(|peer| peer.node).collect();
-        let source = self.renewer.next_source(&managers, can_sign, now);
-        let issuer = match source {
-            None => return,
-            Some(Source::Manager(manager)) => Issuer::Manager(manager),
-            Some(Source::Local) => Issuer::Itself(
-                self.issue_renewal(self.control.me(), &self.renewer.key.public_key()),
-            ),
+        let Some(issuer) = self.choose_issuer(role, now) else {
+            return;
         };
-        let current_lock = self.membership.lock.clone();
-        let expires = *self.renewer.expires().borrow();
+
         let wanted = Requirements {
             role,
             root,
             lock,
-            current_lock,
-            expires,
+            current_lock: self.membership.lock.clone(),
+            expires: *self.renewer.expires().borrow(),
         };
         self.renewer
             .spawn_attempt(self.transport.clone(), wanted, issuer, now.wall);
     }
 
-    /// Returns the root under which this node's certificate has to be issued.
+    /// Chooses who issues this node's next certificate. If that is the node itself, it signs the certificate now.
+    fn choose_issuer(&mut self, role: Role, now: Now) -> Option<Issuer> {
+        // A manager does not sign a change of its own role. Another manager has to.
+        let can_sign = role == self.membership.role() && self.managers_key().is_ok();
+        let managers = self
+            .transport
+            .peers()
+            .into_iter()
+            .filter(|peer| peer.granted.role == Role::Manager)
+            .map(|peer| peer.node)
+            .collect();
+
+        match self.renewer.next_source(&managers, can_sign, now)? {
+            Source::Manager(manager) => Some(Issuer::Manager(manager)),
+            Source::Local => {
+                let signed = self.issue_renewal(self.control.me(), &self.renewer.key.public_key());
+                Some(Issuer::Itself(signed))
+            }
+        }
+    }
+
+    /// Returns the root under which this node's certificate must be issued.
     fn wanted_root(&self) -> Option<Root> {
         let replicated = self
             .control
@@ -213,12 +231,14 @@ impl Member {
         let (Some(record), Some(spec)) = (store.node(node), store.node_spec(node)) else {
             return Err("the cluster does not list this node".to_owned());
         };
+
         let (secrets, root) = self.secrets().map_err(|error| error.to_string())?;
         let granted = RoleGrant {
             role: spec.role,
             index: record.index,
             key_generation: root.key_generation(),
         };
+
         let may_have_key =
             node == self.control.me() || keys::may_have_key(self.control.store(), node);
         let (key, cluster) = self.managers_key().map_err(|error| error.to_string())?;
@@ -232,6 +252,7 @@ impl Member {
                 );
             }
         };
+
         let valid = (clock::now().wall, cluster.settings.certificate());
         let certificate = secrets
             .issue(&root, public_key, granted, valid)
@@ -242,4 +263,8 @@ impl Member {
             lock,
         })
     }
+}
+
+fn unavailable(error: impl Display) -> JoinRefusal {
+    JoinRefusal::Unavailable(error.to_string())
 }

@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, watch};
 use crate::disk::{Batch, Disk, DiskError};
 use crate::transport::{RenewError, Renewed, TransportError, TransportHandle};
 
-/// The reason why a certificate was not renewed. The present one stays in use.
+/// The reason why a certificate was not renewed. The current one stays in use.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::runtime) enum RenewalError {
     /// This node failed to sign its own certificate.
@@ -73,16 +73,12 @@ impl Renewer {
     ) -> Self {
         // There is one attempt at a time.
         let (sender, results) = mpsc::channel(1);
-        let state = Renewal::new(
-            Validity {
-                expires,
-                lifetime: CERTIFICATE_DEFAULT,
-            },
-            seed,
-            now,
-        );
+        let validity = Validity {
+            expires,
+            lifetime: CERTIFICATE_DEFAULT,
+        };
         Self {
-            state,
+            state: Renewal::new(validity, seed, now),
             key,
             disk,
             results,
@@ -99,7 +95,7 @@ impl Renewer {
         self.state.poll_timeout()
     }
 
-    /// Waits for the end of an attempt. Cancel safe.
+    /// Waits for an attempt to finish. Cancel safe.
     pub(in crate::runtime) async fn next(&mut self) -> Outcome {
         match self.results.recv().await {
             Some(renewed) => renewed,
@@ -107,8 +103,8 @@ impl Renewer {
         }
     }
 
-    /// Returns true if a renewal is due. `outdated` tells that the certificate no longer matches the cluster's state,
-    /// and `lifetime` how long new ones last.
+    /// Returns true if a renewal is due. `outdated` is true if the certificate no longer matches the cluster's state,
+    /// and `lifetime` is how long new ones last.
     pub(in crate::runtime) fn is_due(
         &mut self,
         outdated: bool,
@@ -130,7 +126,7 @@ impl Renewer {
         self.state.poll(managers, can_sign, now)
     }
 
-    /// Starts to obtain and store a certificate, in a task beside the event loop.
+    /// Obtains and stores a certificate in a background task.
     pub(in crate::runtime) fn spawn_attempt(
         &self,
         transport: TransportHandle,
@@ -170,16 +166,16 @@ impl Renewer {
     }
 }
 
-/// The properties that the next certificate has to have.
+/// The properties that the next certificate must have.
 #[derive(Debug, Clone)]
 pub(in crate::runtime) struct Requirements {
     /// The role of this node.
     pub(in crate::runtime) role: Role,
-    /// The root under which the certificate has to be issued.
+    /// The root under which the certificate must be issued.
     pub(in crate::runtime) root: Root,
     /// Number of the unlock key for a manager's disk; `None` if managers are not locked.
     pub(in crate::runtime) lock: Option<u64>,
-    /// The unlock key that seals this node's keys on its disk at present.
+    /// The unlock key that currently seals this node's keys on its disk.
     pub(in crate::runtime) current_lock: Option<Lock>,
     /// The expiry time of the current certificate.
     pub(in crate::runtime) expires: WallTime,
@@ -193,6 +189,7 @@ pub(in crate::runtime) enum Issuer {
     Manager(NodeId),
 }
 
+/// Obtains a certificate, verifies it against `wanted`, stores it and passes it to the transport.
 async fn obtain(
     transport: &TransportHandle,
     disk: &Disk,
@@ -216,6 +213,7 @@ async fn obtain(
         Issuer::Itself(signed) => signed.map_err(RenewalError::Unsigned)?,
         Issuer::Manager(manager) => transport.renew(manager).await?,
     };
+
     // A node that is no longer a manager keeps none of a manager's secrets.
     let (manager_key, lock) = if role == Role::Manager {
         (manager_key, lock)
@@ -225,6 +223,7 @@ async fn obtain(
     if role == Role::Manager && manager_key.is_none() {
         return Err(RenewalError::NoKey);
     }
+
     let verified = root
         .verify(&certificate, &key.public_key())
         .map_err(IdentityError::from)?;
@@ -237,7 +236,8 @@ async fn obtain(
     if lock.as_ref().map(|lock| lock.number) != wanted_lock {
         return Err(RenewalError::Lock);
     }
-    let relocks = lock != current_lock;
+
+    let is_new_lock = lock != current_lock;
     let renewed = Membership {
         root_pem: root.pem().to_owned(),
         certificate,
@@ -245,21 +245,35 @@ async fn obtain(
         manager_key,
         lock,
     };
+    store(disk, key, &renewed, is_new_lock).await?;
+    transport.set_membership(Some(renewed.clone()))?;
+    Ok((renewed, verified.expires))
+}
+
+/// Stores a renewed membership. If its unlock key has changed, the node's own key is stored again too.
+async fn store(
+    disk: &Disk,
+    key: &NodeKey,
+    renewed: &Membership,
+    is_new_lock: bool,
+) -> Result<(), RenewalError> {
     let KeysAtRest {
         identity,
         membership,
-    } = KeysAtRest::new(key, &renewed)?;
-    let identity = relocks.then_some(identity);
-    // The disk may still contain the keys unencrypted, or sealed with a key that has leaked. So the old data are
+    } = KeysAtRest::new(key, renewed)?;
+    let identity = is_new_lock.then_some(identity);
+
+    // The disk may still contain the keys unencrypted, or sealed with a key that has leaked. So the old data is
     // overwritten.
     disk.write(Batch {
         identity,
         cluster: Some(membership),
-        scrub: relocks,
+        scrub: is_new_lock,
         ..Batch::default()
     })
     .await?;
-    if relocks {
+
+    if is_new_lock {
         match &renewed.lock {
             Some(lock) => tracing::info!(
                 unlock_key = lock.number,
@@ -268,8 +282,7 @@ async fn obtain(
             None => tracing::info!("unsealed this node's keys on its disk"),
         }
     }
-    transport.set_membership(Some(renewed.clone()))?;
-    Ok((renewed, verified.expires))
+    Ok(())
 }
 
 #[cfg(test)]

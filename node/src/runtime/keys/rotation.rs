@@ -1,8 +1,10 @@
 //! Reads and rotates the cluster's keys on a manager: the root CA, the managers' key, join tokens and the unlock key.
 
+use std::fmt::Display;
+
 use shoal_api::ClusterUpdate;
 use shoal_control::core::keys::{self, UnlockKeyChange};
-use shoal_identity::{ClusterSecrets, IdentityError, ManagerKey, PeerSecret, Root, rotate_keys};
+use shoal_identity::{ClusterSecrets, ManagerKey, PeerSecret, Root, rotate_keys};
 use shoal_protocol::docker_api::JoinTokens;
 use shoal_protocol::token::Role;
 use shoal_protocol::value::ClusterObject;
@@ -14,7 +16,7 @@ use crate::runtime::clock;
 use crate::runtime::member::{Member, WriteWaiter};
 
 impl Member {
-    /// Returns the managers' key of the present key generation, and the cluster object.
+    /// Returns the managers' key of the current key generation, and the cluster object.
     pub(in crate::runtime) fn managers_key(
         &self,
     ) -> Result<(ManagerKey, &ClusterObject), WriteError> {
@@ -26,11 +28,10 @@ impl Member {
         {
             return Ok((key.clone(), cluster));
         }
+
+        // Otherwise the cluster object may hold the current key, encrypted for this node.
         match ManagerKey::sealed_to(&self.renewer.key, cluster) {
-            Some(opened) => Ok((
-                opened.map_err(|error| WriteError::Storage(error.to_string()))?,
-                cluster,
-            )),
+            Some(opened) => Ok((opened.map_err(storage_error)?, cluster)),
             None if self.membership.manager_key.is_none() => {
                 Err(self.control.roles().not_manager())
             }
@@ -42,25 +43,21 @@ impl Member {
         }
     }
 
+    /// Returns the cluster's decrypted secrets and its root certificate.
     pub(in crate::runtime) fn secrets(&self) -> Result<(ClusterSecrets, Root), WriteError> {
         let (key, cluster) = self.managers_key()?;
-        let open = || {
-            let root = Root::from_pem(&cluster.root_pem)?;
-            Ok::<_, IdentityError>((
-                ClusterSecrets::open(&cluster.sealed, &key, cluster.id)?,
-                root,
-            ))
-        };
-        open().map_err(|error| WriteError::Storage(error.to_string()))
+        let root = Root::from_pem(&cluster.root_pem).map_err(storage_error)?;
+        let secrets =
+            ClusterSecrets::open(&cluster.sealed, &key, cluster.id).map_err(storage_error)?;
+        Ok((secrets, root))
     }
 
     /// Returns the join tokens of both roles.
     pub(in crate::runtime) fn tokens(&self) -> Result<JoinTokens, WriteError> {
         let (secrets, root) = self.secrets()?;
-        let token = |role| secrets.token(&root, role).to_string();
         Ok(JoinTokens {
-            worker: token(Role::Worker),
-            manager: token(Role::Manager),
+            worker: secrets.token(&root, Role::Worker).to_string(),
+            manager: secrets.token(&root, Role::Manager).to_string(),
         })
     }
 
@@ -68,12 +65,8 @@ impl Member {
     pub(in crate::runtime) fn cluster_secret(
         &self,
     ) -> Result<Option<Zeroizing<String>>, WriteError> {
-        Ok(self
-            .secrets()?
-            .0
-            .peer_secret
-            .as_ref()
-            .map(PeerSecret::to_text))
+        let (secrets, _) = self.secrets()?;
+        Ok(secrets.peer_secret.as_ref().map(PeerSecret::to_text))
     }
 
     /// Returns the unlock key; `None` if autolock is off.
@@ -86,69 +79,78 @@ impl Member {
     /// Rotates tokens and the unlock key and changes settings. All other keys are rotated by a later write.
     pub(in crate::runtime) fn rotate(
         &mut self,
-        what: &ClusterUpdate,
+        update: &ClusterUpdate,
         version: u64,
         reply: oneshot::Sender<Result<Written, WriteError>>,
     ) {
-        match self.rotated(what, version) {
-            Ok(cluster) => self.write(
-                Write::UpdateCluster {
-                    cluster: Box::new(cluster),
-                },
-                reply,
-            ),
+        match self.updated_cluster(update, version) {
+            Ok(cluster) => {
+                let cluster = Box::new(cluster);
+                self.write(Write::UpdateCluster { cluster }, reply);
+            }
             Err(error) => {
                 let _ = reply.send(Err(error));
             }
         }
     }
 
-    fn rotated(&self, what: &ClusterUpdate, version: u64) -> Result<ClusterObject, WriteError> {
+    /// Returns the cluster object with an update applied.
+    fn updated_cluster(
+        &self,
+        update: &ClusterUpdate,
+        version: u64,
+    ) -> Result<ClusterObject, WriteError> {
         let (key, cluster) = self.managers_key()?;
-        let settings = what
+        let settings = update
             .settings
             .clone()
             .unwrap_or_else(|| cluster.settings.clone());
-        let relocking = UnlockKeyChange::decide(
+        let unlock_change = UnlockKeyChange::decide(
             cluster.settings.auto_lock,
             settings.auto_lock,
-            what.unlock_key,
+            update.unlock_key,
         )?;
-        let rotate = cluster.rotate || what.keys;
-        let shown = what.shown.clone().unwrap_or_else(|| cluster.shown.clone());
+
         let mut changed = ClusterObject {
             index: version,
             settings,
-            shown,
-            rotate,
+            shown: update
+                .shown
+                .clone()
+                .unwrap_or_else(|| cluster.shown.clone()),
+            rotate: cluster.rotate || update.keys,
             ..cluster.clone()
         };
         self.check_alert_urls(&changed)?;
-        if what.tokens.is_empty() && !what.cluster_secret && relocking == UnlockKeyChange::Keep {
+        if update.tokens.is_empty()
+            && !update.cluster_secret
+            && unlock_change == UnlockKeyChange::Keep
+        {
             return Ok(changed);
         }
+
         let (mut secrets, _) = self.secrets()?;
-        let failed = |error: IdentityError| WriteError::Storage(error.to_string());
-        for role in &what.tokens {
-            secrets.rotate(*role).map_err(failed)?;
+        for role in &update.tokens {
+            secrets.rotate(*role).map_err(storage_error)?;
         }
-        if what.cluster_secret {
-            secrets.peer_secret = Some(PeerSecret::generate().map_err(failed)?);
+        if update.cluster_secret {
+            secrets.peer_secret = Some(PeerSecret::generate().map_err(storage_error)?);
         }
-        match relocking {
+        match unlock_change {
             UnlockKeyChange::Keep => {}
             UnlockKeyChange::Drop => secrets.remove_unlock_key(),
             UnlockKeyChange::Replace => {
-                secrets.rotate_unlock_key().map_err(failed)?;
+                secrets.rotate_unlock_key().map_err(storage_error)?;
                 changed.lock += 1;
             }
         }
-        changed.sealed = secrets.seal(&key, cluster.id).map_err(failed)?;
+
+        changed.sealed = secrets.seal(&key, cluster.id).map_err(storage_error)?;
         Ok(changed)
     }
 
-    /// Creates the next key generation and requests the write of it. The key is encrypted for the connected managers;
-    /// the others fetch it from a manager later.
+    /// Creates the next key generation and submits it as a write. The key is encrypted for the connected managers; the
+    /// others fetch it from a manager later.
     pub(in crate::runtime) fn rotate_keys(&mut self) {
         match self.next_key_generation() {
             Ok(cluster) => {
@@ -156,12 +158,8 @@ impl Member {
                     key_generation = cluster.key_generation,
                     "replacing the root, the managers' key and the join tokens"
                 );
-                self.submit_write(
-                    Write::UpdateCluster {
-                        cluster: Box::new(cluster),
-                    },
-                    WriteWaiter::Keys,
-                );
+                let cluster = Box::new(cluster);
+                self.submit_write(Write::UpdateCluster { cluster }, WriteWaiter::Keys);
             }
             Err(error) => {
                 tracing::error!(%error, "failed to create new keys for the cluster; retrying")
@@ -183,13 +181,18 @@ impl Member {
         let cluster = self.control.store().cluster().ok_or_else(|| {
             WriteError::NoQuorum("the cluster's settings have not arrived yet".to_owned())
         })?;
-        let me = self.control.me();
-        let public_key = |node| match node == me {
-            true => Some(self.renewer.key.public_key()),
-            false => self.transport.public_key(node),
-        };
-        let managers = keys::next_owners(self.control.store(), public_key);
-        rotate_keys(cluster, key.as_ref(), &managers, clock::now().wall)
-            .map_err(|error| WriteError::Storage(error.to_string()))
+
+        let managers = keys::next_owners(self.control.store(), |node| {
+            if node == self.control.me() {
+                Some(self.renewer.key.public_key())
+            } else {
+                self.transport.public_key(node)
+            }
+        });
+        rotate_keys(cluster, key.as_ref(), &managers, clock::now().wall).map_err(storage_error)
     }
+}
+
+fn storage_error(error: impl Display) -> WriteError {
+    WriteError::Storage(error.to_string())
 }

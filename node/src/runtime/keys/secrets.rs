@@ -1,13 +1,14 @@
 //! Encrypts and decrypts secrets and registry credentials, and authorizes tasks to read them.
 //!
-//! [`secret_access`] decides what a task may read. The manager that decrypts the data checks that, for its own tasks
-//! too.
+//! [`secret_access`] decides what a task may read. The manager that decrypts the data enforces that, even for its own
+//! tasks.
 
 use shoal_control::core::{AccessError, secret_access};
 use shoal_control::images::spares::Keepers;
 use shoal_identity::{Purpose, open_secret, seal_secret};
 use shoal_protocol::object::{FileSpec, Sealed};
 use shoal_protocol::token::Role;
+use shoal_protocol::value::ServiceObject;
 use shoal_protocol::write::{Write, WriteError};
 use shoal_protocol::{Kind, NodeId, ObjectId, ServiceId, TaskId};
 use zeroize::Zeroizing;
@@ -17,14 +18,15 @@ use crate::runtime::member::{Member, WriteWaiter};
 use crate::transport::SecretKind;
 
 impl Member {
-    /// Answers a request of one of this node's tasks.
+    /// Responds to a request of one of this node's tasks.
     pub(in crate::runtime) fn handle_file_request(&self, request: FileRequest) {
         let FileRequest { task, what, reply } = request;
-        // The task may have given up meanwhile.
-        let _ = reply.send(match what {
+        let result = match what {
             Requested::File(kind, id) => self.authorize_file(task, kind, id),
             Requested::Credentials => self.authorize_credentials(task),
-        });
+        };
+        // The task may have given up meanwhile.
+        let _ = reply.send(result);
     }
 
     fn authorize_credentials(&self, task: TaskId) -> Result<Authorized, AccessError> {
@@ -40,7 +42,7 @@ impl Member {
         })
     }
 
-    /// Decrypts data for a task if it may have them. The caller has authenticated `node`, or it is this node.
+    /// Decrypts data for a task that may read it. The caller has authenticated `node`, or it is this node.
     pub(in crate::runtime) fn decrypt_for_task(
         &self,
         node: NodeId,
@@ -54,7 +56,7 @@ impl Member {
         }
     }
 
-    /// Returns the credentials that a node may have for a task of its own, or for a spare image.
+    /// Returns the credentials that a node may have for one of its tasks, or for a spare image.
     fn sealed_credentials(
         &self,
         node: NodeId,
@@ -69,25 +71,19 @@ impl Member {
 
     fn credentials_for(&self, node: NodeId, task: TaskId) -> Result<Content, AccessError> {
         if !self.can_decrypt() {
-            return Err(AccessError::NotYet(
-                "the contacted node is not a manager".to_owned(),
-            ));
+            return Err(not_a_manager());
         }
-        match self.sealed_credentials(node, task)? {
-            None => Ok(Content::default()),
-            Some((service, sealed)) => {
-                let decrypted = self.decrypt(
-                    Purpose::Credentials(service),
-                    sealed.key_generation,
-                    &sealed.data,
-                );
-                decrypted.map_err(|error| {
-                    AccessError::NotYet(format!(
-                        "failed to decrypt the registry credentials: {error}"
-                    ))
-                })
-            }
-        }
+        let Some((service, sealed)) = self.sealed_credentials(node, task)? else {
+            return Ok(Content::default());
+        };
+
+        let purpose = Purpose::Credentials(service);
+        let decrypted = self.decrypt(purpose, sealed.key_generation, &sealed.data);
+        decrypted.map_err(|error| {
+            AccessError::NotYet(format!(
+                "failed to decrypt the registry credentials: {error}"
+            ))
+        })
     }
 
     fn authorize_file(
@@ -97,20 +93,20 @@ impl Member {
         id: ObjectId,
     ) -> Result<Authorized, AccessError> {
         let me = self.control.me();
-        secret_access::authorize(self.control.store(), me, task, kind, id)?;
-        let gone = || AccessError::NotYet(format!("{} {id} is gone", kind.name()));
-        let head = self.control.store().object(kind, id).ok_or_else(gone)?;
+        let store = self.control.store();
+        secret_access::authorize(store, me, task, kind, id)?;
+
+        let head = store.object(kind, id).ok_or_else(|| gone(kind, id))?;
         let spec = FileSpec::parse(kind, &head.spec)
             .map_err(|error| AccessError::Refused(error.to_string()))?;
+
         let location = match kind {
             Kind::Secret if !self.can_decrypt() => Location::Managers(self.linked_managers()),
             Kind::Secret => Location::Local(self.secret_for(me, task, id)?),
             Kind::Config | Kind::Network => {
-                let object = self
-                    .control
-                    .store()
+                let object = store
                     .object_with_data(kind, id)
-                    .ok_or_else(gone)?;
+                    .ok_or_else(|| gone(kind, id))?;
                 Location::Local(Zeroizing::new(object.data))
             }
         };
@@ -122,9 +118,7 @@ impl Member {
 
     fn secret_for(&self, node: NodeId, task: TaskId, id: ObjectId) -> Result<Content, AccessError> {
         if !self.can_decrypt() {
-            return Err(AccessError::NotYet(
-                "the contacted node is not a manager".to_owned(),
-            ));
+            return Err(not_a_manager());
         }
         secret_access::authorize(self.control.store(), node, task, Kind::Secret, id)?;
         self.decrypt_secret(id).map_err(AccessError::NotYet)
@@ -134,19 +128,17 @@ impl Member {
     pub(in crate::runtime) fn secret_by_name(&self, name: &str) -> Result<Content, String> {
         self.ensure_can_decrypt()
             .map_err(|error| error.to_string())?;
-        let found = self
+
+        let (id, ..) = self
             .control
             .store()
             .objects(Kind::Secret)
-            .find(|(_, head, _)| head.name == name);
-        self.decrypt_secret(
-            found
-                .ok_or_else(|| format!("secret {name} does not exist"))?
-                .0,
-        )
+            .find(|(_, head, _)| head.name == name)
+            .ok_or_else(|| format!("secret {name} does not exist"))?;
+        self.decrypt_secret(id)
     }
 
-    /// Decrypts a secret. The caller has to check who may have it.
+    /// Decrypts a secret. The caller must check who may read it.
     fn decrypt_secret(&self, id: ObjectId) -> Result<Content, String> {
         let store = self.control.store();
         let object = store
@@ -163,14 +155,14 @@ impl Member {
         data: &[u8],
     ) -> Result<Content, String> {
         let (key, cluster) = self.managers_key().map_err(|error| error.to_string())?;
-        let decrypted = match key_generation == cluster.key_generation {
-            true => open_secret(&key, cluster.id, purpose, data),
-            false => self
-                .secrets()
-                .map_err(|error| error.to_string())?
-                .0
+
+        let decrypted = if key_generation == cluster.key_generation {
+            open_secret(&key, cluster.id, purpose, data)
+        } else {
+            let (secrets, _) = self.secrets().map_err(|error| error.to_string())?;
+            secrets
                 .former_key(key_generation)
-                .and_then(|key| open_secret(key, cluster.id, purpose, data)),
+                .and_then(|key| open_secret(key, cluster.id, purpose, data))
         };
         decrypted.map_err(|error| error.to_string())
     }
@@ -183,6 +175,7 @@ impl Member {
     ) -> Result<Sealed, WriteError> {
         self.ensure_can_decrypt()?;
         let (key, cluster) = self.managers_key()?;
+
         let data = seal_secret(&key, cluster.id, purpose, data)
             .map_err(|error| WriteError::Storage(error.to_string()))?;
         Ok(Sealed {
@@ -191,73 +184,70 @@ impl Member {
         })
     }
 
-    /// Encrypts a secret again with the present key, and requests the write of it.
+    /// Re-encrypts a secret with the current key, and submits it as a write.
     pub(in crate::runtime) fn reseal(&mut self, id: ObjectId) {
         let sealed = self.decrypt_secret(id).and_then(|content| {
             self.seal(id.into(), &content)
                 .map_err(|error| error.to_string())
         });
+
         match sealed {
-            Ok(Sealed {
-                key_generation,
-                data,
-            }) => self.submit_write(
-                Write::ResealSecret {
+            Ok(sealed) => {
+                let write = Write::ResealSecret {
                     id,
-                    key_generation,
-                    data,
-                },
-                WriteWaiter::Keys,
-            ),
+                    key_generation: sealed.key_generation,
+                    data: sealed.data,
+                };
+                self.submit_write(write, WriteWaiter::Keys);
+            }
             Err(error) => {
                 tracing::error!(secret = %id, %error, "failed to encrypt a secret with the new key")
             }
         }
     }
 
-    /// Encrypts a service's registry credentials again with the present key, and requests the write of them.
+    /// Re-encrypts a service's registry credentials with the current key, and submits them as a write.
     pub(in crate::runtime) fn reseal_credentials(&mut self, id: ServiceId) {
         let Some(service) = self.control.store().service(id) else {
             return;
         };
-        let purpose = Purpose::Credentials(id);
-        let reseal = |sealed: &Sealed| {
-            let content = self.decrypt(purpose, sealed.key_generation, &sealed.data)?;
-            self.seal(purpose, &content)
-                .map_err(|error| error.to_string())
-        };
-        let version = service.index;
-        let both = service
-            .credentials
-            .as_ref()
-            .map(reseal)
-            .transpose()
-            .and_then(|credentials| {
-                Ok((
-                    credentials,
-                    service
-                        .previous_credentials
-                        .as_ref()
-                        .map(reseal)
-                        .transpose()?,
-                ))
-            });
-        match both {
-            Ok((credentials, previous)) => {
-                self.submit_write(
-                    Write::ResealCredentials {
-                        id,
-                        version,
-                        credentials,
-                        previous,
-                    },
-                    WriteWaiter::Keys,
-                );
-            }
+
+        match self.resealed_credentials(id, service) {
+            Ok(write) => self.submit_write(write, WriteWaiter::Keys),
             Err(error) => {
                 tracing::error!(service = %id, %error, "failed to encrypt credentials with the new key")
             }
         }
+    }
+
+    /// Returns the write that replaces a service's current and previous credentials.
+    fn resealed_credentials(
+        &self,
+        id: ServiceId,
+        service: &ServiceObject,
+    ) -> Result<Write, String> {
+        let purpose = Purpose::Credentials(id);
+        Ok(Write::ResealCredentials {
+            id,
+            version: service.index,
+            credentials: self.reencrypt(purpose, service.credentials.as_ref())?,
+            previous: self.reencrypt(purpose, service.previous_credentials.as_ref())?,
+        })
+    }
+
+    fn reencrypt(
+        &self,
+        purpose: Purpose,
+        sealed: Option<&Sealed>,
+    ) -> Result<Option<Sealed>, String> {
+        let Some(sealed) = sealed else {
+            return Ok(None);
+        };
+        let content = self.decrypt(purpose, sealed.key_generation, &sealed.data)?;
+        let resealed = self
+            .seal(purpose, &content)
+            .map_err(|error| error.to_string())?;
+        Ok(Some(resealed))
     }
 
     /// Returns true if a secret has exactly this data.
@@ -283,10 +273,19 @@ impl Member {
     }
 
     pub(in crate::runtime) fn linked_managers(&self) -> Vec<NodeId> {
-        let peers = self.transport.peers().into_iter();
-        peers
+        self.transport
+            .peers()
+            .into_iter()
             .filter(|peer| self.control.roles().is_manager_by(peer.node, peer.granted))
             .map(|peer| peer.node)
             .collect()
     }
+}
+
+fn not_a_manager() -> AccessError {
+    AccessError::NotYet("the contacted node is not a manager".to_owned())
+}
+
+fn gone(kind: Kind, id: ObjectId) -> AccessError {
+    AccessError::NotYet(format!("{} {id} is gone", kind.name()))
 }

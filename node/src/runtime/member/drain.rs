@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::Method;
-use shoal_api::read_error_message;
+use shoal_api::{ApiError, read_error_message};
 use shoal_control::core::Control;
 use shoal_control::drain::{Drain, DrainOutcome, DrainRequest, DrainStatus};
 use shoal_protocol::token::Role;
@@ -20,14 +20,31 @@ use crate::transport::TransportHandle;
 /// Timeout for a manager to write the change.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The reason why this node's availability was not changed.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::runtime) enum DrainError {
+    #[error(transparent)]
+    Write(#[from] WriteError),
+    #[error("no manager is connected")]
+    NoManager,
+    #[error(transparent)]
+    Request(#[from] axum::http::Error),
+    #[error("{0}")]
+    Unreachable(ApiError),
+    #[error("{0}")]
+    Refused(String),
+    #[error("no answer within {} s", REQUEST_TIMEOUT.as_secs())]
+    TimedOut,
+}
+
 /// Sends the requests that drain or reactivate this node.
 pub(in crate::runtime) struct Drainer {
     me: NodeId,
     state: Drain,
     /// Number of requests so far; each goes to the next manager.
     request_count: usize,
-    results: mpsc::Receiver<Result<DrainRequest, String>>,
-    sender: mpsc::Sender<Result<DrainRequest, String>>,
+    results: mpsc::Receiver<Result<DrainRequest, DrainError>>,
+    sender: mpsc::Sender<Result<DrainRequest, DrainError>>,
 }
 
 impl Drainer {
@@ -43,12 +60,12 @@ impl Drainer {
         }
     }
 
-    /// Starts to drain the node; `timeout` is the upper bound on the time for that.
+    /// Starts to drain the node, for at most `timeout`.
     pub(in crate::runtime) fn start(&mut self, timeout: Duration, now: Time) {
         self.state.leave(timeout, now);
     }
 
-    /// Returns how the drain has ended; `None` while it is in progress.
+    /// Returns the outcome of the drain; `None` while it is in progress.
     pub(in crate::runtime) fn outcome(&self, control: &Control, now: Time) -> Option<DrainOutcome> {
         self.state.outcome(self.drain_status(control), now)
     }
@@ -62,7 +79,7 @@ impl Drainer {
     }
 
     /// Waits for the result of a request. Cancel safe.
-    pub(in crate::runtime) async fn next(&mut self) -> Result<DrainRequest, String> {
+    pub(in crate::runtime) async fn next(&mut self) -> Result<DrainRequest, DrainError> {
         match self.results.recv().await {
             Some(result) => result,
             None => std::future::pending().await,
@@ -72,7 +89,7 @@ impl Drainer {
     /// Handles the result of a request.
     pub(in crate::runtime) fn handle_result(
         &mut self,
-        result: Result<DrainRequest, String>,
+        result: Result<DrainRequest, DrainError>,
         now: Time,
     ) {
         match result {
@@ -96,64 +113,62 @@ impl Drainer {
         now: Time,
     ) -> Option<(Write, oneshot::Sender<Result<Written, WriteError>>)> {
         let change = self.state.poll(self.drain_status(control), now)?;
-        if control.role() == Role::Manager {
-            let (reply, written) = oneshot::channel::<Result<Written, WriteError>>();
-            self.spawn_request(change, async {
-                let ended = |_| WriteError::ShuttingDown.to_string();
-                written
-                    .await
-                    .map_err(ended)?
-                    .map(drop)
-                    .map_err(|error| error.to_string())
-            });
-            return Some((
-                Write::DrainForShutdown {
-                    id: self.me,
-                    is_back: change == DrainRequest::Resume,
-                },
-                reply,
-            ));
+        if control.role() != Role::Manager {
+            let manager = self.next_manager(transport);
+            self.spawn_request(change, ask_manager(transport.clone(), manager, change));
+            return None;
         }
-        let managers = transport
-            .peers()
-            .into_iter()
-            .filter(|peer| peer.granted.role == Role::Manager);
-        let managers: Vec<NodeId> = managers.map(|peer| peer.node).collect();
-        let manager = managers
-            .get(self.request_count % managers.len().max(1))
-            .copied();
-        self.request_count += 1;
-        let transport = transport.clone();
-        self.spawn_request(change, async move {
-            let manager = manager.ok_or("no manager is connected")?;
-            let response = peer_api::call_peer(&transport, manager, request(change)?).await;
-            match response.map_err(|error| error.to_string())? {
-                response if response.status().is_success() => Ok(()),
-                response => Err(read_error_message(response).await),
-            }
+
+        let (reply, written) = oneshot::channel::<Result<Written, WriteError>>();
+        self.spawn_request(change, async {
+            written.await.map_err(|_| WriteError::ShuttingDown)??;
+            Ok(())
         });
-        None
+        let write = Write::DrainForShutdown {
+            id: self.me,
+            is_back: change == DrainRequest::Resume,
+        };
+        Some((write, reply))
     }
 
-    /// Waits in the background for the answer to a request.
+    /// Picks the connected managers in round-robin order.
+    fn next_manager(&mut self, transport: &TransportHandle) -> Option<NodeId> {
+        let managers: Vec<NodeId> = transport
+            .peers()
+            .into_iter()
+            .filter(|peer| peer.granted.role == Role::Manager)
+            .map(|peer| peer.node)
+            .collect();
+
+        let index = self.request_count % managers.len().max(1);
+        self.request_count += 1;
+        managers.get(index).copied()
+    }
+
+    /// Waits in the background for the response to a request.
     fn spawn_request(
         &self,
         change: DrainRequest,
-        result: impl Future<Output = Result<(), String>> + Send + 'static,
+        response: impl Future<Output = Result<(), DrainError>> + Send + 'static,
     ) {
         let sender = self.sender.clone();
         tokio::spawn(async move {
-            let timed_out = || Err(format!("no answer within {} s", REQUEST_TIMEOUT.as_secs()));
-            let result = tokio::time::timeout(REQUEST_TIMEOUT, result)
+            let result = tokio::time::timeout(REQUEST_TIMEOUT, response)
                 .await
-                .unwrap_or_else(|_| timed_out());
+                .unwrap_or(Err(DrainError::TimedOut));
             // The membership may have ended meanwhile.
             let _ = sender.send(result.map(|()| change)).await;
         });
     }
 }
 
-fn request(change: DrainRequest) -> Result<Request, String> {
+/// Asks a manager to drain or reactivate this node.
+async fn ask_manager(
+    transport: TransportHandle,
+    manager: Option<NodeId>,
+    change: DrainRequest,
+) -> Result<(), DrainError> {
+    let manager = manager.ok_or(DrainError::NoManager)?;
     let path = match change {
         DrainRequest::Drain => "/shoal/self/drain",
         DrainRequest::Resume => "/shoal/self/resume",
@@ -161,8 +176,14 @@ fn request(change: DrainRequest) -> Result<Request, String> {
     let request = Request::builder()
         .method(Method::POST)
         .uri(path)
-        .header("host", "shoal");
-    request
-        .body(Body::empty())
-        .map_err(|error| error.to_string())
+        .header("host", "shoal")
+        .body(Body::empty())?;
+
+    let response = peer_api::call_peer(&transport, manager, request)
+        .await
+        .map_err(DrainError::Unreachable)?;
+    if !response.status().is_success() {
+        return Err(DrainError::Refused(read_error_message(response).await));
+    }
+    Ok(())
 }

@@ -90,24 +90,23 @@ impl Object {
 }
 
 impl EventPublisher {
-    /// Starts from the present state, which gives no events.
+    /// Starts from the current state, without publishing events for it.
     pub(in crate::runtime) fn new(
         hub: Arc<EventBus>,
         control: &Control,
         publishes_containers: bool,
         now: WallTime,
     ) -> Self {
-        let found = objects(control)
+        let objects = objects(control)
             .into_iter()
-            .filter_map(|object| Some((object, object.facts(control)?)));
-        let objects = found.collect();
-        let containers = BTreeMap::new();
+            .filter_map(|object| Some((object, object.facts(control)?)))
+            .collect();
         Self {
             hub,
             started: now,
             publishes_containers,
             objects,
-            containers,
+            containers: BTreeMap::new(),
         }
     }
 
@@ -122,46 +121,49 @@ impl EventPublisher {
             changes.keys.iter().filter_map(Object::from_key).collect();
         let mut tasks: BTreeSet<TaskId> = changes.keys.iter().filter_map(task).collect();
         if changes.missed {
+            // It is not known what changed, so everything is compared.
             changed.extend(objects(control));
             changed.extend(self.objects.keys());
-            tasks.extend(
-                control
-                    .store()
-                    .reports_of(control.me())
-                    .map(|(task, _)| task),
-            );
+            let reports = control.store().reports_of(control.me());
+            tasks.extend(reports.map(|(task, _)| task));
             tasks.extend(self.containers.keys());
         } else if changes.keys.contains(&Key::Claim(LeaseId::CATALOG)) {
+            // The holder of this lease is shown as the leader, which is an attribute of the nodes.
             changed.extend(control.store().nodes().map(|(node, ..)| Object::Node(node)));
         }
+
         for object in changed {
-            let after = object.facts(control);
-            let name = (object.kind(), object.id());
-            let before = self.objects.get(&object);
-            if let Some(event) =
-                object_event(name.0, &name.1, before, after.as_ref(), self.started, now)
-            {
-                self.hub.publish(event);
-            }
-            match after {
-                Some(after) => self.objects.insert(object, after),
-                None => self.objects.remove(&object),
-            };
+            self.publish_object(control, object, now);
         }
         if self.publishes_containers {
-            tasks
-                .into_iter()
-                .for_each(|task| self.publish_container(control, task, now));
+            for task in tasks {
+                self.publish_container(control, task, now);
+            }
         }
+    }
+
+    fn publish_object(&mut self, control: &Control, object: Object, now: WallTime) {
+        let before = self.objects.get(&object);
+        let after = object.facts(control);
+        let (kind, id) = (object.kind(), object.id());
+        if let Some(event) = object_event(kind, &id, before, after.as_ref(), self.started, now) {
+            self.hub.publish(event);
+        }
+
+        match after {
+            Some(after) => self.objects.insert(object, after),
+            None => self.objects.remove(&object),
+        };
     }
 
     fn publish_container(&mut self, control: &Control, task: TaskId, now: WallTime) {
         let before = self.containers.get(&task);
         let report = control.store().report(control.me(), task);
         let after = report.and_then(|report| container(control, task, report, before));
-        container_events(before, after.as_ref(), now)
-            .into_iter()
-            .for_each(|event| self.hub.publish(event));
+        for event in container_events(before, after.as_ref(), now) {
+            self.hub.publish(event);
+        }
+
         match after {
             Some(after) => self.containers.insert(task, after),
             None => self.containers.remove(&task),
@@ -171,19 +173,17 @@ impl EventPublisher {
 
 fn objects(control: &Control) -> BTreeSet<Object> {
     let store = control.store();
-    let nodes = store.nodes().map(|(node, ..)| Object::Node(node));
-    let services = store
-        .services()
-        .map(|(service, ..)| Object::Service(service));
-    let of_kind = |kind| {
+    let mut objects = BTreeSet::new();
+    objects.extend(store.nodes().map(|(node, ..)| Object::Node(node)));
+    objects.extend(
         store
-            .objects(kind)
-            .map(move |(id, ..)| Object::Other(kind, id))
-    };
-    nodes
-        .chain(services)
-        .chain(shoal_protocol::Kind::ALL.into_iter().flat_map(of_kind))
-        .collect()
+            .services()
+            .map(|(service, ..)| Object::Service(service)),
+    );
+    for kind in shoal_protocol::Kind::ALL {
+        objects.extend(store.objects(kind).map(|(id, ..)| Object::Other(kind, id)));
+    }
+    objects
 }
 
 fn task(key: &Key) -> Option<TaskId> {
@@ -204,6 +204,7 @@ fn node_facts(control: &Control, node: NodeId) -> Option<ObjectState> {
         NodeState::Unknown => ("unknown", "unknown"),
         NodeState::Incompatible => ("unknown", "unreachable"),
     };
+
     let mut tracked = BTreeMap::from([
         ("availability", availability(spec.availability).to_owned()),
         ("role", spec.role.to_string()),
@@ -219,14 +220,12 @@ fn node_facts(control: &Control, node: NodeId) -> Option<ObjectState> {
             ("reachability", reachability.to_owned()),
         ]);
     }
-    let index = object.index;
-    let created = object.created;
-    let updated = object.updated;
+
     Some(ObjectState {
         name: hostname.to_owned(),
-        index,
-        created,
-        updated,
+        index: object.index,
+        created: object.created,
+        updated: object.updated,
         tracked,
     })
 }
@@ -234,40 +233,36 @@ fn node_facts(control: &Control, node: NodeId) -> Option<ObjectState> {
 fn service_facts(control: &Control, service: ServiceId) -> Option<ObjectState> {
     let object = control.store().service(service)?;
     let spec = control.store().service_spec(service)?;
+
     let mut tracked = BTreeMap::new();
     if let ModeKind::Replicated { replicas } = spec.mode.kind() {
         tracked.insert("replicas", replicas.to_string());
     }
-    // The state of an earlier spec's update does not apply to the present spec.
+    // The state of an earlier spec's update does not apply to the current spec.
     let progress = object.progress_of_update(control.store().progress(service));
     tracked.extend(progress.map(|progress| ("updatestate", progress.state.name().to_owned())));
-    let index = object.index;
-    let created = object.created;
-    let updated = object.updated;
+
     Some(ObjectState {
         name: spec.name.clone(),
-        index,
-        created,
-        updated,
+        index: object.index,
+        created: object.created,
+        updated: object.updated,
         tracked,
     })
 }
 
-/// Returns true for the config by which a client locks a stack. It is renewed every few seconds, and gives no events.
+/// Returns true for the config with which a client locks a stack. It is renewed every few seconds, and has no events.
 fn is_deployment_lock(object: &ObjectHead) -> bool {
     let spec = serde_json::from_str::<FileBody>(&object.spec);
     spec.is_ok_and(|spec| spec.labels.contains_key(table::LOCKED_BY.name))
 }
 
 fn object_facts(object: &ObjectHead) -> ObjectState {
-    let index = object.index;
-    let created = object.created;
-    let updated = object.updated;
     ObjectState {
         name: object.name.clone(),
-        index,
-        created,
-        updated,
+        index: object.index,
+        created: object.created,
+        updated: object.updated,
         tracked: BTreeMap::new(),
     }
 }
@@ -290,6 +285,7 @@ fn container(
     if report.container_id.is_empty() {
         return None;
     }
+
     let phase = match report.state {
         state if state < TaskState::Running => Phase::Created,
         TaskState::Running => Phase::Running,
@@ -299,6 +295,7 @@ fn container(
         Some(before) => before.attributes.clone(),
         None => Arc::new(attributes(control, task, report)),
     };
+
     Some(Container {
         id: report.container_id.clone(),
         attributes,
@@ -307,20 +304,17 @@ fn container(
     })
 }
 
-/// Returns a container's labels, image and name, as the driver got them.
+/// Returns a container's labels, image and name, as they were passed to the driver.
 fn attributes(control: &Control, task: TaskId, report: &TaskReport) -> BTreeMap<String, String> {
     let store = control.store();
-    let slot = store.slot(report.service, report.slot);
-    let template = slot.and_then(|slot| slot.tasks.iter().find(|found| found.id == task));
-    let template = template.and_then(|task| store.template(report.service, task));
-    let template: Option<TaskTemplate> = template.and_then(|json| serde_json::from_str(json).ok());
     let (Some(template), Some(spec), Some(cluster)) = (
-        template,
+        task_template(control, task, report),
         store.service_spec(report.service),
         store.cluster().map(|cluster| cluster.id),
     ) else {
         return BTreeMap::new(); // the service is being removed, and its labels are gone
     };
+
     let wanted = Assignment {
         service: report.service,
         slot: report.slot,
@@ -340,12 +334,20 @@ fn attributes(control: &Control, task: TaskId, report: &TaskReport) -> BTreeMap<
     };
     let node = NodeIdentity::new(control.me(), cluster, control.local_status());
     let Ok(plan) = container_plan(task, &wanted, &template, &node) else {
-        return BTreeMap::new(); // the service has changed and no longer gives a valid plan
+        return BTreeMap::new(); // the service has changed and no longer yields a valid plan
     };
+
     let mut attributes = plan.spec.labels;
     attributes.extend([
         ("image".to_owned(), plan.spec.image),
         ("name".to_owned(), plan.name),
     ]);
     attributes
+}
+
+fn task_template(control: &Control, task: TaskId, report: &TaskReport) -> Option<TaskTemplate> {
+    let store = control.store();
+    let slot = store.slot(report.service, report.slot)?;
+    let entry = slot.tasks.iter().find(|entry| entry.id == task)?;
+    serde_json::from_str(store.template(report.service, entry)?).ok()
 }

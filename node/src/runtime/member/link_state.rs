@@ -1,4 +1,4 @@
-//! Joins the [link-state table](shoal_control::links) to the transport and to gossip, and performs what it decides.
+//! Connects the [link-state table](shoal_control::links) to the transport and to gossip, and performs what it decides.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -31,7 +31,7 @@ pub(in crate::runtime) struct LinkState {
     pub(in crate::runtime) table: Links,
     pub(super) gossip: Gossip,
     pub(super) gossiped: watch::Receiver<Advertised>,
-    /// The gossiped reports that the table has got.
+    /// The gossiped reports that were already passed to the table.
     applied: BTreeMap<NodeId, Option<Arc<str>>>,
     /// The addresses that `Control` knows, and the members that are dialled on demand.
     known: BTreeMap<NodeId, Vec<SocketAddr>>,
@@ -50,11 +50,13 @@ impl LinkState {
         let (sender, gossiped) = watch::channel(Advertised::new());
         let (outbound, mut frames) = mpsc::channel(GOSSIP_MAX);
         let gossip = Gossip::spawn(config, outbound, sender).await?;
+
         tokio::spawn(async move {
             while let Some((node, bytes)) = frames.recv().await {
                 transport.send(node, &PeerMessage::Gossip(bytes), Priority::Bulk);
             }
         });
+
         Ok(Self {
             table,
             gossip,
@@ -69,20 +71,26 @@ impl LinkState {
 
     /// Passes a node's report to the table. One that cannot be read counts as empty.
     pub(super) fn receive_report(&mut self, from: NodeId, json: &str) {
-        let report = (json.len() <= REPORT_BYTES_MAX).then(|| serde_json::from_str(json).ok());
-        self.table
-            .on_report(from, report.flatten().unwrap_or_default());
+        let report = if json.len() <= REPORT_BYTES_MAX {
+            serde_json::from_str(json).unwrap_or_default()
+        } else {
+            Default::default()
+        };
+        self.table.on_report(from, report);
     }
 
     fn apply_gossiped_reports(&mut self, peers: &BTreeMap<NodeId, PeerSample>) {
         self.applied.retain(|node, _| peers.contains_key(node));
+
         let gossiped = self.gossiped.borrow().clone();
-        for (node, said) in gossiped
-            .into_iter()
-            .filter(|(node, _)| peers.contains_key(node))
-        {
-            if self.applied.insert(node, said.report.clone()).flatten() != said.report {
-                self.receive_report(node, said.report.as_deref().unwrap_or_default());
+        for (node, advertisement) in gossiped {
+            if !peers.contains_key(&node) {
+                continue;
+            }
+            let report = advertisement.report;
+            let previous = self.applied.insert(node, report.clone()).flatten();
+            if previous != report {
+                self.receive_report(node, report.as_deref().unwrap_or_default());
             }
         }
     }
@@ -103,12 +111,11 @@ impl Member {
     pub(super) fn apply_gossip(&mut self) {
         let mut advertised = self.links.gossiped.borrow_and_update().clone();
         advertised.retain(|node, _| !self.control.nodes().connected().contains_key(node));
-        advertised.into_iter().for_each(|(node, said)| {
-            self.handle(Event::Address {
-                node,
-                address: said.address,
-            })
-        });
+
+        for (node, advertisement) in advertised {
+            let address = advertisement.address;
+            self.handle(Event::Address { node, address });
+        }
         self.links.table.mark_changed();
     }
 
@@ -134,45 +141,48 @@ impl Member {
         if !self.links.table.is_due(now) {
             return;
         }
+
         let peers = self.sample_peers();
         let topology = self.control.nodes().topology();
         if !topology.is_star() {
             self.links.apply_gossiped_reports(&peers);
         }
+
         for action in self.links.table.update(peers, topology, now) {
-            match action {
-                Action::Publish => self.links.gossip.publish(self.links.report()),
-                Action::Gossip(node) => self.links.gossip.gossip_with(node),
-                Action::SendReport(node) => {
-                    self.transport.send(
-                        node,
-                        &PeerMessage::LinkReport(self.links.report()),
-                        Priority::High,
-                    );
-                }
-                Action::SetRelays(relays) => self.transport.set_relays(relays),
-                Action::UpdateAddresses => self.update_addresses(),
-                Action::ProbeMtu(node) => {
-                    let transport = self.transport.clone();
-                    self.links
-                        .mtu_probes
-                        .spawn(async move { (node, transport.probe_mtu(node).await) });
-                }
-                Action::LimitPackets(node, bytes) => {
-                    match bytes {
-                        Some(bytes) => {
-                            tracing::warn!(%node, bytes, "large packets vanish; sending smaller ones")
-                        }
-                        None => tracing::info!(%node, "sending packets of the full size again"),
-                    }
-                    self.transport.limit_packets(node, bytes);
-                }
-            }
+            self.perform_link_action(action);
         }
         self.links.metrics.set(self.links.table.own());
     }
 
-    /// Returns what `shoal status` says of the cluster's links.
+    fn perform_link_action(&mut self, action: Action) {
+        match action {
+            Action::Publish => self.links.gossip.publish(self.links.report()),
+            Action::Gossip(node) => self.links.gossip.gossip_with(node),
+            Action::SendReport(node) => {
+                let message = PeerMessage::LinkReport(self.links.report());
+                self.transport.send(node, &message, Priority::High);
+            }
+            Action::SetRelays(relays) => self.transport.set_relays(relays),
+            Action::UpdateAddresses => self.update_addresses(),
+            Action::ProbeMtu(node) => {
+                let transport = self.transport.clone();
+                self.links
+                    .mtu_probes
+                    .spawn(async move { (node, transport.probe_mtu(node).await) });
+            }
+            Action::LimitPackets(node, bytes) => {
+                match bytes {
+                    Some(bytes) => {
+                        tracing::warn!(%node, bytes, "large packets vanish; sending smaller ones")
+                    }
+                    None => tracing::info!(%node, "sending packets of the full size again"),
+                }
+                self.transport.limit_packets(node, bytes);
+            }
+        }
+    }
+
+    /// Returns what `shoal status` reports about the cluster's links.
     pub(in crate::runtime) fn link_findings(&self) -> Findings {
         self.links.table.findings(
             |node| self.control.store().hostname_or_id(node),
@@ -185,33 +195,38 @@ impl Member {
         self.links.table.indirect(clock::now().time)
     }
 
+    /// Samples the nodes to which this node has a link, or should have one.
     fn sample_peers(&self) -> BTreeMap<NodeId, PeerSample> {
         let links = self.transport.sample_links();
-        let near = self
+        let unlinked = self
             .links
             .known
             .keys()
             .filter(|node| !self.links.far.contains(node) && !links.contains_key(node));
-        let sample = |node: NodeId| PeerSample {
-            is_alive: self.control.nodes().health(node) == Health::Alive,
-            // A manager that is a spoke has too few links to relay, or to collect reports.
-            is_manager: self.control.roles().is_manager(node)
-                && !self.control.nodes().topology().is_spoke(node),
-            link: links.get(&node).copied(),
-        };
-        near.chain(links.keys())
-            .map(|node| (*node, sample(*node)))
-            .collect()
+
+        let nodes = self.control.nodes();
+        let mut samples = BTreeMap::new();
+        for &node in unlinked.chain(links.keys()) {
+            let sample = PeerSample {
+                is_alive: nodes.health(node) == Health::Alive,
+                // A manager that is a spoke has too few links to relay, or to collect reports.
+                is_manager: self.control.roles().is_manager(node)
+                    && !nodes.topology().is_spoke(node),
+                link: links.get(&node).copied(),
+            };
+            samples.insert(node, sample);
+        }
+        samples
     }
 
-    /// Gives the transport and the disk the members' own addresses, followed by those at which they were observed.
+    /// Passes each member's own addresses, followed by those at which it was observed, to the transport and the disk.
     fn update_addresses(&self) {
         let mut known = self.links.known.clone();
         let mut address_book = Vec::new();
-        for (node, addresses) in known
-            .iter_mut()
-            .filter(|(node, _)| !self.links.far.contains(node))
-        {
+        for (node, addresses) in &mut known {
+            if self.links.far.contains(node) {
+                continue;
+            }
             let observed = self.links.table.observed_addresses(*node).iter();
             addresses.extend(observed.filter(|address| !self.links.known[node].contains(address)));
             address_book.push(KnownPeer {
@@ -219,6 +234,7 @@ impl Member {
                 addresses: addresses.clone(),
             });
         }
+
         if *self.peers.borrow() != address_book {
             self.peers.send_replace(address_book);
         }

@@ -39,6 +39,7 @@ impl PeerDiscovery {
     ) -> Self {
         let (sender, announcements) = mpsc::channel(discovery::RECEIVED_MAX);
         let advertised = transport.advertise_address();
+
         // The beacon announces an IPv4 address, so the node has to listen on one.
         let uses_multicast = config.multicast && transport.listen_address().is_ipv4();
         let beacon = uses_multicast.then(|| {
@@ -53,6 +54,7 @@ impl PeerDiscovery {
             };
             Beacon::spawn(config, sender.clone())
         });
+
         Self {
             state: Discovery::new(me, seed, now),
             beacon,
@@ -71,7 +73,7 @@ impl PeerDiscovery {
     /// Waits for an announcement on the local link. Cancel safe.
     pub(in crate::runtime) async fn next(&mut self) -> (NodeId, SocketAddr) {
         match self.announcements.recv().await {
-            Some(announcements) => announcements,
+            Some(announcement) => announcement,
             None => std::future::pending().await,
         }
     }
@@ -81,7 +83,11 @@ impl PeerDiscovery {
         self.state.handle_event(event, now);
         while let Some(action) = self.state.poll_action() {
             match action {
-                Action::Announce => self.beacon.iter().for_each(Beacon::announce),
+                Action::Announce => {
+                    if let Some(beacon) = &self.beacon {
+                        beacon.announce();
+                    }
+                }
                 Action::ResolveNames => self.resolve_seeds(),
                 Action::Dial(address) => {
                     tracing::debug!(%address, "dialling a member that announced itself on the local link");

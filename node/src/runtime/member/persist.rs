@@ -13,23 +13,23 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use crate::disk::{Batch, Disk, DiskError, KnownPeer};
 
-/// Upper bound on batches that wait for the disk. Then the event loop waits too: this backpressure slows the node down
+/// Upper bound on batches queued for the disk. Beyond it, the event loop waits: this backpressure slows the node down
 /// instead of filling its memory.
 pub const QUEUE_MAX: usize = 256;
 
-/// Upper bound on that wait. A node whose disk hangs still has to report that.
+/// Timeout for that wait. A node whose disk hangs must still be able to report it.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Upper bound on batches that share one transaction.
 const GROUP_MAX: usize = 64;
 
-/// Interval at which the disk's free space is checked, besides before each write of a user.
+/// Interval at which the disk's free space is checked, in addition to the check before each write by a user.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The batches that wait for the disk.
+/// The batches queued for the disk.
 pub struct Queue {
     batches: mpsc::Sender<(u64, PersistBatch)>,
-    /// True if the last batch found no place, so that the next one does not wait for one.
+    /// True if the last batch timed out on a full queue, so that the next one fails without waiting.
     is_stuck: bool,
 }
 
@@ -60,13 +60,14 @@ impl Queue {
 }
 
 /// Starts the task that writes batches. It reports [`Event::Persisted`] or [`Event::PersistFailed`] for each batch, in
-/// order, and [`Event::Storage`] when the disk becomes full or has room again.
+/// order, and [`Event::Storage`] when the disk becomes full or has free space again.
 pub fn spawn(disk: Disk, reports: mpsc::Sender<Event>) -> Queue {
     let (sender, mut batches) = mpsc::channel::<(u64, PersistBatch)>(QUEUE_MAX);
     tokio::spawn(async move {
         let mut space_check = interval(SPACE_CHECK_INTERVAL);
         space_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut refusal = None;
+
         loop {
             let reported = tokio::select! {
                 biased;
@@ -81,6 +82,7 @@ pub fn spawn(disk: Disk, reports: mpsc::Sender<Event>) -> Queue {
             }
         }
     });
+
     Queue {
         batches: sender,
         is_stuck: false,
@@ -93,7 +95,7 @@ const PEERS_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Delay per peer between two writes of the addresses, which change constantly while a large cluster starts.
 const DELAY_PER_PEER: Duration = Duration::from_millis(1);
 
-/// Starts the task that stores the other nodes' addresses. Only the latest ones are sure to be stored.
+/// Starts the task that stores the other nodes' addresses. Only the latest ones are guaranteed to be stored.
 pub fn spawn_peers(disk: Disk) -> watch::Sender<Vec<KnownPeer>> {
     let (sender, mut peers) = watch::channel(Vec::new());
     tokio::spawn(async move {
@@ -105,6 +107,7 @@ pub fn spawn_peers(disk: Disk) -> watch::Sender<Vec<KnownPeer>> {
                 peers: Some(newest),
                 ..Batch::default()
             };
+
             if let Err(error) = disk.write(batch).await {
                 tracing::warn!(%error, "failed to store the other nodes' addresses; retrying");
                 tokio::time::sleep(PEERS_RETRY_DELAY).await;
@@ -186,6 +189,7 @@ async fn report_space(
     if refusal == *reported {
         return Ok(());
     }
+
     if refusal.is_none() {
         tracing::info!("the disk has room again; this node accepts writes");
     }
@@ -201,35 +205,41 @@ fn merge<'a>(
     let mut removed = BTreeSet::new();
     let mut leases = None;
     let mut catalog = None;
-    let mut left_behind = None;
+    let mut lost_changes = None;
     let mut incarnation = None;
-    let mut room = SpaceNeeded::Reserve;
+    let mut space = SpaceNeeded::Reserve;
+
     for batch in batches {
         for record in &batch.records {
             removed.remove(&record.key);
             records.push(record.clone());
         }
+
         let gone: BTreeSet<Key> = batch.removed.iter().copied().collect();
         records.retain(|record| !gone.contains(&record.key));
         removed.extend(gone);
+
         leases = batch.leases.as_ref().or(leases);
         catalog = batch.catalog.as_ref().or(catalog);
-        left_behind = batch.lost_changes.as_ref().or(left_behind);
+        lost_changes = batch.lost_changes.as_ref().or(lost_changes);
         incarnation = batch.incarnation.max(incarnation);
-        room = match (room, batch.space) {
+        space = match (space, batch.space) {
             (SpaceNeeded::ForGrowth, _) | (_, SpaceNeeded::ForGrowth) => SpaceNeeded::ForGrowth,
             (_, SpaceNeeded::ForRecords) if !batch.records.is_empty() => SpaceNeeded::ForRecords,
-            (room, _) => room,
+            (space, _) => space,
         };
     }
+
     Ok(Batch {
         records,
         removed: removed.into_iter().collect(),
         leases: leases.map(shoal_protocol::codec::encode).transpose()?,
         catalog: catalog.map(shoal_protocol::codec::encode).transpose()?,
-        left_behind: left_behind.map(shoal_protocol::codec::encode).transpose()?,
+        left_behind: lost_changes
+            .map(shoal_protocol::codec::encode)
+            .transpose()?,
         incarnation,
-        room,
+        room: space,
         level: catalog
             .and_then(|report| report.pending.as_ref())
             .map_or(Level::FIRST, Proposal::level),

@@ -16,6 +16,7 @@ pub(super) fn by_number(errors: &BTreeMap<PublishedPort, String>) -> BTreeMap<u1
             Transport::Tcp => error.clone(),
             Transport::Udp | Transport::Sctp => format!("{error} ({})", port.transport.name()),
         };
+
         let all = numbers.entry(port.number).or_default();
         if !all.is_empty() {
             all.push_str(", ");

@@ -6,10 +6,10 @@ use shoal_control::core::Event;
 use shoal_control::discovery;
 use shoal_protocol::NodeId;
 use shoal_protocol::message::PeerMessage;
-use shoal_protocol::token::Role;
+use shoal_protocol::token::{Role, RoleGrant};
 
 use super::Member;
-use crate::runtime::clock;
+use crate::runtime::{clock, peer_api};
 use crate::transport::{Patience, PeerStream, Refusal, TransportEvent};
 
 impl Member {
@@ -20,23 +20,8 @@ impl Member {
                 granted,
                 address,
                 incarnation,
-            } => {
-                tracing::info!(%node, role = %granted.role, %address, "connected");
-                self.incarnations.insert(node, incarnation);
-                self.handle(Event::Address { node, address });
-                self.handle(Event::PeerUp { node, granted });
-                self.handle_discovery(discovery::Event::Up(node));
-                self.links.gossip.gossip_with(node);
-                self.links.table.mark_changed();
-            }
-            TransportEvent::Down { node } => {
-                tracing::info!(%node, "disconnected");
-                self.incarnations.remove(&node);
-                self.telemetry.record_disconnect(node);
-                self.handle(Event::PeerDown { node });
-                self.handle_discovery(discovery::Event::Down(node));
-                self.links.table.mark_changed();
-            }
+            } => self.handle_link_up(node, granted, address, incarnation),
+            TransportEvent::Down { node } => self.handle_link_down(node),
             TransportEvent::Incompatible { node } => self.handle(Event::Incompatible { node }),
             TransportEvent::Unknown { from, number } => self.telemetry.record_unknown(from, number),
             TransportEvent::Message { from, message } => self.handle_message(from, message),
@@ -50,7 +35,7 @@ impl Member {
             }
             TransportEvent::Join { request, reply } => self.handle_join_request(request, reply),
             TransportEvent::Peer { request, reply } => {
-                let _ = reply.send(self.answer_peer(&request));
+                let _ = reply.send(self.respond_to_peer(&request));
             }
             TransportEvent::Renew {
                 from,
@@ -77,29 +62,14 @@ impl Member {
                 }
                 let _ = reply.send(result);
             }
-            TransportEvent::Tunnel { from, stream } => {
-                let ingress = self.ingress.clone();
-                self.ingress.links().spawn(async move {
-                    let gone = stream.gone().cancelled_owned();
-                    if let Err(error) = ingress.serve_tunnel(stream, gone).await {
-                        tracing::debug!(node = %from, %error, "tunnel failed");
-                    }
-                });
-            }
+            TransportEvent::Tunnel { from, stream } => self.serve_tunnel(from, stream),
             TransportEvent::Trunk { stream } => {
                 let ingress = self.ingress.clone();
                 self.ingress
                     .links()
                     .spawn(async move { ingress.serve_trunk(stream).await });
             }
-            TransportEvent::Datagrams { from, stream } => {
-                let ingress = self.ingress.clone();
-                self.ingress.links().spawn(async move {
-                    if let Err(error) = ingress.serve_datagrams(stream).await {
-                        tracing::debug!(node = %from, %error, "datagram tunnel failed");
-                    }
-                });
-            }
+            TransportEvent::Datagrams { from, stream } => self.serve_datagrams(from, stream),
             TransportEvent::Packets { from, stream } => {
                 self.shells.overlay.receive(from, Box::new(stream))
             }
@@ -114,6 +84,31 @@ impl Member {
         }
     }
 
+    fn handle_link_up(
+        &mut self,
+        node: NodeId,
+        granted: RoleGrant,
+        address: SocketAddr,
+        incarnation: u64,
+    ) {
+        tracing::info!(%node, role = %granted.role, %address, "connected");
+        self.incarnations.insert(node, incarnation);
+        self.handle(Event::Address { node, address });
+        self.handle(Event::PeerUp { node, granted });
+        self.handle_discovery(discovery::Event::Up(node));
+        self.links.gossip.gossip_with(node);
+        self.links.table.mark_changed();
+    }
+
+    fn handle_link_down(&mut self, node: NodeId) {
+        tracing::info!(%node, "disconnected");
+        self.incarnations.remove(&node);
+        self.telemetry.record_disconnect(node);
+        self.handle(Event::PeerDown { node });
+        self.handle_discovery(discovery::Event::Down(node));
+        self.links.table.mark_changed();
+    }
+
     fn handle_message(&mut self, from: NodeId, message: PeerMessage) {
         if let PeerMessage::Gossip(bytes) = message {
             return self.links.gossip.receive(from, bytes);
@@ -121,6 +116,7 @@ impl Member {
         if let PeerMessage::LinkReport(json) = &message {
             return self.links.receive_report(from, json);
         }
+
         if let Some(round_trip) = self.telemetry.record_received(from, &message) {
             self.transport.record_round_trip(from, round_trip);
         }
@@ -134,13 +130,28 @@ impl Member {
     pub(super) fn update_patience(&self, node: NodeId) {
         let nodes = self.control.nodes();
         let timeout = nodes.link_timeout(node, clock::now().time);
-        self.transport.set_patience(
-            node,
-            Patience {
-                timeout,
-                is_gone: nodes.health(node).is_gone(),
-            },
-        );
+        let is_gone = nodes.health(node).is_gone();
+        self.transport
+            .set_patience(node, Patience { timeout, is_gone });
+    }
+
+    fn serve_tunnel(&self, from: NodeId, stream: PeerStream) {
+        let ingress = self.ingress.clone();
+        self.ingress.links().spawn(async move {
+            let gone = stream.gone().cancelled_owned();
+            if let Err(error) = ingress.serve_tunnel(stream, gone).await {
+                tracing::debug!(node = %from, %error, "tunnel failed");
+            }
+        });
+    }
+
+    fn serve_datagrams(&self, from: NodeId, stream: PeerStream) {
+        let ingress = self.ingress.clone();
+        self.ingress.links().spawn(async move {
+            if let Err(error) = ingress.serve_datagrams(stream).await {
+                tracing::debug!(node = %from, %error, "datagram tunnel failed");
+            }
+        });
     }
 
     /// Serves this node's API to another node over one connection.
@@ -154,7 +165,8 @@ impl Member {
         } else {
             Role::Worker
         };
-        tokio::spawn(crate::runtime::peer_api::serve_peer(
+
+        tokio::spawn(peer_api::serve_peer(
             stream,
             self.router.clone(),
             from,

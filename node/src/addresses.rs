@@ -1,5 +1,5 @@
 //! Chooses the address on which a node listens for other nodes and the one that it advertises to them. Addresses that
-//! the user gave on joining or initializing a cluster win over the daemon's flags. Pure.
+//! the user gave when joining or initializing a cluster take precedence over the daemon's flags. Does no I/O.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -10,6 +10,26 @@ use crate::config::Config;
 
 /// Listen addresses that count as not given: Docker's client sends a default when the user chooses none.
 const LISTEN_DEFAULTS: [&str; 4] = ["", "0.0.0.0", "0.0.0.0:2377", "[::]:2377"];
+
+/// The forms that an address may have, for error messages.
+const ADDRESS_FORMS: &str = "IP address or network interface (with optional port number)";
+
+/// An error in choosing the addresses. The messages follow moby's `daemon/cluster/listen_addr.go`.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AddressError {
+    #[error("listen address must be an {ADDRESS_FORMS}")]
+    InvalidListen,
+    #[error("advertise address must be a non-zero {ADDRESS_FORMS}")]
+    InvalidAdvertise,
+    #[error("could not find the system's IP address - specify one with --advertise-addr")]
+    NoRoute,
+    #[error("interface {name} has more than one IPv4 address ({first} and {second})")]
+    AmbiguousInterface {
+        name: String,
+        first: IpAddr,
+        second: IpAddr,
+    },
+}
 
 /// The addresses that were chosen for a member of a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,40 +53,38 @@ pub struct Machine {
 }
 
 impl Addresses {
-    /// Chooses the addresses. The caller looks up the interfaces each time, as their addresses may change. Error texts
-    /// follow moby's `daemon/cluster/listen_addr.go`.
+    /// Chooses the addresses. The caller looks up the interfaces each time, as their addresses may change.
     pub fn choose(
         given: &AddressOptions,
         config: &Config,
         machine: &Machine,
-    ) -> Result<Self, String> {
-        let kind = "IP address or network interface (with optional port number)";
+    ) -> Result<Self, AddressError> {
         let default = config.listen_addr;
         let listen = match given.listen.as_str() {
             placeholder if LISTEN_DEFAULTS.contains(&placeholder) => default,
-            text => parse_address(text, default, machine)?
-                .ok_or_else(|| format!("listen address must be an {kind}"))?,
+            text => parse_address(text, default, machine)?.ok_or(AddressError::InvalidListen)?,
         };
+
         if !given.advertise.is_empty() {
             let advertised = parse_address(&given.advertise, listen, machine)?
-                .filter(|address| !address.ip().is_unspecified());
-            let advertised =
-                advertised.ok_or_else(|| format!("advertise address must be a non-zero {kind}"))?;
+                .filter(|address| !address.ip().is_unspecified())
+                .ok_or(AddressError::InvalidAdvertise)?;
             return Ok(Self { listen, advertised });
         }
-        let advertised = Config {
+
+        let config = Config {
             listen_addr: listen,
             ..config.clone()
-        }
-        .advertised(machine.route);
-        let advertised = advertised
-            .ok_or("could not find the system's IP address - specify one with --advertise-addr")?;
+        };
+        let advertised = config
+            .advertised(machine.route)
+            .ok_or(AddressError::NoRoute)?;
         Ok(Self { listen, advertised })
     }
 
-    /// Returns true if an address leads to this node. The advertised one counts even if no interface has it, because a
+    /// Returns true if an address routes to this node. The advertised one counts even if no interface has it, because a
     /// machine behind NAT may be unable to reach itself there.
-    pub fn leads_here(&self, address: SocketAddr, machine: &Machine) -> bool {
+    pub fn routes_here(&self, address: SocketAddr, machine: &Machine) -> bool {
         if address == self.advertised || address == self.listen {
             return true;
         }
@@ -81,55 +99,54 @@ impl Machine {
     pub fn has(&self, ip: IpAddr) -> bool {
         ip.is_loopback() || self.interfaces.iter().any(|(_, own)| *own == ip)
     }
+
+    /// Returns the only IPv4 address of an interface, or else its first routable IPv6 address.
+    fn interface_address(&self, name: &str) -> Result<Option<IpAddr>, AddressError> {
+        let mut ips = self
+            .interfaces
+            .iter()
+            .filter(|(other, _)| other == name)
+            .map(|(_, ip)| *ip);
+        let ipv4: Vec<IpAddr> = ips.clone().filter(IpAddr::is_ipv4).collect();
+
+        match ipv4[..] {
+            [ip] => Ok(Some(ip)),
+            [first, second, ..] => Err(AddressError::AmbiguousInterface {
+                name: name.to_owned(),
+                first,
+                second,
+            }),
+            // A link-local address cannot be reached without the name of the link, which is not advertised.
+            [] => Ok(ips.find(|ip| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()))),
+        }
+    }
 }
 
-/// Reads an IP address or the name of an interface. The port is that of `default` unless the text has one. Returns
+/// Parses an IP address or the name of an interface. The port is that of `default` unless the text has one. Returns
 /// `None` if the text is neither.
 fn parse_address(
     text: &str,
     default: SocketAddr,
     machine: &Machine,
-) -> Result<Option<SocketAddr>, String> {
+) -> Result<Option<SocketAddr>, AddressError> {
     if let Ok(address) = text.parse::<SocketAddr>() {
-        return Ok(Some(address).filter(|address| address.port() != 0));
+        return Ok((address.port() != 0).then_some(address));
     }
-    if let Ok(ip) = text
-        .trim_start_matches('[')
-        .trim_end_matches(']')
-        .parse::<IpAddr>()
-    {
+    let unbracketed = text.trim_start_matches('[').trim_end_matches(']');
+    if let Ok(ip) = unbracketed.parse::<IpAddr>() {
         return Ok(Some(SocketAddr::new(ip, default.port())));
     }
+
     let (name, port) = match text.rsplit_once(':') {
         None => (text, Some(default.port())),
         Some((name, port)) => (name, port.parse().ok().filter(|port| *port != 0)),
     };
     let Some(port) = port else { return Ok(None) };
-    let interface_ips = || {
-        machine
-            .interfaces
-            .iter()
-            .filter(|(other, _)| other == name)
-            .map(|(_, ip)| *ip)
-    };
-    let ip = match (
-        name,
-        interface_ips()
-            .filter(IpAddr::is_ipv4)
-            .collect::<Vec<_>>()
-            .as_slice(),
-    ) {
-        ("", _) => Some(default.ip()),
-        (_, [ip]) => Some(*ip),
-        (_, [first, second, ..]) => {
-            return Err(format!(
-                "interface {name} has more than one IPv4 address ({first} and {second})"
-            ));
-        }
-        // A link-local address cannot be reached without the name of the link, which is not advertised.
-        (_, []) => {
-            interface_ips().find(|ip| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()))
-        }
+
+    let ip = if name.is_empty() {
+        Some(default.ip())
+    } else {
+        machine.interface_address(name)?
     };
     Ok(ip.map(|ip| SocketAddr::new(ip, port)))
 }
@@ -162,7 +179,7 @@ mod tests {
                 listen: listen.parse().unwrap(),
                 advertised: "203.0.113.1:2377".parse().unwrap(),
             };
-            let got = addresses.leads_here(seed.parse().unwrap(), &machine);
+            let got = addresses.routes_here(seed.parse().unwrap(), &machine);
             assert_eq!(got, want, "{seed} with {listen}");
         }
     }
@@ -255,7 +272,8 @@ mod tests {
                 listen: listen.to_owned(),
                 advertise: advertise.to_owned(),
             };
-            let got = Addresses::choose(&given, &config, &machine);
+            let got =
+                Addresses::choose(&given, &config, &machine).map_err(|error| error.to_string());
             let got = got.map(|addresses| format!("{} {}", addresses.listen, addresses.advertised));
             match want {
                 Ok(want) => assert_eq!(got.as_deref(), Ok(want), "{given:?}"),

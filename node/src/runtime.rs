@@ -1,11 +1,12 @@
 //! The daemon's event loop. It connects the pure state machines of `shoal-control` to the shells, and passes them the
 //! time.
 //!
-//! API commands, transport events and reports of the shells go in. `Control` returns actions, which the loop dispatches
-//! to the shells. The loop never waits for the network: slow work runs in tasks that report back.
+//! Its inputs are API commands, transport events and reports from the shells. `Control` returns actions, which the loop
+//! dispatches to the shells. The loop never waits for the network: slow work runs in tasks that report back.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -76,6 +77,9 @@ use shutdown::Signals;
 /// Time allowed for sending the last messages before connections are closed.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(300);
 
+/// The file in the data directory that holds the daemon's process ID.
+const PID_FILE: &str = "shoald.pid";
+
 /// The state of the running daemon.
 struct Daemon {
     event_loop: LoopHandle,
@@ -85,10 +89,10 @@ struct Daemon {
     /// The machine's addresses and routes, which may change at any time.
     machine: watch::Receiver<Machine>,
     disk: Disk,
-    /// Number of this start of the daemon.
+    /// A number that increases with each start of the daemon.
     incarnation: u64,
     settings: BTreeMap<String, String>,
-    /// The Docker Engine that runs the containers; empty until the driver is chosen, or if it is another one.
+    /// The Docker Engine that runs the containers; empty until the driver is chosen, and with any other driver.
     engine: Arc<OnceLock<Arc<DockerProxy>>>,
     /// The node's images and volumes, which are kept when it leaves a cluster.
     storage: Arc<LazyStorage>,
@@ -108,7 +112,7 @@ struct Daemon {
     pending_start: PendingStart,
     /// True after SIGTERM, while the daemon waits for a drain or for containers to stop.
     is_shutting_down: bool,
-    /// The handover of tasks and the last standby rounds, while the daemon waits for them.
+    /// The task handover and the final replication cycles, while the daemon waits for them.
     last_round: Option<JoinHandle<()>>,
     heartbeat: Heartbeat,
 }
@@ -135,60 +139,52 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let (disk, loaded) = disk::open(&config.data_dir)?;
     let addresses = addresses::provisional(&config, &loaded.settings);
     let mut signals = Signals::new()?;
-    let (api_loop, mut commands) = LoopHandle::new();
+    let (event_loop, mut commands) = LoopHandle::new();
     let tls = open_tls(&config)?;
+
     let mut registry = Registry::default();
-    let counters = ShellMetrics::register(&mut registry, &disk, loaded.incarnation);
+    let shell_metrics = ShellMetrics::register(&mut registry, &disk, loaded.incarnation);
     let metrics = Arc::new(Metrics::new(registry));
+
     let engine = Arc::new(OnceLock::new());
     let events = Arc::new(EventBus::default());
     init_engine_client(&engine, &config, &loaded.settings);
     let locked = LockedState::default();
     let pending_start = PendingStart::default();
     let status = base_status(&config, addresses.advertised);
-    let storage = open_storage(&config, &status.hostname, &api_loop);
-    let is_locked = locked.flag();
-    let missing = pending_start.missing();
-    let is_output_open = config.workers_read_all_logs;
+    let storage = open_storage(&config, &status.hostname, &event_loop);
     let log_archive = LogArchive::open(&config.data_dir, config.log_policy());
-    log_gc::spawn(api_loop.clone(), log_archive.clone());
+    spawn_maintenance(&config, &event_loop, &log_archive);
+
     let own = backend::Own {
         status,
-        is_locked,
-        missing,
+        is_locked: locked.flag(),
+        missing: pending_start.missing(),
         may_found: config.bootstrap_expect.is_some(),
         storage: storage.clone(),
-        is_output_open,
+        is_output_open: config.workers_read_all_logs,
         log_archive: log_archive.clone(),
         data_dir: config.data_dir.clone(),
     };
-    image_gc::spawn(api_loop.clone(), config.image_rules());
-    let spares = config.image_sharing.then(spare_images::PullErrors::default);
-    if let Some(errors) = &spares {
-        spare_images::spawn(api_loop.clone(), errors.clone());
-    }
-    standby_checks::spawn(api_loop.clone(), spares);
     let backend = Arc::new(backend::NodeBackend::new(
-        api_loop.clone(),
+        event_loop.clone(),
         own,
         engine.clone(),
         events.clone(),
     ));
-    alerts::spawn(api_loop.clone(), backend.clone());
+    alerts::spawn(event_loop.clone(), backend.clone());
+
     let router = shoal_api::router(backend, metrics);
     let shutdown = CancellationToken::new();
     let servers = api_server::serve(&config, tls, &router, &shutdown).await?;
-    let pid = format!("{}\n", std::process::id());
-    if let Err(error) = std::fs::write(config.data_dir.join("shoald.pid"), pid) {
-        tracing::warn!(%error, "failed to write shoald.pid; the disk may be full");
-    }
+    write_pid_file(&config.data_dir);
 
     let forwarders =
         Forwarders::start().context("failed to start the threads that forward connections")?;
     let links = DedicatedRuntime::start("links".to_owned())
         .context("failed to start the thread for links to other nodes")?;
     let mut daemon = Daemon {
-        event_loop: api_loop,
+        event_loop,
         config,
         addresses,
         machine: addresses::watch(),
@@ -200,7 +196,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         log_archive,
         events,
         router,
-        metrics: counters,
+        metrics: shell_metrics,
         forwarders,
         links,
         member: None,
@@ -212,19 +208,41 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         last_round: None,
         heartbeat: Heartbeat::new(clock::now().time),
     };
+
     daemon.start(loaded).await?;
     let outcome = daemon.serve(&mut commands, &mut signals).await;
+
     shutdown.cancel();
     for server in servers {
         // Requests that are still waiting are aborted after a short time.
         let _ = tokio::time::timeout(FLUSH_TIMEOUT, server).await;
     }
     daemon.disk.close().await;
-    // The file is removed by an orderly shutdown only, so its presence tells that the daemon was killed.
-    let _ = std::fs::remove_file(daemon.config.data_dir.join("shoald.pid"));
+    // Only a clean shutdown removes the file, so a leftover one shows that the daemon was killed.
+    let _ = std::fs::remove_file(daemon.config.data_dir.join(PID_FILE));
+
     outcome?;
     tracing::info!("ended; tasks keep running and are adopted at the next start");
     Ok(())
+}
+
+/// Spawns the periodic tasks: garbage collection of logs and images, pulls of spare images, and standby checks.
+fn spawn_maintenance(config: &Config, event_loop: &LoopHandle, log_archive: &Arc<LogArchive>) {
+    log_gc::spawn(event_loop.clone(), log_archive.clone());
+    image_gc::spawn(event_loop.clone(), config.image_rules());
+
+    let pull_errors = config.image_sharing.then(spare_images::PullErrors::default);
+    if let Some(errors) = &pull_errors {
+        spare_images::spawn(event_loop.clone(), errors.clone());
+    }
+    standby_checks::spawn(event_loop.clone(), pull_errors);
+}
+
+fn write_pid_file(data_dir: &Path) {
+    let pid = format!("{}\n", std::process::id());
+    if let Err(error) = std::fs::write(data_dir.join(PID_FILE), pid) {
+        tracing::warn!(%error, "failed to write shoald.pid; the disk may be full");
+    }
 }
 
 /// Returns the store of images and volumes, which is opened on first use.
@@ -245,9 +263,16 @@ fn open_tls(config: &Config) -> anyhow::Result<Option<Tls>> {
     let Some(files) = config.tls_files() else {
         return Ok(None);
     };
+
     let tls = Tls::read(&files)?;
-    if let Some(expires) = tls.expires.filter(|expires| *expires <= clock::now().wall) {
-        tracing::error!(%expires, file = %files.cert.display(), "the certificate of --tlscert has expired: clients refuse it; replace the file");
+    if let Some(expires) = tls.expires
+        && expires <= clock::now().wall
+    {
+        tracing::error!(
+            %expires,
+            file = %files.cert.display(),
+            "the certificate of --tlscert has expired: clients refuse it; replace the file"
+        );
     }
     Ok(Some(tls))
 }
@@ -265,7 +290,7 @@ fn base_status(config: &Config, advertised: SocketAddr) -> NodeStatus {
         // 0 means that it could not be measured. A member measures again, and then a failure is an error.
         nano_cpus: capacity.as_ref().map_or(0, |capacity| capacity.nano_cpus),
         memory_bytes: capacity.map_or(0, |capacity| capacity.memory_bytes),
-        // Malformed resources were refused when the daemon started.
+        // Malformed resources were rejected at startup.
         generic: config.generic_resources().unwrap_or_default(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         ranges: machine::addresses().ranges,
@@ -284,23 +309,27 @@ impl Daemon {
         if let Err(error) = systemd::notify("READY=1") {
             tracing::warn!(%error, "failed to tell the service manager that this daemon is ready");
         }
+
         let mut outcome = Ok(true);
         while matches!(outcome, Ok(true)) {
             outcome = self.step(commands, signals).await;
             self.heartbeat.send_if_due(clock::now().time);
         }
+
         let _ = systemd::notify("STOPPING=1");
         self.finish_requests(signals).await;
         self.announce_restart().await;
         outcome.map(drop)
     }
 
+    /// Enters the cluster that the disk or the configuration names, if any, unless the node is locked.
     async fn start(&mut self, loaded: Loaded) -> anyhow::Result<()> {
         let wants_cluster = self.config.init || !self.config.join.is_empty();
         if loaded.cluster.is_some() {
             if wants_cluster {
                 tracing::info!(
-                    "this node is already in a cluster: --init has no effect, and --join only gives addresses of members"
+                    "this node is already in a cluster: --init has no effect, and --join only gives addresses of \
+                     members"
                 );
             }
             match self.locked.hold_if_sealed(loaded) {
@@ -323,8 +352,7 @@ impl Daemon {
             return Ok(self.join_as_peer(file)?);
         }
 
-        self.addresses = addresses::choose(&self.config, &self.settings, is_member)
-            .map_err(anyhow::Error::msg)?;
+        self.addresses = addresses::choose(&self.config, &self.settings, is_member)?;
         if is_member {
             self.resume_or_rejoin(StoredState::read(loaded, None)?)
                 .await
@@ -344,12 +372,13 @@ impl Daemon {
         if !has_token || !stored.needs_token()? {
             return self.resume(stored).await;
         }
+
         tracing::warn!("this node's certificate has expired: joining again as the same member");
         self.join(credentials::token(&self.config)?, Some(stored));
         Ok(())
     }
 
-    /// Handles one input. Returns false when the daemon has to exit.
+    /// Handles one input. Returns false when the daemon must exit.
     async fn step(
         &mut self,
         commands: &mut mpsc::Receiver<TracedCommand>,
@@ -372,10 +401,16 @@ impl Daemon {
             }
             Input::NetworkChanged => self.handle_network_change().await,
             Input::LastRoundEnded => return Ok(false),
+            // A second signal skips the rest of the graceful shutdown.
             Input::Terminate if self.is_shutting_down => return Ok(false),
-            Input::Terminate if !self.start_shutdown() => return Ok(self.start_last_round()),
-            Input::Terminate => {}
+            Input::Terminate => {
+                let must_wait = self.start_shutdown();
+                if !must_wait {
+                    return Ok(self.start_last_round());
+                }
+            }
         }
+
         let stop_reason = match &mut self.member {
             Some(member) => member.perform_actions().await,
             None => None,
@@ -406,6 +441,7 @@ impl Daemon {
             self.heartbeat.deadline(),
         ];
         let deadline = deadlines.into_iter().flatten().min();
+
         tokio::select! {
             () = signals.terminate() => Input::Terminate,
             event = next_event(&mut self.member) => Input::Member(event),
@@ -425,12 +461,12 @@ impl Daemon {
                 read(self.member.as_ref().map(Member::control), clock::now())
             }
             Command::WithMember(update) => update(self.member.as_mut()),
-            Command::Init { founding, reply } => {
-                let result = self.init(founding, None).await;
+            Command::Init { options, reply } => {
+                let result = self.init(options, None).await;
                 let _ = reply.send(result);
             }
-            Command::Join { joining, reply } => {
-                if let Err((reply, error)) = self.join_for_client(joining, reply) {
+            Command::Join { options, reply } => {
+                if let Err((reply, error)) = self.join_for_client(options, reply) {
                     let _ = reply.send(Err(error));
                 }
             }
@@ -465,6 +501,7 @@ fn init_engine_client(
     if !driver_choice::is_docker(config, settings) {
         return;
     }
+
     match config.docker_host.parse() {
         Ok(address) => {
             engine.get_or_init(|| Arc::new(DockerProxy::new(address)));

@@ -5,27 +5,27 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use shoal_api::AddressOptions;
-use shoal_control::core::Event;
 use shoal_network::netlink_monitor::NetlinkMonitor;
-use shoal_protocol::value::NodeStatus;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::command::MembershipError;
 use super::{Daemon, machine};
-use crate::addresses::{Addresses, Machine};
+use crate::addresses::{AddressError, Addresses, Machine};
 use crate::config::Config;
 use crate::disk::Batch;
 
 /// The settings on disk with the addresses that the user gave when the node became a member.
 const LISTEN: &str = "listen-addr";
 const ADVERTISE: &str = "advertise-addr";
-/// The setting with the addresses that were chosen last. They are used if a named interface has no address at a start.
+/// The setting with the addresses that were chosen last. They are used if a named interface has no address at startup.
 const RESOLVED: &str = "addresses";
-/// The setting with the daemon's address flags of that time. If the flags have changed since, they take precedence.
+/// The setting with the daemon's address flags when it became a member. If they have changed since, they take
+/// precedence.
 const FLAGS: &str = "address-flags";
-/// The setting with the IP address of the seed through which a peer entered its cluster, unless the default route leads
-/// there. The route to it takes the place of the default route. The peer's own address may change, so it is not stored.
+/// The setting with the IP address of the seed through which a peer entered its cluster, unless the default route
+/// reaches it. The route to the seed replaces the default route. The peer's own address may change, so it is not
+/// stored.
 const SEED: &str = "seed-address";
 
 /// Interval at which the machine's addresses and routes are read even if the kernel reports no change.
@@ -38,25 +38,25 @@ const DEBOUNCE: Duration = Duration::from_secs(3);
 pub(super) fn watch() -> watch::Receiver<Machine> {
     let mut changes = NetlinkMonitor::addresses();
     let (sender, receiver) = watch::channel(machine::addresses());
+
     tokio::spawn(async move {
         while !sender.is_closed() {
             if timeout(POLL_INTERVAL, changes.changed()).await.is_ok() {
                 sleep(DEBOUNCE).await;
             }
-            let now = machine::addresses();
-            sender.send_if_modified(|known| std::mem::replace(known, now.clone()) != now);
+            let current = machine::addresses();
+            sender.send_if_modified(|known| std::mem::replace(known, current.clone()) != current);
         }
     });
     receiver
 }
 
-/// Returns the node's addresses as the interfaces are now. A member uses its previous ones if they cannot be
-/// determined.
+/// Chooses the node's addresses from the current interfaces. A member falls back to its previous ones if that fails.
 pub(super) fn choose(
     config: &Config,
     settings: &BTreeMap<String, String>,
     is_member: bool,
-) -> Result<Addresses, String> {
+) -> Result<Addresses, AddressError> {
     choose_on(routed_to_seed(settings), config, settings, is_member)
 }
 
@@ -97,25 +97,29 @@ fn choose_on(
     config: &Config,
     settings: &BTreeMap<String, String>,
     is_member: bool,
-) -> Result<Addresses, String> {
-    let previous = resolved(settings).filter(|_| is_member);
+) -> Result<Addresses, AddressError> {
+    let previous = if is_member { resolved(settings) } else { None };
+
     // A member whose DHCP lease is late must not move to IPv6, which the others may lack.
-    machine.route.take_if(|ip| {
-        ip.is_ipv6() && previous.is_some_and(|previous| previous.advertised.is_ipv4())
-    });
+    let was_ipv4 = previous.is_some_and(|previous| previous.advertised.is_ipv4());
+    if was_ipv4 && machine.route.is_some_and(|ip| ip.is_ipv6()) {
+        machine.route = None;
+    }
+
     Addresses::choose(&given(settings, config), config, &machine)
         .or_else(|error| previous.ok_or(error))
 }
 
 /// Returns provisional addresses for a node that is in no cluster yet. They need not be reachable.
 pub(super) fn provisional(config: &Config, settings: &BTreeMap<String, String>) -> Addresses {
-    let none = Addresses {
+    let fallback = Addresses {
         listen: config.listen_addr,
         advertised: config.listen_addr,
     };
-    choose(config, settings, true).unwrap_or(none)
+    choose(config, settings, true).unwrap_or(fallback)
 }
 
+/// Returns the addresses that were chosen last.
 fn resolved(settings: &BTreeMap<String, String>) -> Option<Addresses> {
     let (listen, advertised) = settings.get(RESOLVED)?.split_once(' ')?;
     Some(Addresses {
@@ -124,14 +128,14 @@ fn resolved(settings: &BTreeMap<String, String>) -> Option<Addresses> {
     })
 }
 
+/// Returns the addresses that the user gave, unless the daemon's flags have changed since.
 fn given(settings: &BTreeMap<String, String>, config: &Config) -> AddressOptions {
     if settings.get(FLAGS) != Some(&flags(config)) {
         return AddressOptions::default();
     }
-    let text = |name| settings.get(name).cloned().unwrap_or_default();
     AddressOptions {
-        listen: text(LISTEN),
-        advertise: text(ADVERTISE),
+        listen: settings.get(LISTEN).cloned().unwrap_or_default(),
+        advertise: settings.get(ADVERTISE).cloned().unwrap_or_default(),
     }
 }
 
@@ -149,7 +153,8 @@ impl Daemon {
         given: AddressOptions,
     ) -> Result<(), MembershipError> {
         let chosen = Addresses::choose(&given, &self.config, &routed_to_seed(&self.settings));
-        self.addresses = chosen.map_err(MembershipError::Invalid)?;
+        self.addresses = chosen.map_err(|error| MembershipError::Invalid(error.to_string()))?;
+
         let AddressOptions { listen, advertise } = given;
         for (name, text) in [
             (LISTEN, listen),
@@ -163,8 +168,8 @@ impl Daemon {
 
     /// Chooses the addresses of a new peer. By default it advertises the one from which it reaches `seed`.
     pub(super) fn choose_addresses_towards(&mut self, seed: IpAddr) -> Result<(), MembershipError> {
-        let is_by_default = machine::source_address(seed) == machine::default_route_address();
-        let stored = if is_by_default {
+        let uses_default_route = machine::source_address(seed) == machine::default_route_address();
+        let stored = if uses_default_route {
             String::new()
         } else {
             seed.to_string()
@@ -180,13 +185,13 @@ impl Daemon {
     ///
     /// The advertised address is kept as long as the machine has it, because a VPN may take over the default route
     /// without reaching any other node. The exception is a peer whose private network comes up after it has stopped
-    /// waiting for it. The
-    /// transport and gossip keep the address from the daemon's start and reconnect by themselves.
+    /// waiting for it. The transport and gossip keep the address from the daemon's start and reconnect by themselves.
     pub(super) async fn handle_network_change(&mut self) {
         let machine = self.machine.borrow_and_update().clone();
         if self.member.is_none() {
             return;
         }
+
         let before = self.addresses.advertised;
         let chosen = choose(&self.config, &self.settings, true).map(|chosen| chosen.advertised);
         if let Ok(now) = chosen
@@ -198,15 +203,12 @@ impl Daemon {
             self.addresses.advertised = now;
             self.store_addresses().await;
         }
+
         if let Some(member) = &mut self.member {
-            let status = member.control().local_status().clone();
-            let address = Some(self.addresses.advertised);
-            let ranges = machine.ranges;
-            member.handle(Event::Status(Box::new(NodeStatus {
-                address,
-                ranges,
-                ..status
-            })));
+            member.update_status(|status| {
+                status.address = Some(self.addresses.advertised);
+                status.ranges = machine.ranges;
+            });
         }
     }
 
@@ -216,16 +218,21 @@ impl Daemon {
         has_seed && machine.route != Some(source)
     }
 
-    /// Stores the chosen addresses, for a start at which they cannot be determined.
+    /// Stores the chosen addresses, as a fallback for a later start at which they cannot be determined.
     pub(super) async fn store_addresses(&mut self) {
         let Addresses { listen, advertised } = self.addresses;
         if !machine::addresses().has(advertised.ip()) {
-            tracing::warn!(%advertised, "no interface has the advertised address; make sure that it is forwarded to this node");
+            tracing::warn!(
+                %advertised,
+                "no interface has the advertised address; make sure that it is forwarded to this node"
+            );
         }
+
         let resolved = format!("{listen} {advertised}");
         if self.settings.get(RESOLVED) == Some(&resolved) {
             return;
         }
+
         self.settings.insert(RESOLVED.to_owned(), resolved);
         let batch = Batch {
             settings: self.settings.clone(),

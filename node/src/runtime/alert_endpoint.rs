@@ -1,4 +1,4 @@
-//! Calls a URL that is kept in a secret. No error quotes the URL.
+//! Calls a URL that is stored in a secret. Errors never include the URL.
 
 use std::time::Duration;
 
@@ -8,6 +8,7 @@ use hyper::{Request, Uri};
 use shoal_api::ApiError;
 use shoal_control::alerts::payload;
 use shoal_http::HttpClient;
+use shoal_protocol::ClusterId;
 use shoal_protocol::value::ClusterObject;
 use shoal_protocol::write::WriteError;
 
@@ -24,19 +25,10 @@ pub(super) struct Endpoint {
     url: Result<Uri, String>,
 }
 
-/// Sends a message to the webhook at once, and fails if that does not accept it.
+/// Sends a test message to the webhook immediately. Fails unless the webhook accepts it.
 pub(super) async fn send_test(event_loop: &LoopHandle, hostname: &str) -> Result<(), ApiError> {
-    let read = |member: &Member| {
-        let cluster = member.control().store().cluster()?;
-        Some((
-            cluster.id,
-            Endpoint::read(member, cluster.shown().alert_webhook?),
-        ))
-    };
-    let Some((cluster, webhook)) = event_loop
-        .read_member(move |member| Ok(read(member)))
-        .await?
-    else {
+    let webhook = event_loop.read_member(|member| Ok(read_webhook(member)));
+    let Some((cluster, webhook)) = webhook.await? else {
         return Err(ApiError::invalid(
             "this cluster has no webhook; give it one with 'shoal swarm update --alert-webhook SECRET'",
         ));
@@ -45,8 +37,16 @@ pub(super) async fn send_test(event_loop: &LoopHandle, hostname: &str) -> Result
     let text = format!("TEST: node {hostname} can send alerts\n(shoal cluster {cluster})");
     webhook.post(&text).await.map_err(|error| {
         let secret = &webhook.secret;
-        ApiError::invalid(format!("failed to call the webhook from node {hostname}: {error}; check the URL in secret {secret}"))
+        ApiError::invalid(format!(
+            "failed to call the webhook from node {hostname}: {error}; check the URL in secret {secret}"
+        ))
     })
+}
+
+fn read_webhook(member: &Member) -> Option<(ClusterId, Endpoint)> {
+    let cluster = member.control().store().cluster()?;
+    let secret = cluster.shown().alert_webhook?;
+    Some((cluster.id, Endpoint::read(member, secret)))
 }
 
 impl Endpoint {
@@ -60,12 +60,10 @@ impl Endpoint {
     pub(super) async fn post(&self, text: &str) -> Result<(), String> {
         let url = self.url.clone()?;
         let (content_type, body) = payload::encode(url.path(), text);
-        call(
-            Request::post(url)
-                .header(CONTENT_TYPE, content_type)
-                .body(body.into()),
-        )
-        .await
+        let request = Request::post(url)
+            .header(CONTENT_TYPE, content_type)
+            .body(body.into());
+        call(request).await
     }
 
     pub(super) async fn get(&self) -> Result<(), String> {
@@ -74,7 +72,7 @@ impl Endpoint {
 }
 
 impl Member {
-    /// Refuses settings whose secrets hold no URL. That they exist is checked with the write.
+    /// Rejects settings whose secrets do not hold a URL. The write itself checks that they exist.
     pub(super) fn check_alert_urls(&self, cluster: &ClusterObject) -> Result<(), WriteError> {
         let settings = cluster.shown();
         for secret in settings
@@ -101,10 +99,11 @@ fn parse_url(secret: &str, content: &[u8]) -> Result<Uri, String> {
 
 async fn call(request: hyper::http::Result<Request<Bytes>>) -> Result<(), String> {
     let send = async {
-        // The authorities are read for each call, so that a new one takes effect without a restart.
+        // The CA certificates are read for each call, so that a new one takes effect without a restart.
         let client = tokio::task::spawn_blocking(|| HttpClient::new(None)).await??;
         anyhow::Ok(client.send(request?, CALL_TIMEOUT).await?.status())
     };
+
     match send.await {
         Ok(status) if status.is_success() => Ok(()),
         Ok(status) => Err(format!("it answered with status {status}")),

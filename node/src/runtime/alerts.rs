@@ -1,7 +1,7 @@
 //! Sends alerts and heartbeats, by the rules in [`shoal_control::alerts`].
 //!
-//! This is a task of its own, so a webhook that hangs holds up nothing but the next alerts. The holder of the catalog
-//! lease sends them. Without a quorum there is no holder, so the first of the remaining voters reports that alone.
+//! This runs in its own task, so a webhook that hangs delays only the next alerts. The holder of the catalog lease
+//! sends them. Without a quorum there is no holder, so the first of the remaining voters reports only the lost quorum.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,7 @@ use super::member::Member;
 
 mod problems;
 
-/// What one round needs of the cluster's state.
+/// The part of the cluster's state that one round of alerting needs.
 struct Round {
     cluster: ClusterId,
     webhook: Option<Endpoint>,
@@ -31,7 +31,7 @@ struct Round {
     delay: Duration,
     stored: Alerts,
     is_holder: bool,
-    /// `None` while there is a quorum; else whether this node is the one to say so.
+    /// `None` while there is a quorum; otherwise whether this node is the one to report its loss.
     reports_lost_quorum: Option<bool>,
 }
 
@@ -40,7 +40,7 @@ struct Round {
 struct Holder {
     alerter: Alerter,
     local: LocalProblems,
-    /// What was sent, while the catalog does not have it.
+    /// The alerts that were sent but are not yet stored in the catalog.
     unsaved: Option<Alerts>,
 }
 
@@ -51,7 +51,7 @@ struct QuorumAlert {
     alerts: Alerts,
 }
 
-/// Spawns the task that sends alerts whenever this node is the one to do so.
+/// Spawns the task that sends alerts whenever this node is responsible for them.
 pub(super) fn spawn(event_loop: LoopHandle, backend: Arc<NodeBackend>) {
     tokio::spawn(async move {
         let mut holder = Holder::default();
@@ -62,6 +62,7 @@ pub(super) fn spawn(event_loop: LoopHandle, backend: Arc<NodeBackend>) {
                 .await
                 .ok()
                 .flatten();
+
             match &round {
                 Some(round) if round.is_holder => holder.run(round, &event_loop, &backend).await,
                 Some(_) | None => holder = Holder::default(),
@@ -70,10 +71,9 @@ pub(super) fn spawn(event_loop: LoopHandle, backend: Arc<NodeBackend>) {
                 Some(round) if round.webhook.is_some() => quorum.run(round, &backend).await,
                 Some(_) | None => quorum = QuorumAlert::default(),
             }
-            tokio::time::sleep(alerts::interval(
-                round.map_or(DELAY_DEFAULT, |round| round.delay),
-            ))
-            .await;
+
+            let delay = round.map_or(DELAY_DEFAULT, |round| round.delay);
+            tokio::time::sleep(alerts::interval(delay)).await;
         }
     });
 }
@@ -82,14 +82,17 @@ impl Round {
     /// Returns `None` on a worker.
     fn read(member: &Member) -> Option<Self> {
         let control = member.control();
-        let cluster = control
-            .store()
-            .cluster()
-            .filter(|_| control.role() == Role::Manager)?;
+        if control.role() != Role::Manager {
+            return None;
+        }
+
+        let cluster = control.store().cluster()?;
         let settings = cluster.shown();
         let now = clock::now().time;
         let mut voters = control.leases().voters().members.iter().copied();
-        let first = voters.find(|voter| control.nodes().health(*voter) == Health::Alive);
+        let first_alive = voters.find(|voter| control.nodes().health(*voter) == Health::Alive);
+        let is_first = first_alive.is_none_or(|first| first == control.me());
+
         Some(Self {
             cluster: cluster.id,
             webhook: settings
@@ -105,12 +108,11 @@ impl Round {
             },
             stored: control.store().alerts().cloned().unwrap_or_default(),
             is_holder: control.writable_epoch(LeaseId::CATALOG, now).is_some(),
-            reports_lost_quorum: (!control.has_quorum(now))
-                .then(|| first.is_none_or(|first| first == control.me())),
+            reports_lost_quorum: (!control.has_quorum(now)).then_some(is_first),
         })
     }
 
-    /// Returns false if another holder has stored alerts since this round began, as it may while a call hangs.
+    /// Returns false if another holder has stored alerts since this round began, which can happen while a call hangs.
     async fn is_current(&self, event_loop: &LoopHandle) -> bool {
         let stored = event_loop
             .read_control(|control, _| control?.store().alerts().cloned())
@@ -122,12 +124,12 @@ impl Round {
     async fn deliver(&self, message: Message, alerter: &mut Alerter, alerts: &mut Alerts) {
         let result = match &self.webhook {
             Some(webhook) => {
-                webhook
-                    .post(&format!("{}(shoal cluster {})", message.text, self.cluster))
-                    .await
+                let text = format!("{}(shoal cluster {})", message.text, self.cluster);
+                webhook.post(&text).await
             }
             None => Ok(()),
         };
+
         match &result {
             Ok(()) => tracing::info!(text = message.text.trim_end(), "alerts changed"),
             Err(error) => tracing::warn!(%error, "failed to call the webhook; retrying"),
@@ -142,13 +144,14 @@ impl Holder {
         let webhook = round.webhook.as_ref().map(|webhook| webhook.secret.clone());
         let is_enabled = round.webhook.is_some() || round.heartbeat.is_some();
         if alerts.webhook != webhook || !is_enabled {
-            // Another webhook has heard nothing yet.
+            // A new webhook has not received any alerts yet.
             alerts = Alerts {
                 webhook,
                 ..Alerts::default()
             };
             *self = Self::default();
         }
+
         if is_enabled
             && let Some(problems) =
                 problems::of_cluster(event_loop, backend, &mut self.local, &alerts).await
@@ -167,14 +170,14 @@ impl Holder {
                 None => alerts.heartbeat_error = None,
             }
         }
-        if alerts != round.stored
-            && round.is_current(event_loop).await
-            && let Err(error) = backend
-                .write(Write::RecordAlerts {
-                    alerts: alerts.clone(),
-                })
-                .await
-        {
+
+        if alerts == round.stored || !round.is_current(event_loop).await {
+            return;
+        }
+        let write = Write::RecordAlerts {
+            alerts: alerts.clone(),
+        };
+        if let Err(error) = backend.write(write).await {
             tracing::warn!(%error, "failed to store which alerts were sent; retrying");
             self.unsaved = Some(alerts);
         }
@@ -183,7 +186,7 @@ impl Holder {
 
 impl QuorumAlert {
     async fn run(&mut self, round: &Round, backend: &NodeBackend) {
-        // The node that has reported the loss also reports its end, even if an earlier voter has returned meanwhile.
+        // The node that reported the loss also reports the recovery, even if an earlier voter has returned meanwhile.
         let is_lost = round
             .reports_lost_quorum
             .is_some_and(|is_first| is_first || !self.alerts.firing.is_empty());
@@ -192,11 +195,11 @@ impl QuorumAlert {
         } else {
             Vec::new()
         };
-        if let Some(message) = self
+
+        let due = self
             .alerter
-            .observe(problems, &mut self.alerts, round.delay, clock::now().time)
-            .message
-        {
+            .observe(problems, &mut self.alerts, round.delay, clock::now().time);
+        if let Some(message) = due.message {
             round
                 .deliver(message, &mut self.alerter, &mut self.alerts)
                 .await;

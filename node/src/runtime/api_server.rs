@@ -1,12 +1,14 @@
-//! Opens the API's sockets and the port for metrics, and serves them until the daemon ends.
+//! Opens the API's sockets and the port for metrics, and serves them until the daemon exits.
 //!
 //! A TCP address that does not exist yet or is still in use is retried in the background while the others are served.
 
 use std::fmt::Display;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use axum::Router;
 use shoal_api::server::listen::{ApiListener, ListenError, TcpSocket, Tls};
+use shoal_protocol::endpoint::Endpoint;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
@@ -23,53 +25,67 @@ pub(super) async fn serve(
     let mut servers = Vec::new();
     let tls = Arc::new(tls);
     for (host, is_read_only) in config.all_hosts() {
-        let open = {
-            let host = host.clone();
-            let tls = tls.clone();
-            move || {
-                let host = host.clone();
-                let tls = tls.clone();
-                async move { ApiListener::open(&host, tls.as_ref().as_ref(), is_read_only).await }
-            }
-        };
-        let first = match open().await {
-            Ok(socket) => Ok(socket),
-            Err(error @ ListenError::Tcp { .. }) => Err(error),
-            Err(error) => return Err(error),
-        };
-        let router = router.clone();
-        let shutdown = shutdown.clone();
-        servers.push(tokio::spawn(async move {
-            let Some(socket) = shutdown
-                .run_until_cancelled(retry_until_open(first, open))
-                .await
-            else {
-                return;
-            };
-            socket.serve(router, shutdown.cancelled_owned()).await;
-        }));
+        servers.push(spawn_api(host, is_read_only, &tls, router, shutdown).await?);
     }
     if let Some(address) = config.metrics_addr {
-        let open = move || async move {
-            let socket = TcpSocket::bind_for_metrics(address).await;
-            socket.map_err(|error| format!("failed to listen on --metrics-addr {address}: {error}"))
-        };
-        let first = open().await;
-        let router = router.clone();
-        let shutdown = shutdown.clone();
-        servers.push(tokio::spawn(async move {
-            let Some(socket) = shutdown
-                .run_until_cancelled(retry_until_open(first, open))
-                .await
-            else {
-                return;
-            };
+        servers.push(spawn_metrics(address, router, shutdown).await);
+    }
+    Ok(servers)
+}
+
+/// Serves the API on one endpoint. Only a failure to listen on a TCP address is retried.
+async fn spawn_api(
+    host: &Endpoint,
+    is_read_only: bool,
+    tls: &Arc<Option<Tls>>,
+    router: &Router,
+    shutdown: &CancellationToken,
+) -> Result<JoinHandle<()>, ListenError> {
+    let host = host.clone();
+    let tls = tls.clone();
+    let open = move || {
+        let host = host.clone();
+        let tls = tls.clone();
+        async move { ApiListener::open(&host, tls.as_ref().as_ref(), is_read_only).await }
+    };
+    let first = match open().await {
+        Ok(socket) => Ok(socket),
+        Err(error @ ListenError::Tcp { .. }) => Err(error),
+        Err(error) => return Err(error),
+    };
+
+    let router = router.clone();
+    let shutdown = shutdown.clone();
+    Ok(tokio::spawn(async move {
+        let opening = retry_until_open(first, open);
+        if let Some(socket) = shutdown.run_until_cancelled(opening).await {
+            socket.serve(router, shutdown.cancelled_owned()).await;
+        }
+    }))
+}
+
+/// Serves the metrics. Every failure to listen is retried.
+async fn spawn_metrics(
+    address: SocketAddr,
+    router: &Router,
+    shutdown: &CancellationToken,
+) -> JoinHandle<()> {
+    let open = move || async move {
+        let socket = TcpSocket::bind_for_metrics(address).await;
+        socket.map_err(|error| format!("failed to listen on --metrics-addr {address}: {error}"))
+    };
+    let first = open().await;
+
+    let router = router.clone();
+    let shutdown = shutdown.clone();
+    tokio::spawn(async move {
+        let opening = retry_until_open(first, open);
+        if let Some(socket) = shutdown.run_until_cancelled(opening).await {
             socket
                 .serve_metrics(router, shutdown.cancelled_owned())
                 .await;
-        }));
-    }
-    Ok(servers)
+        }
+    })
 }
 
 /// Returns the socket of the first attempt or, if that failed, of the first later one that succeeds.

@@ -31,7 +31,7 @@ use shoal_control::forecast::Scene;
 use shoal_control::images::spares::Keepers;
 use shoal_control::overlay::paths;
 use shoal_control::renewal::Validity;
-use shoal_control::volumes::{Facts, PlannedPromotion, health, promotion};
+use shoal_control::volumes::{PlannedPromotion, health, promotion};
 use shoal_control::{data, http, preview};
 use shoal_identity::{Backup, Purpose, UnlockKey};
 use shoal_protocol::docker_api::{
@@ -60,11 +60,11 @@ use super::readiness::NotReadyReason;
 use super::shells::Shells;
 use crate::transport::PeerInfo;
 
-/// The parts of the node that the API needs outside a cluster, too.
+/// The parts of the node that the API also needs outside a cluster.
 pub struct Own {
     /// The node's status outside a cluster.
     pub status: NodeStatus,
-    /// True while the node's keys are sealed on its disk and were not unlocked since its start.
+    /// True while the node's keys are sealed on disk and have not been unlocked since startup.
     pub is_locked: Arc<AtomicBool>,
     /// What this node waits for before it takes part in its cluster.
     pub missing: NotReadyReason,
@@ -105,16 +105,16 @@ impl NodeBackend {
         }
     }
 
-    /// Runs a function on the state of the decisions. Fails outside a cluster.
+    /// Runs a function on `Control`. Fails outside a cluster.
     async fn read_control<T: Send + 'static>(
         &self,
-        look: impl FnOnce(&Control, Now) -> T + Send + 'static,
+        read: impl FnOnce(&Control, Now) -> T + Send + 'static,
     ) -> Result<T, ApiError> {
-        let seen = self
+        let result = self
             .event_loop
-            .read_control(move |control, now| control.map(|control| look(control, now)))
+            .read_control(move |control, now| control.map(|control| read(control, now)))
             .await;
-        seen.map_err(ended)?.ok_or_else(ApiError::not_in_cluster)
+        result.map_err(ended)?.ok_or_else(ApiError::not_in_cluster)
     }
 
     async fn is_ready(&self, node: NodeId) -> bool {
@@ -135,6 +135,7 @@ impl NodeBackend {
         self.shells().await.ok().map(|shells| shells.driver)
     }
 
+    /// Sends a command that changes this node's membership, and waits for the result.
     async fn change<T>(
         &self,
         command: impl FnOnce(oneshot::Sender<Result<T, MembershipError>>) -> Command,
@@ -144,6 +145,38 @@ impl NodeBackend {
             .await
             .map_err(ended)?
             .map_err(|error| membership_error(&error))
+    }
+
+    /// Returns the problems and notes that this node's disk, driver and transport report.
+    fn shell_findings(&self, shells: &Shells) -> Findings {
+        let store_failure = shells
+            .disk
+            .failure()
+            .and_then(|failure| failure.warning(self.now()));
+        let host_problem = shells
+            .driver
+            .host_problem()
+            .map(|why| format!("no container can start on this node: {why}"));
+
+        let mut findings = Findings::default();
+        findings.local("store", store_failure);
+        findings.local(
+            "disk-space",
+            self.disk_space().and_then(|disk| disk.warning("this node")),
+        );
+        findings.notes.extend(super::machine::ipv6_only_note());
+        findings.local("slow-disk", shells.disk.metrics().slow_disk_warning());
+
+        findings.local("driver", host_problem);
+        findings.local("setup", shells.driver.setup_failure());
+        findings.local("containers", shells.driver.damage_warnings());
+        findings.notes.extend(shells.driver.limitations());
+
+        if self.own.may_found {
+            let caller = shells.transport.foreign_caller();
+            findings.local("second-cluster", caller.map(second_cluster_warning));
+        }
+        findings
     }
 }
 
@@ -157,7 +190,7 @@ pub(super) fn ended(error: LoopEnded) -> ApiError {
 
 fn membership_error(error: &MembershipError) -> ApiError {
     match error {
-        // Docker answers these errors with status 503.
+        // Docker responds to these errors with status 503.
         MembershipError::Member
         | MembershipError::NotMember
         | MembershipError::Manager
@@ -169,20 +202,34 @@ fn membership_error(error: &MembershipError) -> ApiError {
     }
 }
 
-fn snapshot(control: &Control, want: &SnapshotQuery) -> Snapshot {
-    let state = |node| node_state(control, node);
+fn snapshot(control: &Control, query: &SnapshotQuery) -> Snapshot {
     let source = Source {
         store: control.store(),
         me: control.me(),
         role: control.role(),
         leader: live_holder(control, LeaseId::CATALOG).map(|(holder, _)| holder),
         rotating: control.is_rotation_under_way(),
-        state: &state,
+        state: &|node| node_state(control, node),
     };
-    source.snapshot(want)
+    source.snapshot(query)
 }
 
-fn status(
+fn link_facts(control: &Control, peers: Vec<PeerInfo>, now: Now) -> BTreeMap<NodeId, LinkFacts> {
+    peers
+        .into_iter()
+        .map(|peer| {
+            let facts = LinkFacts {
+                address: peer.remote,
+                round_trip: peer.round_trip,
+                patience: control.nodes().patience(peer.node, now.time),
+            };
+            (peer.node, facts)
+        })
+        .collect()
+}
+
+/// Returns the status of the nodes, the leases and this node's certificate.
+fn base_report(
     control: &Control,
     links: &BTreeMap<NodeId, LinkFacts>,
     Findings { problems, notes }: Findings,
@@ -193,41 +240,65 @@ fn status(
     let lifetime = store.cluster().map_or(CERTIFICATE_DEFAULT, |cluster| {
         cluster.settings.certificate()
     });
+
+    let leases = LeaseId::all().map(|lease| LeaseFacts {
+        lease,
+        holder: live_holder(control, lease),
+        expires_in: control.leases().expires_in(lease, now.time),
+    });
+    let nodes = store.nodes().map(|(id, _, _)| NodeFacts {
+        id,
+        state: node_state(control, id),
+        status: store.node_status(id).cloned(),
+        digest: control.digest_of(id),
+        link: links.get(&id).copied(),
+    });
+    let mut failures = control.findings().problems;
+    failures.extend(problems);
+
     let facts = StatusFacts {
         cluster: store.cluster().map(|cluster| cluster.id),
         me: control.me(),
         quorum: control.has_quorum(now.time),
         voters: control.leases().voters().clone(),
-        leases: LeaseId::all()
-            .map(|lease| LeaseFacts {
-                lease,
-                holder: live_holder(control, lease),
-                expires_in: control.leases().expires_in(lease, now.time),
-            })
-            .collect(),
-        nodes: store
-            .nodes()
-            .map(|(id, _, _)| NodeFacts {
-                id,
-                state: node_state(control, id),
-                status: store.node_status(id).cloned(),
-                digest: control.digest_of(id),
-                link: links.get(&id).copied(),
-            })
-            .collect(),
+        leases: leases.collect(),
+        nodes: nodes.collect(),
         level: store.level(),
         quarantined: store.quarantined().len(),
-        failures: control
-            .findings()
-            .problems
-            .into_iter()
-            .chain(problems)
-            .collect(),
+        failures,
         notes,
         certificate: Validity { expires, lifetime },
         now: now.wall,
     };
     facts.report()
+}
+
+/// Completes a report with `findings` and the checks of services, keys, overlay paths, routes and standbys.
+fn with_cluster_checks(
+    control: &Control,
+    mut report: StatusReport,
+    mut findings: Findings,
+    now: Now,
+) -> StatusReport {
+    let store = control.store();
+    let nodes = control.nodes();
+
+    control.check_services(now, &mut findings);
+    if let Some(message) = control.overdue_rotation(now.time) {
+        findings.problem("key-rotation", message);
+    }
+    paths::notes::check(store, |node| nodes.reachability(node), &mut findings);
+
+    report.routes = http::status::check(
+        store,
+        |node| nodes.reachability(node),
+        control.cluster_time(now),
+        &mut findings,
+    );
+    report.standbys = with_facts(store, nodes, now.time, |facts| {
+        health::check(facts, now.wall, &mut findings)
+    });
+    with_findings(report, findings)
 }
 
 impl SystemBackend for NodeBackend {
@@ -260,7 +331,7 @@ impl SystemBackend for NodeBackend {
     }
 }
 
-/// Returns the warning for a seed that may have created its cluster while an earlier one was not calling.
+/// Returns the warning for a seed that may have bootstrapped a cluster while the members of an earlier one were away.
 fn second_cluster_warning(caller: std::net::IpAddr) -> String {
     format!(
         "a member of another cluster, at {caller}, keeps calling this node; if the seeds were reinstalled, there are \
@@ -270,8 +341,8 @@ fn second_cluster_warning(caller: std::net::IpAddr) -> String {
 
 #[async_trait]
 impl SnapshotBackend for NodeBackend {
-    async fn snapshot(&self, want: SnapshotQuery) -> Result<Snapshot, ApiError> {
-        self.read_control(move |control, _| snapshot(control, &want))
+    async fn snapshot(&self, query: SnapshotQuery) -> Result<Snapshot, ApiError> {
+        self.read_control(move |control, _| snapshot(control, &query))
             .await
     }
 
@@ -281,76 +352,18 @@ impl SnapshotBackend for NodeBackend {
 
     async fn status(&self) -> Result<StatusReport, ApiError> {
         let shells = self.shells().await?;
-        let failure = shells
-            .disk
-            .failure()
-            .and_then(|failure| failure.warning(self.now()));
-        let obstacle = shells
-            .driver
-            .host_problem()
-            .map(|why| format!("no container can start on this node: {why}"));
-        let mut shells_say = Findings::default();
-        shells_say.local("store", failure);
-        shells_say.local(
-            "disk-space",
-            self.disk_space().and_then(|disk| disk.warning("this node")),
-        );
-        shells_say.notes.extend(super::machine::ipv6_only_note());
-        shells_say.local("slow-disk", shells.disk.metrics().slow_disk_warning());
-        shells_say.local("driver", obstacle);
-        shells_say.local("setup", shells.driver.setup_failure());
-        shells_say.local("containers", shells.driver.damage_warnings());
-        shells_say.notes.extend(shells.driver.limitations());
-        if self.own.may_found {
-            let caller = shells.transport.foreign_caller();
-            shells_say.local("second-cluster", caller.map(second_cluster_warning));
-        }
+        let shell_findings = self.shell_findings(&shells);
         let certificate = *shells.certificate.borrow();
         let peers = shells.transport.peers();
-        let links = self
+        let link_findings = self
             .event_loop
             .read_member(|member| Ok(member.link_findings()))
             .await?;
+
         self.read_control(move |control, now| {
-            let link = |peer: PeerInfo| {
-                let patience = control.nodes().patience(peer.node, now.time);
-                (
-                    peer.node,
-                    LinkFacts {
-                        address: peer.remote,
-                        round_trip: peer.round_trip,
-                        patience,
-                    },
-                )
-            };
-            let report = status(
-                control,
-                &peers.into_iter().map(link).collect(),
-                shells_say,
-                certificate,
-                now,
-            );
-            let mut findings = links;
-            control.check_services(now, &mut findings);
-            if let Some(message) = control.overdue_rotation(now.time) {
-                findings.problem("key-rotation", message);
-            }
-            let health = |node| control.nodes().reachability(node);
-            paths::notes::check(control.store(), health, &mut findings);
-            let routes = http::status::check(
-                control.store(),
-                health,
-                control.cluster_time(now),
-                &mut findings,
-            );
-            let check = |facts: Facts<'_>| health::check(facts, now.wall, &mut findings);
-            let standbys = with_facts(control.store(), control.nodes(), now.time, check);
-            let report = StatusReport {
-                routes,
-                standbys,
-                ..report
-            };
-            with_findings(report, findings)
+            let links = link_facts(control, peers, now);
+            let report = base_report(control, &links, shell_findings, certificate, now);
+            with_cluster_checks(control, report, link_findings, now)
         })
         .await
     }
@@ -365,7 +378,7 @@ impl ProxyBackend for NodeBackend {
     async fn forward(&self, node: NodeId, request: Request) -> Result<Response, ApiError> {
         let transport = self.shells().await?.transport;
 
-        // A listing names the node that it could not ask, and must not be held up by it.
+        // A listing reports a node that it could not reach, and must not wait for it.
         if request.method().is_safe() {
             return call_peer(&transport, node, request).await;
         }
@@ -397,12 +410,12 @@ impl SwarmBackend for NodeBackend {
             .await
     }
 
-    async fn init(&self, founding: InitOptions) -> Result<(), ApiError> {
-        self.change(|reply| Command::Init { founding, reply }).await
+    async fn init(&self, options: InitOptions) -> Result<(), ApiError> {
+        self.change(|reply| Command::Init { options, reply }).await
     }
 
-    async fn join(&self, joining: JoinOptions) -> Result<(), ApiError> {
-        self.change(|reply| Command::Join { joining, reply }).await
+    async fn join(&self, options: JoinOptions) -> Result<(), ApiError> {
+        self.change(|reply| Command::Join { options, reply }).await
     }
 
     async fn leave(&self, force: bool) -> Result<(), ApiError> {
@@ -469,11 +482,8 @@ impl LocalBackend for NodeBackend {
     }
 
     async fn remove_container(&self, task: TaskId) -> Result<(), DriverError> {
-        self.driver()
-            .await
-            .ok_or(DriverError::NoSuchTask(task))?
-            .remove(task)
-            .await
+        let driver = self.driver().await.ok_or(DriverError::NoSuchTask(task))?;
+        driver.remove(task).await
     }
 
     async fn images(&self) -> Result<Vec<ImageInfo>, DriverError> {
@@ -490,12 +500,8 @@ impl LocalBackend for NodeBackend {
         match self.driver().await {
             Some(driver) => driver.load_image(archive.as_mut()).await,
             None => {
-                self.own
-                    .storage
-                    .get()
-                    .await?
-                    .load_image(archive.as_mut())
-                    .await
+                let storage = self.own.storage.get().await?;
+                storage.load_image(archive.as_mut()).await
             }
         }
     }
@@ -504,12 +510,8 @@ impl LocalBackend for NodeBackend {
         match self.driver().await {
             Some(driver) => driver.remove_image(image, force).await,
             None => {
-                self.own
-                    .storage
-                    .get()
-                    .await?
-                    .remove_image(image, force)
-                    .await
+                let storage = self.own.storage.get().await?;
+                storage.remove_image(image, force).await
             }
         }
     }
@@ -530,13 +532,11 @@ impl LocalBackend for NodeBackend {
 
     async fn release_addresses(&self, id: TaskId) {
         if let Ok(shells) = self.shells().await {
-            let _ = shells
-                .events
-                .send(Event::Reserve {
-                    id,
-                    networks: BTreeSet::new(),
-                })
-                .await;
+            let release = Event::Reserve {
+                id,
+                networks: BTreeSet::new(),
+            };
+            let _ = shells.events.send(release).await;
         }
     }
 }
@@ -618,8 +618,9 @@ impl ShoalBackend for NodeBackend {
         request: promotion::Request,
     ) -> Result<PlannedPromotion, ApiError> {
         let planned = self.read_control(move |control, now| {
-            let plan = |facts: Facts<'_>| promotion::by_request(facts, &request, now.wall);
-            with_facts(control.store(), control.nodes(), now.time, plan)
+            with_facts(control.store(), control.nodes(), now.time, |facts| {
+                promotion::by_request(facts, &request, now.wall)
+            })
         });
         Ok(planned.await??)
     }
@@ -686,8 +687,8 @@ impl ShoalBackend for NodeBackend {
     async fn protected_volumes(&self, names: Vec<String>) -> Result<BTreeSet<String>, ApiError> {
         self.read_control(move |control, _| {
             let usage = data::usage::Usage::new(control.store());
-            let names = names.into_iter();
             names
+                .into_iter()
                 .filter(|name| usage.is_protected(control.me(), name))
                 .collect()
         })
@@ -712,6 +713,7 @@ impl ShoalBackend for NodeBackend {
             .event_loop
             .read_member(|member| Ok(member.links.table.own()))
             .await?;
+
         Ok(links
             .into_iter()
             .map(|link| PeerLink {
@@ -725,13 +727,9 @@ impl ShoalBackend for NodeBackend {
         &self,
         service: Option<String>,
     ) -> Result<Vec<TaskReachability>, ApiError> {
-        let found = self
-            .shells()
-            .await?
-            .overlay
-            .check_reachability(service)
-            .await;
-        found.map_err(|error| {
+        let shells = self.shells().await?;
+        let reachability = shells.overlay.check_reachability(service).await;
+        reachability.map_err(|error| {
             ApiError::unavailable(format!("failed to look which tasks answer: {error}"))
         })
     }

@@ -28,7 +28,10 @@ impl BuiltImages for FromManagers {
         for manager in self.managers().await {
             match self.request(manager, task).await {
                 Ok(archive) => return Ok(archive),
-                Err(error) => cause = error.message,
+                Err(error) => {
+                    tracing::debug!(%manager, %task, %error, "failed to get a built image from a manager");
+                    cause = error.message;
+                }
             }
         }
         Err(cause)
@@ -36,6 +39,7 @@ impl BuiltImages for FromManagers {
 }
 
 impl FromManagers {
+    /// Returns the other managers that are alive.
     async fn managers(&self) -> Vec<NodeId> {
         let managers = self.0.read_control(|control, _| {
             let control = control?;
@@ -44,13 +48,10 @@ impl FromManagers {
                 .nodes()
                 .filter(|(_, _, spec)| spec.role == Role::Manager)
                 .map(|(node, ..)| node);
-            Some(
-                managers
-                    .filter(|node| {
-                        *node != control.me() && control.nodes().health(*node) == Health::Alive
-                    })
-                    .collect(),
-            )
+            let reachable = managers.filter(|node| {
+                *node != control.me() && control.nodes().health(*node) == Health::Alive
+            });
+            Some(reachable.collect())
         });
         managers.await.ok().flatten().unwrap_or_default()
     }
@@ -62,23 +63,16 @@ impl FromManagers {
             .await?;
         let request = Request::get(format!("/tasks/{task}/image"))
             .header(header::HOST, "shoal")
-            .body(Body::empty());
-        let response = call_peer(
-            &transport,
-            manager,
-            request.expect("an ID is valid in a path"),
-        )
-        .await?;
-        if !response.status().is_success() {
-            return Err(ApiError::new(
-                response.status(),
-                read_error_message(response).await,
-            ));
+            .body(Body::empty())
+            .expect("an ID is valid in a path");
+
+        let response = call_peer(&transport, manager, request).await?;
+        let status = response.status();
+        if !status.is_success() {
+            return Err(ApiError::new(status, read_error_message(response).await));
         }
-        Ok(response
-            .into_body()
-            .into_data_stream()
-            .map_err(io::Error::other)
-            .boxed())
+
+        let archive = response.into_body().into_data_stream();
+        Ok(archive.map_err(io::Error::other).boxed())
     }
 }

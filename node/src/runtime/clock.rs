@@ -13,6 +13,7 @@ pub fn now() -> Now {
     let wall = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
+
     Now {
         time: Time(seconds * 1000 + nanos / 1_000_000),
         wall: WallTime(u64::try_from(wall.as_nanos()).unwrap_or(u64::MAX)),

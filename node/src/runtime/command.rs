@@ -11,13 +11,13 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::member::Member;
 
-/// Upper bound on commands that wait for the event loop; then senders wait.
+/// Upper bound on commands queued for the event loop. Beyond it, senders wait.
 pub const COMMANDS_MAX: usize = 256;
 
-/// A closure that reads `Control` on the event loop. It blocks the loop, so it has to be quick.
+/// A closure that reads `Control` on the event loop. It blocks the loop, so it must be quick.
 pub type ReadControl = Box<dyn FnOnce(Option<&Control>, Now) + Send>;
 
-/// A closure that reads or changes the [`Member`] on the event loop. It has to be quick too.
+/// A closure that reads or changes the [`Member`] on the event loop. It must be quick too.
 pub(super) type WithMember = Box<dyn FnOnce(Option<&mut Member>) + Send>;
 
 /// Receives the result of a change of this node's membership.
@@ -32,14 +32,14 @@ pub(super) enum Command {
     /// Creates a new cluster.
     Init {
         /// The parameters of the cluster.
-        founding: InitOptions,
+        options: InitOptions,
         /// Receives the result.
         reply: Reply,
     },
     /// Joins an existing cluster.
     Join {
         /// The cluster's members, the token and the parameters of this node.
-        joining: JoinOptions,
+        options: JoinOptions,
         /// Receives the result.
         reply: Reply,
     },
@@ -52,9 +52,9 @@ pub(super) enum Command {
     Restore {
         /// The backup to restore.
         backup: Box<Backup>,
-        /// Tells if this node takes tasks.
+        /// Whether this node accepts tasks.
         availability: Availability,
-        /// True to restore even if managers of that cluster answer.
+        /// True to restore even if managers of that cluster respond.
         force: bool,
         /// Receives the result.
         reply: Reply,
@@ -90,15 +90,15 @@ pub enum MembershipError {
          this message."
     )]
     Manager,
-    /// The node's keys are locked and `force` was not set. Source: Docker Engine, the same words.
+    /// The node's keys are locked and `force` was not set. The message is Docker Engine's.
     #[error(
         "Swarm is encrypted and locked. Please unlock it first or use `--force` to ignore this message."
     )]
     Locked,
-    /// The node's keys are not locked. Source: Docker Engine, the same words.
+    /// The node's keys are not locked. The message is Docker Engine's.
     #[error("swarm is not locked")]
     NotLocked,
-    /// The unlock key is wrong. Source: Docker Engine, the same words.
+    /// The unlock key is wrong. The message is Docker Engine's.
     #[error("swarm could not be unlocked: invalid key provided")]
     WrongKey,
     /// The request is malformed or cannot be fulfilled.
@@ -109,7 +109,7 @@ pub enum MembershipError {
     Failed(String),
 }
 
-/// A command with the tracing span of its sender, so that the loop's log messages carry the number of the request.
+/// A command with the tracing span of its sender, so that the loop's log messages carry the request ID.
 pub(super) type TracedCommand = (tracing::Span, Command);
 
 /// Sends commands to the event loop. Cheap to clone.
@@ -118,7 +118,7 @@ pub struct LoopHandle {
     commands: mpsc::Sender<TracedCommand>,
 }
 
-/// The error for commands after the event loop has ended, because the daemon is shutting down.
+/// The error for commands sent after the event loop has stopped, because the daemon is shutting down.
 #[derive(Debug, thiserror::Error)]
 #[error("the daemon is shutting down")]
 pub struct LoopEnded;
@@ -149,15 +149,13 @@ impl LoopHandle {
         &self,
         call: impl FnOnce(&mut Member, oneshot::Sender<Result<T, WriteError>>) + Send + 'static,
     ) -> Result<T, WriteError> {
-        let command = |reply: oneshot::Sender<_>| {
+        let result = self.request(|reply| {
             Command::WithMember(Box::new(move |member| match member {
                 Some(member) => call(member, reply),
                 None => drop(reply.send(Err(WriteError::NoCluster))),
             }))
-        };
-        self.request(command)
-            .await
-            .map_err(|LoopEnded| WriteError::ShuttingDown)?
+        });
+        result.await.map_err(|LoopEnded| WriteError::ShuttingDown)?
     }
 
     /// Runs a function on this node's membership and returns its result.

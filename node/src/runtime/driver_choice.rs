@@ -20,7 +20,10 @@ pub const SETTING: &str = "driver";
 /// The value of [`SETTING`] for a Docker Engine.
 pub const DOCKER: &str = "docker";
 
-/// Time limit for the first answer of an engine.
+/// The value of [`SETTING`] for the embedded driver.
+const EMBEDDED: &str = "embedded";
+
+/// Timeout for the first response of an engine.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The resources that the fake driver claims to have.
@@ -46,7 +49,7 @@ pub struct OpenedDriver {
     pub chosen: Option<&'static str>,
 }
 
-/// Opens the configured driver. For `auto` that is the stored choice, or else a Docker Engine if one answers, or else
+/// Opens the configured driver. For `auto` that is the stored choice, or else a Docker Engine if one responds, or else
 /// the embedded driver.
 pub async fn open(
     config: &Config,
@@ -57,63 +60,100 @@ pub async fn open(
     storage: &LazyStorage,
     overlay: &Overlay,
 ) -> Result<OpenedDriver, DriverError> {
-    let docker = || async {
-        let config = DockerConfig {
-            host: Some(config.docker_host.clone()),
-            node,
-            cluster: Some(cluster),
-            hostname: hostname.to_owned(),
-            data_dir: config.data_dir.clone(),
-            container_pool: config.container_pool,
-            overlay: overlay.clone(),
-        };
-        let driver = DockerDriver::connect(config).await?;
-        Ok::<Arc<dyn Driver>, DriverError>(Arc::new(driver))
+    let drivers = Drivers {
+        config,
+        hostname,
+        node,
+        cluster,
+        storage,
+        overlay,
     };
-    let embedded = || async {
-        let config = EmbeddedConfig {
-            data_dir: config.data_dir.clone(),
-            node,
-            cluster,
-            hostname: hostname.to_owned(),
-            container_pool: config.container_pool,
-            registries: config.registries(),
-            overlay: overlay.clone(),
-            supervisor_exe: "/proc/self/exe".into(), // works even after an upgrade has replaced the file
-            processes: config.default_pids_limit,
-            write_limit_bytes: config.container_write_limit.0,
-        };
-        Ok::<Arc<dyn Driver>, DriverError>(Arc::new(
-            EmbeddedDriver::open(config, storage.get().await?).await?,
-        ))
-    };
+
     let stored = settings.get(SETTING).map(String::as_str);
     let (driver, chosen) = match (config.driver, stored) {
-        (DriverChoice::Docker, _) | (DriverChoice::Auto, Some(DOCKER)) => (docker().await?, None),
-        (DriverChoice::Embedded, _) | (DriverChoice::Auto, Some("embedded")) => {
-            (embedded().await?, None)
+        (DriverChoice::Docker, _) | (DriverChoice::Auto, Some(DOCKER)) => {
+            (drivers.docker().await?, None)
+        }
+        (DriverChoice::Embedded, _) | (DriverChoice::Auto, Some(EMBEDDED)) => {
+            (drivers.embedded().await?, None)
         }
         (DriverChoice::Fake, _) => {
             let fake: Arc<dyn Driver> = Arc::new(FakeDriver::new(hostname, FAKE_CAPACITY));
             (fake, None)
         }
-        (DriverChoice::Auto, _) if config.serves_docker_socket() => {
-            (embedded().await?, Some("embedded"))
+        (DriverChoice::Auto, _) => match drivers.detect_docker().await {
+            Some(driver) => (driver, Some(DOCKER)),
+            None => (drivers.embedded().await?, Some(EMBEDDED)),
+        },
+    };
+
+    tracing::info!(engine = driver.engine(), "container driver opened");
+    Ok(OpenedDriver { driver, chosen })
+}
+
+/// The parameters with which the drivers are opened.
+struct Drivers<'a> {
+    config: &'a Config,
+    hostname: &'a str,
+    node: NodeId,
+    cluster: ClusterId,
+    storage: &'a LazyStorage,
+    overlay: &'a Overlay,
+}
+
+impl Drivers<'_> {
+    /// Opens the Docker driver if an engine responds in time.
+    async fn detect_docker(&self) -> Option<Arc<dyn Driver>> {
+        if self.config.serves_docker_socket() {
+            tracing::debug!(
+                "this daemon serves the Docker Engine's socket itself; using the embedded driver"
+            );
+            return None;
         }
-        (DriverChoice::Auto, _) => match tokio::time::timeout(ENGINE_TIMEOUT, docker()).await {
-            Ok(Ok(driver)) => (driver, Some(DOCKER)),
+
+        match tokio::time::timeout(ENGINE_TIMEOUT, self.docker()).await {
+            Ok(Ok(driver)) => Some(driver),
             Ok(Err(error)) => {
                 tracing::info!(%error, "failed to connect to a Docker Engine; using the embedded driver");
-                (embedded().await?, Some("embedded"))
+                None
             }
             Err(_) => {
                 tracing::info!(
                     "timeout while connecting to the Docker Engine; using the embedded driver"
                 );
-                (embedded().await?, Some("embedded"))
+                None
             }
-        },
-    };
-    tracing::info!(engine = driver.engine(), "container driver opened");
-    Ok(OpenedDriver { driver, chosen })
+        }
+    }
+
+    async fn docker(&self) -> Result<Arc<dyn Driver>, DriverError> {
+        let config = DockerConfig {
+            host: Some(self.config.docker_host.clone()),
+            node: self.node,
+            cluster: Some(self.cluster),
+            hostname: self.hostname.to_owned(),
+            data_dir: self.config.data_dir.clone(),
+            container_pool: self.config.container_pool,
+            overlay: self.overlay.clone(),
+        };
+        Ok(Arc::new(DockerDriver::connect(config).await?))
+    }
+
+    async fn embedded(&self) -> Result<Arc<dyn Driver>, DriverError> {
+        let config = EmbeddedConfig {
+            data_dir: self.config.data_dir.clone(),
+            node: self.node,
+            cluster: self.cluster,
+            hostname: self.hostname.to_owned(),
+            container_pool: self.config.container_pool,
+            registries: self.config.registries(),
+            overlay: self.overlay.clone(),
+            supervisor_exe: "/proc/self/exe".into(), // works even after an upgrade has replaced the file
+            processes: self.config.default_pids_limit,
+            write_limit_bytes: self.config.container_write_limit.0,
+        };
+
+        let storage = self.storage.get().await?;
+        Ok(Arc::new(EmbeddedDriver::open(config, storage).await?))
+    }
 }

@@ -1,7 +1,7 @@
-//! Checks this node's disks and container runtime at an interval. [`shoal_control::fitness`] judges the results.
+//! Checks this node's disks and container runtime periodically. [`shoal_control::fitness`] evaluates the results.
 //!
-//! A write to a hung disk blocks its thread for good, and may do so to all threads of the async runtime. So the checks
-//! have a thread of their own, and each write has another.
+//! A write to a hung disk blocks its thread indefinitely, and could block all threads of the async runtime. So the
+//! checks run on their own thread, and each write on yet another.
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -25,7 +25,7 @@ const FREE_BYTES_MIN: u64 = 1 << 20;
 
 const PROBE_BYTES: [u8; 4096] = [0; 4096];
 
-/// Starts the checks. They end when the receiver of `events` is gone.
+/// Starts the checks. They stop when the receiver of `events` is dropped.
 pub(super) fn spawn(driver: &Arc<dyn Driver>, data_dir: PathBuf, events: mpsc::Sender<Event>) {
     let mut checks = Checks {
         runtime: Handle::current(),
@@ -34,6 +34,7 @@ pub(super) fn spawn(driver: &Arc<dyn Driver>, data_dir: PathBuf, events: mpsc::S
         volumes: None,
         engine: None,
     };
+
     let spawned = thread::Builder::new()
         .name("fitness".to_owned())
         .spawn(move || while events.blocking_send(Event::Checked(checks.run())).is_ok() {});
@@ -44,12 +45,12 @@ pub(super) fn spawn(driver: &Arc<dyn Driver>, data_dir: PathBuf, events: mpsc::S
 
 struct Checks {
     runtime: Handle,
-    /// Weak, so that the driver ends with its membership.
+    /// Weak, so that the driver is dropped with its membership.
     driver: Weak<dyn Driver>,
     data: DiskCheck,
-    /// `None` until the driver has said where its volumes are.
+    /// `None` until the driver has reported where its volumes are.
     volumes: Option<DiskCheck>,
-    /// The request to the container runtime that has no response yet.
+    /// The pending request to the container runtime.
     engine: Option<Receiver<Result<PathBuf, String>>>,
 }
 
@@ -76,7 +77,10 @@ impl Checks {
     }
 
     fn start_engine_check(&mut self) {
-        let Some(driver) = self.driver.upgrade().filter(|_| self.engine.is_none()) else {
+        if self.engine.is_some() {
+            return;
+        }
+        let Some(driver) = self.driver.upgrade() else {
             return;
         };
 
@@ -102,11 +106,11 @@ impl Checks {
     }
 }
 
-/// The check of the disk that has a directory.
+/// The check of the disk that holds a directory.
 struct DiskCheck {
     directory: PathBuf,
     has_volumes: bool,
-    /// The write that has not ended yet.
+    /// The write in progress.
     write: Option<Receiver<io::Result<()>>>,
 }
 
@@ -134,12 +138,14 @@ impl DiskCheck {
     }
 
     fn failure(&mut self) -> Option<Impairment> {
+        // No write is in progress if its thread failed to start.
         self.write.as_ref()?;
+
         let (kind, problem) = match take_result(&mut self.write) {
             None => (ImpairmentKind::DiskFailed, "does not respond".to_owned()),
             Some(Ok(())) => return None,
             Some(Err(error)) => match error.kind() {
-                // There is no volume yet, or the engine's directory is out of this daemon's reach.
+                // There is no volume yet, or this daemon cannot access the engine's directory.
                 io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied => return None,
                 io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
                     (ImpairmentKind::DiskFull, "is full".to_owned())
@@ -153,18 +159,18 @@ impl DiskCheck {
     }
 }
 
-/// Returns the result of a check that has ended, and forgets that check.
+/// Returns the result of a check that has finished, and clears that check.
 fn take_result<T>(check: &mut Option<Receiver<T>>) -> Option<T> {
     match check.as_ref()?.try_recv() {
         Err(TryRecvError::Empty) => None,
-        ended => {
+        finished => {
             *check = None;
-            ended.ok()
+            finished.ok()
         }
     }
 }
 
-/// Writes and syncs one block, in a file without a name.
+/// Writes and syncs one block in an unnamed temporary file.
 fn write_probe(directory: &Path) -> io::Result<()> {
     let mut file = tempfile::tempfile_in(directory)?;
     file.write_all(&PROBE_BYTES)?;

@@ -1,5 +1,5 @@
 //! Hands this node's stateless tasks over to other nodes when its machine shuts down. Otherwise the others would wait
-//! for the daemon's restart, although the containers have ended.
+//! for the daemon's restart, although the containers have exited.
 
 use std::time::Duration;
 
@@ -16,10 +16,10 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(45);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// systemd is busy during a shutdown. This and a last round fit into the 90 s that it gives a unit to stop.
+/// systemd is busy during a shutdown. This and a final replication cycle fit into the 90 s that a unit has to stop.
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The unit that ends the containers, after the daemon has ended.
+/// The unit that stops the containers after the daemon has exited.
 const CONTAINERS_UNIT: &str = "shoal-containers.service";
 
 /// Returns true if systemd has a job that stops the containers. Source: systemctl(1), `list-jobs`.
@@ -37,6 +37,7 @@ pub(super) async fn are_containers_ending() -> bool {
         tracing::warn!("failed to ask systemd whether the machine shuts down");
         return false;
     };
+
     let jobs = String::from_utf8_lossy(&output.stdout);
     jobs.split_whitespace()
         .any(|word| matches!(word, "stop" | "restart"))

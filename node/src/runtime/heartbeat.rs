@@ -1,4 +1,4 @@
-//! Tells systemd's watchdog that the event loop runs, so that it restarts a daemon that hangs. Source: sd_notify(3).
+//! Pings systemd's watchdog from the event loop, so that a daemon that hangs is restarted. Source: sd_notify(3).
 
 use std::time::Duration;
 
@@ -24,9 +24,10 @@ impl Heartbeat {
         let timeout = configured
             .and_then(|micros| micros.parse().ok())
             .map_or(DEFAULT_TIMEOUT, Duration::from_micros);
+        let is_supervised = std::env::var_os("NOTIFY_SOCKET").is_some();
         Self {
             timeout,
-            next: std::env::var_os("NOTIFY_SOCKET").map(|_| now + timeout / BEATS_PER_TIMEOUT),
+            next: is_supervised.then(|| now + timeout / BEATS_PER_TIMEOUT),
         }
     }
 

@@ -1,7 +1,7 @@
 //! Garbage collection of unused images, by the rules in [`shoal_control::images`].
 //!
-//! It skips the images of a Docker Engine and those of a node outside a cluster, because there it is unknown which are
-//! needed.
+//! It skips the images of a Docker Engine and those of a node outside a cluster, because it cannot tell which of them
+//! are needed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,14 +25,13 @@ pub(super) fn spawn(event_loop: LoopHandle, rules: GcPolicy) {
     let interval = rules.retention.map_or(INTERVAL_MAX, |retention| {
         (retention / 4).clamp(INTERVAL_MIN, INTERVAL_MAX)
     });
+
     tokio::spawn(async move {
         loop {
             tokio::time::sleep(INTERVAL_MIN).await;
-            let _ = tokio::time::timeout(
-                interval - INTERVAL_MIN,
-                wait_for_disk_pressure(&event_loop, rules),
-            )
-            .await;
+            let disk_pressure = wait_for_disk_pressure(&event_loop, rules);
+            let _ = tokio::time::timeout(interval - INTERVAL_MIN, disk_pressure).await;
+
             let Some((inventory, images)) = needed_images(&event_loop).await else {
                 continue;
             };
@@ -59,16 +58,17 @@ async fn wait_for_disk_pressure(event_loop: &LoopHandle, rules: GcPolicy) {
 async fn needed_images(event_loop: &LoopHandle) -> Option<(Arc<dyn Inventory>, BTreeSet<String>)> {
     let found = event_loop.read_member(|member| {
         let control = member.control();
-        let inventory = member
-            .shells()
-            .driver
-            .inventory()
-            .filter(|_| control.has_quorum(clock::now().time));
-        Ok(inventory
-            .and_then(|inventory| Some((inventory, ServiceImages::from_store(control.store())?))))
+        let Some(inventory) = member.shells().driver.inventory() else {
+            return Ok(None);
+        };
+        if !control.has_quorum(clock::now().time) {
+            return Ok(None);
+        }
+        Ok(ServiceImages::from_store(control.store()).map(|images| (inventory, images)))
     });
     let (inventory, images) = found.await.ok()??;
-    // A cluster may have thousands of services, whose specs take a while to be read.
+
+    // A cluster may have thousands of services, whose specs take a while to parse.
     let references = tokio::task::spawn_blocking(|| images.references())
         .await
         .ok()?;

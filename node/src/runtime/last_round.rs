@@ -1,6 +1,7 @@
-//! Sends a last round to each standby before the daemon exits, so that a promotion during a reboot loses nothing.
+//! Runs a final replication cycle to each standby before the daemon exits, so that a promotion during a reboot loses
+//! nothing.
 //!
-//! If the containers are about to end too, those that write to the volumes are stopped first, after the
+//! If the containers are about to stop too, those that write to the volumes are stopped first, after the
 //! [handover](super::handover) of stateless tasks. Otherwise they keep running, as during any restart of the daemon.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,14 +21,14 @@ use super::command::LoopHandle;
 use super::handover;
 use super::member::Member;
 
-/// Upper bound on the rounds if only the daemon ends, which is back soon as a rule.
+/// Timeout for the final cycles if only the daemon exits, as it usually restarts soon.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Upper bounds on the wait for the writers to stop, and on the rounds after that.
+/// Timeouts for the writers to stop, and for the final cycles after that.
 const WRITERS_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2 * 60);
 
-/// Starts the handover and the last rounds, which both need the event loop.
+/// Starts the handover and the final cycles, which both need the event loop.
 pub(super) fn spawn(member: &Member, event_loop: LoopHandle, data_dir: &Path) -> JoinHandle<()> {
     let shells = member.shells();
     let agent = member.agent.clone();
@@ -35,27 +36,33 @@ pub(super) fn spawn(member: &Member, event_loop: LoopHandle, data_dir: &Path) ->
     let data_dir = data_dir.to_owned();
 
     let standby = shells.standby.as_ref();
-    let mut copied = standby.map(|it| it.copied_volumes()).unwrap_or_default();
+    let mut copied = standby
+        .map(|standby| standby.copied_volumes())
+        .unwrap_or_default();
     copied.retain(|node, _| !member.control().nodes().health(*node).is_gone());
 
     tokio::spawn(async move {
-        let is_machine_ending = handover::are_containers_ending().await;
-        if is_machine_ending {
+        let is_machine_stopping = handover::are_containers_ending().await;
+        if is_machine_stopping {
             ingress.announce_shutdown();
             handover::run(&event_loop, &shells.events).await;
         }
 
-        let Some(standby) = shells.standby.filter(|_| !copied.is_empty()) else {
+        let Some(standby) = shells.standby else {
             return;
         };
-        if !is_machine_ending {
+        if copied.is_empty() {
+            return;
+        }
+        if !is_machine_stopping {
             return flush(&standby, &copied, RESTART_TIMEOUT).await;
         }
 
         tracing::info!("stopping the tasks with a standby before their last round");
         let limit = (WRITERS_TIMEOUT + 2 * SHUTDOWN_TIMEOUT).as_micros();
         let _ = shoal_network::systemd::notify(&format!("EXTEND_TIMEOUT_USEC={limit}"));
-        agent.abandon(); // it would start them again
+
+        agent.abandon(); // otherwise it would restart the writers
         let volumes = copied.values().flatten().cloned().collect();
         let stopped = stop_writers(&standby, &*shells.driver, &data_dir, &volumes);
         match timeout(WRITERS_TIMEOUT, stopped).await {
@@ -65,6 +72,7 @@ pub(super) fn spawn(member: &Member, event_loop: LoopHandle, data_dir: &Path) ->
                 tracing::warn!("the writers of volumes have not stopped within {WRITERS_TIMEOUT:?}")
             }
         }
+
         flush(&standby, &copied, SHUTDOWN_TIMEOUT).await;
     })
 }
@@ -79,7 +87,7 @@ async fn stop_writers(
     writers.retain(|writer| !writer.volumes.is_disjoint(volumes));
     let tasks: BTreeSet<TaskId> = writers.iter().filter_map(|writer| writer.task).collect();
 
-    // The embedded driver notes that a shutdown has ended them, so that they start again whatever their exit code.
+    // The embedded driver records that a shutdown stopped them, so that they restart regardless of their exit code.
     if stop_tasks(data_dir, |task| tasks.contains(&task)).await? == 0 {
         for stopped in join_all(tasks.iter().map(|task| driver.stop(*task))).await {
             stopped?;
@@ -88,10 +96,11 @@ async fn stop_writers(
     Ok(())
 }
 
+/// Runs a final replication cycle to each standby, concurrently.
 async fn flush(standby: &Standby, copied: &BTreeMap<NodeId, BTreeSet<String>>, limit: Duration) {
-    let mut rounds = Vec::new();
+    let mut cycles = Vec::new();
     for (node, volumes) in copied {
-        rounds.push(async move {
+        cycles.push(async move {
             match timeout(limit, standby.flush_to(*node)).await {
                 Ok(Ok(())) => tracing::info!(%node, ?volumes, "the standby has a last round"),
                 Ok(Err(error)) => {
@@ -103,5 +112,5 @@ async fn flush(standby: &Standby, copied: &BTreeMap<NodeId, BTreeSet<String>>, l
             }
         });
     }
-    join_all(rounds).await;
+    join_all(cycles).await;
 }

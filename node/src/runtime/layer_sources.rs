@@ -17,7 +17,7 @@ use shoal_volumes::moves::TarStream;
 use super::command::LoopHandle;
 use super::peer_api::call_peer;
 
-/// Upper bound on the nodes that are asked for an image before its registry is.
+/// Upper bound on the nodes that are asked for an image before falling back to its registry.
 const HOLDERS_MAX: usize = 4;
 
 /// Upper bound on the manifests and the configuration of an image together, in bytes.
@@ -43,9 +43,9 @@ impl LayerPeers for LayerSources {
         let digest = digest.to_owned();
         let holders = self.0.read_member(move |member| {
             let control = member.control();
-            let health = |node| control.nodes().health(node);
-            let mut holders = Keepers::new(control.store(), health).holders(&digest, control.me());
-            holders.retain(|node| health(*node) == Health::Alive);
+            let keepers = Keepers::new(control.store(), |node| control.nodes().health(node));
+            let mut holders = keepers.holders(&digest, control.me());
+            holders.retain(|node| control.nodes().health(*node) == Health::Alive);
             holders.truncate(HOLDERS_MAX);
             Ok(holders)
         });
@@ -75,8 +75,10 @@ impl LayerSources {
             .ok()?;
         let request = Request::get(path)
             .header(header::HOST, "shoal")
-            .body(Body::empty());
-        let response = call_peer(&transport, node, request.ok()?).await.ok()?;
+            .body(Body::empty())
+            .ok()?;
+
+        let response = call_peer(&transport, node, request).await.ok()?;
         response.status().is_success().then(|| response.into_body())
     }
 }

@@ -10,11 +10,12 @@ use super::command::LoopHandle;
 
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// Spawns the garbage collector, which ends with the event loop.
+/// Spawns the garbage collector, which stops with the event loop.
 pub(super) fn spawn(event_loop: LoopHandle, archive: Arc<LogArchive>) {
     tokio::spawn(async move {
         loop {
             tokio::time::sleep(INTERVAL).await;
+
             // Without a quorum this node's state may be stale, so all services count as existing.
             let services = event_loop.read_control(|control, now| {
                 let store = control
@@ -25,8 +26,10 @@ pub(super) fn spawn(event_loop: LoopHandle, archive: Arc<LogArchive>) {
             let Ok(services) = services.await else { return };
 
             let archive = archive.clone();
-            let exists = move |id| services.as_ref().is_none_or(|all| all.contains(&id));
-            let _ = tokio::task::spawn_blocking(move || archive.prune(exists)).await;
+            let pruned = tokio::task::spawn_blocking(move || {
+                archive.prune(|id| services.as_ref().is_none_or(|all| all.contains(&id)))
+            });
+            let _ = pruned.await;
         }
     });
 }

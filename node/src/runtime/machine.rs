@@ -15,7 +15,7 @@ pub fn hostname() -> String {
         .into_owned()
 }
 
-/// Returns the processor architecture as Docker names it, such as `x86_64`.
+/// Returns the CPU architecture as Docker names it, such as `x86_64`.
 pub fn architecture() -> String {
     rustix::system::uname()
         .machine()
@@ -23,7 +23,7 @@ pub fn architecture() -> String {
         .into_owned()
 }
 
-/// Returns the source address of this machine's default route, of IPv4 if it has both; `None` without a route.
+/// Returns the source address of this machine's default route, preferring IPv4; `None` without a route.
 ///
 /// The destinations are reserved for documentation (RFC 5737, RFC 3849).
 pub fn default_route_address() -> Option<IpAddr> {
@@ -47,21 +47,22 @@ pub fn source_address(destination: IpAddr) -> Option<IpAddr> {
     (!ip.is_unspecified() && !is_link_local).then_some(ip)
 }
 
-/// Returns a note if the machine reaches the world by IPv6 alone, as only IPv4 is masqueraded.
+/// Returns a note if the machine has a default route for IPv6 only, since only IPv4 is masqueraded.
 pub fn ipv6_only_note() -> Option<String> {
-    let note = "this node has no default route for IPv4, so its containers reach no hosts outside the cluster; give the \
-                machine an IPv4 address, or run such services with '--network host'";
+    let note = "this node has no default route for IPv4, so its containers reach no hosts outside the cluster; give \
+                the machine an IPv4 address, or run such services with '--network host'";
     default_route_address()?.is_ipv6().then(|| note.to_owned())
 }
 
 /// The shortest prefix of a range that counts as used, in bits.
 const RANGE_PREFIX_MIN: u8 = 16;
 
-/// Returns the ranges of addresses in all of the kernel's tables of routes, without the wide ones. VPNs such as
-/// Tailscale have a table of their own. Source: Linux, `net/ipv4/fib_trie.c`, `fib_trie_seq_show`.
+/// Returns the address ranges in all of the kernel's routing tables, except the wide ones. VPNs such as Tailscale have
+/// their own table. Source: Linux, `net/ipv4/fib_trie.c`, `fib_trie_seq_show`.
 fn ranges(tries: &str) -> Vec<Subnet> {
     let mut ranges = Vec::new();
     let mut leaf: Option<Ipv4Addr> = None;
+
     for line in tries.lines() {
         let words: Vec<&str> = line.split_ascii_whitespace().collect();
         match words[..] {
@@ -78,14 +79,27 @@ fn ranges(tries: &str) -> Vec<Subnet> {
             [] => {}
         }
     }
+
     ranges
 }
 
 /// Returns the addresses of all interfaces, the source address of the default route, and the ranges that are in use.
 pub fn addresses() -> Machine {
-    let interfaces = nix::ifaddrs::getifaddrs()
-        .into_iter()
-        .flatten()
+    let interfaces = interface_addresses();
+    let ranges = used_ranges(&interfaces);
+    Machine {
+        interfaces,
+        route: default_route_address(),
+        ranges,
+    }
+}
+
+fn interface_addresses() -> Vec<(String, IpAddr)> {
+    let Ok(interfaces) = nix::ifaddrs::getifaddrs() else {
+        return Vec::new();
+    };
+
+    interfaces
         .filter_map(|interface| {
             let address = interface.address?;
             let v4 = address
@@ -95,28 +109,30 @@ pub fn addresses() -> Machine {
                 .as_sockaddr_in6()
                 .map(|address| IpAddr::from(address.ip()));
             Some((interface.interface_name, v4.or(v6)?))
-        });
-    let interfaces: Vec<(String, IpAddr)> = interfaces.collect();
+        })
+        .collect()
+}
+
+/// Returns the IPv4 ranges of the routes, plus the interface addresses that no route covers.
+fn used_ranges(interfaces: &[(String, IpAddr)]) -> Vec<Subnet> {
+    let routes = std::fs::read_to_string("/proc/net/fib_trie").unwrap_or_default();
+    let mut used = ranges(&routes);
+
     let own = interfaces.iter().filter_map(|(_, address)| match address {
         IpAddr::V4(address) if !address.is_loopback() => Some(Subnet::new(*address, 32)),
         _ => None,
     });
-    let routes = std::fs::read_to_string("/proc/net/fib_trie").unwrap_or_default();
-    let mut used = ranges(&routes);
-    used.extend(
-        own.filter(|own| !used.iter().any(|range| own.is_within(*range)))
-            .collect::<Vec<_>>(),
-    );
+    let uncovered: Vec<Subnet> = own
+        .filter(|own| !used.iter().any(|range| own.is_within(*range)))
+        .collect();
+    used.extend(uncovered);
+
     // A VPN may have a route for each of its hosts, which must not crowd out the networks.
     used.sort_unstable_by_key(|range| (range.prefix(), *range));
     used.dedup();
     used.truncate(RANGES_MAX);
     used.sort_unstable();
-    Machine {
-        interfaces,
-        route: default_route_address(),
-        ranges: used,
-    }
+    used
 }
 
 #[cfg(test)]

@@ -43,6 +43,7 @@ impl ShellMetrics {
         registry.register_collector(Box::new(ingress.clone()));
         registry.register_collector(Box::new(ingress.http.clone()));
         disk.metrics().register(registry);
+
         Self {
             ingress,
             health: HealthMetrics::register(registry),
@@ -150,11 +151,12 @@ impl Default for MemberMetrics {
 }
 
 impl MemberMetrics {
-    /// Creates the counters and registers them. Series with few labels exist from the start, so that a monitor also
-    /// sees the first increase.
+    /// Creates the counters and registers them. Series with few labels are created upfront, so that a monitor also sees
+    /// their first increase.
     pub(super) fn register(registry: &mut Registry, incarnation: u64) -> Self {
         let metrics = Self::default();
         metrics.incarnation.set(incarnation);
+
         for outcome in [ANSWERED, SILENT] {
             metrics.probes.get_or_create(&outcome).inc_by(0);
         }
@@ -167,6 +169,7 @@ impl MemberMetrics {
         for direction in [SENT, RECEIVED] {
             metrics.repair_records.get_or_create(&direction).inc_by(0);
         }
+
         metrics.register_membership(registry);
         metrics.register_state(registry);
         metrics.register_work(registry);
@@ -181,10 +184,12 @@ impl MemberMetrics {
             "Nodes to which this node is connected",
             self.links.clone(),
         );
+
         let help = "Suspicions of other nodes that proved wrong";
         registry.register("shoal_suspicions_refuted", help, self.refuted.clone());
         let help = "Messages of kinds that only a later version knows";
         registry.register("shoal_unknown_messages", help, self.unknown.clone());
+
         registry.register(
             "shoal_pings",
             "Pings sent on open connections",
@@ -201,6 +206,7 @@ impl MemberMetrics {
             "Round-trip time of pings",
             self.round_trip.clone(),
         );
+
         let help = "Probes of suspected nodes over new connections, by outcome";
         registry.register("shoal_probes", help, self.probes.clone());
     }
@@ -214,15 +220,18 @@ impl MemberMetrics {
                 self.records.clone(),
             );
         }
+
         let help = "Comparisons of replicated state digests with other nodes, by outcome";
         registry.register("shoal_digests_compared", help, self.digests.clone());
-        let help = "Longest time for which the replicated state of a connected node has differed from that of this node";
+        let help = "Longest time for which the replicated state of a connected node has differed from that of this \
+                    node";
         for name in [
             "shoal_state_disagreement_seconds",
             "shoal_document_disagreement_seconds",
         ] {
             registry.register(name, help, self.disagreement.clone());
         }
+
         registry.register(
             "shoal_repairs",
             "Anti-entropy repairs started by this node",
@@ -246,6 +255,7 @@ impl MemberMetrics {
         );
         let help = "Leases lost by this node, by reason";
         registry.register("shoal_leases_lost", help, self.leases_lost.clone());
+
         registry.register(
             "shoal_lease_renewals",
             "Lease renewals requested by this node",
@@ -257,6 +267,7 @@ impl MemberMetrics {
             help,
             self.renewals_missed.clone(),
         );
+
         registry.register(
             "shoal_decision_seconds",
             "Time to process one event",
@@ -281,6 +292,7 @@ impl MemberMetrics {
         self.digests
             .get_or_create(&DIFFERENT)
             .inc_by(counts.digests_different);
+
         self.repairs.inc_by(counts.repairs_begun);
         self.repair_records
             .get_or_create(&SENT)
@@ -289,6 +301,7 @@ impl MemberMetrics {
             .get_or_create(&RECEIVED)
             .inc_by(counts.repair_records_received);
         self.repair_records_new.inc_by(counts.repair_records_new);
+
         self.renewals.inc_by(counts.renewals.asked);
         self.renewals_missed.inc_by(counts.renewals.missed);
         self.services_planned.inc_by(counts.services_planned);
@@ -325,7 +338,7 @@ impl Telemetry {
         }
     }
 
-    /// Records the present numbers of connections and records.
+    /// Records the current numbers of connections and records.
     pub(super) fn update_gauges(&self, control: &Control, now: Time) {
         self.metrics
             .links
@@ -346,7 +359,7 @@ impl Telemetry {
         }
     }
 
-    /// Records a message that was received. If it answers a ping, returns the time that this took.
+    /// Records a received message. If it is the response to a ping, returns the round-trip time.
     pub(super) fn record_received(
         &mut self,
         from: NodeId,
@@ -417,11 +430,11 @@ impl Telemetry {
             .leases_lost
             .get_or_create(if expired { &EXPIRED } else { &GIVEN_BACK })
             .inc();
-        match expired {
-            true => {
-                tracing::warn!(%lease, epoch, "lease lost: no majority of the voters renewed it in time")
-            }
-            false => tracing::debug!(%lease, epoch, "lease released"),
+
+        if expired {
+            tracing::warn!(%lease, epoch, "lease lost: no majority of the voters renewed it in time");
+        } else {
+            tracing::debug!(%lease, epoch, "lease released");
         }
     }
 }

@@ -18,7 +18,7 @@ pub(super) fn node_state(control: &Control, node: NodeId) -> NodeState {
     }
 }
 
-/// Returns the holder of a lease and its epoch. Without a quorum nobody replaces a holder that is down.
+/// Returns the holder of a lease and its epoch, unless it is down. Without a quorum, such a holder is not replaced.
 pub(super) fn live_holder(control: &Control, lease: LeaseId) -> Option<(NodeId, u64)> {
     let holder = control.leases().holder(lease);
     holder.filter(|(node, _)| node_state(control, *node) != NodeState::Down)

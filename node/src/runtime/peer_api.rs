@@ -16,10 +16,32 @@ use shoal_protocol::token::Role;
 
 use crate::transport::{PeerStream, TransportHandle};
 
-/// Time for which a request waits for a link: as long as a handshake may take.
+/// How long a request waits for a link: as long as a handshake may take.
 const LINK_WAIT_MAX: Duration = HANDSHAKE_TIMEOUT;
 
 const LINK_RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The fixed paths of the allowlist, by method and caller. See [`is_allowed_for_peer`].
+const GET_BY_ANY_NODE: [&str; 5] = [
+    "/shoal/disks",
+    "/shoal/links",
+    "/shoal/networks/check",
+    "/shoal/stats",
+    "/shoal/volumes",
+];
+const GET_BY_MANAGERS: [&str; 5] = [
+    "/shoal/images",
+    "/shoal/inventory",
+    "/shoal/paths",
+    "/shoal/problems",
+    "/shoal/tagged",
+];
+const POST_BY_ANY_NODE: [&str; 4] = [
+    "/shoal/self/drain",
+    "/shoal/self/resume",
+    "/shoal/standby/round",
+    "/shoal/standby/flush",
+];
 
 /// Sends a request to the API of another node. Returns as soon as the response begins.
 pub(super) async fn call_peer(
@@ -34,9 +56,10 @@ pub(super) async fn call_peer(
     send_request(stream, node, request).await
 }
 
-/// Like [`call_peer`], but waits for a link to the node as long as `is_ready` says so, up to [`LINK_WAIT_MAX`].
+/// Like [`call_peer`], but waits for a link to the node while `is_ready` returns true, up to [`LINK_WAIT_MAX`].
 ///
-/// A node is ready without a link while its daemon restarts, or when it has answered a probe and is still being dialled.
+/// A node is ready without a link while its daemon restarts, or when it has responded to a probe and is still being
+/// dialled.
 pub(super) async fn call_ready_peer<F: Future<Output = bool>>(
     transport: &TransportHandle,
     node: NodeId,
@@ -74,6 +97,7 @@ async fn send_request(
         // A failure of the connection shows in the response's body.
         let _ = connection.with_upgrades().await;
     });
+
     let response = sender
         .send_request(request)
         .await
@@ -83,9 +107,10 @@ async fn send_request(
 
 /// Returns true if a peer may send this request. Everything else goes through the replicated state or a lease holder.
 ///
-/// Any node may drain or resume itself. It may read links, disks, usage, network checks, layers by digest, the manifests that it needs, the built images of
-/// its tasks, the list of volumes, volumes that are offered to it or of which it is the standby, and task logs (a
-/// worker only those of its own services). It may ask its standby for a round.
+/// Any node may drain or resume itself. It may read links, disks, usage, network checks, layers by digest, the
+/// manifests that it needs, the built images of its tasks, the list of volumes, volumes that are offered to it or of
+/// which it is the standby, and task logs (a worker only those of its own services). It may ask its standby for a
+/// replication cycle.
 ///
 /// A manager may also read this node's problems, list and load images, manage volumes, and exec, attach or copy files
 /// in task containers, or connect to their ports.
@@ -104,52 +129,27 @@ fn is_allowed_for_peer(method: &Method, path: &str, is_manager: bool) -> bool {
         .strip_prefix("/shoal/moves/")
         .and_then(|rest| rest.split_once('/'))
         .map(|(_, step)| step);
+
     match *method {
         Method::GET | Method::HEAD | Method::PUT if task_route == Some("archive") => is_manager,
-        Method::GET
-            if matches!(
-                path,
-                "/shoal/disks"
-                    | "/shoal/links"
-                    | "/shoal/networks/check"
-                    | "/shoal/stats"
-                    | "/shoal/volumes"
-            ) =>
-        {
-            true
-        }
-        Method::GET
-            if matches!(
-                path,
-                "/shoal/inventory" | "/shoal/paths" | "/shoal/problems" | "/shoal/tagged"
-            ) =>
-        {
-            is_manager
-        }
-        Method::GET
-            if path.starts_with("/shoal/layers/")
-                || path.starts_with("/shoal/manifests/")
-                || task_route == Some("image") =>
-        {
-            true
-        }
         Method::GET => {
-            task_route == Some("logs")
-                || path.starts_with("/shoal/services/") && path.ends_with("/logs")
-                || is_manager && (is_volume || is_exec || path == "/shoal/images")
+            let is_for_any_node = GET_BY_ANY_NODE.contains(&path)
+                || path.starts_with("/shoal/layers/")
+                || path.starts_with("/shoal/manifests/")
+                || matches!(task_route, Some("image" | "logs"))
+                || (path.starts_with("/shoal/services/") && path.ends_with("/logs"));
+            let is_for_managers = GET_BY_MANAGERS.contains(&path) || is_volume || is_exec;
+            is_for_any_node || (is_manager && is_for_managers)
         }
         Method::POST => {
-            matches!(
-                path,
-                "/shoal/self/drain"
-                    | "/shoal/self/resume"
-                    | "/shoal/standby/round"
-                    | "/shoal/standby/flush"
-            ) || matches!(
-                move_step,
-                Some("files" | "give" | "confirm" | "decline" | "base" | "identity")
-            ) || is_manager
-                && (path == "/images/load" || is_volume || is_exec || move_step == Some("finish"))
+            let is_for_any_node = POST_BY_ANY_NODE.contains(&path)
+                || matches!(
+                    move_step,
+                    Some("files" | "give" | "confirm" | "decline" | "base" | "identity")
+                );
+            let is_for_managers =
+                path == "/images/load" || is_volume || is_exec || move_step == Some("finish");
+            is_for_any_node || (is_manager && is_for_managers)
         }
         Method::DELETE => is_manager && is_volume,
         _ => false,
@@ -160,18 +160,15 @@ fn is_allowed_for_peer(method: &Method, path: &str, is_manager: bool) -> bool {
 pub(super) async fn serve_peer(stream: PeerStream, router: Router, from: NodeId, role: Role) {
     let guard = axum::middleware::from_fn(
         move |mut request: Request, next: axum::middleware::Next| async move {
-            if is_allowed_for_peer(
-                request.method(),
-                request.uri().path(),
-                role == Role::Manager,
-            ) {
-                request.extensions_mut().insert(FromPeer(from, role));
-                next.run(request).await
-            } else {
-                ApiError::not_found("page", request.uri().path()).into_response()
+            let path = request.uri().path();
+            if !is_allowed_for_peer(request.method(), path, role == Role::Manager) {
+                return ApiError::not_found("page", path).into_response();
             }
+            request.extensions_mut().insert(FromPeer(from, role));
+            next.run(request).await
         },
     );
+
     let gone = stream.gone();
     listen::serve_stream(stream, gone, router.layer(guard)).await;
 }

@@ -5,6 +5,8 @@
 //! what is missing.
 
 use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +19,7 @@ use tokio::time::Instant;
 
 use super::driver_choice;
 use super::{Daemon, addresses, volume_disk};
+use crate::addresses::AddressError;
 use crate::config::Config;
 use crate::disk::Loaded;
 
@@ -29,7 +32,7 @@ const PRIVATE_NETWORK_WAIT: Duration = Duration::from_secs(60);
 /// Time between two log lines about an attempt that keeps failing.
 const LOG_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Why this node does not take part in its cluster yet, as a text for users. Shared with the API.
+/// Why this node does not take part in its cluster yet, as a message for users. Shared with the API.
 #[derive(Debug, Clone, Default)]
 pub struct NotReadyReason(Arc<Mutex<Option<String>>>);
 
@@ -44,7 +47,7 @@ impl NotReadyReason {
     }
 }
 
-/// Logs the first failure of an attempt that is repeated, and then one in [`LOG_INTERVAL`].
+/// Logs the first failure of a repeated attempt, and then at most one per [`LOG_INTERVAL`].
 #[derive(Debug, Default)]
 pub(super) struct ThrottledLog(Option<Instant>);
 
@@ -78,13 +81,37 @@ impl PendingStart {
         if let Err(error) = task.await {
             tracing::error!(%error, "failed to wait for this node's prerequisites; starting anyway");
         }
+
         self.missing.set(None);
         let (loaded, _) = self.held.take().expect("the state is taken only here");
         loaded
     }
 }
 
-/// The configuration from which the prerequisites follow.
+/// A prerequisite that is not met.
+#[derive(Debug, thiserror::Error)]
+enum NotReady {
+    #[error(transparent)]
+    Volumes(#[from] volume_disk::NotMounted),
+    #[error(
+        "its private network, in which it had {address}, is not up; after {} s it uses its default route instead",
+        PRIVATE_NETWORK_WAIT.as_secs()
+    )]
+    PrivateNetwork { address: IpAddr },
+    #[error(transparent)]
+    Address(#[from] AddressError),
+    #[error(
+        "failed to listen on {listen}: {error}; listen-addr in /etc/shoal/shoald.toml names the address"
+    )]
+    Listen {
+        listen: SocketAddr,
+        error: io::Error,
+    },
+    #[error("the Docker Engine at {0} does not answer; start it")]
+    Engine(String),
+}
+
+/// The configuration that determines the prerequisites.
 struct Prerequisites {
     config: Config,
     settings: BTreeMap<String, String>,
@@ -93,15 +120,17 @@ struct Prerequisites {
 }
 
 impl Prerequisites {
-    async fn check(&self) -> Result<(), String> {
-        volume_disk::check(&self.config.data_dir).map_err(|error| error.to_string())?;
+    async fn check(&self) -> Result<(), NotReady> {
+        volume_disk::check(&self.config.data_dir)?;
+        self.check_network().await?;
+        self.check_engine().await
+    }
+
+    async fn check_network(&self) -> Result<(), NotReady> {
         if self.started.elapsed() < PRIVATE_NETWORK_WAIT
             && let Some(address) = addresses::missing_private_address(&self.config, &self.settings)
         {
-            return Err(format!(
-                "its private network, in which it had {address}, is not up; after {} s it uses its default route instead",
-                PRIVATE_NETWORK_WAIT.as_secs()
-            ));
+            return Err(NotReady::PrivateNetwork { address });
         }
 
         // A new peer needs no default route: it chooses its address when it has reached a seed.
@@ -111,31 +140,31 @@ impl Prerequisites {
             addresses::choose(&self.config, &self.settings, self.is_member)?.listen
         };
         if let Err(error) = TcpListener::bind(listen).await {
-            return Err(format!(
-                "failed to listen on {listen}: {error}; listen-addr in /etc/shoal/shoald.toml names the address"
-            ));
+            return Err(NotReady::Listen { listen, error });
         }
-        let address = self
-            .config
-            .docker_host
-            .parse()
-            .ok()
-            .filter(|_| driver_choice::is_docker(&self.config, &self.settings));
-        let Some(engine) = address.map(DockerProxy::new) else {
+        Ok(())
+    }
+
+    async fn check_engine(&self) -> Result<(), NotReady> {
+        if !driver_choice::is_docker(&self.config, &self.settings) {
+            return Ok(());
+        }
+        let Ok(address) = self.config.docker_host.parse() else {
             return Ok(());
         };
-        match engine.has_responded().await {
-            true => Ok(()),
-            false => Err(format!(
-                "the Docker Engine at {} does not answer; start it",
-                self.config.docker_host
-            )),
+
+        if DockerProxy::new(address).has_responded().await {
+            Ok(())
+        } else {
+            Err(NotReady::Engine(self.config.docker_host.clone()))
         }
     }
 
+    /// Waits until all prerequisites are met, and keeps `missing` and the service manager's status up to date.
     async fn wait(self, missing: NotReadyReason) {
         let mut warnings = ThrottledLog::default();
-        while let Err(reason) = self.check().await {
+        while let Err(error) = self.check().await {
+            let reason = error.to_string();
             warnings.log(&reason);
             if missing.get().as_ref() != Some(&reason) {
                 let _ = systemd::notify(&format!("STATUS=waiting: {reason}"));
@@ -143,6 +172,7 @@ impl Prerequisites {
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
+
         let _ = systemd::notify("STATUS=");
         tracing::info!(waited = ?self.started.elapsed(), "this node's prerequisites are ready");
     }
@@ -162,7 +192,8 @@ impl Daemon {
         let Err(reason) = prerequisites.check().await else {
             return self.enter_cluster(loaded).await;
         };
-        self.pending_start.missing.set(Some(reason));
+
+        self.pending_start.missing.set(Some(reason.to_string()));
         let task = tokio::spawn(prerequisites.wait(self.pending_start.missing()));
         self.pending_start.held = Some((loaded, task));
         Ok(())

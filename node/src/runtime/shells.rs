@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures::future::join_all;
 use shoal_containers::driver::Driver;
 use shoal_control::core::Event;
 use shoal_network::overlay::{Links, Outgoing, Overlay};
-use shoal_protocol::{NodeId, WallTime};
+use shoal_protocol::{NodeId, TaskId, WallTime};
 use shoal_volumes::moves::Moves;
 use shoal_volumes::standby::Standby;
 use tokio::sync::{mpsc, watch};
@@ -25,7 +26,7 @@ use crate::transport::TransportHandle;
 /// How long containers may take to stop gracefully when the node leaves its cluster.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Time limit for removing what a driver has set up.
+/// Timeout for removing what a driver has set up.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The shells that the API uses directly.
@@ -47,7 +48,7 @@ pub struct Shells {
     pub events: mpsc::Sender<Event>,
     /// Signals changes of the replicated state.
     pub changed: watch::Sender<()>,
-    /// Keeps the named volumes and moves them between nodes; `None` if the driver supports no volumes.
+    /// Manages the named volumes and moves them between nodes; `None` if the driver supports no volumes.
     pub moves: Option<Arc<Moves>>,
     /// Keeps standby copies of those volumes.
     pub standby: Option<Arc<Standby>>,
@@ -64,15 +65,14 @@ impl Shells {
         standby: Option<Arc<Standby>>,
     ) -> Self {
         overlay.set_links(TransportLinks(transport.clone()));
-        let disk = renewer.disk.clone();
-        let certificate = renewer.expires();
+
         Self {
             node,
             driver,
             overlay,
             transport,
-            disk,
-            certificate,
+            disk: renewer.disk.clone(),
+            certificate: renewer.expires(),
             events,
             changed: watch::Sender::new(()),
             moves: standby.as_ref().map(|standby| standby.moves().clone()),
@@ -82,29 +82,20 @@ impl Shells {
 }
 
 /// Stops and removes all containers of a node, and then everything that its driver has set up on this machine.
-/// Containers that have not ended after [`STOP_TIMEOUT`] are killed.
+/// Containers that have not exited after [`STOP_TIMEOUT`] are killed.
 pub(super) async fn stop_all(driver: &Arc<dyn Driver>) {
     let found = driver.list().await.unwrap_or_else(|error| {
         tracing::error!(%error, "failed to list this node's containers; they stay in the engine");
         Vec::new()
     });
-    let stops = found.into_iter().map(|found| {
-        let driver = driver.clone();
-        async move {
-            if let Err(error) = driver.stop(found.task).await {
-                tracing::warn!(task = %found.task, %error, "failed to stop a task");
-            }
-            if let Err(error) = driver.remove(found.task).await {
-                tracing::warn!(task = %found.task, %error, "failed to remove a task's container");
-            }
-        }
-    });
-    if timeout(STOP_TIMEOUT, futures::future::join_all(stops))
-        .await
-        .is_err()
-    {
+
+    let stops = found
+        .iter()
+        .map(|found| stop_and_remove(driver.as_ref(), found.task));
+    if timeout(STOP_TIMEOUT, join_all(stops)).await.is_err() {
         tracing::warn!("killing containers that have not stopped within {STOP_TIMEOUT:?}");
     }
+
     match timeout(CLOSE_TIMEOUT, driver.close()).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => {
@@ -113,6 +104,15 @@ pub(super) async fn stop_all(driver: &Arc<dyn Driver>) {
         Err(_) => tracing::error!(
             "failed to remove the driver's setup on this machine within {CLOSE_TIMEOUT:?}"
         ),
+    }
+}
+
+async fn stop_and_remove(driver: &dyn Driver, task: TaskId) {
+    if let Err(error) = driver.stop(task).await {
+        tracing::warn!(%task, %error, "failed to stop a task");
+    }
+    if let Err(error) = driver.remove(task).await {
+        tracing::warn!(%task, %error, "failed to remove a task's container");
     }
 }
 
@@ -127,10 +127,11 @@ impl Links for TransportLinks {
     }
 
     fn addresses(&self, node: NodeId) -> Vec<IpAddr> {
-        // A relayed link shows the relay's address, and a private one that may be a stranger's on this side.
+        // A relayed link shows the relay's address, and a private one that may belong to another host on this side.
         let Some(peer) = self.0.peer(node).filter(|peer| peer.relay.is_none()) else {
             return Vec::new();
         };
+
         let mut addresses = vec![
             peer.remote.ip().to_canonical(),
             peer.address.ip().to_canonical(),

@@ -15,10 +15,10 @@ use super::{Daemon, FLUSH_TIMEOUT};
 const STOP_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// Interval at which the restart is announced while requests finish. A second after the last announcement, peers would
-/// take an answer to their pings for this node's return.
+/// mistake a response to their pings for this node's return.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The signals that end the daemon.
+/// The signals that stop the daemon.
 pub(super) struct Signals {
     terminate: Signal,
     interrupt: Signal,
@@ -26,7 +26,6 @@ pub(super) struct Signals {
 
 impl Signals {
     pub(super) fn new() -> anyhow::Result<Self> {
-        let listen = |kind| signal(kind).context("failed to listen for signals");
         Ok(Self {
             terminate: listen(SignalKind::terminate())?,
             interrupt: listen(SignalKind::interrupt())?,
@@ -41,6 +40,16 @@ impl Signals {
     }
 }
 
+fn listen(kind: SignalKind) -> anyhow::Result<Signal> {
+    signal(kind).context("failed to listen for signals")
+}
+
+/// Tells the service manager that the daemon is stopping, and may need `limit` for it. Its own timeout may be shorter.
+fn notify_stopping(limit: Duration) {
+    let micros = limit.as_micros();
+    let _ = systemd::notify(&format!("STOPPING=1\nEXTEND_TIMEOUT_USEC={micros}"));
+}
+
 impl Daemon {
     /// Starts a graceful shutdown. Returns true if the daemon has to wait for a drain or for containers to stop.
     pub(super) fn start_shutdown(&mut self) -> bool {
@@ -48,33 +57,31 @@ impl Daemon {
             tracing::info!(
                 "shutting down: waiting for this node's containers to stop; a second signal ends the daemon at once"
             );
-            let _ = systemd::notify(&format!(
-                "STOPPING=1\nEXTEND_TIMEOUT_USEC={}",
-                CLEANUP_TIMEOUT.as_micros()
-            ));
+            notify_stopping(CLEANUP_TIMEOUT);
             self.is_shutting_down = true;
             return true;
         }
-        let wait = Duration::from_secs(self.config.drain_timeout);
-        match &mut self.member {
-            Some(member) if self.config.drain_on_exit => {
-                member.ingress.announce_shutdown();
-                member.start_drain(wait)
-            }
-            Some(_) | None => return false,
+
+        let Some(member) = &mut self.member else {
+            return false;
+        };
+        if !self.config.drain_on_exit {
+            return false;
         }
+
+        let wait = Duration::from_secs(self.config.drain_timeout);
+        member.ingress.announce_shutdown();
+        member.start_drain(wait);
         tracing::info!(
             ?wait,
             "shutting down: draining this node first; a second signal ends the daemon at once"
         );
-        // The service manager's own timeout may be shorter.
-        let limit = (wait + STOP_TIMEOUT).as_micros();
-        let _ = systemd::notify(&format!("STOPPING=1\nEXTEND_TIMEOUT_USEC={limit}"));
+        notify_stopping(wait + STOP_TIMEOUT);
         self.is_shutting_down = true;
         true
     }
 
-    /// Returns true if the daemon has to wait for the handover of its tasks and the last rounds of its standbys.
+    /// Starts the task handover and the final replication cycles. Returns true if the daemon has to wait for them.
     pub(super) fn start_last_round(&mut self) -> bool {
         self.is_shutting_down = true;
         let member = self.member.as_ref();
@@ -89,6 +96,7 @@ impl Daemon {
         let Some(member) = &self.member else {
             return !self.leave.is_stopping_containers();
         };
+
         match member.drain_outcome() {
             None => return false,
             Some(DrainOutcome::Empty) => tracing::info!("no task is left on this node"),
@@ -105,14 +113,17 @@ impl Daemon {
         true
     }
 
-    /// Leaves the listening sockets to the service manager, and serves the requests that are under way until they have
-    /// finished, their time is up, or another signal comes.
+    /// Passes the listening sockets to the service manager, and serves in-flight requests until they finish, time out,
+    /// or another signal arrives.
     pub(super) async fn finish_requests(&mut self, signals: &mut Signals) {
         let Some(member) = &mut self.member else {
             return;
         };
         if let Err(error) = systemd::store_sockets() {
-            tracing::warn!(%error, "failed to pass the listening sockets to the service manager; ports close until the next start");
+            tracing::warn!(
+                %error,
+                "failed to pass the listening sockets to the service manager; ports close until the next start"
+            );
         }
 
         let ingress = member.ingress.clone();

@@ -34,7 +34,7 @@ struct Attempt {
 }
 
 impl Attempt {
-    /// Returns true if the next attempt is due. Another task may have other credentials, so it waits less.
+    /// Returns true if the next attempt is due. Another task may have other credentials, so its backoff is shorter.
     fn is_due(&self, task: TaskId, now: Instant) -> bool {
         let delay = match self.failures {
             0 => RECHECK_AFTER,
@@ -114,6 +114,7 @@ async fn pull(agent: &AgentHandle, spare: &Spare, failures: u32, errors: &PullEr
     }
 }
 
+/// Returns all names of a container's image, which together identify it in [`PullErrors`] and among the attempts.
 fn names(container: &ContainerSpec) -> Vec<String> {
     container
         .resolved_images

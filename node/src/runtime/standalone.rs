@@ -19,12 +19,11 @@ use shoal_control::task::FoundState;
 use shoal_network::overlay::ipv6_of;
 use shoal_protocol::{NodeId, ObjectId, TaskId};
 use shoal_volumes::moves::Moves;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 
 use super::clock;
 use super::command::LoopHandle;
-use super::member::Member;
 use super::shells::Shells;
 use crate::ingress::IngressHandle;
 
@@ -52,17 +51,19 @@ pub(super) async fn startup_events(
         .list()
         .await
         .context("failed to list this node's containers")?;
-    let running = tasks
+
+    let running: BTreeSet<TaskId> = tasks
         .iter()
-        .filter(|found| matches!(found.state, FoundState::Running(_)));
-    sent_files::clear(data_dir, &running.clone().map(|found| found.task).collect());
-    secrets::clear(
-        node,
-        &running
-            .filter(|_| driver.needs_mount_sources())
-            .map(|found| found.task)
-            .collect(),
-    );
+        .filter(|found| matches!(found.state, FoundState::Running(_)))
+        .map(|found| found.task)
+        .collect();
+    sent_files::clear(data_dir, &running);
+    if driver.needs_mount_sources() {
+        secrets::clear(node, &running);
+    } else {
+        secrets::clear(node, &BTreeSet::new());
+    }
+
     let standalone = match driver.clone().standalone() {
         Some(engine) => engine
             .standalone()
@@ -93,32 +94,18 @@ pub(super) fn manage(
     hub: Arc<EventBus>,
     socket: Option<PathBuf>,
 ) {
-    let Some(keeper) = shells.driver.clone().container_manager() else {
+    let Some(manager) = shells.driver.clone().container_manager() else {
         return;
     };
-    let tell = move |LocalEvent {
-                         kind,
-                         action,
-                         id,
-                         attributes,
-                     }| {
-        hub.publish(events::Event {
-            kind,
-            action,
-            id,
-            attributes,
-            scope: Scope::Local,
-            time: clock::now().wall,
-        });
-    };
+
     let moves = shells.moves.clone();
-    let admit = Box::new(move |volumes| wait_for_volumes(moves.clone(), volumes).boxed());
-    let serving = keeper.serve(DaemonHooks {
+    let serving = manager.serve(DaemonHooks {
         ports: Box::new(ingress.clone()),
-        emit: Box::new(tell),
-        admit_volumes: admit,
+        emit: Box::new(move |event| publish_local(&hub, event)),
+        admit_volumes: Box::new(move |volumes| wait_for_volumes(moves.clone(), volumes).boxed()),
         socket,
     });
+
     let events = shells.events.clone();
     tokio::spawn(async move {
         tokio::select! {
@@ -128,26 +115,41 @@ pub(super) fn manage(
     });
 }
 
+fn publish_local(hub: &EventBus, event: LocalEvent) {
+    hub.publish(events::Event {
+        kind: event.kind,
+        action: event.action,
+        id: event.id,
+        attributes: event.attributes,
+        scope: Scope::Local,
+        time: clock::now().wall,
+    });
+}
+
+/// Waits until volumes may be used on this node. Returns a guard that keeps them from being moved.
 async fn wait_for_volumes(
     moves: Option<Arc<Moves>>,
     volumes: BTreeSet<String>,
 ) -> Result<Box<dyn Send>, String> {
-    let Some(moves) = moves.filter(|_| !volumes.is_empty()) else {
+    let Some(moves) = moves else {
         return Ok(Box::new(()));
     };
-    Ok(Box::new(
-        moves
-            .admit(volumes)
-            .await
-            .map_err(|withheld| withheld.to_string())?,
-    ))
+    if volumes.is_empty() {
+        return Ok(Box::new(()));
+    }
+
+    let guard = moves
+        .admit(volumes)
+        .await
+        .map_err(|error| error.to_string())?;
+    Ok(Box::new(guard))
 }
 
 async fn report_changes(engine: &dyn StandaloneContainers, events: &mpsc::Sender<Event>) {
     let mut had_any = true;
     loop {
         let mut changes = engine.changes();
-        // Changes from before the engine began to report are found by the first listing.
+        // The first listing picks up changes that happened before the subscription.
         loop {
             match engine.standalone().await {
                 Ok(found) if found.is_empty() && !had_any => {}
@@ -160,6 +162,7 @@ async fn report_changes(engine: &dyn StandaloneContainers, events: &mpsc::Sender
                     tracing::warn!(%error, "failed to look for containers in the cluster's networks")
                 }
             }
+
             if let Ok(None) = timeout(POLL_INTERVAL, changes.next()).await {
                 break;
             }
@@ -176,13 +179,17 @@ pub(super) async fn reserve(
     shells: Shells,
     networks: BTreeSet<ObjectId>,
 ) -> Result<AddressReservation, ApiError> {
-    let unsupported =
-        || ApiError::unsupported("connecting containers to networks with this node's driver");
-    let engine = shells.driver.standalone().ok_or_else(unsupported)?;
+    let Some(engine) = shells.driver.standalone() else {
+        return Err(ApiError::unsupported(
+            "connecting containers to networks with this node's driver",
+        ));
+    };
+
     let id = TaskId(rand::random());
-    let places = wait_for_attachments(event_loop, id, networks).await?;
-    let mut opened = Vec::with_capacity(places.len());
-    for mut attachment in places {
+    let attachments = wait_for_attachments(event_loop, id, networks).await?;
+
+    let mut opened = Vec::with_capacity(attachments.len());
+    for mut attachment in attachments {
         attachment.ipv6 = ipv6_of(&attachment);
         let name = engine
             .open_network(&attachment)
@@ -190,6 +197,7 @@ pub(super) async fn reserve(
             .map_err(|error| ApiError::internal(error.to_string()))?;
         opened.push((attachment, name));
     }
+
     Ok(AddressReservation {
         id,
         node: shells.node,
@@ -202,15 +210,16 @@ async fn wait_for_attachments(
     id: TaskId,
     networks: BTreeSet<ObjectId>,
 ) -> Result<Vec<Attachment>, ApiError> {
-    let (sender, mut places) =
+    let (sender, mut attachments) =
         watch::channel(Err("this node is busy or is leaving its cluster".to_owned()));
-    let reserve = move |member: &mut Member, reply: oneshot::Sender<_>| {
+    let submitted = event_loop.call_member(move |member, reply| {
         member.reserve(id, networks, sender);
         // The caller may have gone away meanwhile.
         let _ = reply.send(Ok(()));
-    };
-    event_loop.call_member(reserve).await?;
+    });
+    submitted.await?;
+
     // After a timeout, the last reason for waiting becomes the error.
-    let _ = timeout(RESERVE_TIMEOUT, places.wait_for(Result::is_ok)).await;
-    places.borrow().clone().map_err(ApiError::unavailable)
+    let _ = timeout(RESERVE_TIMEOUT, attachments.wait_for(Result::is_ok)).await;
+    attachments.borrow().clone().map_err(ApiError::unavailable)
 }

@@ -12,7 +12,7 @@ use super::spare_images::PullErrors;
 
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// Spawns the task that checks. `spares` is `None` if the node keeps no spare images.
+/// Spawns the periodic check. `spares` is `None` if the node keeps no spare images.
 pub(super) fn spawn(event_loop: LoopHandle, spares: Option<PullErrors>) {
     tokio::spawn(async move {
         loop {
@@ -48,6 +48,7 @@ fn pull_error(container: &ContainerSpec, spares: Option<&PullErrors>) -> Option<
     if let Some(spares) = spares {
         return spares.of(container);
     }
+
     let ids = container.image_ids().len();
     let is_loaded =
         ids > 0 && ids == container.resolved_images.len() && !is_built(container.image_to_pull());

@@ -1,6 +1,6 @@
-//! Notices that the file system with the node's volumes is not mounted.
+//! Detects that the file system with the node's volumes is not mounted.
 //!
-//! Below its mount point is an empty directory, in which each database would start again without its data.
+//! Its mount point is then an empty directory, in which each database would start over without its data.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 /// The directory of the embedded driver's volumes, in the data directory.
 const VOLUMES: &str = "volumes";
 
-/// The file in the data directory that says that the volumes had a file system of their own.
+/// The file in the data directory that records that the volumes had their own file system.
 const MARKER: &str = "volumes-need-mount";
 
 /// The volumes had a file system of their own, and it is missing.
@@ -45,12 +45,14 @@ pub(super) fn check(data_dir: &Path) -> Result<(), NotMounted> {
     if !has_volumes {
         return Err(NotMounted { volumes, marker });
     }
+
     tracing::info!("the volumes were moved to the file system of the data directory");
     let _ = fs::remove_file(marker);
     Ok(())
 }
 
-/// Returns true if two paths are on different mounts. A bind mount has the device of its source, so that would not tell.
+/// Returns true if two paths are on different mounts. Comparing devices would miss a bind mount, which has the device
+/// of its source.
 fn is_on_other_mount(path: &Path, parent: &Path) -> bool {
     match (mount_id(path), mount_id(parent)) {
         (Some(one), Some(other)) => one != other,

@@ -23,8 +23,8 @@ use crate::transport::TransportHandle;
 /// Timeout for a node to begin its response. Before that, the node checks who uses the volume, or writes to its disk.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The same for a request with the hashes of a volume's blocks, which take a thousandth of its size, and for one that
-/// waits for a whole round.
+/// The same for a request that uploads the hashes of a volume's blocks, a thousandth of its size, and for one that
+/// waits for a whole replication cycle.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// Upper bound on the JSON of a volume's identity in bytes.
@@ -56,10 +56,12 @@ impl TransportSources {
             .header(header::HOST, "shoal")
             .body(body);
         let request = request.map_err(|error| VolumeError::Refused(error.to_string()))?;
+
         let response = tokio::time::timeout(limit, call_peer(&self.0, node, request)).await;
         let response = response
             .map_err(|_| VolumeError::Unreachable(format!("node {node} does not answer")))?;
         let response = response.map_err(|error| VolumeError::Unreachable(error.message))?;
+
         match response.status() {
             status if status.is_success() => Ok(response),
             StatusCode::NOT_FOUND => Err(VolumeError::Unknown),
@@ -82,6 +84,11 @@ async fn read_json<T: DeserializeOwned>(
     Ok(serde_json::from_slice(&json).map_err(io::Error::from)?)
 }
 
+fn into_stream(response: Response) -> TarStream {
+    let body = response.into_body().into_data_stream();
+    body.map_err(io::Error::other).boxed()
+}
+
 #[async_trait]
 impl SourceClient for TransportSources {
     async fn files(
@@ -91,15 +98,10 @@ impl SourceClient for TransportSources {
         have: u64,
         pass: Pass,
     ) -> Result<(u64, TarStream), VolumeError> {
-        let response = self
-            .request(
-                node,
-                format!(
-                    "/shoal/moves/{ticket}/files?have={have}&last={}",
-                    u8::from(pass == Pass::Final)
-                ),
-            )
-            .await?;
+        let last = u8::from(pass == Pass::Final);
+        let path = format!("/shoal/moves/{ticket}/files?have={have}&last={last}");
+        let response = self.request(node, path).await?;
+
         let copy = response
             .headers()
             .get(COPY_HEADER)
@@ -107,14 +109,7 @@ impl SourceClient for TransportSources {
         let copy = copy.ok_or_else(|| {
             VolumeError::Refused(format!("node {node} sent the volume without a copy number"))
         })?;
-        Ok((
-            copy,
-            response
-                .into_body()
-                .into_data_stream()
-                .map_err(io::Error::other)
-                .boxed(),
-        ))
+        Ok((copy, into_stream(response)))
     }
 
     async fn hand_over(&self, node: NodeId, ticket: &str) -> Result<(), VolumeError> {
@@ -142,15 +137,9 @@ impl SourceClient for TransportSources {
         snapshot: TarStream,
     ) -> Result<(), VolumeError> {
         let path = format!("/shoal/moves/{ticket}/base");
-        self.send(
-            node,
-            Method::POST,
-            path,
-            Body::from_stream(snapshot),
-            UPLOAD_TIMEOUT,
-        )
-        .await
-        .map(drop)
+        let body = Body::from_stream(snapshot);
+        let response = self.send(node, Method::POST, path, body, UPLOAD_TIMEOUT);
+        response.await.map(drop)
     }
 
     async fn identity(&self, node: NodeId, ticket: &str) -> Result<Option<Identity>, VolumeError> {
@@ -174,19 +163,8 @@ impl SourceClient for TransportSources {
 
     async fn round(&self, node: NodeId, request: TarStream) -> Result<TarStream, VolumeError> {
         let path = "/shoal/standby/round".to_owned();
-        let response = self
-            .send(
-                node,
-                Method::POST,
-                path,
-                Body::from_stream(request),
-                UPLOAD_TIMEOUT,
-            )
-            .await?;
-        Ok(response
-            .into_body()
-            .into_data_stream()
-            .map_err(io::Error::other)
-            .boxed())
+        let body = Body::from_stream(request);
+        let response = self.send(node, Method::POST, path, body, UPLOAD_TIMEOUT);
+        Ok(into_stream(response.await?))
     }
 }

@@ -21,11 +21,11 @@ use shoal_protocol::{NodeId, Now};
 use crate::runtime::backend::NodeBackend;
 use crate::runtime::command::LoopHandle;
 
-/// Limits on the answer of another node. One that exceeds them is asked again in its next turn.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
-const ANSWER_BYTES_MAX: usize = 256 * 1024;
+/// Limits on the response of another node. A node that exceeds them is asked again on its next turn.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+const RESPONSE_BYTES_MAX: usize = 256 * 1024;
 
-/// Time for which the states of two nodes have to differ to be a problem. They do for a moment after each change.
+/// How long the states of two nodes must differ to count as a problem. They differ briefly after each change.
 const DIVERGENCE_MIN: Duration = Duration::from_secs(30);
 
 /// Returns all problems; `None` if this node has left its cluster or lost the quorum.
@@ -43,6 +43,7 @@ pub(super) async fn of_cluster(
         .filter_map(|node| Some((node.id.parse::<NodeId>().ok()?, node.hostname.as_str())))
         .collect();
     let hostname = hostnames.get(&me)?;
+
     let shared = status
         .problems
         .iter()
@@ -50,25 +51,16 @@ pub(super) async fn of_cluster(
     let mut problems: Vec<Problem> = shared
         .map(|problem| naming_node(problem, hostname))
         .collect();
+
     let query = SnapshotQuery {
         under_replicated_at: Some(backend.now()),
         ..SnapshotQuery::default()
     };
-    problems.extend(
-        backend
-            .snapshot(query)
-            .await
-            .ok()?
-            .under_replicated
-            .iter()
-            .map(of_service),
-    );
-    problems.extend(
-        event_loop
-            .read_control(|control, now| Some(of_history(control?, now)))
-            .await
-            .ok()??,
-    );
+    let under_replicated = backend.snapshot(query).await.ok()?.under_replicated;
+    problems.extend(under_replicated.iter().map(of_service));
+
+    let history = event_loop.read_control(|control, now| Some(of_history(control?, now)));
+    problems.extend(history.await.ok()??);
 
     let others = status
         .nodes
@@ -80,9 +72,10 @@ pub(super) async fn of_cluster(
         .into_iter()
         .map(|node| of_node(backend, node))
         .collect();
-    for (node, answer) in join_all(queries).await.into_iter().flatten() {
-        local.record(node, hostnames.get(&node)?, &answer);
+    for (node, reported) in join_all(queries).await.into_iter().flatten() {
+        local.record(node, hostnames.get(&node)?, &reported);
     }
+
     local.record(me, hostname, &status.problems);
     problems.extend(local.all(alerts, |node| hostnames.contains_key(&node)));
     Some(problems)
@@ -96,6 +89,7 @@ pub(super) async fn of_quorum(backend: &NodeBackend) -> Vec<Problem> {
         .map(|status| status.problems)
         .unwrap_or_default();
     let hostname = backend.node_status().hostname;
+
     let lost = problems.into_iter().filter(|problem| problem.key == QUORUM);
     lost.map(|Problem { key, message }| Problem {
         key,
@@ -119,34 +113,38 @@ fn of_service(
     }
 }
 
-/// Returns the problems that a single look at the cluster may miss.
+/// Returns the problems that a single snapshot of the cluster may miss.
 fn of_history(control: &Control, now: Now) -> Vec<Problem> {
-    let diverged = (control.diverged_for(now.time) >= DIVERGENCE_MIN).then(|| Problem {
-        key: "replication".to_owned(),
-        message: "the nodes are not in sync; 'shoal status' shows whose digest differs".to_owned(),
-    });
-    crash_loops(control.store(), now.wall)
-        .chain(recent_promotions(control.store(), now.wall))
-        .chain(diverged)
-        .collect()
+    let mut problems: Vec<Problem> = crash_loops(control.store(), now.wall).collect();
+    problems.extend(recent_promotions(control.store(), now.wall));
+
+    if control.diverged_for(now.time) >= DIVERGENCE_MIN {
+        problems.push(Problem {
+            key: "replication".to_owned(),
+            message: "the nodes are not in sync; 'shoal status' shows whose digest differs"
+                .to_owned(),
+        });
+    }
+    problems
 }
 
+/// Asks another node for its problems. Returns `None` if that fails or times out.
 async fn of_node(backend: &NodeBackend, node: NodeId) -> Option<(NodeId, Vec<Problem>)> {
-    let query = async {
-        let request = Request::get("/shoal/problems")
-            .header(HOST, "node")
-            .body(Body::empty())
-            .ok()?;
-        let response = backend.forward(node, request).await.ok()?;
-        serde_json::from_slice(
-            &to_bytes(response.into_body(), ANSWER_BYTES_MAX)
-                .await
-                .ok()?,
-        )
-        .ok()
-    };
-    Some((
-        node,
-        tokio::time::timeout(ANSWER_TIMEOUT, query).await.ok()??,
-    ))
+    let request = request_problems(backend, node);
+    let problems = tokio::time::timeout(RESPONSE_TIMEOUT, request)
+        .await
+        .ok()??;
+    Some((node, problems))
+}
+
+async fn request_problems(backend: &NodeBackend, node: NodeId) -> Option<Vec<Problem>> {
+    let request = Request::get("/shoal/problems")
+        .header(HOST, "node")
+        .body(Body::empty())
+        .ok()?;
+    let response = backend.forward(node, request).await.ok()?;
+    let body = to_bytes(response.into_body(), RESPONSE_BYTES_MAX)
+        .await
+        .ok()?;
+    serde_json::from_slice(&body).ok()
 }

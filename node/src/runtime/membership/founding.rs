@@ -1,5 +1,5 @@
-//! Looks for the cluster of a peer among its seeds, and answers the other peers that do the same. It ends when it has
-//! a join token, or when [`shoal_control::founding`] decides that this node creates the cluster.
+//! Searches a peer's seeds for its cluster, and responds to the other peers that do the same. The search ends when it
+//! has a join token, or when [`shoal_control::founding`] decides that this node bootstraps the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -24,13 +24,13 @@ use crate::transport::{
     self, PeerResponse, Seed, SeedError, Standing, TransportEvent, TransportHandle,
 };
 
-/// Pause between two rounds of questions. Seeds allow an address one failed attempt a second.
-const ROUND_PAUSE: Duration = Duration::from_secs(1);
+/// Delay between two rounds of queries. Seeds allow each address one failed attempt per second.
+const ROUND_DELAY: Duration = Duration::from_secs(1);
 
-/// Upper bound on the addresses that are asked in a round. With more seeds a node can join, but found nothing.
+/// Upper bound on the addresses that are queried in a round. With more seeds, a node can join but not bootstrap.
 const ADDRESSES_MAX: usize = 64;
 
-/// Upper bound on the managers that are asked of those which one worker names.
+/// Upper bound on how many of the managers that one worker names are queried.
 const MANAGERS_MAX: usize = 3;
 
 /// The configuration of a peer, and what it remembers from one search to the next.
@@ -44,16 +44,16 @@ pub(super) struct Peer {
     pub(super) last_manager: Option<SocketAddr>,
 }
 
-/// The end of a search.
+/// The outcome of a search.
 pub(super) enum Found {
     /// A manager has given this node a token.
     Cluster {
         manager: SocketAddr,
         token: JoinToken,
     },
-    /// No seed is in a cluster, and this node has to create one.
+    /// No seed is in a cluster, and this node must create one.
     Nothing {
-        /// Another seed, which has answered.
+        /// Another seed that has responded.
         seed: SocketAddr,
         secret: PeerSecret,
     },
@@ -68,7 +68,7 @@ pub(super) struct Search<'a> {
     pub(super) reason: &'a NotReadyReason,
 }
 
-/// The side of a search that answers other nodes.
+/// The side of a search that responds to other nodes.
 struct Responder<'a> {
     founding: Founding,
     may_found: bool,
@@ -102,7 +102,7 @@ impl Search<'_> {
                 self.reason.set(Some(obstacle));
             }
             responder
-                .answer_during(tokio::time::sleep(ROUND_PAUSE))
+                .respond_during(tokio::time::sleep(ROUND_DELAY))
                 .await;
         }
     }
@@ -121,10 +121,10 @@ impl Search<'_> {
 
         // Interfaces may come up after the daemon, so they are read in each round too.
         let machine = machine::addresses();
-        let (resolved, unresolved) = responder.answer_during(self.resolve(&machine)).await;
+        let (resolved, unresolved) = responder.respond_during(self.resolve(&machine)).await;
         let addresses = responder.founding.begin_round(resolved, clock::now().time);
         let asked = self.ask_all(addresses, &secret, &machine);
-        let mut answers = responder.answer_during(asked).await?;
+        let mut answers = responder.respond_during(asked).await?;
 
         // There may be a cluster behind a name that does not resolve.
         if unresolved.is_some() {
@@ -136,17 +136,17 @@ impl Search<'_> {
 
         let founders = responder.founding.found().len();
         tracing::info!(founders, "no seed is in a cluster; creating one");
-        let others = answers
+
+        let seed = answers
             .into_iter()
-            .filter(|(_, answer)| *answer != Answer::Me);
-        let seed = others
+            .filter(|(_, answer)| *answer != Answer::Me)
             .map(|(address, _)| address)
             .min_by_key(|address| address.ip().is_loopback())
             .expect("a cluster has at least two founders");
         Break(Found::Nothing { seed, secret })
     }
 
-    /// Returns the addresses of the seeds, and why any of them has none.
+    /// Returns the addresses of the seeds, and an error message if any of them does not resolve.
     async fn resolve(&self, machine: &Machine) -> (Vec<SocketAddr>, Option<String>) {
         let mut own = self.transport.advertise_address().ip();
         if own.is_unspecified() {
@@ -177,7 +177,7 @@ impl Search<'_> {
         (addresses, unresolved)
     }
 
-    /// Returns the answers of all seeds, or breaks off with the first cluster that one of them leads to.
+    /// Returns the responses of all seeds, or breaks with the first cluster that is found through one of them.
     async fn ask_all(
         &self,
         addresses: BTreeSet<SocketAddr>,
@@ -190,12 +190,12 @@ impl Search<'_> {
         };
         let has_own_seed = addresses
             .iter()
-            .any(|address| own.leads_here(*address, machine));
+            .any(|address| own.routes_here(*address, machine));
 
         let mut answers = BTreeMap::new();
         let mut asked = FuturesUnordered::new();
         for address in addresses.into_iter().take(ADDRESSES_MAX) {
-            if own.leads_here(address, machine) {
+            if own.routes_here(address, machine) {
                 answers.insert(address, Answer::Me);
             } else {
                 asked.push(async move { (address, self.ask(address, secret).await) });
@@ -255,8 +255,8 @@ impl Search<'_> {
 }
 
 impl Responder<'_> {
-    /// Waits for `work`, and answers other nodes meanwhile.
-    async fn answer_during<T>(&mut self, work: impl Future<Output = T>) -> T {
+    /// Waits for `work`, and responds to other nodes meanwhile.
+    async fn respond_during<T>(&mut self, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         loop {
             tokio::select! {
@@ -284,13 +284,14 @@ impl Responder<'_> {
     }
 }
 
-/// Returns the cause and the remedy for a seed that cannot be reached. `may_be_own` is true if this node could be a
+/// Returns the cause and the fix for a seed that cannot be reached. `may_be_own` is true if this node could be a
 /// seed, but has none of their addresses.
 fn explain_unreachable(error: &io::Error, address: SocketAddr, may_be_own: bool) -> String {
     let port = address.port();
     let mut text = match error.kind() {
         io::ErrorKind::ConnectionRefused => format!(
-            "no daemon answers there (connection refused); start shoald there with the same 'join', and open TCP port {port}"
+            "no daemon answers there (connection refused); start shoald there with the same 'join', and open TCP port \
+             {port}"
         ),
         io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable => format!(
             "no daemon answers there ({}); check the address, and that the machine and its network are up",
@@ -300,6 +301,7 @@ fn explain_unreachable(error: &io::Error, address: SocketAddr, may_be_own: bool)
             "no daemon answers there; check the address, that the machine is up, and that TCP port {port} is open"
         ),
     };
+
     if may_be_own {
         text.push_str("; if NAT forwards that address to this machine, set it as advertise-addr");
     }

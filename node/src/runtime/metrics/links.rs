@@ -23,7 +23,7 @@ impl LinkMetrics {
         metrics
     }
 
-    /// Replaces the links. Only the first [`REPORT_LINKS_MAX`] get series of their own.
+    /// Replaces the links. Only the first [`REPORT_LINKS_MAX`] get their own series.
     pub(in crate::runtime) fn set(&self, links: Vec<PeerLink>) {
         *self.0.lock() = links;
     }
@@ -32,6 +32,7 @@ impl LinkMetrics {
 impl Collector for LinkMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let links = self.0.lock();
+
         let help = "Nodes to which this node has or should have a link, by path";
         let mut family =
             encoder.encode_descriptor("shoal_link_paths", help, None, MetricType::Gauge)?;
@@ -39,28 +40,45 @@ impl Collector for LinkMetrics {
             let count = links.iter().filter(|link| link.path == path).count() as i64;
             ConstGauge::new(count).encode(family.encode_family(&[("path", path.name())])?)?;
         }
-        let mut gauge = |name: &str, help: &str, value: fn(&PeerLink) -> Option<f64>| {
-            let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
-            for link in links.iter().take(REPORT_LINKS_MAX) {
-                let Some(value) = value(link) else { continue };
-                ConstGauge::new(value)
-                    .encode(family.encode_family(&[("peer", link.id.to_string())])?)?;
-            }
-            Ok(())
-        };
-        gauge(
+
+        encode_per_link(
+            &mut encoder,
+            &links,
             "shoal_link_round_trip_seconds",
             "Round-trip time to a node",
             |link| Some(link.round_trip_ms? / 1000.0),
         )?;
-        gauge(
+
+        encode_per_link(
+            &mut encoder,
+            &links,
             "shoal_link_loss_ratio",
             "Share of the recent TCP segments to a node that were lost",
             |link| link.loss,
         )?;
-        let help = "Largest packet that passes to a node, if larger ones vanish";
-        gauge("shoal_link_packet_limit_bytes", help, |link| {
-            link.packet_bytes_max.map(f64::from)
-        })
+
+        encode_per_link(
+            &mut encoder,
+            &links,
+            "shoal_link_packet_limit_bytes",
+            "Largest packet that passes to a node, if larger ones vanish",
+            |link| link.packet_bytes_max.map(f64::from),
+        )
     }
+}
+
+/// Encodes a gauge with one series for each link that has a value.
+fn encode_per_link(
+    encoder: &mut DescriptorEncoder<'_>,
+    links: &[PeerLink],
+    name: &str,
+    help: &str,
+    value: fn(&PeerLink) -> Option<f64>,
+) -> fmt::Result {
+    let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+    for link in links.iter().take(REPORT_LINKS_MAX) {
+        let Some(value) = value(link) else { continue };
+        ConstGauge::new(value).encode(family.encode_family(&[("peer", link.id.to_string())])?)?;
+    }
+    Ok(())
 }

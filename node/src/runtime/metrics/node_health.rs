@@ -1,4 +1,4 @@
-//! Logs and counts changes of other nodes' health. `control` decides them.
+//! Logs and counts changes in the health of other nodes, as `control` determines them.
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -27,7 +27,7 @@ impl HealthMetrics {
         metrics
     }
 
-    /// Records that a node has a new health.
+    /// Records a change in a node's health.
     pub(in crate::runtime) fn record(&self, node: NodeId, health: Health) {
         let name = match health {
             Health::Unknown => "unknown",
@@ -41,6 +41,7 @@ impl HealthMetrics {
         self.changes
             .get_or_create(&HealthLabels { health: name })
             .inc();
+
         match health {
             Health::Failed => tracing::warn!(%node, "node failed; its tasks are placed elsewhere"),
             Health::Incompatible => {

@@ -85,11 +85,16 @@ fn reported_status(records: &[Record], node: NodeId) -> NodeStatus {
     }
 }
 
+/// Converts an error, with all its causes, for a client of the API.
+fn failed(error: anyhow::Error) -> MembershipError {
+    MembershipError::Failed(format!("{error:#}"))
+}
+
 impl Daemon {
     /// Creates a new cluster with this node as its first manager. With a `secret`, peers can join it.
     pub(super) async fn init(
         &mut self,
-        founding: InitOptions,
+        options: InitOptions,
         secret: Option<PeerSecret>,
     ) -> Result<(), MembershipError> {
         self.ensure_no_membership()?;
@@ -98,10 +103,10 @@ impl Daemon {
             shown,
             availability,
             addresses,
-        } = founding;
+        } = options;
         settings.choose_pool();
         self.choose_addresses(addresses)?;
-        let failed = |error: anyhow::Error| MembershipError::Failed(format!("{error:#}"));
+
         let wall = clock::now().wall;
         let key = NodeKey::generate();
         let seeds = if secret.is_some() {
@@ -115,6 +120,7 @@ impl Daemon {
         let (records, leases) =
             bootstrap::first_records(key.node_id(), availability, cluster, wall)
                 .map_err(|error| MembershipError::Failed(error.to_string()))?;
+
         let start = InitialState {
             key,
             membership,
@@ -127,6 +133,7 @@ impl Daemon {
             transport: None,
             seeds,
         };
+
         if let Err(error) = self.start_member(start, true).await {
             // Otherwise the next start would fail in the same way, and the user could not leave the cluster.
             if let Err(error) = self.delete_cluster_data().await {
@@ -148,9 +155,6 @@ impl Daemon {
             left_behind,
             addresses,
         } = stored;
-        let seeds = self.seeds();
-        let transport = None;
-        let restarted = true;
         let start = InitialState {
             key,
             membership,
@@ -158,10 +162,10 @@ impl Daemon {
             leases,
             catalog,
             left_behind,
-            restarted,
+            restarted: true,
             addresses,
-            transport,
-            seeds,
+            transport: None,
+            seeds: self.seeds(),
         };
         self.start_member(start, false).await
     }
@@ -175,6 +179,7 @@ impl Daemon {
         let node = start.key.node_id();
         let cluster = start.membership.cluster()?;
         self.record_membership(&start, is_new).await?;
+
         let (driver, overlay) = self.open_driver(node, cluster, &start.records).await?;
         let status = self
             .node_status(driver.as_ref(), reported_status(&start.records, node))
@@ -190,6 +195,7 @@ impl Daemon {
         let links = self
             .start_links(start.key.clone(), cluster, &transport)
             .await?;
+
         let now = clock::now();
         let seed = self.incarnation ^ node.0 as u64 ^ now.wall.0;
         let discovery = PeerDiscovery::start(
@@ -202,6 +208,7 @@ impl Daemon {
             now.time,
         );
         let renewer = Renewer::start(start.key, expires, self.disk.clone(), seed, now);
+
         let ingress = self.start_ingress(node, seed, driver.transparent_subnet(), &transport);
         let (files, file_requests) = fetcher::start(node, transport.clone(), self.config.socket());
         let (reports, driver_reports) = mpsc::channel(EVENTS_MAX);
@@ -209,6 +216,7 @@ impl Daemon {
         let (agent, standby) =
             self.start_agent(node, &driver, &transport, files, ingress.tracker(), reports)?;
         agent.archive_logs_in(self.log_archive.clone());
+
         let boot = Boot {
             me: node,
             cluster,
@@ -228,6 +236,7 @@ impl Daemon {
             faults: Faults::default(),
         };
         let control = Control::new(boot, clock::now());
+
         let member = Member {
             publisher: EventPublisher::new(
                 self.events.clone(),
@@ -276,14 +285,18 @@ impl Daemon {
             file_requests,
             waiters: Waiters::default(),
         };
+
         self.install_member(member, cluster, found);
         Ok(())
     }
 
-    /// Tells a new member of the existing containers, and hands it to the event loop.
+    /// Tells a new member about the existing containers, starts its background tasks, and hands it to the event loop.
     fn install_member(&mut self, mut member: Member, cluster: ClusterId, found: [Event; 2]) {
         let node = member.shells.node;
-        found.into_iter().for_each(|event| member.handle(event));
+        for event in found {
+            member.handle(event);
+        }
+
         super::https::spawn(&member, &self.event_loop, &self.config);
         super::fitness_checks::spawn(
             &member.shells.driver,
@@ -297,11 +310,12 @@ impl Daemon {
             self.events.clone(),
             self.config.socket(),
         );
+
         tracing::info!(%node, %cluster, role = %member.membership.role(), "this node is a member");
         self.member = Some(member);
     }
 
-    /// Opens the driver that runs the containers, with the records of this node's disk, and stores the choice that
+    /// Opens the container driver and the overlay, which starts from this node's stored records. Stores the choice that
     /// `auto` made.
     pub(super) async fn open_driver(
         &mut self,
@@ -321,6 +335,7 @@ impl Daemon {
             is_ipv6,
         });
         overlay.set_initial_plan(plan::initial(records));
+
         let hostname = self.hostname();
         let opened = driver_choice::open(
             &self.config,
@@ -335,10 +350,9 @@ impl Daemon {
         if let Some(chosen) = opened.chosen {
             self.store_driver_choice(chosen).await?;
         }
-        Ok((
-            InstrumentedDriver::wrap(opened.driver, self.metrics.driver.clone()),
-            overlay,
-        ))
+
+        let driver = InstrumentedDriver::wrap(opened.driver, self.metrics.driver.clone());
+        Ok((driver, overlay))
     }
 
     /// Starts the agent, which runs tasks, and the service for named volumes if the driver supports them.
@@ -351,26 +365,26 @@ impl Daemon {
         tracker: Arc<ConnectionTracker>,
         reports: mpsc::Sender<(TaskId, DriverReport)>,
     ) -> anyhow::Result<(AgentHandle, Option<Arc<Standby>>)> {
-        let sources = || Arc::new(TransportSources(transport.clone()));
-        let moves = driver
-            .volumes()
-            .map(|volumes| Moves::open(node, &self.config.data_dir, volumes, sources()));
-        let moves = moves
-            .transpose()
-            .context("failed to read the pending volume moves")?;
-        let standby = moves.map(Standby::open);
+        let standby = match driver.volumes() {
+            Some(volumes) => {
+                let sources = Arc::new(TransportSources(transport.clone()));
+                let moves = Moves::open(node, &self.config.data_dir, volumes, sources)
+                    .context("failed to read the pending volume moves")?;
+                Some(Standby::open(moves))
+            }
+            None => None,
+        };
+
         let built_images = Arc::new(FromManagers(self.event_loop.clone()));
-        Ok((
-            Agent::spawn(
-                driver.clone(),
-                files.with_storage(&self.config.data_dir, driver.volumes()),
-                standby.clone(),
-                Some(built_images),
-                tracker,
-                reports,
-            ),
-            standby,
-        ))
+        let agent = Agent::spawn(
+            driver.clone(),
+            files.with_storage(&self.config.data_dir, driver.volumes()),
+            standby.clone(),
+            Some(built_images),
+            tracker,
+            reports,
+        );
+        Ok((agent, standby))
     }
 
     async fn store_driver_choice(&mut self, chosen: &str) -> anyhow::Result<()> {
@@ -384,29 +398,28 @@ impl Daemon {
             .write(batch)
             .await
             .context("failed to store the choice of driver")?;
+
         super::init_engine_client(&self.engine, &self.config, &self.settings);
         Ok(())
     }
 
-    /// Chooses the Docker Engine before there is a cluster, if the driver is not configured and an engine answers. So
-    /// images that users load now are stored where tasks look for them.
+    /// Chooses the Docker Engine before there is a cluster, if the driver is not configured and an engine responds.
+    /// That way, images that users load now are stored where tasks will look for them.
     pub(super) async fn detect_engine(&mut self) -> anyhow::Result<()> {
         let is_undecided = self.config.driver == DriverChoice::Auto
             && !self.settings.contains_key(driver_choice::SETTING);
-        let address = self
-            .config
-            .docker_host
-            .parse()
-            .ok()
-            .filter(|_| is_undecided && !self.config.serves_docker_socket());
-        let Some(address) = address else {
+        if !is_undecided || self.config.serves_docker_socket() {
+            return Ok(());
+        }
+        let Ok(address) = self.config.docker_host.parse() else {
             return Ok(());
         };
+
         if DockerProxy::new(address).has_responded().await {
-            self.store_driver_choice(driver_choice::DOCKER).await
-        } else {
-            Ok(())
+            tracing::debug!("a Docker Engine responds; choosing the docker driver");
+            self.store_driver_choice(driver_choice::DOCKER).await?;
         }
+        Ok(())
     }
 
     /// Returns the transport with which the node joined, or starts one.
@@ -420,6 +433,7 @@ impl Daemon {
             transport.set_membership(Some(membership.clone()))?;
             return Ok((transport, events));
         }
+
         let (sender, events) = mpsc::channel(EVENTS_MAX);
         let config = TransportConfig {
             key,
@@ -428,13 +442,8 @@ impl Daemon {
             membership: Some(membership.clone()),
             clock: wall_clock,
         };
-        Ok((
-            self.links
-                .runtime()
-                .spawn(transport::spawn(config, sender))
-                .await??,
-            events,
-        ))
+        let started = self.links.runtime().spawn(transport::spawn(config, sender));
+        Ok((started.await??, events))
     }
 
     async fn start_links(
@@ -482,7 +491,7 @@ impl Daemon {
             .unwrap_or_else(super::machine::hostname)
     }
 
-    /// Returns what this node reports about itself first, with the volumes that it reported before it was restarted.
+    /// Returns this node's initial status, with the volumes that it reported before the restart.
     async fn node_status(
         &self,
         driver: &dyn driver::Driver,
@@ -492,14 +501,16 @@ impl Daemon {
             .capacity()
             .await
             .context("failed to measure this node's CPU and memory")?;
+        let volumes = match driver.volumes() {
+            Some(_) => reported.volumes,
+            None => BTreeMap::new(),
+        };
+
         Ok(NodeStatus {
             nano_cpus: capacity.nano_cpus,
             memory_bytes: capacity.memory_bytes,
             engine: driver.engine(),
-            volumes: driver
-                .volumes()
-                .map(|_| reported.volumes)
-                .unwrap_or_default(),
+            volumes,
             standby: reported.standby,
             volume_checks: reported.volume_checks,
             ..super::base_status(&self.config, self.addresses.advertised)
@@ -526,12 +537,16 @@ async fn undo_on_error<T>(
 fn expiry(membership: &Membership, public_key: &[u8; 32]) -> Result<WallTime, IdentityError> {
     let expires = membership.verify(public_key)?.expires;
     if expires <= clock::now().wall {
-        tracing::warn!(%expires, "this node's certificate has expired; a manager renews it if the clocks are right and the cluster still lists this node");
+        tracing::warn!(
+            %expires,
+            "this node's certificate has expired; a manager renews it if the clocks are right and the cluster still \
+             lists this node"
+        );
     }
     Ok(expires)
 }
 
-/// Returns the wall clock's time, by which certificates expire.
+/// Returns the wall-clock time, against which certificates expire.
 pub(super) fn wall_clock() -> WallTime {
     clock::now().wall
 }

@@ -9,13 +9,24 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use shoal_containers::driver::secrets;
 use shoal_identity::{IdentityError, KeysAtRest, UnlockKey};
-use shoal_protocol::value::Value;
+use shoal_protocol::value::{Value, ValueError};
 use shoal_protocol::{ClusterId, Key};
 
-use super::StoredState;
+use super::{StoredState, failed};
 use crate::disk::Loaded;
 use crate::runtime::command::MembershipError;
 use crate::runtime::{Daemon, shells};
+
+/// The reason why the cluster's ID cannot be read from the stored state.
+#[derive(Debug, thiserror::Error)]
+enum ClusterIdError {
+    #[error("the stored state has no cluster record")]
+    Missing,
+    #[error("the cluster record was written by another version")]
+    OtherVersion,
+    #[error(transparent)]
+    Invalid(#[from] ValueError),
+}
 
 /// The stored state of a node that waits for its unlock key; empty if the node is not locked.
 #[derive(Default)]
@@ -26,7 +37,7 @@ pub(in crate::runtime) struct LockedState {
 }
 
 impl LockedState {
-    /// Returns the flag that tells the API if this node is locked.
+    /// Returns the flag that tells the API whether this node is locked.
     pub(in crate::runtime) fn flag(&self) -> Arc<AtomicBool> {
         self.flag.clone()
     }
@@ -37,14 +48,12 @@ impl LockedState {
 
     /// Keeps the stored state if its keys are sealed; returns it otherwise.
     pub(in crate::runtime) fn hold_if_sealed(&mut self, loaded: Loaded) -> Option<Loaded> {
-        if loaded
-            .identity
-            .as_deref()
-            .and_then(KeysAtRest::sealed_node_id)
-            .is_none()
-        {
+        let identity = loaded.identity.as_deref();
+        let is_sealed = identity.and_then(KeysAtRest::sealed_node_id).is_some();
+        if !is_sealed {
             return Some(loaded);
         }
+
         self.set(Some(loaded));
         None
     }
@@ -60,6 +69,7 @@ impl LockedState {
         let (Some(identity), Some(membership)) = (&loaded.identity, &loaded.cluster) else {
             return Err(MembershipError::NotLocked);
         };
+
         // The key is checked before all records are copied, so that a wrong key costs little.
         match KeysAtRest::open(identity, membership, Some(key)) {
             Ok(_) => {}
@@ -69,17 +79,17 @@ impl LockedState {
         StoredState::read(loaded.clone(), Some(key)).map_err(failed)
     }
 
-    /// Returns the cluster's identifier, which the replicated state contains unencrypted.
-    fn cluster(&self) -> Result<ClusterId, String> {
+    /// Returns the cluster's ID, which the replicated state contains unencrypted.
+    fn cluster(&self) -> Result<ClusterId, ClusterIdError> {
         let mut records = self.loaded.iter().flat_map(|loaded| &loaded.records);
         let record = records
             .find(|record| record.key == Key::Cluster)
-            .ok_or("the stored state has no cluster record")?;
-        match Value::from_record(record) {
-            Ok(Some(Value::Cluster(cluster))) => Ok(cluster.id),
-            Ok(_) => Err("the cluster record was written by another version".to_owned()),
-            Err(error) => Err(error.to_string()),
-        }
+            .ok_or(ClusterIdError::Missing)?;
+
+        let Some(Value::Cluster(cluster)) = Value::from_record(record)? else {
+            return Err(ClusterIdError::OtherVersion);
+        };
+        Ok(cluster.id)
     }
 }
 
@@ -92,6 +102,7 @@ impl Daemon {
         if !self.locked.is_locked() && self.member.is_none() {
             return Err(MembershipError::NotMember);
         }
+
         let stored = self.locked.open(key)?;
         self.resume_or_rejoin(stored).await.map_err(failed)?;
         self.locked.set(None);
@@ -115,6 +126,7 @@ impl Daemon {
         if !force {
             return Err(MembershipError::Locked);
         }
+
         match self.locked.cluster() {
             Ok(cluster) => {
                 let (driver, _) = self.open_driver(node, cluster, &[]).await.map_err(failed)?;
@@ -126,6 +138,7 @@ impl Daemon {
             ),
         }
         secrets::clear(node, &BTreeSet::new());
+
         super::departure::record(&self.config);
         self.delete_cluster_data()
             .await
@@ -133,8 +146,4 @@ impl Daemon {
         self.locked.set(None);
         Ok(())
     }
-}
-
-fn failed(error: anyhow::Error) -> MembershipError {
-    MembershipError::Failed(format!("{error:#}"))
 }

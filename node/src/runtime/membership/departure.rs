@@ -1,7 +1,7 @@
 //! Remembers that a peer has left its cluster or was removed from it.
 //!
-//! Its configuration still has the seeds and the cluster secret, with which it would be a manager again at its next
-//! start. The record is a file, so that an operator can delete it. It has the secret's fingerprint, so it does not
+//! Its configuration still has the seeds and the cluster secret, with which it would become a manager again at its next
+//! start. The record is a file, so that an operator can delete it. It contains the secret's fingerprint, so it does not
 //! keep the node out of a cluster with another secret.
 
 use std::fs;
@@ -34,11 +34,15 @@ pub(super) fn record(config: &Config) {
         secret: secret.as_ref().map(PeerSecret::fingerprint),
     };
     if let Err(error) = shoal_fs::write_json_durably(&path(config), &departure) {
-        tracing::error!(%error, "failed to record that this node has left; remove 'join' from its configuration, or it joins again at its next start");
+        tracing::error!(
+            %error,
+            "failed to record that this node has left; remove 'join' from its configuration, or it joins again at its \
+             next start"
+        );
     }
 }
 
-/// Returns true if this node has left the cluster of this secret, and tells the operator how to return.
+/// Returns true if this node has left the cluster of this secret, and tells the operator how to rejoin.
 pub(super) fn prevents_joining(config: &Config, secret: &PeerSecret) -> bool {
     let path = path(config);
     let has_left = match shoal_fs::read_json::<Departure>(&path) {

@@ -7,12 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_identity::{Membership, NodeKey};
+use shoal_protocol::ClusterId;
 use shoal_protocol::spec::Availability;
 use shoal_protocol::token::JoinToken;
 use tokio::sync::{mpsc, oneshot};
 
 use super::founding::{Found, Peer, Search};
-use super::{InitialState, StoredState, departure, wall_clock};
+use super::{InitialState, StoredState, departure, failed, wall_clock};
 use crate::config::credentials::{self, CredentialError};
 use crate::runtime::Daemon;
 use crate::runtime::command::{MembershipError, Reply};
@@ -34,11 +35,11 @@ pub(in crate::runtime) struct PendingJoin {
 /// The parameters of an attempt to join.
 #[derive(Clone)]
 struct Attempt {
-    /// Kept for all attempts: an earlier attempt may have been admitted though its response came too late.
+    /// Reused for all attempts: an earlier attempt may have been admitted even though its response came too late.
     key: NodeKey,
     seeds: Vec<String>,
     credential: Credential,
-    /// Tells if the node takes tasks. Has no effect on a node that is already a member.
+    /// Whether the node accepts tasks. Has no effect on a node that is already a member.
     availability: Availability,
     /// The stored membership whose certificate has expired; `None` for a new node.
     stored: Option<Arc<StoredState>>,
@@ -46,7 +47,7 @@ struct Attempt {
     retries: bool,
 }
 
-/// What admits a node.
+/// The credential with which a node is admitted.
 #[derive(Clone)]
 enum Credential {
     Token(JoinToken),
@@ -56,14 +57,14 @@ enum Credential {
     Invitation(Peer, SocketAddr, JoinToken),
 }
 
-/// How an attempt has succeeded.
+/// The outcome of a successful attempt.
 enum Entry {
     Admitted(
         TransportHandle,
         mpsc::Receiver<TransportEvent>,
         Box<JoinReply>,
     ),
-    /// The search of this peer has ended.
+    /// The search of this peer has finished.
     Searched(Peer, Found),
 }
 
@@ -124,17 +125,16 @@ impl Attempt {
 
 impl Failure {
     fn new(error: &(dyn std::error::Error + 'static)) -> Self {
-        let refused = error.downcast_ref::<JoinError>();
+        let join_error = error.downcast_ref::<JoinError>();
         let is_banned = matches!(
-            refused,
+            join_error,
             Some(JoinError::Refused {
                 reason: JoinRefusal::Banned,
                 ..
             })
         );
-        let is_final = error
-            .downcast_ref::<JoinError>()
-            .is_some_and(JoinError::is_final);
+        let is_final = join_error.is_some_and(JoinError::is_final);
+
         Self {
             reason: with_causes(error),
             is_banned,
@@ -148,6 +148,7 @@ pub(in crate::runtime) async fn wait_for_join(pending: &mut Option<PendingJoin>)
     let Some(attempt) = pending else {
         return std::future::pending().await;
     };
+
     match (&mut attempt.result).await {
         Ok(mut joined) => {
             joined.reply = attempt.reply.take();
@@ -171,6 +172,7 @@ impl Daemon {
         if let Err(error) = self.ensure_no_membership() {
             return Err((reply, error));
         }
+
         let shoal_api::JoinOptions {
             seeds,
             token,
@@ -180,49 +182,44 @@ impl Daemon {
         if let Err(error) = self.choose_addresses(addresses) {
             return Err((reply, error));
         }
-        match token.parse::<JoinToken>() {
-            Ok(token) => {
-                let key = NodeKey::generate();
-                let attempt = Attempt {
-                    key,
-                    seeds,
-                    credential: Credential::Token(token),
-                    availability,
-                    stored: None,
-                    retries: false,
-                };
-                self.spawn_join(attempt, Some(reply), Duration::ZERO);
-                Ok(())
-            }
-            Err(error) => Err((reply, MembershipError::Invalid(error.to_string()))),
-        }
+        let token = match token.parse::<JoinToken>() {
+            Ok(token) => token,
+            Err(error) => return Err((reply, MembershipError::Invalid(error.to_string()))),
+        };
+
+        let attempt = Attempt {
+            key: NodeKey::generate(),
+            seeds,
+            credential: Credential::Token(token),
+            availability,
+            stored: None,
+            retries: false,
+        };
+        self.spawn_join(attempt, Some(reply), Duration::ZERO);
+        Ok(())
     }
 
     /// Starts to join for the flag `--join`, and retries until that succeeds. With `stored`, the node returns as the
     /// same member.
     pub(in crate::runtime) fn join(&mut self, token: JoinToken, stored: Option<StoredState>) {
-        let seeds = self.config.join.clone();
-        let key = stored
-            .as_ref()
-            .map_or_else(NodeKey::generate, |stored| stored.key.clone());
-        let availability = Availability::Active;
-        let stored = stored.map(Arc::new);
-        self.spawn_join(
-            Attempt {
-                key,
-                seeds,
-                credential: Credential::Token(token),
-                availability,
-                stored,
-                retries: true,
-            },
-            None,
-            Duration::ZERO,
-        );
+        let key = match &stored {
+            Some(stored) => stored.key.clone(),
+            None => NodeKey::generate(),
+        };
+
+        let attempt = Attempt {
+            key,
+            seeds: self.config.join.clone(),
+            credential: Credential::Token(token),
+            availability: Availability::Active,
+            stored: stored.map(Arc::new),
+            retries: true,
+        };
+        self.spawn_join(attempt, None, Duration::ZERO);
     }
 
     /// Starts to look for the cluster whose secret is in a file, and joins or creates it. A node that has left that
-    /// cluster stays outside.
+    /// cluster does not rejoin it.
     pub(in crate::runtime) fn join_as_peer(
         &mut self,
         secret_file: PathBuf,
@@ -245,6 +242,7 @@ impl Daemon {
             stored: None,
             retries: true,
         };
+
         self.pending_start
             .missing()
             .set(Some("looking for its seeds".to_owned()));
@@ -253,7 +251,6 @@ impl Daemon {
     }
 
     fn spawn_join(&mut self, attempt: Attempt, reply: Option<Reply>, delay: Duration) {
-        let (sender, result) = oneshot::channel();
         let (listen, advertise) = match attempt.credential {
             Credential::Token(_) | Credential::Invitation(..) => {
                 (self.addresses.listen, self.addresses.advertised)
@@ -271,11 +268,13 @@ impl Daemon {
             membership: None,
             clock: wall_clock,
         };
+
+        let (sender, result) = oneshot::channel();
         let reason = self.pending_start.missing();
         self.links.runtime().spawn(async move {
             tokio::time::sleep(delay).await;
             let outcome = attempt.run(config, &reason).await;
-            // The daemon may have ended meanwhile.
+            // The daemon may have exited meanwhile.
             let _ = sender.send(JoinResult {
                 attempt,
                 outcome,
@@ -296,8 +295,8 @@ impl Daemon {
 
         let result = match outcome {
             Ok(Entry::Searched(peer, found)) => self.finish_search(attempt, peer, found).await,
-            Ok(Entry::Admitted(transport, events, answer)) => {
-                self.start_admitted(attempt, *answer, (transport, events))
+            Ok(Entry::Admitted(transport, events, response)) => {
+                self.start_admitted(attempt, *response, (transport, events))
                     .await
             }
             Err(failure) => self.handle_failure(attempt, failure).await,
@@ -308,8 +307,10 @@ impl Daemon {
         }
         if let Some(reply) = reply {
             let _ = reply.send(result);
-        } else if self.pending_join.is_none() {
-            log_failure(result);
+        } else if self.pending_join.is_none()
+            && let Err(error) = result
+        {
+            tracing::error!(%error, "failed to become a member");
         }
     }
 
@@ -329,15 +330,11 @@ impl Daemon {
             Found::Cluster { manager, token } => {
                 self.choose_addresses_towards(manager.ip())?;
                 peer.last_manager = Some(manager);
-                let credential = Credential::Invitation(peer, manager, token);
-                self.spawn_join(
-                    Attempt {
-                        credential,
-                        ..attempt
-                    },
-                    None,
-                    Duration::ZERO,
-                );
+                let attempt = Attempt {
+                    credential: Credential::Invitation(peer, manager, token),
+                    ..attempt
+                };
+                self.spawn_join(attempt, None, Duration::ZERO);
                 Ok(())
             }
         }
@@ -346,19 +343,17 @@ impl Daemon {
     async fn start_admitted(
         &mut self,
         attempt: Attempt,
-        answer: JoinReply,
+        response: JoinReply,
         transport: (TransportHandle, mpsc::Receiver<TransportEvent>),
     ) -> Result<(), MembershipError> {
         let start = initial_state(
             attempt.key,
-            answer,
+            response,
             attempt.stored,
             attempt.seeds,
             transport,
         )?;
-        self.start_member(start, true)
-            .await
-            .map_err(|error| MembershipError::Failed(format!("{error:#}")))
+        self.start_member(start, true).await.map_err(failed)
     }
 
     /// Resumes the stored membership, retries, or gives up.
@@ -371,12 +366,12 @@ impl Daemon {
 
         // Resume without the token: managers admit a node that they still list. Also, the certificate may only have
         // seemed expired because of a wrong clock.
-        let can_resume = |stored: &mut Arc<StoredState>| {
-            failure.is_final || stored.needs_token().is_ok_and(|needed| !needed)
-        };
-        if let Some(stored) = attempt.stored.take_if(can_resume).and_then(Arc::into_inner) {
-            let resumed = self.resume(stored).await;
-            return resumed.map_err(|error| MembershipError::Failed(format!("{error:#}")));
+        let resumable = attempt
+            .stored
+            .take_if(|stored| failure.is_final || stored.needs_token().is_ok_and(|needed| !needed));
+        if let Some(stored) = resumable.and_then(Arc::into_inner) {
+            tracing::debug!("resuming the stored membership without the token");
+            return self.resume(stored).await.map_err(failed);
         }
         if !attempt.retries {
             return Err(MembershipError::Invalid(failure.reason));
@@ -385,8 +380,12 @@ impl Daemon {
         // An earlier attempt was admitted without this node knowing it, and then removed. So the node needs a new
         // identity.
         if failure.is_banned && attempt.stored.is_none() {
+            tracing::debug!(
+                "the cluster has removed this node's identity; retrying with a new one"
+            );
             attempt.key = NodeKey::generate();
         }
+
         let mut reason = failure.reason;
         attempt.credential = match attempt.credential {
             // The operator may have corrected the token's file.
@@ -402,6 +401,7 @@ impl Daemon {
                 Credential::Secret(peer)
             }
         };
+
         self.spawn_join(attempt, None, RETRY_DELAY);
         Err(MembershipError::Invalid(reason))
     }
@@ -420,58 +420,58 @@ impl Daemon {
     }
 }
 
-fn log_failure(result: Result<(), MembershipError>) {
-    if let Err(error) = result {
-        tracing::error!(%error, "failed to become a member");
-    }
-}
-
 /// Returns the initial state of an admitted node. A returning member keeps all its stored state.
 fn initial_state(
     key: NodeKey,
-    answer: JoinReply,
+    response: JoinReply,
     stored: Option<Arc<StoredState>>,
     seeds: Vec<String>,
     transport: (TransportHandle, mpsc::Receiver<TransportEvent>),
 ) -> Result<InitialState, MembershipError> {
-    let named = answer
+    let addresses = response
         .peers
         .into_iter()
-        .map(|(node, address)| (node, BTreeSet::from([address])));
-    let membership = answer.membership;
+        .map(|(node, address)| (node, BTreeSet::from([address])))
+        .collect();
     let mut start = InitialState {
         key,
-        membership,
+        membership: response.membership,
         records: Vec::new(),
         leases: None,
         catalog: None,
         left_behind: None,
         restarted: false,
-        addresses: named.collect(),
+        addresses,
         transport: Some(transport),
         seeds,
     };
-    if let Some(stored) = stored {
-        let cluster = |membership: &Membership| {
-            membership
-                .cluster()
-                .map_err(|error| MembershipError::Invalid(error.to_string()))
-        };
-        if cluster(&start.membership)? != cluster(&stored.membership)? {
-            let text = "the token is for another cluster than the one that this node is in: move its data directory away";
-            return Err(MembershipError::Invalid(text.to_owned()));
-        }
-        (start.records, start.restarted) = (stored.records.clone(), true);
-        (start.leases, start.catalog) = (stored.leases.clone(), stored.catalog.clone());
-        start.left_behind = stored.left_behind.clone();
-        for (node, addresses) in &stored.addresses {
-            start.addresses.entry(*node).or_default().extend(addresses);
-        }
+    let Some(stored) = stored else {
+        return Ok(start);
+    };
+
+    if cluster_of(&start.membership)? != cluster_of(&stored.membership)? {
+        let text = "the token is for another cluster than the one that this node is in: move its data directory away";
+        return Err(MembershipError::Invalid(text.to_owned()));
+    }
+
+    start.restarted = true;
+    start.records = stored.records.clone();
+    start.leases = stored.leases.clone();
+    start.catalog = stored.catalog.clone();
+    start.left_behind = stored.left_behind.clone();
+    for (node, addresses) in &stored.addresses {
+        start.addresses.entry(*node).or_default().extend(addresses);
     }
     Ok(start)
 }
 
-/// Returns an error's text, followed by those of its causes.
+fn cluster_of(membership: &Membership) -> Result<ClusterId, MembershipError> {
+    membership
+        .cluster()
+        .map_err(|error| MembershipError::Invalid(error.to_string()))
+}
+
+/// Returns an error's message, followed by those of its causes.
 fn with_causes(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(error.source(), |error| error.source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))

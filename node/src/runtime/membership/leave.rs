@@ -11,7 +11,8 @@ use tokio::time::{Instant, sleep};
 
 use super::departure;
 use crate::runtime::command::{LoopHandle, MembershipError, Reply};
-use crate::runtime::{Daemon, shells};
+use crate::runtime::member::Member;
+use crate::runtime::{Daemon, FLUSH_TIMEOUT, shells};
 
 /// Time that a leaving node waits for its tasks to move. It is shorter than the timeout of the API's clients.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -27,24 +28,26 @@ const DEMOTION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Waits while this node is a manager that is about to step down, so that `leave` may follow `node demote` at once.
 pub(in crate::runtime) async fn wait_for_demotion(event_loop: &LoopHandle) {
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
-        let limit = event_loop.read_member(|member| {
-            let store = member.control.store();
-            if member.membership.role() == Role::Worker || store.listed().count() == 1 {
-                return Ok(Duration::ZERO);
-            }
-            Ok(
-                match store.node_spec(member.control.me()).map(|spec| spec.role) {
-                    Some(Role::Worker) => DEMOTION_TIMEOUT,
-                    Some(Role::Manager) | None => DEMOTION_ARRIVAL,
-                },
-            )
-        });
-        if began.elapsed() >= limit.await.unwrap_or_default() {
+        let limit = event_loop.read_member(|member| Ok(demotion_timeout(member)));
+        if started.elapsed() >= limit.await.unwrap_or_default() {
             return;
         }
         sleep(DEMOTION_POLL_INTERVAL).await;
+    }
+}
+
+/// Returns how long to wait for this node to step down: not at all if it is a worker or the only node.
+fn demotion_timeout(member: &Member) -> Duration {
+    let store = member.control.store();
+    if member.membership.role() == Role::Worker || store.listed().count() == 1 {
+        return Duration::ZERO;
+    }
+
+    match store.node_spec(member.control.me()).map(|spec| spec.role) {
+        Some(Role::Worker) => DEMOTION_TIMEOUT,
+        Some(Role::Manager) | None => DEMOTION_ARRIVAL,
     }
 }
 
@@ -78,7 +81,7 @@ impl LeavePhase {
         }
     }
 
-    /// Resets the phase, and returns the reply to the user who waits, if there is one.
+    /// Resets the phase, and returns the reply channel of the waiting user, if there is one.
     fn take_reply(&mut self) -> Option<Reply> {
         match std::mem::take(self) {
             Self::Idle => None,
@@ -95,6 +98,7 @@ impl Daemon {
             let text = "this node has just left a cluster, and its containers are ending: try again in a moment";
             return Err(MembershipError::Failed(text.to_owned()));
         }
+
         let is_member =
             self.member.is_some() || self.pending_join.is_some() || self.locked.is_locked();
         if is_member {
@@ -106,10 +110,13 @@ impl Daemon {
 
     /// Starts to leave the cluster at a user's request. The node is drained first.
     pub(in crate::runtime) async fn start_leave(&mut self, force: bool, reply: Reply) {
+        if !matches!(self.leave, LeavePhase::Idle) {
+            let text = "this node is already leaving its cluster";
+            let _ = reply.send(Err(MembershipError::Failed(text.to_owned())));
+            return;
+        }
+
         let result = match &mut self.member {
-            _ if !matches!(self.leave, LeavePhase::Idle) => Err(MembershipError::Failed(
-                "this node is already leaving its cluster".to_owned(),
-            )),
             None => self.leave_locked(force).await,
             Some(member) if member.membership.role() == Role::Manager && !force => {
                 Err(MembershipError::Manager)
@@ -132,30 +139,30 @@ impl Daemon {
         if !is_due || !matches!(self.leave, LeavePhase::Draining { .. }) {
             return;
         }
+
         let reply = self.leave.take_reply();
         if let Some(member) = &mut self.member {
             member.announce_leave(false);
             member.perform_actions().await;
             // The released leases have to be sent before the connections close.
-            let _ =
-                tokio::time::timeout(crate::runtime::FLUSH_TIMEOUT, member.run_until_cancelled())
-                    .await;
+            let _ = tokio::time::timeout(FLUSH_TIMEOUT, member.run_until_cancelled()).await;
         }
         self.stop_member(reply);
     }
 
-    /// Leaves the cluster after it has removed this node. A user who waits for a drain gets the reply at once.
+    /// Leaves the cluster after it has removed this node. A user who is waiting for a drain gets the reply immediately.
     pub(in crate::runtime) fn handle_removal(&mut self) {
-        self.leave.take_reply().map(|reply| reply.send(Ok(())));
+        confirm(self.leave.take_reply());
         self.stop_member(None);
     }
 
     /// Ends the membership. All tasks are stopped and removed in the background.
     fn stop_member(&mut self, reply: Option<Reply>) {
         let Some(mut member) = self.member.take() else {
-            reply.map(|reply| reply.send(Ok(())));
+            confirm(reply);
             return;
         };
+
         member.ingress.apply(BTreeMap::new(), BTreeMap::new());
         let cleanup = tokio::spawn(async move {
             member.agent.finish().await;
@@ -173,6 +180,13 @@ impl Daemon {
         if let Err(error) = self.delete_cluster_data().await {
             tracing::error!(%error, "failed to remove the cluster's data from the disk");
         }
-        reply.map(|reply| reply.send(Ok(())));
+        confirm(reply);
+    }
+}
+
+/// Reports success to the waiting user, if there is one.
+fn confirm(reply: Option<Reply>) {
+    if let Some(reply) = reply {
+        let _ = reply.send(Ok(()));
     }
 }

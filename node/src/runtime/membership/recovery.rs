@@ -16,7 +16,7 @@ use shoal_identity::{Backup, ClusterSecrets, Membership, NodeKey, Root};
 use shoal_protocol::catalog::HistoryReport;
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::record::Record;
-use shoal_protocol::spec::Availability;
+use shoal_protocol::spec::{Availability, NodeSpec};
 use shoal_protocol::token::{Role, RoleGrant};
 use shoal_protocol::value::{NodeObject, Value};
 use shoal_protocol::write::WriteError;
@@ -28,7 +28,7 @@ use crate::runtime::member::Member;
 use crate::runtime::{Daemon, FLUSH_TIMEOUT, clock};
 use crate::transport::{Priority, TransportHandle};
 
-/// Timeout for managers to prove that they are still running, before a cluster goes on without them.
+/// Timeout for managers to prove that they are still running, before a cluster continues without them.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The token of a lineage's final batch. It cannot collide with those of `Control`, which count from 1.
@@ -38,24 +38,30 @@ fn failed(error: impl std::fmt::Display) -> MembershipError {
     MembershipError::Failed(error.to_string())
 }
 
+/// Converts the reason why `Control` refuses a recovery.
+fn refused(error: WriteError) -> MembershipError {
+    match error {
+        WriteError::Precondition(text) => MembershipError::Invalid(text),
+        other => failed(other),
+    }
+}
+
 impl Daemon {
-    /// Lets the cluster continue from this node's state alone, after a majority of the voters was lost for good. The
+    /// Lets the cluster continue from this node's state alone, after a majority of the voters was permanently lost. The
     /// node resumes its membership as after a restart, with all its tasks. Returns the changes in the state that may
     /// never have been acknowledged.
     pub(in crate::runtime) async fn recover(&mut self) -> Result<Vec<String>, MembershipError> {
         let Some(member) = &self.member else {
             return Err(MembershipError::NotMember);
         };
-        let refused = |error| match error {
-            WriteError::Precondition(text) => MembershipError::Invalid(text),
-            other => failed(other),
-        };
         member
             .control
             .may_recover(&BTreeSet::new(), clock::now())
             .map_err(refused)?;
-        let enough = member.control.leases().voters().majority();
-        let alive = probe_all(&member.transport, &member.other_voters(), enough)
+
+        // A daemon that has just started has not heard from any node yet, so the other voters are dialled.
+        let majority = member.control.leases().voters().majority();
+        let alive = probe_all(&member.transport, &member.other_voters(), majority)
             .await
             .into_keys()
             .collect();
@@ -63,6 +69,7 @@ impl Daemon {
             .control
             .recover(&alive, clock::now(), rand::random())
             .map_err(refused)?;
+
         let unsure = recovered.in_doubt.clone();
         self.begin_lineage(recovered)
             .await
@@ -79,6 +86,7 @@ impl Daemon {
         let Some(member) = &self.member else {
             return Ok(());
         };
+
         match member
             .control
             .supersede_strays(clock::now(), rand::random())
@@ -102,9 +110,11 @@ impl Daemon {
         let Some(member) = &mut self.member else {
             return Ok(());
         };
+
         // Earlier statuses of this node were written under the last incarnation. The next ones have to be newer.
         self.incarnation += 1;
         member.persist_lineage(&recovered, self.incarnation).await?;
+
         let Recovered {
             records,
             leases,
@@ -126,6 +136,7 @@ impl Daemon {
             transport: None,
             seeds: self.seeds(),
         };
+
         if let Some(mut member) = self.member.take() {
             member.disconnect_for_restart().await;
         }
@@ -143,6 +154,7 @@ impl Daemon {
     ) -> Result<(), MembershipError> {
         self.ensure_no_membership()?;
         self.choose_addresses(AddressOptions::default())?;
+
         let key = NodeKey::generate();
         let membership = manager_membership(&backup, &key)?;
         let Backup {
@@ -151,45 +163,29 @@ impl Daemon {
             created: made,
             ..
         } = backup;
+
         let managers = addresses(&records, Some(Role::Manager));
         let (transport, events) = self
             .open_transport(key.clone(), &membership, None)
             .await
             .map_err(failed)?;
-        let live_manager = if force {
-            None
-        } else {
-            probe_all(&transport, &managers, 1).await.pop_first()
-        };
-        if let Some((node, address)) = live_manager {
+        if !force
+            && let Some((node, address)) = probe_all(&transport, &managers, 1).await.pop_first()
+        {
             transport.shutdown().await;
             return Err(MembershipError::Invalid(format!(
-                "manager {node} of this cluster answers at {address}: a restored cluster would take its nodes away; run \
-                 'shoal recover' there, or use --force-new-cluster"
+                "manager {node} of this cluster answers at {address}: a restored cluster would take its nodes away; \
+                 run 'shoal recover' there, or use --force-new-cluster"
             )));
         }
+
         let known = addresses(&records, None);
-        let records = recovery::with_manager(records, key.node_id(), availability, wall_clock())
-            .map_err(failed)?;
         let catalog = HistoryReport {
             applied,
             pending: None,
         };
-        let now = wall_clock();
-        let beginning = LineageStart {
-            now,
-            latest: now,
-            random: rand::random(),
-            strays: BTreeSet::new(),
-        };
-        let recovered = recovery::recover(
-            key.node_id(),
-            records,
-            &Durable::default(),
-            catalog,
-            &beginning,
-        )
-        .map_err(failed)?;
+        let recovered = restored_state(key.node_id(), availability, records, catalog)?;
+
         let start = InitialState {
             key,
             membership,
@@ -209,22 +205,45 @@ impl Daemon {
     }
 }
 
+/// Returns the state of a backup in a new lineage, with `node` added as a manager and as the only voter.
+fn restored_state(
+    node: NodeId,
+    availability: Availability,
+    records: Vec<Record>,
+    catalog: HistoryReport,
+) -> Result<Recovered, MembershipError> {
+    let records =
+        recovery::with_manager(records, node, availability, wall_clock()).map_err(failed)?;
+
+    let now = wall_clock();
+    let start = LineageStart {
+        now,
+        latest: now,
+        random: rand::random(),
+        strays: BTreeSet::new(),
+    };
+    recovery::recover(node, records, &Durable::default(), catalog, &start).map_err(failed)
+}
+
 /// Creates the membership of a new manager in the cluster of a backup.
 fn manager_membership(backup: &Backup, key: &NodeKey) -> Result<Membership, MembershipError> {
     let cluster = backup.cluster().map_err(failed)?;
     let root = Root::from_pem(&cluster.root_pem).map_err(failed)?;
     let secrets = ClusterSecrets::open(&cluster.sealed, &backup.key, cluster.id).map_err(failed)?;
+
     let granted = RoleGrant {
         role: Role::Manager,
         index: 0,
         key_generation: root.key_generation(),
     };
     let valid = (wall_clock(), cluster.settings.certificate());
+    let certificate = secrets
+        .issue(&root, &key.public_key(), granted, valid)
+        .map_err(failed)?;
+
     Ok(Membership {
         root_pem: cluster.root_pem.clone(),
-        certificate: secrets
-            .issue(&root, &key.public_key(), granted, valid)
-            .map_err(failed)?,
+        certificate,
         granted,
         manager_key: Some(backup.key.clone()),
         lock: secrets.lock(&cluster),
@@ -233,58 +252,61 @@ fn manager_membership(backup: &Backup, key: &NodeKey) -> Result<Membership, Memb
 
 /// Returns the last known addresses of the nodes in a state; only those with the role, if one is given.
 fn addresses(records: &[Record], role: Option<Role>) -> BTreeMap<NodeId, BTreeSet<SocketAddr>> {
-    let has_role = |record: &Record| match (Value::from_record(record), role) {
-        (Ok(Some(Value::Node(NodeObject { spec, .. }))), Some(role)) => {
-            shoal_protocol::spec::NodeSpec::read(&spec).is_ok_and(|spec| spec.role == role)
+    let mut listed = BTreeSet::new();
+    for record in records {
+        if let Key::Node(node) = record.key
+            && is_node_with_role(record, role)
+        {
+            listed.insert(node);
         }
-        (Ok(Some(Value::Node(_))), None) => true,
-        _ => false,
-    };
-    let listed: BTreeSet<NodeId> = records
-        .iter()
-        .filter_map(|record| {
-            if let Key::Node(node) = record.key {
-                has_role(record).then_some(node)
-            } else {
-                None
-            }
-        })
-        .collect();
-    let reported =
-        records
-            .iter()
-            .filter_map(|record| match (record.key, Value::from_record(record)) {
-                (Key::NodeStatus(node), Ok(Some(Value::NodeStatus(status))))
-                    if listed.contains(&node) =>
-                {
-                    Some((node, BTreeSet::from([status.address?])))
-                }
-                _ => None,
-            });
-    reported.collect()
+    }
+
+    let mut addresses = BTreeMap::new();
+    for record in records {
+        if let Key::NodeStatus(node) = record.key
+            && listed.contains(&node)
+            && let Ok(Some(Value::NodeStatus(status))) = Value::from_record(record)
+            && let Some(address) = status.address
+        {
+            addresses.insert(node, BTreeSet::from([address]));
+        }
+    }
+    addresses
 }
 
-/// Dials nodes, and returns those that answer and prove their identity, up to `enough`.
+/// Returns true if a record is that of a node, and the node has the role if one is given.
+fn is_node_with_role(record: &Record, role: Option<Role>) -> bool {
+    let Ok(Some(Value::Node(NodeObject { spec, .. }))) = Value::from_record(record) else {
+        return false;
+    };
+    role.is_none_or(|role| NodeSpec::read(&spec).is_ok_and(|spec| spec.role == role))
+}
+
+/// Dials nodes, and returns those that respond and prove their identity, up to `enough`.
 async fn probe_all(
     transport: &TransportHandle,
     nodes: &BTreeMap<NodeId, BTreeSet<SocketAddr>>,
     enough: usize,
 ) -> BTreeMap<NodeId, SocketAddr> {
-    let all = nodes
-        .iter()
-        .flat_map(|(&node, addresses)| addresses.iter().map(move |&address| (node, address)));
-    let probe = async |(node, address)| {
-        (transport.probe(node, address, PROBE_TIMEOUT).await == ProbeOutcome::Answered)
-            .then_some((node, address))
-    };
-    let mut probes: FuturesUnordered<_> = all.map(probe).collect();
-    let mut found = BTreeMap::new();
-    while found.len() < enough
-        && let Some(answer) = probes.next().await
-    {
-        found.extend(answer);
+    let mut probes = FuturesUnordered::new();
+    for (&node, addresses) in nodes {
+        for &address in addresses {
+            probes.push(async move {
+                let outcome = transport.probe(node, address, PROBE_TIMEOUT).await;
+                (node, address, outcome)
+            });
+        }
     }
-    found
+
+    let mut alive = BTreeMap::new();
+    while alive.len() < enough
+        && let Some((node, address, outcome)) = probes.next().await
+    {
+        if outcome == ProbeOutcome::Answered {
+            alive.insert(node, address);
+        }
+    }
+    alive
 }
 
 impl Member {
@@ -303,7 +325,9 @@ impl Member {
             ..PersistBatch::default()
         };
         self.persist.push(FINAL_TOKEN, batch).await?;
-        let mut missed = Vec::new();
+
+        // Other events are held back, and handled only if the old lineage continues.
+        let mut deferred = Vec::new();
         loop {
             match self.events.recv().await.context("the store is closed")? {
                 Event::Persisted { token: FINAL_TOKEN } => return Ok(()),
@@ -311,10 +335,12 @@ impl Member {
                     token: FINAL_TOKEN,
                     error,
                 } => {
-                    missed.into_iter().for_each(|event| self.handle(event));
+                    for event in deferred {
+                        self.handle(event);
+                    }
                     anyhow::bail!(error);
                 }
-                other => missed.push(other),
+                other => deferred.push(other),
             }
         }
     }
@@ -339,25 +365,17 @@ impl Member {
 
     /// Returns the addresses of the other managers that vote.
     fn other_voters(&self) -> BTreeMap<NodeId, BTreeSet<SocketAddr>> {
-        let reported = |node| {
-            self.control
-                .store()
-                .node_status(node)
-                .and_then(|status| status.address)
-        };
-        let addresses = |node| {
-            self.control
-                .nodes()
-                .addresses_of(node)
-                .into_iter()
-                .chain(reported(node))
-                .collect()
-        };
-        let voters = self.control.leases().voters().members.iter().copied();
+        let mut voters = BTreeMap::new();
+        for &voter in &self.control.leases().voters().members {
+            if voter == self.control.me() {
+                continue;
+            }
+            let mut addresses = self.control.nodes().addresses_of(voter);
+            let status = self.control.store().node_status(voter);
+            addresses.extend(status.and_then(|status| status.address));
+            voters.insert(voter, addresses);
+        }
         voters
-            .filter(|voter| *voter != self.control.me())
-            .map(|voter| (voter, addresses(voter)))
-            .collect()
     }
 
     /// Returns a backup of the cluster as this node knows it.
@@ -366,6 +384,7 @@ impl Member {
         let store = self.control.store();
         let keys = store.keys().filter(|key| key.is_durable());
         let records = keys.filter_map(|key| store.record(key)).collect();
+
         Ok(Backup {
             created: clock::now().wall,
             key,

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use anyhow::Context;
+use serde::de::DeserializeOwned;
 use shoal_control::core::LostChanges;
 use shoal_control::lease;
 use shoal_identity::{KeysAtRest, Membership, NodeKey, UnlockKey};
@@ -16,8 +17,12 @@ use super::{InitialState, departure};
 use crate::disk::{Batch, DiskError, KnownPeer, Loaded};
 use crate::runtime::{Daemon, clock};
 
-/// The setting with the addresses of members by which this node joined, for later lookups.
+/// The setting with the addresses of the members through which this node joined, for later lookups.
 const SEEDS: &str = "seeds";
+
+/// The error message for a stored state that cannot be decoded.
+const DAMAGED: &str =
+    "the store of this node is damaged: move its data directory away and join the cluster again";
 
 /// A membership as it was stored on disk.
 pub(in crate::runtime) struct StoredState {
@@ -36,33 +41,18 @@ impl StoredState {
         loaded: Loaded,
         unlock: Option<&UnlockKey>,
     ) -> anyhow::Result<Self> {
-        let damaged = "the store of this node is damaged: move its data directory away and join the cluster again";
-        let identity = loaded.identity.context(damaged)?;
-        let membership = loaded.cluster.context(damaged)?;
+        let identity = loaded.identity.context(DAMAGED)?;
+        let membership = loaded.cluster.context(DAMAGED)?;
         let (key, membership) =
-            KeysAtRest::open(&identity, &membership, unlock).context(damaged)?;
+            KeysAtRest::open(&identity, &membership, unlock).context(DAMAGED)?;
+
         Ok(Self {
             key,
             membership,
             records: loaded.records,
-            leases: loaded
-                .leases
-                .as_deref()
-                .map(codec::decode)
-                .transpose()
-                .context(damaged)?,
-            catalog: loaded
-                .catalog
-                .as_deref()
-                .map(codec::decode)
-                .transpose()
-                .context(damaged)?,
-            left_behind: loaded
-                .left_behind
-                .as_deref()
-                .map(codec::decode)
-                .transpose()
-                .context(damaged)?,
+            leases: decode_optional(loaded.leases.as_deref())?,
+            catalog: decode_optional(loaded.catalog.as_deref())?,
+            left_behind: decode_optional(loaded.left_behind.as_deref())?,
             addresses: loaded
                 .peers
                 .into_iter()
@@ -78,20 +68,24 @@ impl StoredState {
     }
 }
 
+fn decode_optional<T: DeserializeOwned>(bytes: Option<&[u8]>) -> anyhow::Result<Option<T>> {
+    bytes.map(codec::decode).transpose().context(DAMAGED)
+}
+
 impl Daemon {
-    /// Returns the addresses at which to look for members: those of `--join` or, without any, those by which the node
-    /// joined.
+    /// Returns the addresses at which to look for members: those of `--join` or, without any, those through which the
+    /// node joined.
     pub(super) fn seeds(&self) -> Vec<String> {
-        let joined_by = self.settings.get(SEEDS).map_or("", String::as_str);
-        let joined_by = joined_by
+        if !self.config.join.is_empty() {
+            return self.config.join.clone();
+        }
+
+        let stored = self.settings.get(SEEDS).map_or("", String::as_str);
+        stored
             .split(',')
             .filter(|seed| !seed.is_empty())
-            .map(str::to_owned);
-        if self.config.join.is_empty() {
-            joined_by.collect()
-        } else {
-            self.config.join.clone()
-        }
+            .map(str::to_owned)
+            .collect()
     }
 
     /// Stores the membership if it is new, and writes the node's ID to a file for users.
@@ -105,6 +99,7 @@ impl Daemon {
             departure::forget(&self.config);
         }
         self.store_addresses().await;
+
         let file = self.config.node_id_file();
         std::fs::write(file, format!("{}\n", start.key.node_id()))
             .context("failed to write node-id")
@@ -113,6 +108,7 @@ impl Daemon {
     async fn store_membership(&mut self, start: &InitialState) -> anyhow::Result<()> {
         self.settings
             .insert(SEEDS.to_owned(), start.seeds.join(","));
+
         let leases = start.leases.as_ref().map(codec::encode).transpose()?;
         let catalog = start.catalog.as_ref().map(codec::encode).transpose()?;
         let peers = start.addresses.iter().map(|(id, addresses)| KnownPeer {
@@ -123,6 +119,7 @@ impl Daemon {
             identity,
             membership,
         } = KeysAtRest::new(&start.key, &start.membership)?;
+
         let batch = Batch {
             forget_cluster: true,
             // A member that returned with a token may have had its keys unencrypted on disk.
@@ -146,19 +143,22 @@ impl Daemon {
     pub(super) async fn delete_cluster_data(&mut self) -> Result<(), DiskError> {
         self.settings.insert(SEEDS.to_owned(), String::new());
         self.forget_addresses();
-        let settings = self.settings.clone();
         let batch = Batch {
             forget_cluster: true,
             identity: Some(Vec::new()),
-            settings,
+            settings: self.settings.clone(),
             ..Batch::default()
         };
         self.disk.write(batch).await?;
+
         let _ = std::fs::remove_file(self.config.node_id_file());
         shoal_containers::driver::sent_files::clear(&self.config.data_dir, &Default::default());
         self.log_archive.prune(|_| false);
         if let Err(error) = crate::certificates::key_cache::clear(&self.config.data_dir) {
-            tracing::error!(%error, "failed to remove the keys for HTTPS; delete site-keys in the data directory");
+            tracing::error!(
+                %error,
+                "failed to remove the keys for HTTPS; delete site-keys in the data directory"
+            );
         }
         Ok(())
     }

@@ -609,7 +609,7 @@ async fn with_timeout<T>(
     call: impl Future<Output = Result<T, DriverError>>,
 ) -> Result<T, DriverError> {
     tokio::time::timeout(limit, call).await.unwrap_or_else(|_| {
-        let source = format!("no answer from the engine within {limit:?}").into();
+        let source = format!("no response from the engine within {limit:?}").into();
         Err(DriverError::Failed {
             what: what.to_owned(),
             source,

@@ -42,7 +42,7 @@ const TLSKEY_DEFAULT: &str = "/etc/shoal/key.pem";
 /// Footer of the help text: the invocations that clap does not list.
 const AFTER_HELP: &str = "'shoald config' prints the effective configuration.\n\
                           'shoald check-host' checks that this machine can run tasks.\n\
-                          'shoald end-containers' ends the containers of this node, after the daemon has ended.\n\
+                          'shoald end-containers' stops the containers of this node after the daemon has exited.\n\
                           'shoald --version --verbose' lists the components with their versions and licences.";
 
 /// Run a node of a shoal cluster
@@ -77,7 +77,7 @@ pub struct Config {
         value_delimiter = ',')]
     pub hosts: Vec<Endpoint>,
 
-    /// Socket that only reads: state, events and logs, without secrets and tokens; as unix://PATH or tcp://HOST:PORT
+    /// Read-only socket for state, events and logs, without secrets and tokens, as unix://PATH or tcp://HOST:PORT
     /// (may be repeated)
     #[arg(
         long = "read-only-host",
@@ -93,7 +93,7 @@ pub struct Config {
         value_parser = clap::builder::BoolishValueParser::new())]
     pub workers_read_all_logs: bool,
 
-    /// Take images from other nodes before asking the registry, give them this node's, and keep spare ones
+    /// Pull images from other nodes before trying the registry, serve this node's images to them, and keep spare images
     #[arg(long, env = "SHOALD_IMAGE_SHARING", value_name = "BOOL", default_value_t = true,
         action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true",
         value_parser = clap::builder::BoolishValueParser::new())]
@@ -154,7 +154,7 @@ pub struct Config {
         value_parser = clap::builder::BoolishValueParser::new())]
     pub multicast: bool,
 
-    /// UDP port on which WireGuard carries the packets of overlay networks; 0 leaves them on the TCP port
+    /// UDP port on which WireGuard carries the packets of overlay networks; 0 sends them over the TCP port instead
     #[arg(long, env = "SHOALD_WIREGUARD_PORT", value_name = "PORT", default_value_t = WIREGUARD_PORT_DEFAULT)]
     pub wireguard_port: u16,
 
@@ -189,7 +189,7 @@ pub struct Config {
     )]
     pub insecure_registries: Vec<InsecureRegistry>,
 
-    /// Registry that the embedded driver asks for the images of Docker Hub first (may be repeated)
+    /// Registry mirror that the embedded driver tries first for Docker Hub images (may be repeated)
     #[arg(
         long = "registry-mirror",
         env = "SHOALD_REGISTRY_MIRROR",
@@ -209,7 +209,7 @@ pub struct Config {
     )]
     pub default_pids_limit: u64,
 
-    /// End a container that has written more than this outside of its volumes, such as 10g; 0 means no limit (without
+    /// Stop a container that has written more than this outside of its volumes, such as 10g; 0 means no limit (without
     /// Docker Engine)
     #[arg(
         long,
@@ -219,7 +219,7 @@ pub struct Config {
     )]
     pub container_write_limit: Bytes,
 
-    /// Time after which an image is removed that neither a container nor a service needs, such as 168h; 'off' keeps it
+    /// How long to keep an image that no container or service needs, such as 168h; 'off' keeps it forever
     /// (without Docker Engine)
     #[arg(
         long,
@@ -229,18 +229,18 @@ pub struct Config {
     )]
     pub image_retention: Retention,
 
-    /// Free part of the disk below which such images are removed at once; 0 keeps them
+    /// Percentage of free disk space below which unused images are removed immediately; 0 keeps them
     #[arg(long, env = "SHOALD_IMAGE_MIN_FREE", value_name = "PERCENT", default_value_t = 10,
         value_parser = clap::value_parser!(u64).range(0..=99))]
     pub image_min_free: u64,
 
-    /// Remove images that were loaded from archives in the same way; no registry may have them
+    /// Also remove unused images that were loaded from archives, although they may be in no registry
     #[arg(long, env = "SHOALD_IMAGE_REMOVE_LOADED", value_name = "BOOL", default_value_t = false,
         action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true",
         value_parser = clap::builder::BoolishValueParser::new())]
     pub image_remove_loaded: bool,
 
-    /// Time for which the output of removed tasks is kept; 'off' leaves only the limit on its size
+    /// How long to keep the output of removed tasks; with 'off', only the size limit applies
     #[arg(
         long,
         env = "SHOALD_LOG_RETENTION",
@@ -249,7 +249,7 @@ pub struct Config {
     )]
     pub log_retention: Retention,
 
-    /// Upper bound on that output on this node; 0 keeps none
+    /// Maximum size of the output of removed tasks that this node keeps; 0 keeps none
     #[arg(
         long,
         env = "SHOALD_LOG_ARCHIVE_SIZE",
@@ -312,7 +312,7 @@ pub struct Config {
     #[arg(long, env = "SHOALD_CLUSTER_SECRET_FILE", value_name = "FILE", conflicts_with_all = ["token", "token_file"])]
     pub cluster_secret_file: Option<PathBuf>,
 
-    /// Found a cluster once the addresses of --join lead to at least this many peers, and none of them is in one
+    /// Bootstrap a cluster once the addresses of --join reach at least this many peers, and none of them is in one
     #[arg(long, env = "SHOALD_BOOTSTRAP_EXPECT", value_name = "NODES")]
     pub bootstrap_expect: Option<usize>,
 
@@ -327,12 +327,12 @@ pub struct Config {
         value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub drain_timeout: u64,
 
-    /// Time after which another manager replaces a voter that does not answer
+    /// Time after which another manager replaces a voter that does not respond
     #[arg(long, env = "SHOALD_VOTER_TIMEOUT", value_name = "SECONDS", default_value_t = 30,
         value_parser = clap::value_parser!(u64).range(5..=86_400))]
     pub voter_timeout: u64,
 
-    /// Number of nodes up to which all keep links to each other. In a larger cluster, workers keep links to the
+    /// Largest cluster size at which all nodes keep links to each other. In a larger cluster, workers keep links to the
     /// managers and a few others, and open more when they have traffic for them
     #[arg(long, env = "SHOALD_MESH_LIMIT", value_name = "NODES", default_value_t = MESH_LIMIT_DEFAULT)]
     pub mesh_limit: usize,
@@ -487,7 +487,7 @@ pub enum FlagError {
     #[error("--generic-resource: {0}")]
     GenericResource(SpecError),
     #[error(
-        "--host and --docker-host name one socket: let the engine listen elsewhere and name that with --docker-host"
+        "--host and --docker-host name the same socket; move the engine to another one and pass that as --docker-host"
     )]
     SharedSocket,
     #[error("--tls and --tlsverify are for the API over TCP: --host names no tcp://HOST[:PORT]")]

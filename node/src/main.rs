@@ -226,7 +226,7 @@ fn run(
     }
     // After a downgrade, the file may still have keys of the newer version.
     for error in &unknown {
-        tracing::warn!(%error, "a setting is ignored");
+        tracing::warn!(%error, "ignoring a setting");
     }
 
     // SAFETY: the process has one thread, and has not touched the descriptors that it inherited.
@@ -279,7 +279,7 @@ fn log_filter(config: &Config) -> anyhow::Result<EnvFilter> {
     let mut directives = log_targets::translate(&config.log_level);
     if let Some(word) = log_targets::unknown_word(&config.log_level) {
         eprintln!(
-            "shoald: --log-level: '{word}' is not error, warn, info, debug or trace, and is taken for a module"
+            "shoald: --log-level: '{word}' is not error, warn, info, debug or trace, and is treated as a module name"
         );
         directives.insert_str(0, "info,");
     } else if directives.is_empty() {

@@ -222,7 +222,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let _ = std::fs::remove_file(daemon.config.data_dir.join(PID_FILE));
 
     outcome?;
-    tracing::info!("ended; tasks keep running and are adopted at the next start");
+    tracing::info!("exiting; tasks keep running and are adopted at the next start");
     Ok(())
 }
 
@@ -271,7 +271,7 @@ fn open_tls(config: &Config) -> anyhow::Result<Option<Tls>> {
         tracing::error!(
             %expires,
             file = %files.cert.display(),
-            "the certificate of --tlscert has expired: clients refuse it; replace the file"
+            "the certificate of --tlscert has expired, so clients reject it; replace the file"
         );
     }
     Ok(Some(tls))

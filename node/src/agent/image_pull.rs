@@ -51,8 +51,8 @@ impl Shared {
         }
 
         let mismatch = format!(
-            "this node has another image {image} than the service: bring that one to all nodes with 'shoal image load \
-             --all', or deploy again"
+            "this node's image {image} differs from the service's; run 'shoal image load --all' to copy the service's \
+             image to all nodes, or deploy again"
         );
         let pinned = self.find_pinned_image(spec).await?;
         Ok(pinned.ok_or(DriverError::Refused(mismatch))?)

@@ -100,7 +100,7 @@ impl Shared {
         let pull_error = pull_error?;
         if matches!(self.has_image(container).await, Ok(false)) {
             return Some(format!(
-                "its image is missing; use 'shoal image load --all': {pull_error}"
+                "its image is missing: {pull_error}; run 'shoal image load --all' to copy it"
             ));
         }
         None
@@ -139,7 +139,7 @@ async fn wait_for_free_port(port: PublishedPort) -> Result<(), DriverError> {
     while is_in_use(port) {
         if Instant::now() >= deadline {
             return Err(DriverError::Refused(format!(
-                "host port {port} is in use by another program on this node"
+                "host port {port} is in use by another process on this node"
             )));
         }
         sleep(PORT_POLL_INTERVAL).await;
@@ -171,7 +171,7 @@ mod tests {
         let error = wait_for_free_port(port).await.unwrap_err().to_string();
         assert_eq!(
             error,
-            format!("host port {port} is in use by another program on this node")
+            format!("host port {port} is in use by another process on this node")
         );
         let waiting = tokio::spawn(wait_for_free_port(port));
         tokio::task::yield_now().await;

@@ -340,7 +340,7 @@ async fn a_call_without_an_answer_fails_at_its_deadline() {
     );
     fixture.prepare(TaskId(1), "fake/slow:10000000");
     fixture
-        .expect("failed: prepare: no answer from the engine within 50ms")
+        .expect("failed: prepare: no response from the engine within 50ms")
         .await;
 }
 

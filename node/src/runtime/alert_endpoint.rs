@@ -30,7 +30,7 @@ pub(super) async fn send_test(event_loop: &LoopHandle, hostname: &str) -> Result
     let webhook = event_loop.read_member(|member| Ok(read_webhook(member)));
     let Some((cluster, webhook)) = webhook.await? else {
         return Err(ApiError::invalid(
-            "this cluster has no webhook; give it one with 'shoal swarm update --alert-webhook SECRET'",
+            "this cluster has no webhook; run 'shoal swarm update --alert-webhook SECRET' to set one",
         ));
     };
 
@@ -106,7 +106,7 @@ async fn call(request: hyper::http::Result<Request<Bytes>>) -> Result<(), String
 
     match send.await {
         Ok(status) if status.is_success() => Ok(()),
-        Ok(status) => Err(format!("it answered with status {status}")),
+        Ok(status) => Err(format!("it responded with status {status}")),
         Err(error) => Err(error.to_string()),
     }
 }

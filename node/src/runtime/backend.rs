@@ -181,7 +181,7 @@ impl NodeBackend {
 }
 
 fn no_volumes() -> ApiError {
-    ApiError::unsupported("keeping volumes with this node's driver")
+    ApiError::unsupported("managing volumes with this node's driver")
 }
 
 pub(super) fn ended(error: LoopEnded) -> ApiError {
@@ -453,14 +453,14 @@ impl LocalBackend for NodeBackend {
         };
         driver
             .inventory()
-            .ok_or_else(|| ApiError::unsupported("looking at containers with this node's driver"))
+            .ok_or_else(|| ApiError::unsupported("inspecting containers with this node's driver"))
     }
 
     async fn container_manager(&self) -> Result<Arc<dyn ContainerManager>, ApiError> {
         let driver = self.driver().await.ok_or_else(ApiError::not_in_cluster)?;
         driver
             .container_manager()
-            .ok_or_else(|| ApiError::unsupported("keeping containers with this node's driver"))
+            .ok_or_else(|| ApiError::unsupported("managing containers with this node's driver"))
     }
 
     async fn execute(&self, task: TaskId, program: &Program) -> Result<ExecProcess, DriverError> {
@@ -730,7 +730,9 @@ impl ShoalBackend for NodeBackend {
         let shells = self.shells().await?;
         let reachability = shells.overlay.check_reachability(service).await;
         reachability.map_err(|error| {
-            ApiError::unavailable(format!("failed to look which tasks answer: {error}"))
+            ApiError::unavailable(format!(
+                "failed to check which tasks are reachable: {error}"
+            ))
         })
     }
 }

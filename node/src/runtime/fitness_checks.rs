@@ -184,7 +184,7 @@ fn write_probe(directory: &Path) -> io::Result<()> {
 }
 
 fn impairment(kind: ImpairmentKind, affects_volumes: bool, detail: &str) -> Impairment {
-    tracing::debug!(detail, "a check of this node has failed");
+    tracing::debug!(detail, "a fitness check of this node failed");
     Impairment {
         kind,
         affects_volumes,

@@ -34,7 +34,7 @@ pub(super) async fn are_containers_ending() -> bool {
         .env_remove("NOTIFY_SOCKET")
         .kill_on_drop(true);
     let Ok(Ok(output)) = timeout(SYSTEMCTL_TIMEOUT, command.output()).await else {
-        tracing::warn!("failed to ask systemd whether the machine shuts down");
+        tracing::warn!("failed to ask systemd whether the machine is shutting down");
         return false;
     };
 
@@ -45,7 +45,7 @@ pub(super) async fn are_containers_ending() -> bool {
 
 /// Reports the shutdown to the cluster, and waits until the stateless tasks have left this node.
 pub(super) async fn run(event_loop: &LoopHandle, events: &mpsc::Sender<Event>) {
-    tracing::info!("the machine shuts down: handing stateless tasks over to other nodes");
+    tracing::info!("the machine is shutting down; handing stateless tasks over to other nodes");
     let limit = (2 * HANDOVER_TIMEOUT).as_micros();
     let _ = shoal_network::systemd::notify(&format!("EXTEND_TIMEOUT_USEC={limit}"));
     if events.send(Event::ShuttingDown).await.is_err() {

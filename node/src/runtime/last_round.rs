@@ -58,7 +58,7 @@ pub(super) fn spawn(member: &Member, event_loop: LoopHandle, data_dir: &Path) ->
             return flush(&standby, &copied, RESTART_TIMEOUT).await;
         }
 
-        tracing::info!("stopping the tasks with a standby before their last round");
+        tracing::info!("stopping the tasks with a standby before their final replication cycle");
         let limit = (WRITERS_TIMEOUT + 2 * SHUTDOWN_TIMEOUT).as_micros();
         let _ = shoal_network::systemd::notify(&format!("EXTEND_TIMEOUT_USEC={limit}"));
 
@@ -102,12 +102,12 @@ async fn flush(standby: &Standby, copied: &BTreeMap<NodeId, BTreeSet<String>>, l
     for (node, volumes) in copied {
         cycles.push(async move {
             match timeout(limit, standby.flush_to(*node)).await {
-                Ok(Ok(())) => tracing::info!(%node, ?volumes, "the standby has a last round"),
+                Ok(Ok(())) => tracing::info!(%node, ?volumes, "completed the final replication cycle"),
                 Ok(Err(error)) => {
-                    tracing::warn!(%node, ?volumes, %error, "failed to send a last round")
+                    tracing::warn!(%node, ?volumes, %error, "failed to complete the final replication cycle")
                 }
                 Err(_) => {
-                    tracing::warn!(%node, ?volumes, "failed to send a last round within {limit:?}")
+                    tracing::warn!(%node, ?volumes, "failed to complete the final replication cycle within {limit:?}")
                 }
             }
         });

@@ -195,7 +195,7 @@ impl MemberMetrics {
             "Pings sent on open connections",
             self.pings.clone(),
         );
-        let help = "Pings without an answer before the next ping or the end of the connection";
+        let help = "Pings without a response before the next ping or the end of the connection";
         registry.register(
             "shoal_pings_unanswered",
             help,

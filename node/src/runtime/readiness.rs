@@ -100,14 +100,12 @@ enum NotReady {
     PrivateNetwork { address: IpAddr },
     #[error(transparent)]
     Address(#[from] AddressError),
-    #[error(
-        "failed to listen on {listen}: {error}; listen-addr in /etc/shoal/shoald.toml names the address"
-    )]
+    #[error("failed to listen on {listen}: {error}; check listen-addr in /etc/shoal/shoald.toml")]
     Listen {
         listen: SocketAddr,
         error: io::Error,
     },
-    #[error("the Docker Engine at {0} does not answer; start it")]
+    #[error("the Docker Engine at {0} does not respond; start it")]
     Engine(String),
 }
 

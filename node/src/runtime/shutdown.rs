@@ -55,7 +55,7 @@ impl Daemon {
     pub(super) fn start_shutdown(&mut self) -> bool {
         if self.leave.is_stopping_containers() {
             tracing::info!(
-                "shutting down: waiting for this node's containers to stop; a second signal ends the daemon at once"
+                "shutting down: waiting for this node's containers to stop; send a second signal to exit immediately"
             );
             notify_stopping(CLEANUP_TIMEOUT);
             self.is_shutting_down = true;
@@ -74,7 +74,7 @@ impl Daemon {
         member.start_drain(wait);
         tracing::info!(
             ?wait,
-            "shutting down: draining this node first; a second signal ends the daemon at once"
+            "shutting down: draining this node first; send a second signal to exit immediately"
         );
         notify_stopping(wait + STOP_TIMEOUT);
         self.is_shutting_down = true;
@@ -101,7 +101,7 @@ impl Daemon {
             None => return false,
             Some(DrainOutcome::Empty) => tracing::info!("no task is left on this node"),
             Some(DrainOutcome::NoOtherNode) => {
-                tracing::warn!("no other node takes tasks; this node's tasks keep running")
+                tracing::warn!("no other node accepts tasks; this node's tasks keep running")
             }
             Some(DrainOutcome::TimedOut(tasks)) => {
                 tracing::warn!(

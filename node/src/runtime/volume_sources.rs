@@ -59,7 +59,7 @@ impl TransportSources {
 
         let response = tokio::time::timeout(limit, call_peer(&self.0, node, request)).await;
         let response = response
-            .map_err(|_| VolumeError::Unreachable(format!("node {node} does not answer")))?;
+            .map_err(|_| VolumeError::Unreachable(format!("node {node} does not respond")))?;
         let response = response.map_err(|error| VolumeError::Unreachable(error.message))?;
 
         match response.status() {

@@ -70,7 +70,7 @@ impl Holder {
         {
             term = advanced;
             if let Err(error) = self.run_step(step, &mut term, &mut client).await {
-                tracing::warn!(%error, "failed to go on with the order of a certificate; retrying");
+                tracing::warn!(%error, "failed to continue a certificate order; retrying");
                 sleep(RETRY_DELAY).await;
             }
         }
@@ -262,7 +262,7 @@ fn log_reply(call: &Call, reply: &Result<Reply, Failure>) {
         Ok(Reply::Issued(certificate)) => {
             tracing::info!(host, expires = %certificate.not_after, "received a certificate")
         }
-        Ok(Reply::Revoked) => tracing::info!(host, "revoked the former certificate"),
+        Ok(Reply::Revoked) => tracing::info!(host, "revoked the previous certificate"),
         Ok(_) => {}
         // Many CAs do not support ACME Renewal Information (ARI).
         Err(failure)

@@ -36,8 +36,7 @@ impl Member {
                 Err(self.control.roles().not_manager())
             }
             None => {
-                let text =
-                    "the managers' key was replaced, and this node has not got the new one yet";
+                let text = "the managers' key was replaced, and this node has not received the new one yet";
                 Err(WriteError::NoQuorum(text.to_owned()))
             }
         }

@@ -33,7 +33,7 @@ pub(in crate::runtime) enum DrainError {
     Unreachable(ApiError),
     #[error("{0}")]
     Refused(String),
-    #[error("no answer within {} s", REQUEST_TIMEOUT.as_secs())]
+    #[error("no response within {} s", REQUEST_TIMEOUT.as_secs())]
     TimedOut,
 }
 
@@ -96,7 +96,7 @@ impl Drainer {
             Ok(DrainRequest::Drain) => {
                 tracing::info!("this node is drained until its daemon starts again")
             }
-            Ok(DrainRequest::Resume) => tracing::info!("this node takes tasks again"),
+            Ok(DrainRequest::Resume) => tracing::info!("this node accepts tasks again"),
             Err(error) => {
                 tracing::warn!(%error, "failed to change this node's availability; retrying")
             }

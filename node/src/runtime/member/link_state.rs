@@ -173,7 +173,7 @@ impl Member {
             Action::LimitPackets(node, bytes) => {
                 match bytes {
                     Some(bytes) => {
-                        tracing::warn!(%node, bytes, "large packets vanish; sending smaller ones")
+                        tracing::warn!(%node, bytes, "large packets are being dropped; sending smaller ones")
                     }
                     None => tracing::info!(%node, "sending packets of the full size again"),
                 }

@@ -191,7 +191,7 @@ async fn report_space(
     }
 
     if refusal.is_none() {
-        tracing::info!("the disk has room again; this node accepts writes");
+        tracing::info!("the disk has free space again; this node accepts writes");
     }
     reported.clone_from(&refusal);
     reports.send(Event::Storage(refusal)).await

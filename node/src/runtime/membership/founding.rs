@@ -290,15 +290,15 @@ fn explain_unreachable(error: &io::Error, address: SocketAddr, may_be_own: bool)
     let port = address.port();
     let mut text = match error.kind() {
         io::ErrorKind::ConnectionRefused => format!(
-            "no daemon answers there (connection refused); start shoald there with the same 'join', and open TCP port \
-             {port}"
+            "no daemon responds there (connection refused); start shoald there with the same 'join', and open TCP \
+             port {port}"
         ),
         io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable => format!(
-            "no daemon answers there ({}); check the address, and that the machine and its network are up",
+            "no daemon responds there ({}); check the address, and that the machine and its network are up",
             error.kind()
         ),
         _ => format!(
-            "no daemon answers there; check the address, that the machine is up, and that TCP port {port} is open"
+            "no daemon responds there; check the address, that the machine is up, and that TCP port {port} is open"
         ),
     };
 
@@ -311,6 +311,6 @@ fn explain_unreachable(error: &io::Error, address: SocketAddr, may_be_own: bool)
 fn with_token(manager: SocketAddr, token: &str) -> ControlFlow<Found, Answer> {
     match token.parse() {
         Ok(token) => Break(Found::Cluster { manager, token }),
-        Err(error) => Continue(Answer::Unknown(format!("its answer is {error}"))),
+        Err(error) => Continue(Answer::Unknown(format!("its response is {error}"))),
     }
 }

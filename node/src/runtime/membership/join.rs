@@ -450,7 +450,7 @@ fn initial_state(
     };
 
     if cluster_of(&start.membership)? != cluster_of(&stored.membership)? {
-        let text = "the token is for another cluster than the one that this node is in: move its data directory away";
+        let text = "the token is for a different cluster than the one this node is in; move its data directory away";
         return Err(MembershipError::Invalid(text.to_owned()));
     }
 

@@ -95,7 +95,7 @@ impl Daemon {
     /// Fails unless this node may begin a membership.
     pub(super) fn ensure_no_membership(&self) -> Result<(), MembershipError> {
         if self.leave.is_stopping_containers() {
-            let text = "this node has just left a cluster, and its containers are ending: try again in a moment";
+            let text = "this node has just left a cluster, and its containers are still stopping; try again shortly";
             return Err(MembershipError::Failed(text.to_owned()));
         }
 

@@ -174,8 +174,8 @@ impl Daemon {
         {
             transport.shutdown().await;
             return Err(MembershipError::Invalid(format!(
-                "manager {node} of this cluster answers at {address}: a restored cluster would take its nodes away; \
-                 run 'shoal recover' there, or use --force-new-cluster"
+                "manager {node} of this cluster responds at {address}, and a restored cluster would take its nodes \
+                 away; run 'shoal recover' there, or use --force-new-cluster"
             )));
         }
 
@@ -359,7 +359,7 @@ impl Member {
         self.close().await;
 
         if let Err(error) = self.shells.overlay.stop().await {
-            tracing::warn!(%error, "failed to release the networks; restart shoald if containers lose theirs");
+            tracing::warn!(%error, "failed to release the networks; restart shoald if containers lose connectivity");
         }
     }
 

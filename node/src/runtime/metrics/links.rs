@@ -61,7 +61,7 @@ impl Collector for LinkMetrics {
             &mut encoder,
             &links,
             "shoal_link_packet_limit_bytes",
-            "Largest packet that passes to a node, if larger ones vanish",
+            "Largest packet that reaches a node, if larger ones are dropped",
             |link| link.packet_bytes_max.map(f64::from),
         )
     }

@@ -1,5 +1,4 @@
-//! Carries out single ACME operations with instant-acme. It neither retries nor waits: [`shoal_control::http::acme`]
-//! decides that.
+//! Performs single ACME operations with instant-acme. Retries and delays are left to [`shoal_control::http::acme`].
 
 use std::time::Duration;
 
@@ -21,6 +20,7 @@ use shoal_http::HttpClient;
 use shoal_identity::Purpose;
 use shoal_protocol::WallTime;
 use shoal_protocol::http::{AcmeSettings, LETS_ENCRYPT};
+use shoal_protocol::object::Sealed;
 use shoal_protocol::tls::{self, Order, Registration};
 use zeroize::Zeroizing;
 
@@ -32,16 +32,16 @@ mod transport;
 
 use transport::{LastResponse, Transport};
 
-/// Upper bound on a URL from the CA that is stored.
+/// Upper bound on the length of a URL from the CA that is stored.
 const URL_BYTES_MAX: usize = 2048;
-/// Namespace of the types of problems. Source: RFC 8555, 6.7.
+/// Namespace of ACME problem types. Source: RFC 8555, 6.7.
 const PROBLEM_PREFIX: &str = "urn:ietf:params:acme:error:";
 
 /// A client for the cluster's CA.
 pub struct AcmeClient {
     /// False if the operator forbids this daemon to contact the default directory.
     allows_lets_encrypt: bool,
-    /// The HTTP client, and the settings that it was made for.
+    /// The cached HTTP client, and the settings that it was built for.
     transport: Option<(AcmeSettings, Transport)>,
 }
 
@@ -67,7 +67,7 @@ impl AcmeClient {
         }
     }
 
-    /// Makes a call. `now` stands in for the CA's clock if that sends no date.
+    /// Performs a call. `now` is used as the CA's time if its response has no date.
     pub async fn call(
         &mut self,
         call: &Call,
@@ -78,13 +78,14 @@ impl AcmeClient {
             .transport(call)
             .await
             .map_err(|error| failure(error, LastResponse::default()))?;
-        let reply = Exchange {
+
+        let exchange = Exchange {
             call,
             credentials,
             transport: &transport,
-        }
-        .perform(now)
-        .await;
+        };
+        let reply = exchange.perform(now).await;
+
         let last = transport.take_last();
         reply.map_err(|error| failure(error, last))
     }
@@ -97,7 +98,7 @@ impl AcmeClient {
         // The library panics on a malformed URL.
         directory.parse::<hyper::Uri>()?;
 
-        // The system's roots are read again with the clock, as the operator may have added one.
+        // `ReadClock` also reloads the system's root certificates, as the operator may have added one.
         if let Some((settings, transport)) = &self.transport
             && *settings == call.settings
             && call.operation != Operation::ReadClock
@@ -133,21 +134,19 @@ impl Exchange<'_> {
 
     async fn read_clock(&self, now: WallTime) -> Result<Reply, Error> {
         let url = self.call.settings.directory();
-        let mut response = self
-            .transport
-            .send(Request::get(url).body(Bytes::new())?)
-            .await?;
+        let request = Request::get(url).body(Bytes::new())?;
+        let mut response = self.transport.send(request).await?;
         let body = response.body.into_bytes().await.map_err(Error::Other)?;
+
         let directory: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
-        if directory["newNonce"]
-            .as_str()
-            .is_none_or(|url| url.parse::<hyper::Uri>().is_err())
-        {
+        let nonce_url = directory["newNonce"].as_str();
+        if nonce_url.is_none_or(|url| url.parse::<hyper::Uri>().is_err()) {
             return Err(other(format!(
                 "{url} answers with {} and no ACME directory",
                 response.parts.status
             )));
         }
+
         Ok(Reply::Clock(self.transport.take_last().date.unwrap_or(now)))
     }
 
@@ -160,23 +159,21 @@ impl Exchange<'_> {
         };
         let contact = self.contact();
         let contact = contact.as_deref();
-        let new = NewAccount {
+        let request = NewAccount {
             contact: contact.as_slice(),
             terms_of_service_agreed: true,
             only_return_existing: false,
         };
+
         let builder = Account::builder_with_http(Box::new(self.transport.clone()));
         let (account, credentials) = builder
-            .create(&new, settings.directory().to_owned(), binding.as_ref())
+            .create(&request, settings.directory().to_owned(), binding.as_ref())
             .await?;
+
         let key = credentials.private_key().secret_pkcs8_der();
         Ok(Reply::Registered(Registration {
             url: stored_url(account.id())?,
-            key: self
-                .credentials
-                .keyring
-                .seal(Purpose::Tls(self.call.record), key)
-                .map_err(other)?,
+            key: self.seal_key(key)?,
             thumbprint: account.key_thumbprint().to_owned(),
             email: settings.email.clone(),
             eab_id: settings.eab_id.clone(),
@@ -220,24 +217,27 @@ impl Exchange<'_> {
 
     async fn new_order(&self, replaced: Option<&str>) -> Result<Reply, Error> {
         let key = Zeroizing::new(KeyPair::generate().map_err(other)?.serialize_pem());
-        let key = self
-            .credentials
-            .keyring
-            .seal(Purpose::Tls(self.call.record), key.as_bytes())
-            .map_err(other)?;
+        let key = self.seal_key(key.as_bytes())?;
+
         let account = self.account().await?;
         let names = [Identifier::Dns(self.call.host.clone())];
         let mut request = NewOrder::new(&names);
         if let Some(replaced) = replaced.and_then(|chain| identifier(chain).ok()) {
             request = request.replaces(replaced);
         }
+
         let order = match account.new_order(&request).await {
             Err(error) if replaced.is_some() && refuses_replacement(&error) => {
-                tracing::debug!(host = self.call.host, %error, "ordering without naming the former certificate");
+                tracing::debug!(
+                    host = self.call.host,
+                    %error,
+                    "ordering without naming the former certificate"
+                );
                 account.new_order(&NewOrder::new(&names)).await?
             }
             order => order?,
         };
+
         Ok(Reply::Ordered(Order {
             url: stored_url(order.url())?,
             key,
@@ -252,13 +252,14 @@ impl Exchange<'_> {
             OrderStatus::Ready => return Ok(Reply::Ready),
             OrderStatus::Processing => return Ok(processing),
             OrderStatus::Valid => {
-                return self.accept(&order.certificate().await?.unwrap_or_default(), stored);
+                let chain = order.certificate().await?.unwrap_or_default();
+                return self.accept(&chain, stored);
             }
             OrderStatus::Pending => false,
             OrderStatus::Invalid => true,
         };
 
-        // Only the challenge tells why an order failed, or whether the validation of a pending one has begun.
+        // Only the challenge shows why an order failed, or whether validation of a pending order has started.
         let order_error = order.state().error.clone();
         let mut authorizations = order.authorizations();
         let authorization = authorizations.next().await.ok_or("authorization")??;
@@ -280,9 +281,10 @@ impl Exchange<'_> {
         Ok(Reply::Pending)
     }
 
-    /// Checks a chain from the CA, so that a useless one does not replace a certificate that works.
+    /// Validates a chain from the CA, so that an unusable one does not replace a working certificate.
     fn accept(&self, chain: &str, order: &Order) -> Result<Reply, Error> {
-        let certificate = Bundle::from_parts(chain, &self.private_key(order)?).and_then(|bundle| {
+        let key = self.private_key(order)?;
+        let certificate = Bundle::from_parts(chain, &key).and_then(|bundle| {
             bundle.check_name(&self.call.host)?;
             bundle.seal(self.call.record, &self.credentials.keyring)
         });
@@ -295,11 +297,11 @@ impl Exchange<'_> {
         let mut order = self.order(stored).await?;
         let mut authorizations = order.authorizations();
         let mut authorization = authorizations.next().await.ok_or("authorization")??;
-        let challenge = authorization.challenge(ChallengeType::Http01);
-        challenge
-            .ok_or_else(|| refusal("rejectedIdentifier", "it offers no HTTP-01 challenge"))?
-            .set_ready()
-            .await?;
+
+        let mut challenge = authorization
+            .challenge(ChallengeType::Http01)
+            .ok_or_else(|| refusal("rejectedIdentifier", "it offers no HTTP-01 challenge"))?;
+        challenge.set_ready().await?;
         Ok(Reply::Processing(self.retry_after()))
     }
 
@@ -309,10 +311,9 @@ impl Exchange<'_> {
         let mut params = CertificateParams::new([self.call.host.clone()]).map_err(other)?;
         params.distinguished_name = DistinguishedName::new();
         let request = params.serialize_request(&key).map_err(other)?;
-        self.order(stored)
-            .await?
-            .finalize_csr(request.der())
-            .await?;
+
+        let mut order = self.order(stored).await?;
+        order.finalize_csr(request.der()).await?;
         Ok(Reply::Processing(self.retry_after()))
     }
 
@@ -360,6 +361,7 @@ impl Exchange<'_> {
             .keyring
             .open(Purpose::Tls(tls::Account::key_of(directory)), key)
             .map_err(other)?;
+
         let builder = Account::builder_with_http(Box::new(self.transport.clone()));
         builder
             .from_parts(url.clone(), key.as_slice().into(), directory.to_owned())
@@ -368,6 +370,13 @@ impl Exchange<'_> {
 
     fn registration(&self) -> Result<&Registration, Error> {
         self.call.registration.as_ref().ok_or(Error::Str("account"))
+    }
+
+    fn seal_key(&self, key: &[u8]) -> Result<Sealed, Error> {
+        self.credentials
+            .keyring
+            .seal(Purpose::Tls(self.call.record), key)
+            .map_err(other)
     }
 
     fn private_key(&self, order: &Order) -> Result<Zeroizing<Vec<u8>>, Error> {
@@ -387,8 +396,8 @@ impl Exchange<'_> {
     }
 }
 
-/// Returns true if an order may succeed without `replaces` (RFC 9773, 5): the CA has no ARI, an order whose URL was lost
-/// names that certificate already, or another account ordered it.
+/// Returns true if an order may succeed without `replaces` (RFC 9773, 5): the CA does not support ARI, an order whose
+/// URL was lost already names that certificate, or another account ordered it.
 fn refuses_replacement(error: &Error) -> bool {
     match error {
         Error::Unsupported(_) => true,
@@ -415,7 +424,7 @@ fn invalid_order(problem: Option<Problem>) -> Error {
     }
 }
 
-/// Tells a verdict of the CA from a failure after which the same request may succeed.
+/// Classifies an error as a verdict of the CA, or as a transient failure after which the same request may succeed.
 fn failure(error: Error, last: LastResponse) -> Failure {
     let LastResponse {
         status,
@@ -449,6 +458,7 @@ fn failure(error: Error, last: LastResponse) -> Failure {
         (_, Some(status)) if !status.is_success() => (None, status.to_string()),
         (error, _) => (None, error.to_string()),
     };
+
     Failure {
         problem,
         detail,

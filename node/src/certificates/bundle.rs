@@ -16,14 +16,14 @@ use zeroize::Zeroizing;
 
 use super::keyring::Keyring;
 
-/// Upper bound on a bundle, so that a batch of them fits into one write.
+/// Upper bound on the size of a bundle, so that a batch of them fits into one write.
 const BUNDLE_BYTES_MAX: usize = 24 * 1024;
-/// Upper bound on the characters that are kept of an issuer's name.
+/// Length to which an issuer's name is truncated.
 const ISSUER_CHARS_MAX: usize = 64;
-/// Bytes that make a line of 64 characters. Source: RFC 7468, 2.
+/// Number of bytes that encode to a line of 64 characters. Source: RFC 7468, 2.
 const PEM_LINE_BYTES: usize = 48;
 
-/// Why a certificate cannot be made or used. The texts never quote key material.
+/// The reason why a certificate cannot be created or used. The messages never quote key material.
 #[derive(Debug, thiserror::Error)]
 pub enum BundleError {
     #[error(
@@ -59,7 +59,7 @@ pub enum BundleError {
 /// A chain, and the private key that matches its first certificate.
 pub struct Bundle {
     pub certified: Arc<CertifiedKey>,
-    /// Encoded again from the certificates alone, since it is stored unsealed.
+    /// Re-encoded from the certificates alone, because it is stored unsealed.
     chain: String,
     key: Zeroizing<String>,
     names: Vec<String>,
@@ -69,7 +69,7 @@ pub struct Bundle {
 }
 
 impl Bundle {
-    /// Parses certificates and a key in any order. The chain need not lead to a known root.
+    /// Parses certificates and a key in any order. The chain need not end at a trusted root.
     pub fn parse(pem: &[u8]) -> Result<Self, BundleError> {
         if pem.len() > BUNDLE_BYTES_MAX {
             return Err(BundleError::TooLarge);
@@ -107,7 +107,7 @@ impl Bundle {
         })
     }
 
-    /// Parses a chain and a key that are apart.
+    /// Parses a chain and a key that are given separately.
     pub fn from_parts(chain: &str, key: &[u8]) -> Result<Self, BundleError> {
         Self::parse(&Zeroizing::new([chain.as_bytes(), b"\n", key].concat()))
     }
@@ -122,18 +122,19 @@ impl Bundle {
         Zeroizing::new([self.chain.as_str(), &self.key].concat())
     }
 
-    /// Checks that the certificate has a host name, or a wildcard for its first label.
+    /// Checks that the certificate covers `host`, exactly or with a wildcard for its first label.
     pub fn check_name(&self, host: &str) -> Result<(), BundleError> {
         let wildcard = host
             .split_once('.')
             .map(|(_, parent)| format!("*.{parent}"));
-        if self
+        let is_covered = self
             .names
             .iter()
-            .any(|name| name == host || Some(name) == wildcard.as_ref())
-        {
+            .any(|name| name == host || Some(name) == wildcard.as_ref());
+        if is_covered {
             return Ok(());
         }
+
         Err(BundleError::WrongName {
             host: host.to_owned(),
             names: self.names.join(", "),
@@ -145,8 +146,11 @@ impl Bundle {
         if !(self.not_before..self.not_after).contains(&now) {
             return Err(BundleError::NotValid(self.not_before, self.not_after));
         }
+
         for (number, pair) in (1..).zip(self.certified.cert.windows(2)) {
-            let verified = decode(&pair[0])?.verify_signature(Some(decode(&pair[1])?.public_key()));
+            let certificate = decode(&pair[0])?;
+            let issuer = decode(&pair[1])?;
+            let verified = certificate.verify_signature(Some(issuer.public_key()));
             if !matches!(
                 verified,
                 Ok(()) | Err(X509Error::SignatureUnsupportedAlgorithm)
@@ -157,10 +161,11 @@ impl Bundle {
         Ok(())
     }
 
-    /// Returns the form for a record of the catalog.
+    /// Seals the private key, and returns the certificate as it is stored in the catalog.
     pub fn seal(self, record: Key, keyring: &Keyring) -> Result<Certificate, BundleError> {
         let id = self.id();
         let key = keyring.seal(Purpose::Tls(record), self.key.as_bytes())?;
+
         let Self {
             chain,
             issuer_name,
@@ -210,7 +215,7 @@ fn issuer_name(certificate: &X509Certificate<'_>) -> String {
         .unwrap_or("unknown");
 
     name.chars()
-        .filter(|it| !it.is_control())
+        .filter(|character| !character.is_control())
         .take(ISSUER_CHARS_MAX)
         .collect()
 }

@@ -1,4 +1,4 @@
-//! A copy of a manager's keys, with which private keys are sealed and opened outside the event loop.
+//! A copy of a manager's keys, for sealing and unsealing private keys outside the event loop.
 
 use shoal_identity::{
     ClusterSecrets, IdentityError, ManagerKey, Purpose, open_secret, seal_secret,
@@ -7,7 +7,7 @@ use shoal_protocol::ClusterId;
 use shoal_protocol::object::Sealed;
 use zeroize::Zeroizing;
 
-/// The managers' key of one generation, and the former ones.
+/// The managers' key of one generation, and those of earlier generations.
 pub struct Keyring {
     pub cluster: ClusterId,
     pub generation: u64,
@@ -24,7 +24,7 @@ impl Keyring {
         })
     }
 
-    /// Opens data that was sealed with any of the keys.
+    /// Unseals data that was sealed with any of the keys.
     pub fn open(
         &self,
         purpose: Purpose,

@@ -13,12 +13,13 @@ use zeroize::Zeroizing;
 use super::bundle::{Bundle, BundleError};
 
 const LIFETIME: Duration = Duration::from_secs(90 * 86_400);
-/// Time by which a certificate is dated back, for clients whose clocks are behind.
+/// How far a certificate is backdated, for clients whose clocks are behind.
 const BACKDATING: Duration = Duration::from_secs(86_400);
 
-/// Creates a root. Its dates are fixed, so that one that was made while the clock was wrong is as good as any.
+/// Creates a root certificate. Its validity period is fixed, so a wrong clock does not affect it.
 pub fn create_root() -> Result<Bundle, BundleError> {
     let key = KeyPair::generate()?;
+
     let mut params = CertificateParams::default();
     params
         .distinguished_name
@@ -31,15 +32,17 @@ pub fn create_root() -> Result<Bundle, BundleError> {
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params.not_before = date_time_ymd(2020, 1, 1);
     params.not_after = date_time_ymd(2100, 1, 1);
+
     bundle(&params.self_signed(&key)?, &key)
 }
 
 /// Creates a key and a certificate for a host name. The root and its key are in PEM format.
 pub fn sign(host: &str, root: &str, root_key: &[u8], now: WallTime) -> Result<Bundle, BundleError> {
-    let issuer =
-        Issuer::from_ca_cert_pem(root, KeyPair::from_pem(&String::from_utf8_lossy(root_key))?)?;
+    let root_key = KeyPair::from_pem(&String::from_utf8_lossy(root_key))?;
+    let issuer = Issuer::from_ca_cert_pem(root, root_key)?;
     let key = KeyPair::generate()?;
     let now = date_time_ymd(1970, 1, 1) + now.since(WallTime(0));
+
     let mut params = CertificateParams::new([host.to_owned()])?;
     params.distinguished_name = DistinguishedName::new();
     params
@@ -51,12 +54,11 @@ pub fn sign(host: &str, root: &str, root_key: &[u8], now: WallTime) -> Result<Bu
     params.use_authority_key_identifier_extension = true;
     params.not_before = now - BACKDATING;
     params.not_after = now + LIFETIME;
+
     bundle(&params.signed_by(&key, &issuer)?, &key)
 }
 
 fn bundle(certificate: &rcgen::Certificate, key: &KeyPair) -> Result<Bundle, BundleError> {
-    Bundle::from_parts(
-        &certificate.pem(),
-        Zeroizing::new(key.serialize_pem()).as_bytes(),
-    )
+    let key_pem = Zeroizing::new(key.serialize_pem());
+    Bundle::from_parts(&certificate.pem(), key_pem.as_bytes())
 }

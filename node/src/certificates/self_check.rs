@@ -1,5 +1,5 @@
-//! Fetches a made-up HTTP-01 challenge from each address of a name, as the CA would. So a wrong DNS record costs no
-//! failed validation.
+//! Fetches a dummy HTTP-01 challenge from each address of a host name, as the CA would, so that a wrong DNS record does
+//! not cause a failed validation.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -24,11 +24,12 @@ const ADDRESSES_MAX: usize = 16;
 /// Upper bound on the bytes that are read of a response.
 const RESPONSE_BYTES_MAX: u64 = 16 * 1024;
 
-/// Checks that every address of `host` answers with the account's thumbprint.
+/// Checks that every address of `host` responds with the account's thumbprint.
 pub(super) async fn run(host: &str, thumbprint: &str) -> Result<(), Unreachable> {
     let Ok(Ok(addresses)) = timeout(TIMEOUT, lookup_host((host, HTTP_PORT))).await else {
         return Err(Unreachable::Unresolved);
     };
+
     // /etc/hosts gives a machine's own name a loopback address, which says nothing about DNS.
     let addresses = addresses.filter(|address| !address.ip().is_loopback());
     let checks = BTreeSet::from_iter(addresses)
@@ -38,19 +39,15 @@ pub(super) async fn run(host: &str, thumbprint: &str) -> Result<(), Unreachable>
     join_all(checks).await.into_iter().collect()
 }
 
-/// Follows a redirect to HTTPS, as a CA does (RFC 8555, 8.3), but to no other host: a stranger's server could otherwise
-/// send a manager anywhere.
+/// Checks one address. Follows a redirect to HTTPS, as a CA does (RFC 8555, 8.3), but not to another host: an untrusted
+/// server could otherwise make a manager connect anywhere.
 async fn check(address: SocketAddr, host: &str, thumbprint: &str) -> Result<(), Unreachable> {
     let ip = address.ip();
     let token = format!("self-check-{:032x}", rand::random::<u128>());
-    let is_ours = |response: &str| {
-        response
-            .trim_end()
-            .ends_with(&format!("{token}.{thumbprint}"))
-    };
+    let key_authorization = format!("{token}.{thumbprint}");
 
     match fetch(TcpStream::connect(address), host, &token).await {
-        Ok(response) if is_ours(&response) => return Ok(()),
+        Ok(response) if body_ends_with(&response, &key_authorization) => return Ok(()),
         Ok(response) if redirects_to_https(&response, host) => {}
         Ok(_) => {
             return Err(Unreachable::Address(
@@ -61,14 +58,19 @@ async fn check(address: SocketAddr, host: &str, thumbprint: &str) -> Result<(), 
         Err(error) => return Err(Unreachable::Address(ip, error.to_string())),
     }
 
-    match fetch(connect_tls((ip, HTTPS_PORT).into(), host), host, &token).await {
-        Ok(response) if is_ours(&response) => Ok(()),
+    let connect = connect_tls((ip, HTTPS_PORT).into(), host);
+    match fetch(connect, host, &token).await {
+        Ok(response) if body_ends_with(&response, &key_authorization) => Ok(()),
         Ok(_) => Err(Unreachable::Redirected(
             ip,
             "the answer is not this cluster's".to_owned(),
         )),
         Err(error) => Err(Unreachable::Redirected(ip, error.to_string())),
     }
+}
+
+fn body_ends_with(response: &str, text: &str) -> bool {
+    response.trim_end().ends_with(text)
 }
 
 fn redirects_to_https(response: &str, host: &str) -> bool {
@@ -80,9 +82,8 @@ fn redirects_to_https(response: &str, host: &str) -> bool {
 async fn connect_tls(address: SocketAddr, host: &str) -> io::Result<impl Stream> {
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
     let connector = TlsConnector::from(Arc::new(shoal_tls::unverified_client()));
-    connector
-        .connect(name, TcpStream::connect(address).await?)
-        .await
+    let stream = TcpStream::connect(address).await?;
+    connector.connect(name, stream).await
 }
 
 async fn fetch(
@@ -99,15 +100,13 @@ async fn fetch(
         stream.flush().await?;
 
         let mut response = Vec::new();
-        match stream
-            .take(RESPONSE_BYTES_MAX)
-            .read_to_end(&mut response)
-            .await
-        {
-            // Many servers end TLS without `close_notify`.
+        let mut limited = stream.take(RESPONSE_BYTES_MAX);
+        match limited.read_to_end(&mut response).await {
+            // Many servers close TLS without `close_notify`.
             Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error),
             _ => Ok(String::from_utf8_lossy(&response).into_owned()),
         }
     };
+
     timeout(TIMEOUT, exchange).await?
 }

@@ -1,4 +1,4 @@
-//! Gives instant-acme the daemon's HTTP client, and keeps the parts of responses that the library does not pass on.
+//! Adapts the daemon's HTTP client to instant-acme, and keeps the parts of responses that the library does not expose.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http_body_util::BodyExt;
-use hyper::header::{DATE, RETRY_AFTER};
+use hyper::header::{DATE, HeaderName, RETRY_AFTER};
 use hyper::http::uri::Scheme;
 use hyper::{HeaderMap, Request, StatusCode};
 use instant_acme::{BodyWrapper, BytesResponse, Error};
@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use shoal_http::HttpClient;
 use shoal_protocol::WallTime;
 
-/// Timeout for one request, with its connection and its whole response.
+/// Timeout for one request, including the connection and the whole response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An HTTP client for one CA. Its clones share the last response.
@@ -24,7 +24,7 @@ pub(super) struct Transport {
     last: Arc<Mutex<LastResponse>>,
 }
 
-/// What is kept of the response to the last request.
+/// The status and relevant headers of the last response.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct LastResponse {
     pub(super) status: Option<StatusCode>,
@@ -49,14 +49,17 @@ impl Transport {
         if request.uri().scheme() != Some(&Scheme::HTTPS) {
             return Err(Error::Other("the CA names a URL without https".into()));
         }
+
         let response = self
             .client
             .send(request, REQUEST_TIMEOUT)
             .await
             .map_err(|error| Error::Other(error.into()))?;
+
         let (mut parts, body) = response.into_parts();
         *self.last.lock() = LastResponse::new(parts.status, &parts.headers);
-        // The library's own reading is not used. It needs the header for renewal windows, and panics on a huge number.
+
+        // Bypass the library's parsing: it requires the header for renewal windows, and panics on a huge number.
         parts.headers.insert(RETRY_AFTER, 0.into());
         Ok(BytesResponse {
             parts,
@@ -83,19 +86,26 @@ impl instant_acme::HttpClient for Transport {
 
 impl LastResponse {
     fn new(status: StatusCode, headers: &HeaderMap) -> Self {
-        let text = |name| headers.get(name)?.to_str().ok();
-        let date = text(DATE).and_then(WallTime::parse_http);
-        let retry_after = text(RETRY_AFTER).and_then(|text| {
-            text.parse()
-                .ok()
-                .map(Duration::from_secs)
-                .or_else(|| Some(WallTime::parse_http(text)?.since(date?)))
-        });
+        let date = header_text(headers, DATE).and_then(WallTime::parse_http);
+        let retry_after =
+            header_text(headers, RETRY_AFTER).and_then(|text| parse_retry_after(text, date));
         Self {
             status: Some(status),
             date,
             retry_after,
         }
+    }
+}
+
+fn header_text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
+    headers.get(name)?.to_str().ok()
+}
+
+/// Parses a `Retry-After` header: a number of seconds, or a time that is compared with the response's `date`.
+fn parse_retry_after(text: &str, date: Option<WallTime>) -> Option<Duration> {
+    match text.parse() {
+        Ok(seconds) => Some(Duration::from_secs(seconds)),
+        Err(_) => Some(WallTime::parse_http(text)?.since(date?)),
     }
 }
 

@@ -5,9 +5,9 @@
 //!
 //! On a nearly full disk, records are refused before leases are, so that the node can still vote.
 //!
-//! A damaged store is never altered: see [`database_file`]. One kind of damage looks like a crash, as detecting it
-//! would take a second fsync for each write: if the process was killed and exactly its last write is damaged as well,
-//! the store opens in the state before that write.
+//! A damaged store is never altered: see [`database_file`]. One kind of damage is indistinguishable from a crash,
+//! because detecting it would need a second fsync per write: if the process was killed and exactly its last write is
+//! also damaged, the store opens in the state before that write.
 
 use std::collections::BTreeMap;
 use std::fs::{DirBuilder, File, OpenOptions, Permissions, TryLockError};
@@ -47,12 +47,12 @@ use writer::{Job, Writer};
 
 /// The database, within the data directory.
 const STORE_FILE: &str = "store.redb";
-/// A new database that is not in place yet, within the data directory.
+/// A new database that has not been renamed into place yet, within the data directory.
 const NEW_FILE: &str = "store.redb.new";
 /// Lock file in the data directory, held by the process that uses it.
 const LOCK_FILE: &str = "store.lock";
-/// Timeout for the lock. A killed daemon holds it until the kernel has closed its files, and so does a child of it that
-/// has not started its own program yet.
+/// Timeout for acquiring the lock. A killed daemon holds it until the kernel has closed its files, and so does a child
+/// process that has not called `exec` yet.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between attempts to take the lock.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(5);
@@ -60,12 +60,12 @@ const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// Upper bound on batches that wait for the disk. Callers of [`Disk::write`] wait while the queue is full.
 const QUEUE_MAX: usize = 256;
 /// Free space in bytes below which records are refused. Urgent batches, leases and memberships are still written: they
-/// take a few pages, for which the store has a reserve of its own ([`database_file::RESERVE_BYTES`]).
+/// need only a few pages, which come from the store's reserve ([`database_file::RESERVE_BYTES`]).
 const FREE_BYTES_MIN: u64 = 1 << 20;
 /// Size of the database's cache in bytes. The daemon has all data in memory, so a small cache is enough.
 const CACHE_BYTES: usize = 4 << 20;
 
-/// An error of the store. The batch was not stored, and everything else is as before.
+/// An error of the store. The batch was not stored, and the store is unchanged.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum DiskError {
     /// No space is left. The next write tries again.
@@ -124,9 +124,9 @@ pub struct KnownPeer {
 pub struct Loaded {
     /// The records, in no particular order.
     pub records: Vec<Record>,
-    /// The node's own keys, as [`shoal_identity::KeysAtRest`] has them.
+    /// The node's own keys, in the format of [`shoal_identity::KeysAtRest`].
     pub identity: Option<Vec<u8>>,
-    /// The membership in a cluster, in the same form.
+    /// The membership in a cluster, in the same format.
     pub cluster: Option<Vec<u8>>,
     /// The encoded grants of this node as a voter.
     pub leases: Option<Vec<u8>>,
@@ -144,14 +144,14 @@ pub struct Loaded {
     pub failure: Option<Failure>,
 }
 
-/// Changes to write in one transaction: all or, on an error, none. Empty fields change nothing.
+/// Changes to write atomically in one transaction. Empty fields change nothing.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Batch {
     /// Removes records, membership, leases and peers before anything else is written. Identity and settings stay.
     pub forget_cluster: bool,
     /// Keys to remove, such as those of collected tombstones.
     pub removed: Vec<Key>,
-    /// Records to store, only those of durable keys. A newer record in the store stays.
+    /// Records to store; only those of durable keys. A newer record in the store is kept.
     pub records: Vec<Record>,
     /// Replaces the node's own keys.
     pub identity: Option<Vec<u8>>,
@@ -163,9 +163,9 @@ pub struct Batch {
     pub catalog: Option<Vec<u8>>,
     /// Replaces the changes that the cluster lost in a recovery.
     pub left_behind: Option<Vec<u8>>,
-    /// Tells whether the batch is refused when the disk is almost full.
+    /// Determines whether the batch is refused when the disk is almost full.
     pub room: SpaceNeeded,
-    /// Replaces the incarnation by a greater one.
+    /// Replaces the incarnation with a greater one.
     pub incarnation: Option<u64>,
     /// Replaces the last known addresses of other nodes.
     pub peers: Option<Vec<KnownPeer>>,
@@ -173,7 +173,7 @@ pub struct Batch {
     pub settings: BTreeMap<String, String>,
     /// Replaces the last failure of the disk.
     pub failure: Option<Failure>,
-    /// Leaves no trace on disk of data that this or an earlier batch replaced or removed: see [`rewrite`].
+    /// Erases from the disk all data that this or an earlier batch replaced or removed: see [`rewrite`].
     pub scrub: bool,
     /// The lowest level that can read the encoded fields. The level of `records` is derived from the records.
     pub level: Level,
@@ -203,7 +203,7 @@ pub struct Disk {
     failure: LastFailure,
 }
 
-/// An open store, and the file that it is in.
+/// An open database and its file.
 struct OpenStore {
     database: Database,
     backend: Backend,
@@ -217,15 +217,17 @@ pub fn open(data_dir: &Path) -> Result<(Disk, Loaded), DiskError> {
 fn open_with(wrap: &FileWrapper, data_dir: &Path) -> Result<(Disk, Loaded), DiskError> {
     let lock = lock(data_dir)?;
     let path = data_dir.join(STORE_FILE);
-    // A crash may have left a new store that is not in place yet. It may hold keys in the clear that this store has
-    // only sealed.
+
+    // A crash may have left a new store that was never renamed into place. It may hold plaintext keys that are sealed
+    // in this store.
     remove_new(data_dir)?;
-    if !path
+    let exists = path
         .try_exists()
-        .map_err(|source| io_error("look for", &path, source))?
-    {
+        .map_err(|source| io_error("look for", &path, source))?;
+    if !exists {
         create(wrap, data_dir, &path)?;
     }
+
     drop_page_cache(wrap, &path)?;
     let (opened, (mut loaded, version)) = open_store(wrap, &path, true, |database| {
         let (loaded, version) = layout::load(database)?;
@@ -235,10 +237,12 @@ fn open_with(wrap: &FileWrapper, data_dir: &Path) -> Result<(Disk, Loaded), Disk
         }
         Ok((loaded, version))
     })?;
+
     loaded.incarnation += 1;
     let to_migrate = (version < layout::VERSION_MIN).then_some(loaded.records.as_slice());
     layout::record_start(&opened.database, loaded.incarnation, to_migrate)
         .map_err(|error| disk_error(&path, error))?;
+
     let (jobs, queue) = mpsc::channel(QUEUE_MAX);
     let metrics = DiskMetrics::default();
     let failure = LastFailure::default();
@@ -255,26 +259,25 @@ fn open_with(wrap: &FileWrapper, data_dir: &Path) -> Result<(Disk, Loaded), Disk
         .name("disk".to_owned())
         .spawn(move || writer.run(queue))
         .map_err(|source| io_error("start a thread for", &path, source))?;
-    Ok((
-        Disk {
-            jobs,
-            path: Arc::new(path),
-            metrics,
-            failure,
-        },
-        loaded,
-    ))
+
+    let disk = Disk {
+        jobs,
+        path: Arc::new(path),
+        metrics,
+        failure,
+    };
+    Ok((disk, loaded))
 }
 
 impl Disk {
     /// Writes a batch and returns once it is on disk. Batches are written in the order in which they were queued.
     pub async fn write(&self, batch: Batch) -> Result<(), DiskError> {
-        let (done, answer) = oneshot::channel();
+        let (done, result) = oneshot::channel();
         self.jobs
             .send(Job::Write(Box::new(batch), done))
             .await
             .map_err(|_| DiskError::Closed)?;
-        answer.await.map_err(|_| DiskError::Closed)?
+        result.await.map_err(|_| DiskError::Closed)?
     }
 
     /// Returns the error with which a record would be refused now. Blocks for one system call.
@@ -291,7 +294,7 @@ impl Disk {
         self.failure.get()
     }
 
-    /// Writes all batches that were queued before and closes the store for all handles, so that [`open`] works again.
+    /// Writes all queued batches and closes the store for all handles, so that [`open`] can be called again.
     pub async fn close(&self) {
         let (done, closed) = oneshot::channel();
         if self.jobs.send(Job::Close(done)).await.is_ok() {
@@ -304,25 +307,29 @@ impl Disk {
 fn space_error(path: &Path) -> Option<DiskError> {
     // If the free space is unknown, the write is attempted anyway.
     let space = rustix::fs::statvfs(path).ok()?;
-    (space.f_bfree.saturating_mul(space.f_frsize) < FREE_BYTES_MIN).then(|| DiskError::Full {
+    let free_bytes = space.f_bfree.saturating_mul(space.f_frsize);
+    (free_bytes < FREE_BYTES_MIN).then(|| DiskError::Full {
         path: path.to_owned(),
     })
 }
 
+/// Creates the data directory if it is missing, and locks it until the returned file is closed.
 fn lock(data_dir: &Path) -> Result<File, DiskError> {
-    let created = DirBuilder::new()
+    DirBuilder::new()
         .recursive(true)
         .mode(0o700)
-        .create(data_dir);
-    created.map_err(|source| io_error("create data directory", data_dir, source))?;
+        .create(data_dir)
+        .map_err(|source| io_error("create data directory", data_dir, source))?;
+
     let path = data_dir.join(LOCK_FILE);
     let lock = OpenOptions::new()
         .write(true)
         .create(true)
         .truncate(false)
         .mode(0o600)
-        .open(&path);
-    let lock = lock.map_err(|source| io_error("open", &path, source))?;
+        .open(&path)
+        .map_err(|source| io_error("open", &path, source))?;
+
     let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         match lock.try_lock() {
@@ -346,13 +353,13 @@ fn create(wrap: &FileWrapper, data_dir: &Path, path: &Path) -> Result<(), DiskEr
     let created = create_store(wrap, &new, layout::initialise)
         .and_then(|()| rename_into_place(data_dir, &new, path));
     if created.is_err() {
-        // The next attempt removes this file anyway, but until then it would take space.
+        // The next attempt removes this file anyway, but until then it would use disk space.
         let _ = std::fs::remove_file(&new);
     }
     created
 }
 
-/// Removes a new store that was not in place yet when the process ended.
+/// Removes a new store that an earlier attempt did not rename into place, and returns its path.
 fn remove_new(data_dir: &Path) -> Result<PathBuf, DiskError> {
     let new = data_dir.join(NEW_FILE);
     match std::fs::remove_file(&new) {
@@ -366,8 +373,9 @@ fn remove_new(data_dir: &Path) -> Result<PathBuf, DiskError> {
 /// Renames a new store to its final name, which replaces the old store.
 fn rename_into_place(data_dir: &Path, new: &Path, path: &Path) -> Result<(), DiskError> {
     std::fs::rename(new, path).map_err(|source| io_error("create", path, source))?;
-    let directory = File::open(data_dir).and_then(|directory| directory.sync_all());
-    directory.map_err(|source| io_error("sync", data_dir, source))
+    File::open(data_dir)
+        .and_then(|directory| directory.sync_all())
+        .map_err(|source| io_error("sync", data_dir, source))
 }
 
 /// Creates a store in a new file, with the content that `fill` writes. The store is on disk when this returns.
@@ -381,14 +389,15 @@ fn create_store(
         .write(true)
         .create_new(true)
         .mode(0o600)
-        .open(new);
-    let backend = Backend::live(wrap(
-        file.map_err(|source| io_error("create", new, source))?,
-    ));
+        .open(new)
+        .map_err(|source| io_error("create", new, source))?;
+
+    let backend = Backend::live(wrap(file));
     let database = builder()
         .create_with_backend(backend.clone())
         .map_err(|error| disk_error(new, error.into()))?;
     fill(&database).map_err(|error| disk_error(new, error))?;
+
     drop(database);
     backend
         .finish()
@@ -418,19 +427,21 @@ fn open_buffered<T>(
     verify: bool,
     read: impl FnOnce(&Database) -> Result<T, LayoutError>,
 ) -> Result<(OpenStore, T), DiskError> {
-    let file = OpenOptions::new().read(true).write(true).open(path);
-    let file = file.map_err(|source| io_error("open", path, source))?;
+    let file = open_file(path)?;
     let metadata = file
         .metadata()
         .map_err(|source| io_error("read", path, source))?;
     if metadata.len() == 0 {
         return Err(corrupt(path, "it is empty".to_owned()));
     }
+
     if metadata.permissions().mode() & 0o077 != 0 {
         // The store holds private keys.
-        let tightened = file.set_permissions(Permissions::from_mode(0o600));
-        tightened.map_err(|source| io_error("restrict permissions of", path, source))?;
+        file.set_permissions(Permissions::from_mode(0o600))
+            .map_err(|source| io_error("restrict permissions of", path, source))?;
+        tracing::debug!(store = %path.display(), "restricted the store's permissions to its owner");
     }
+
     let backend = Backend::buffered(wrap(file)).map_err(|source| io_error("read", path, source))?;
     let opened = catch_panic(|| {
         let mut builder = builder();
@@ -446,9 +457,16 @@ fn open_buffered<T>(
 
 /// Drops a file from the page cache, so that later reads come from the disk.
 fn drop_page_cache(wrap: &FileWrapper, path: &Path) -> Result<(), DiskError> {
-    let file = OpenOptions::new().read(true).write(true).open(path);
-    wrap(file.map_err(|source| io_error("open", path, source))?).drop_page_cache();
+    wrap(open_file(path)?).drop_page_cache();
     Ok(())
+}
+
+fn open_file(path: &Path) -> Result<File, DiskError> {
+    OpenOptions::new()
+        .read(true)
+        .write(true)
+        .open(path)
+        .map_err(|source| io_error("open", path, source))
 }
 
 fn builder() -> Builder {
@@ -476,7 +494,7 @@ fn disk_error(path: &Path, error: LayoutError) -> DiskError {
             }
         }
         LayoutError::Database(redb::Error::Io(source)) => match source.kind() {
-            // The file is cut short or was never a store.
+            // The file is truncated or was never a store.
             io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
                 corrupt(path, source.to_string())
             }

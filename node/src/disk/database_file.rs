@@ -21,7 +21,7 @@ const PAGE_BYTES: u64 = 4096;
 /// Number of bytes that [`Backend::write_back`] reads and writes at once.
 const WRITE_BACK_BYTES: usize = 1 << 20;
 
-/// Number of bytes allocated beyond the end of the file, if the file system supports that. Other programs cannot use
+/// Number of bytes allocated beyond the end of the file, if the file system supports that. Other processes cannot use
 /// them, so the store can still grow a little on a full disk.
 pub(super) const RESERVE_BYTES: u64 = 4 << 20;
 
@@ -40,8 +40,8 @@ struct Inner {
 enum Mode {
     Buffered(WriteBuffer),
     Live,
-    /// A write failed with this kind of error. Nothing more is written, in particular not the mark that the file was
-    /// closed properly.
+    /// A write failed with this kind of error. Nothing more is written, in particular not the marker of a clean
+    /// shutdown.
     Failed(io::ErrorKind),
 }
 
@@ -86,11 +86,11 @@ impl Backend {
         }))))
     }
 
-    /// Writes the file over itself and syncs it, so that the disk has all that was read from it.
+    /// Rewrites the file in place and syncs it, so that everything that was read from it is on the disk.
     ///
-    /// A sync may have failed before this process started. The kernel then serves pages that the disk lacks, and need
-    /// not drop them on request. Commits that built on those would leave no intact root after a power failure. A full
-    /// disk is no error, as it must not keep the node from starting.
+    /// A sync may have failed before this process started. The kernel then serves pages that are not on the disk, and
+    /// need not drop them on request. Commits based on those pages would leave no intact root after a power failure. A
+    /// full disk is not an error, as it must not keep the node from starting.
     pub(super) fn write_back(&self) -> io::Result<()> {
         let inner = self.inner();
         let mut block = vec![0; WRITE_BACK_BYTES];
@@ -116,6 +116,7 @@ impl Backend {
         else {
             return Err(earlier_failure(io::ErrorKind::Other));
         };
+
         for operation in buffer.log {
             let result = match &operation {
                 Operation::SetLen(len) => file.set_len(*len),
@@ -128,6 +129,7 @@ impl Backend {
                 return Err(error);
             }
         }
+
         *mode = Mode::Live;
         reserve(&**file);
         Ok(())
@@ -207,42 +209,44 @@ impl StorageBackend for Backend {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let buffered = |buffer: &mut WriteBuffer, file: &dyn FileIo| buffer.set_len(file, len);
-        let live = |file: &dyn FileIo| {
-            file.set_len(len)?;
-            reserve(file);
-            Ok(())
-        };
-        self.inner().change(live, buffered)
+        self.inner().change(
+            |file| {
+                file.set_len(len)?;
+                reserve(file);
+                Ok(())
+            },
+            |buffer, file| buffer.set_len(file, len),
+        )
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let buffered = |buffer: &mut WriteBuffer, _: &dyn FileIo| {
-            buffer.log.push(Operation::Sync);
-            Ok(())
-        };
         let mut inner = self.inner();
-        let result = inner.change(|file| file.sync(), buffered);
+        let result = inner.change(
+            |file| file.sync(),
+            |buffer, _| {
+                buffer.log.push(Operation::Sync);
+                Ok(())
+            },
+        );
         inner.may_have_lost_writes |= result.is_err();
         result
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let buffered =
-            |buffer: &mut WriteBuffer, file: &dyn FileIo| buffer.write(file, offset, data);
-        self.inner()
-            .change(|file| file.write_all_at(data, offset), buffered)
+        self.inner().change(
+            |file| file.write_all_at(data, offset),
+            |buffer, file| buffer.write(file, offset, data),
+        )
     }
 }
 
 impl WriteBuffer {
     fn read(&self, file: &dyn FileIo, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        if offset
-            .checked_add(out.len() as u64)
-            .is_none_or(|end| end > self.len)
-        {
+        let end = offset.checked_add(out.len() as u64);
+        if end.is_none_or(|end| end > self.len) {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
+
         read_or_zeros(file, offset, out)?;
         for_each_page(offset, out.len(), |page, in_page, in_data| {
             if let Some(bytes) = self.pages.get(&page) {
@@ -263,7 +267,7 @@ impl WriteBuffer {
     }
 
     fn set_len(&mut self, file: &dyn FileIo, len: u64) -> io::Result<()> {
-        // Bytes that are cut off have to read as zeros if the file grows again.
+        // Truncated bytes must read as zeros if the file grows again.
         for page in len / PAGE_BYTES..self.len.div_ceil(PAGE_BYTES) {
             let keep = len.saturating_sub(page * PAGE_BYTES) as usize;
             self.page(file, page)?[keep..].fill(0);
@@ -307,19 +311,19 @@ fn fill(file: &dyn FileIo, offset: u64, out: &mut [u8]) -> io::Result<usize> {
     Ok(filled)
 }
 
-/// Calls `act` for each page that the range touches, with the page's number, the range within the page, and the range
+/// Calls `visit` for each page that the range touches, with the page's number, the range within the page, and the range
 /// within the data.
 fn for_each_page(
     offset: u64,
     len: usize,
-    mut act: impl FnMut(u64, std::ops::Range<usize>, std::ops::Range<usize>) -> io::Result<()>,
+    mut visit: impl FnMut(u64, std::ops::Range<usize>, std::ops::Range<usize>) -> io::Result<()>,
 ) -> io::Result<()> {
     let mut done = 0;
     while done < len {
         let at = offset + done as u64;
         let start = (at % PAGE_BYTES) as usize;
         let count = (PAGE_BYTES as usize - start).min(len - done);
-        act(at / PAGE_BYTES, start..start + count, done..done + count)?;
+        visit(at / PAGE_BYTES, start..start + count, done..done + count)?;
         done += count;
     }
     Ok(())

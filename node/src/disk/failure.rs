@@ -34,15 +34,18 @@ impl Failure {
         }
     }
 
-    /// Returns the message for operators; `None` if the failure is long ago.
+    /// Returns the warning for operators, or `None` if the failure is older than a week.
     pub fn warning(&self, now: WallTime) -> Option<String> {
         let age = Duration::from_nanos(now.0.abs_diff(self.at.0));
-        (age < WARNING_PERIOD).then(|| {
-            format!(
-                "this node's disk failed at {}: {}; nothing that was acknowledged is lost, but check or replace the disk before it fails permanently",
-                self.at, self.error
-            )
-        })
+        if age >= WARNING_PERIOD {
+            return None;
+        }
+
+        Some(format!(
+            "this node's disk failed at {}: {}; nothing that was acknowledged is lost, but check or replace the disk \
+             before it fails permanently",
+            self.at, self.error
+        ))
     }
 }
 

@@ -21,8 +21,8 @@ pub(super) trait FileIo: fmt::Debug + Send + Sync {
 
     fn sync(&self) -> io::Result<()>;
 
-    /// Allocates the file up to a length that may be beyond its end. If that fails, the store works, but may fail on a
-    /// full disk.
+    /// Preallocates the file up to a length that may be beyond its end. Errors are ignored: the store still works, but
+    /// may fail on a full disk.
     fn allocate(&self, len: u64);
 
     /// Drops the file from the page cache. After a failed sync, Linux marks the unwritten pages as clean and may serve

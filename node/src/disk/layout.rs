@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use redb::backends::InMemoryBackend;
 use redb::{
-    Database, ReadableDatabase, ReadableTable, Table, TableDefinition, TableHandle,
-    WriteTransaction,
+    Database, ReadOnlyTable, ReadTransaction, ReadableDatabase, ReadableTable, Table,
+    TableDefinition, TableHandle, WriteTransaction,
 };
 use serde::{Deserialize, Serialize};
 use shoal_protocol::codec::{self, CodecError};
@@ -13,13 +13,13 @@ use shoal_protocol::{Key, Level, NodeId, Record, Stamp};
 
 use super::{Batch, KnownPeer, Loaded};
 
-/// The highest version of the layout that this program reads. A store with a greater version is refused.
+/// The highest layout version that this release reads. A store with a higher version is refused.
 ///
 /// From 2 on, the layout version is the [`Level`] of the stored data, so the previous release can open the store until
 /// the upgrade is finished. A store of layout 1 is migrated.
 pub(super) const VERSION: u32 = version_of(Level::CURRENT);
 
-/// The version of the layout of a store that every program since layout 1 can open.
+/// The layout version of a store that every release after layout 1 can open.
 pub(super) const VERSION_MIN: u32 = version_of(Level::FIRST);
 
 const fn version_of(level: Level) -> u32 {
@@ -42,7 +42,7 @@ const LEFT_BEHIND: &str = "left-behind";
 const PEERS: &str = "peers";
 const FAILURE: &str = "failure";
 
-/// An error on reading or writing the database.
+/// An error while reading or writing the database.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum LayoutError {
     #[error(transparent)]
@@ -137,19 +137,55 @@ pub(super) fn initialise(database: &Database) -> Result<(), LayoutError> {
 pub(super) fn load(database: &Database) -> Result<(Loaded, u32), LayoutError> {
     let transaction = database.begin_read()?;
     let values = transaction.open_table(VALUES)?;
-    let read_value =
-        |name| Ok::<_, LayoutError>(values.get(name)?.map(|bytes| bytes.value().to_vec()));
-    let number = |name| read_value(name).map(|bytes| bytes.unwrap_or_default());
-    let version: [u8; 4] = number(LAYOUT)?
-        .try_into()
-        .map_err(|_| LayoutError::Malformed("layout version"))?;
-    let version = u32::from_le_bytes(version);
+
+    let version = u32::from_le_bytes(read_array(&values, LAYOUT, "layout version")?);
     if version > VERSION {
         return Err(LayoutError::Newer(version));
     }
-    let incarnation: [u8; 8] = number(INCARNATION)?
-        .try_into()
-        .map_err(|_| LayoutError::Malformed("incarnation"))?;
+
+    let incarnation = u64::from_le_bytes(read_array(&values, INCARNATION, "incarnation")?);
+    let records = read_records(&transaction, version)?;
+    let settings = read_settings(&transaction)?;
+    let peers = match read_value(&values, PEERS)? {
+        Some(bytes) => decode::<Vec<KnownPeer>>("peers", &bytes)?,
+        None => Vec::new(),
+    };
+
+    let loaded = Loaded {
+        records,
+        identity: read_value(&values, IDENTITY)?,
+        cluster: read_value(&values, CLUSTER)?,
+        leases: read_value(&values, LEASES)?,
+        catalog: read_value(&values, CATALOG)?,
+        left_behind: read_value(&values, LEFT_BEHIND)?,
+        peers,
+        settings,
+        incarnation,
+        failure: read_value(&values, FAILURE)?
+            .map(|bytes| decode("failure", &bytes))
+            .transpose()?,
+    };
+    Ok((loaded, version))
+}
+
+fn read_value(
+    values: &ReadOnlyTable<&str, &[u8]>,
+    name: &str,
+) -> Result<Option<Vec<u8>>, LayoutError> {
+    Ok(values.get(name)?.map(|bytes| bytes.value().to_vec()))
+}
+
+/// Reads a required value of exactly `N` bytes. `what` describes it in the error.
+fn read_array<const N: usize>(
+    values: &ReadOnlyTable<&str, &[u8]>,
+    name: &str,
+    what: &'static str,
+) -> Result<[u8; N], LayoutError> {
+    let bytes = read_value(values, name)?.unwrap_or_default();
+    bytes.try_into().map_err(|_| LayoutError::Malformed(what))
+}
+
+fn read_records(transaction: &ReadTransaction, version: u32) -> Result<Vec<Record>, LayoutError> {
     let mut records = Vec::new();
     for row in transaction.open_table(RECORDS)?.iter()? {
         let (_, bytes) = row?;
@@ -158,58 +194,45 @@ pub(super) fn load(database: &Database) -> Result<(Loaded, u32), LayoutError> {
             _ => decode("record", bytes.value())?,
         });
     }
+    Ok(records)
+}
+
+fn read_settings(transaction: &ReadTransaction) -> Result<BTreeMap<String, String>, LayoutError> {
     let mut settings = BTreeMap::new();
     for row in transaction.open_table(SETTINGS)?.iter()? {
         let (name, value) = row?;
         settings.insert(name.value().to_owned(), value.value().to_owned());
     }
-    let peers = match read_value(PEERS)? {
-        Some(bytes) => decode::<Vec<KnownPeer>>("peers", &bytes)?,
-        None => Vec::new(),
-    };
-    let loaded = Loaded {
-        records,
-        identity: read_value(IDENTITY)?,
-        cluster: read_value(CLUSTER)?,
-        leases: read_value(LEASES)?,
-        catalog: read_value(CATALOG)?,
-        left_behind: read_value(LEFT_BEHIND)?,
-        peers,
-        settings,
-        incarnation: u64::from_le_bytes(incarnation),
-        failure: read_value(FAILURE)?
-            .map(|bytes| decode("failure", &bytes))
-            .transpose()?,
-    };
-    Ok((loaded, version))
+    Ok(settings)
 }
 
 /// Stores the incarnation durably. `to_migrate` has the records of a layout 1 store, which are rewritten.
 pub(super) fn record_start(
     database: &Database,
     incarnation: u64,
-    first: Option<&[Record]>,
+    to_migrate: Option<&[Record]>,
 ) -> Result<(), LayoutError> {
     let transaction = database.begin_write()?;
     {
         let mut values = transaction.open_table(VALUES)?;
         values.insert(INCARNATION, incarnation.to_le_bytes().as_slice())?;
-        if let Some(records) = first {
+
+        if let Some(records) = to_migrate {
             let mut rows = transaction.open_table(RECORDS)?;
             rows.retain(|_, _| false)?;
-            records
-                .iter()
-                .try_for_each(|record| insert(&mut rows, record))?;
+            for record in records {
+                insert(&mut rows, record)?;
+            }
             values.insert(LAYOUT, VERSION_MIN.to_le_bytes().as_slice())?;
         }
     }
     Ok(transaction.commit()?)
 }
 
-/// Fills a new store with the content of another one, changed by `batches`. It is on disk when this returns.
+/// Fills a new store with the content of another one, with `batches` applied. It is on disk when this returns.
 ///
-/// Pages keep remains of replaced data. So the changes are made in memory, and each row of the new store is written
-/// only once.
+/// Pages retain fragments of replaced data, so the batches are applied in memory, and each row of the new store is
+/// written only once.
 pub(super) fn copy_with_changes(
     from: &Database,
     to: &Database,
@@ -224,6 +247,7 @@ pub(super) fn copy_with_changes(
 /// Copies all tables into a new store.
 fn copy(from: &Database, to: &Database) -> Result<(), LayoutError> {
     let source = from.begin_read()?;
+
     // Data that is not copied here would be lost with the old store.
     let known = [RECORDS.name(), VALUES.name(), SETTINGS.name()];
     if source
@@ -234,6 +258,7 @@ fn copy(from: &Database, to: &Database) -> Result<(), LayoutError> {
             "the list of tables, which has one that this version does not know,",
         ));
     }
+
     let transaction = to.begin_write()?;
     {
         let mut rows = transaction.open_table(RECORDS)?;
@@ -241,11 +266,13 @@ fn copy(from: &Database, to: &Database) -> Result<(), LayoutError> {
             let (key, value) = row?;
             rows.insert(key.value(), value.value())?;
         }
+
         let mut values = transaction.open_table(VALUES)?;
         for row in source.open_table(VALUES)?.iter()? {
             let (name, value) = row?;
             values.insert(name.value(), value.value())?;
         }
+
         let mut settings = transaction.open_table(SETTINGS)?;
         for row in source.open_table(SETTINGS)?.iter()? {
             let (name, value) = row?;
@@ -270,6 +297,7 @@ pub(super) fn commit<'a>(
 fn apply(transaction: &WriteTransaction, batch: &Batch) -> Result<(), LayoutError> {
     let mut rows = transaction.open_table(RECORDS)?;
     let mut values = transaction.open_table(VALUES)?;
+
     if batch.forget_cluster {
         rows.retain(|_, _| false)?;
         for name in [CLUSTER, LEASES, CATALOG, LEFT_BEHIND, PEERS] {
@@ -277,20 +305,23 @@ fn apply(transaction: &WriteTransaction, batch: &Batch) -> Result<(), LayoutErro
         }
         values.insert(LAYOUT, VERSION_MIN.to_le_bytes().as_slice())?;
     }
+
     let version = version_of(batch.required_level());
-    let present = values
+    let stored_version = values
         .get(LAYOUT)?
         .and_then(|bytes| bytes.value().try_into().ok())
         .map_or(0, u32::from_le_bytes);
-    if version > present {
+    if version > stored_version {
         values.insert(LAYOUT, version.to_le_bytes().as_slice())?;
     }
+
     for key in &batch.removed {
         rows.remove(key.canonical().as_slice())?;
     }
     for record in &batch.records {
         insert(&mut rows, record)?;
     }
+
     let peers = match &batch.peers {
         Some(peers) => Some(encode("peers", peers)?),
         None => None,
@@ -300,7 +331,7 @@ fn apply(transaction: &WriteTransaction, batch: &Batch) -> Result<(), LayoutErro
         .as_ref()
         .map(|failure| encode("failure", failure))
         .transpose()?;
-    let single = [
+    let replacements = [
         (FAILURE, &failure),
         (IDENTITY, &batch.identity),
         (CLUSTER, &batch.cluster),
@@ -309,14 +340,16 @@ fn apply(transaction: &WriteTransaction, batch: &Batch) -> Result<(), LayoutErro
         (LEFT_BEHIND, &batch.left_behind),
         (PEERS, &peers),
     ];
-    for (name, bytes) in single {
+    for (name, bytes) in replacements {
         if let Some(bytes) = bytes {
             values.insert(name, bytes.as_slice())?;
         }
     }
+
     if let Some(incarnation) = batch.incarnation {
         values.insert(INCARNATION, incarnation.to_le_bytes().as_slice())?;
     }
+
     let mut settings = transaction.open_table(SETTINGS)?;
     for (name, value) in &batch.settings {
         settings.insert(name.as_str(), value.as_str())?;
@@ -324,18 +357,22 @@ fn apply(transaction: &WriteTransaction, batch: &Batch) -> Result<(), LayoutErro
     Ok(())
 }
 
-/// Stores a record unless a newer one is there: batches may be queued in another order than their records were merged.
+/// Stores a record unless a newer one exists: batches may be queued in another order than their records were merged.
 fn insert(rows: &mut Table<'_, &[u8], &[u8]>, record: &Record) -> Result<(), LayoutError> {
     let row = record.key.canonical();
-    let order = |record: &Record| (record.stamp, record.author, record.hash());
     let stored = match rows.get(row.as_slice())? {
         Some(bytes) => Some(decode::<Record>("record", bytes.value())?),
         None => None,
     };
-    if stored.is_none_or(|stored| order(&stored) < order(record)) {
+    if stored.is_none_or(|stored| precedence(&stored) < precedence(record)) {
         rows.insert(row.as_slice(), encode("record", record)?.as_slice())?;
     }
     Ok(())
+}
+
+/// Returns the key that orders the versions of a record. The greatest one wins.
+fn precedence(record: &Record) -> impl Ord + use<> {
+    (record.stamp, record.author, record.hash())
 }
 
 fn encode<T: serde::Serialize>(what: &'static str, value: &T) -> Result<Vec<u8>, LayoutError> {
@@ -371,12 +408,13 @@ pub(super) fn set_row(database: &Database, key: &Key, bytes: &[u8]) {
     transaction.commit().unwrap();
 }
 
-/// Replaces the records in a store by the given ones in layout 1.
+/// Replaces the records in a store with the given ones, in layout 1.
 #[cfg(test)]
 pub(super) fn set_first_layout(database: &Database, records: &[Record]) {
     let transaction = database.begin_write().unwrap();
     let mut rows = transaction.open_table(RECORDS).unwrap();
     rows.retain(|_, _| false).unwrap();
+
     for Record {
         key,
         stamp,
@@ -399,6 +437,7 @@ pub(super) fn set_first_layout(database: &Database, records: &[Record]) {
         rows.insert(row.as_slice(), codec::encode(&first).unwrap().as_slice())
             .unwrap();
     }
+
     drop(rows);
     transaction.commit().unwrap();
     set_version(database, 1);

@@ -17,7 +17,7 @@ pub struct DiskMetrics {
     last_ms: Arc<AtomicU64>,
 }
 
-/// Commit latency from which operators are warned. Leases last for three seconds.
+/// Commit latency at or above which operators are warned. Leases last for three seconds.
 const SLOW_COMMIT: Duration = Duration::from_secs(1);
 
 impl Default for DiskMetrics {
@@ -43,20 +43,20 @@ impl DiskMetrics {
     /// Returns the message for operators if the disk is slow.
     pub fn slow_disk_warning(&self) -> Option<String> {
         let took = Duration::from_millis(self.last_ms.load(Ordering::Relaxed));
-        let text = "this node's disk is slow: its last write took";
-        (took >= SLOW_COMMIT).then(|| {
-            format!(
-                "{text} {:.1} s, which delays every change to the cluster",
-                took.as_secs_f64()
-            )
-        })
+        if took < SLOW_COMMIT {
+            return None;
+        }
+
+        Some(format!(
+            "this node's disk is slow: its last write took {:.1} s, which delays every change to the cluster",
+            took.as_secs_f64()
+        ))
     }
 
     pub(super) fn record_commit(&self, took: Duration, succeeded: bool) {
-        self.last_ms.store(
-            u64::try_from(took.as_millis()).unwrap_or(u64::MAX),
-            Ordering::Relaxed,
-        );
+        let millis = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
+        self.last_ms.store(millis, Ordering::Relaxed);
+
         if succeeded {
             self.seconds.observe(took.as_secs_f64());
         } else {

@@ -18,14 +18,11 @@ fn backup_path(store: &Path) -> PathBuf {
 
 /// Backs up the unmodified store. `records` is its content.
 pub(super) fn create(data_dir: &Path, store: &Path, records: &[Record]) -> io::Result<()> {
-    let cluster = records
-        .iter()
-        .find(|record| record.key == Key::Cluster)
-        .map(Value::from_record);
-    if matches!(cluster, Some(Ok(Some(Value::Cluster(cluster)))) if cluster.wanted_lock().is_some())
-    {
+    if has_autolock(records) {
+        tracing::debug!("not backing up the store before its migration, because autolock is on");
         return Ok(());
     }
+
     let copy = backup_path(store);
     // The permissions are copied too.
     fs::copy(store, &copy)?;
@@ -33,7 +30,17 @@ pub(super) fn create(data_dir: &Path, store: &Path, records: &[Record]) -> io::R
     File::open(data_dir)?.sync_all()
 }
 
-/// Removes the copy if there is one.
+fn has_autolock(records: &[Record]) -> bool {
+    let Some(record) = records.iter().find(|record| record.key == Key::Cluster) else {
+        return false;
+    };
+    let Ok(Some(Value::Cluster(cluster))) = Value::from_record(record) else {
+        return false;
+    };
+    cluster.wanted_lock().is_some()
+}
+
+/// Erases and removes the backup if there is one.
 pub(super) fn remove(store: &Path) {
     let copy = backup_path(store);
     let removed = match OpenOptions::new().write(true).open(&copy) {
@@ -41,7 +48,12 @@ pub(super) fn remove(store: &Path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error),
     };
+
     if let Err(error) = removed {
-        tracing::warn!(%error, copy = %copy.display(), "failed to remove the store's migration backup, which contains this node's keys; delete it");
+        tracing::warn!(
+            %error,
+            copy = %copy.display(),
+            "failed to remove the store's migration backup, which contains this node's keys; delete it"
+        );
     }
 }

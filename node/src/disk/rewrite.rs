@@ -4,9 +4,9 @@
 //! failed sync, the old file's state on disk is unknown, but the page cache should still hold all of it, and checksums
 //! verify that.
 //!
-//! The new store is written under another name, read again from the disk, and then renamed to that of the old one, so a
+//! The new store is written under a temporary name, read back from the disk, and then renamed over the old one, so a
 //! crash leaves one of the two. Then the old file is overwritten. Copies that the file system or the medium keeps
-//! elsewhere are out of reach.
+//! elsewhere cannot be erased.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -24,7 +24,7 @@ use super::{
 /// Number of bytes that are overwritten in one write.
 const ERASE_BLOCK_BYTES: usize = 64 << 10;
 
-/// Replaces the store at `path`, which is open as `database`, by a new one with the same content changed by `batches`.
+/// Replaces the store at `path`, which is open as `database`, with a new copy to which `batches` are applied.
 ///
 /// After an error the store on disk is the old one, or the new one if only syncing the directory failed.
 pub(super) fn rewrite(
@@ -35,17 +35,9 @@ pub(super) fn rewrite(
 ) -> Result<(), DiskError> {
     let data_dir = path.parent().unwrap_or(Path::new("."));
     let new = remove_new(data_dir)?;
-    let replaced = create_store(wrap, &new, |to| {
-        super::catch_panic(|| layout::copy_with_changes(&database, to, batches))
-    })
-    .and_then(|()| read_back(wrap, &new))
-    .and_then(|()| {
-        OpenOptions::new()
-            .write(true)
-            .open(path)
-            .map_err(|source| io_error("open", path, source))
-    })
-    .and_then(|old| rename_into_place(data_dir, &new, path).map(|()| old));
+
+    let replaced = write_copy(wrap, &new, &database, batches)
+        .and_then(|()| replace_file(data_dir, &new, path));
     let old = match replaced {
         Ok(old) => old,
         Err(error) => {
@@ -53,12 +45,36 @@ pub(super) fn rewrite(
             return Err(error);
         }
     };
+
     // The database may still write to the old file when it is closed.
     drop(database);
     if let Err(error) = erase(&old) {
         tracing::warn!(%error, store = %path.display(), "failed to overwrite the old store, which held keys");
     }
     Ok(())
+}
+
+/// Writes a copy of `database` with `batches` applied to the file `new`, and verifies it.
+fn write_copy(
+    wrap: &FileWrapper,
+    new: &Path,
+    database: &Database,
+    batches: &[&Batch],
+) -> Result<(), DiskError> {
+    create_store(wrap, new, |to| {
+        super::catch_panic(|| layout::copy_with_changes(database, to, batches))
+    })?;
+    read_back(wrap, new)
+}
+
+/// Renames `new` to `path`. Returns the replaced file, open for writing so that it can be erased.
+fn replace_file(data_dir: &Path, new: &Path, path: &Path) -> Result<File, DiskError> {
+    let old = OpenOptions::new()
+        .write(true)
+        .open(path)
+        .map_err(|source| io_error("open", path, source))?;
+    rename_into_place(data_dir, new, path)?;
+    Ok(old)
 }
 
 /// Verifies a new store by reading it from the disk. Some devices, such as loop devices, silently lose writes when they

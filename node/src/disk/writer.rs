@@ -1,8 +1,7 @@
 //! The writer thread, which owns the database. It does group commits: all queued batches share one transaction and one
 //! fsync.
 //!
-//! After an error the database is opened again with the next batch, so a disk that was full works again once it has
-//! space.
+//! After an error, the next batch reopens the database, so a disk that was full works again once it has space.
 //!
 //! After a failed write or sync, the file is abandoned and the store is rewritten into a new one. Linux marks pages as
 //! clean even if writing them failed, and never retries, so later commits could refer to pages that are not on the
@@ -38,7 +37,7 @@ pub(super) enum Job {
 pub(super) struct Writer {
     wrap: FileWrapper,
     path: PathBuf,
-    /// `None` after a failed write, until the store is opened again.
+    /// `None` after a failed write, until the store is reopened.
     opened: Option<OpenStore>,
     /// Set if writes to the file may have been lost. The file is not written again.
     pending_rewrite: Option<PendingRewrite>,
@@ -89,6 +88,7 @@ impl Writer {
                 }
                 next = queue.try_recv().ok();
             }
+
             self.write_and_reply(batches);
             if let Some(reply) = close {
                 drop(self);
@@ -100,18 +100,19 @@ impl Writer {
 
     fn write_and_reply(&mut self, batches: Vec<(Box<Batch>, Reply)>) {
         let together = self.write(batches.iter().map(|(batch, _)| &**batch));
-        // A batch that is refused because of its records must not make others fail, such as those with leases.
+        // A batch that is refused because of its records must not fail the others, such as those with leases.
         let retry_separately = matches!(
             together,
             Err(DiskError::Unstorable { .. } | DiskError::Full { .. })
         ) && batches.len() > 1;
+
         for (batch, reply) in batches {
             let result = if retry_separately {
                 self.write(std::iter::once(&*batch))
             } else {
                 together.clone()
             };
-            // An error means that the caller does not wait for the result any more.
+            // An error means that the caller no longer waits for the result.
             let _ = reply.send(result);
         }
     }
@@ -121,6 +122,7 @@ impl Writer {
         if batches.is_empty() {
             return Ok(());
         }
+
         let started = Instant::now();
         let result = self.commit(&batches);
         self.metrics
@@ -129,13 +131,13 @@ impl Writer {
     }
 
     fn commit(&mut self, batches: &[&Batch]) -> Result<(), DiskError> {
-        if batches
+        let needs_space = batches
             .iter()
-            .any(|batch| batch.room.is_refused_when_full(!batch.records.is_empty()))
-            && let Some(refusal) = space_error(&self.path)
-        {
+            .any(|batch| batch.room.is_refused_when_full(!batch.records.is_empty()));
+        if needs_space && let Some(refusal) = space_error(&self.path) {
             return Err(refusal);
         }
+
         if self.pending_rewrite.is_none() {
             let result = self.store(batches);
             // After a disk failure, the same batches may succeed in a new file.
@@ -146,29 +148,32 @@ impl Writer {
         self.rewrite(batches)
     }
 
-    /// Writes batches to the present file.
+    /// Writes batches to the current file.
     fn store(&mut self, batches: &[&Batch]) -> Result<(), DiskError> {
         let opened = match self.opened.take() {
             Some(opened) => opened,
             None => self.open()?,
         };
+
         if batches.iter().any(|batch| batch.scrub) {
             // The next batch opens the new file.
             rewrite::rewrite(&self.wrap, &self.path, opened.database, batches)?;
-        } else if let Err(error) =
-            catch_panic(|| layout::commit(&opened.database, batches.iter().copied()))
-        {
-            let error = disk_error(&self.path, error);
-            self.close_after_error(opened, &error);
-            return Err(error);
         } else {
+            let committed =
+                catch_panic(|| layout::commit(&opened.database, batches.iter().copied()));
+            if let Err(error) = committed {
+                let error = disk_error(&self.path, error);
+                self.close_after_error(opened, &error);
+                return Err(error);
+            }
             self.opened = Some(opened);
         }
+
         self.remove_stale_backup(batches);
         Ok(())
     }
 
-    /// Opens the present file again.
+    /// Reopens the current file.
     fn open(&mut self) -> Result<OpenStore, DiskError> {
         let (opened, ()) = open_buffered(&self.wrap, &self.path, false, |_| Ok(()))
             .inspect_err(|error| self.schedule_rewrite(error))?;
@@ -180,7 +185,7 @@ impl Writer {
         Ok(opened)
     }
 
-    /// Writes the whole store, changed by `batches`, to a new file.
+    /// Writes the whole store, with `batches` applied, to a new file.
     fn rewrite(&mut self, batches: &[&Batch]) -> Result<(), DiskError> {
         let Some(PendingRewrite {
             failure,
@@ -189,12 +194,12 @@ impl Writer {
         else {
             return Ok(());
         };
-        if let Some((_, error)) = last_attempt
-            .as_ref()
-            .filter(|(at, _)| at.elapsed() < REWRITE_RETRY_DELAY)
+        if let Some((attempted_at, error)) = last_attempt
+            && attempted_at.elapsed() < REWRITE_RETRY_DELAY
         {
             return Err(error.clone());
         }
+
         let failure_batch = Batch {
             failure: Some(failure.clone()),
             ..Batch::default()
@@ -204,14 +209,19 @@ impl Writer {
             open_buffered(&self.wrap, &self.path, true, |_| Ok(())).and_then(|(opened, ())| {
                 rewrite::rewrite(&self.wrap, &self.path, opened.database, &batches)
             });
+
         match rewritten {
             Ok(()) => {
-                tracing::warn!(store = %self.path.display(), "the disk had failed; the store was written to a new file");
+                tracing::warn!(
+                    store = %self.path.display(),
+                    "the disk had failed; the store was written to a new file"
+                );
                 self.pending_rewrite = None;
                 self.remove_stale_backup(&batches);
                 Ok(())
             }
             Err(error) => {
+                tracing::debug!(%error, "failed to rewrite the store; retrying with a later write");
                 *last_attempt = Some((Instant::now(), error.clone()));
                 Err(error)
             }
@@ -229,15 +239,17 @@ impl Writer {
 
     /// Records a disk failure, so that the next commit rewrites the store.
     fn schedule_rewrite(&mut self, error: &DiskError) {
-        if self.pending_rewrite.is_none() {
-            tracing::error!(%error, "the disk has failed; rewriting the store into a new file");
-            let failure = Failure::now(error);
-            self.failure.set(Some(failure.clone()));
-            self.pending_rewrite = Some(PendingRewrite {
-                failure,
-                last_attempt: None,
-            });
+        if self.pending_rewrite.is_some() {
+            return;
         }
+
+        tracing::error!(%error, "the disk has failed; rewriting the store into a new file");
+        let failure = Failure::now(error);
+        self.failure.set(Some(failure.clone()));
+        self.pending_rewrite = Some(PendingRewrite {
+            failure,
+            last_attempt: None,
+        });
     }
 
     /// Deletes the migration backup if one of the batches invalidates it.

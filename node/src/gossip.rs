@@ -1,8 +1,8 @@
-//! Gossip with chitchat: spreads each node's address and its report of its links, also to nodes that have no link to
-//! it. The caller chooses the partners and transports the messages.
+//! Gossip with chitchat: spreads each node's address and link report, including to nodes that have no link to it. The
+//! caller chooses the partners and transports the messages.
 //!
-//! Any member could write any node's keys here, so reports are signed, and an address only suggests where to dial. Each
-//! message lists all nodes, so gossip is paused in a cluster that is too large for a mesh.
+//! Any member could write any node's chitchat keys, so reports are signed, and an address is only a hint where to dial.
+//! Each message lists all nodes, so gossip is paused in a cluster that is too large for a mesh.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -29,21 +29,21 @@ const INTERVAL: Duration = Duration::from_secs(30);
 /// Number of heartbeat intervals that the failure detector keeps for each node.
 const PHI_WINDOW: usize = 100;
 
-/// Time for which a dead node or a removed key is remembered.
+/// How long a dead node or a removed key is remembered.
 const GRACE: Duration = Duration::from_secs(600);
 
 /// The key of a node's signed report.
 const REPORT_KEY: &str = "links";
 
-/// Capacity of the queues for received messages and for nodes to gossip with. Overflow is dropped, as gossip
-/// repeats itself.
+/// Capacity of the queues for received messages and for nodes to gossip with. Overflow is dropped, as later exchanges
+/// repeat the data.
 const INBOUND_MAX: usize = 64;
 
 /// Settings of [`Gossip`].
 #[derive(Debug, Clone)]
 pub struct GossipConfig {
     pub key: NodeKey,
-    /// Number that grows with every start of the process, so that peers can tell its present state from an earlier one.
+    /// Increases with every start of the process, so that peers can distinguish its current state from an earlier one.
     pub incarnation: u64,
     /// Address at which other nodes reach this one.
     pub advertise: SocketAddr,
@@ -51,7 +51,7 @@ pub struct GossipConfig {
     pub cluster: ClusterId,
 }
 
-/// Gossip could not start.
+/// Gossip failed to start.
 #[derive(Debug, thiserror::Error)]
 #[error("failed to start gossip: {reason}")]
 pub struct GossipError {
@@ -59,7 +59,7 @@ pub struct GossipError {
     pub reason: String,
 }
 
-/// What a node says of itself.
+/// The address and report that a node advertises.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Advertisement {
     pub address: SocketAddr,
@@ -69,7 +69,7 @@ pub struct Advertisement {
     version: (u64, u64),
 }
 
-/// What the other nodes say of themselves, each in its newest incarnation.
+/// The advertisements of the other nodes, each from its newest incarnation.
 pub type Advertised = BTreeMap<NodeId, Advertisement>;
 
 /// Spreads the addresses and reports of nodes. Dropping the last handle stops it.
@@ -83,8 +83,8 @@ pub struct Gossip {
 }
 
 impl Gossip {
-    /// Starts gossiping. Messages to send go to `outbound`, with their receiver. They are dropped while that channel is
-    /// full. `known` gets what the others say whenever that changes.
+    /// Starts gossiping. Outgoing messages are sent to `outbound` with their recipient, and dropped while that channel
+    /// is full. `known` is updated whenever the other nodes' advertisements change.
     pub async fn spawn(
         config: GossipConfig,
         outbound: mpsc::Sender<(NodeId, Vec<u8>)>,
@@ -92,20 +92,22 @@ impl Gossip {
     ) -> Result<Self, GossipError> {
         let (inbound, receiver) = mpsc::channel(INBOUND_MAX);
         let (targets, target_queue) = mpsc::channel(INBOUND_MAX);
+        let (report, reports) = watch::channel(String::new());
         let is_paused = Arc::new(AtomicBool::new(false));
         let processed = Arc::new(Notify::new());
+
         let shim = Shim::new(
             config.advertise,
             (receiver, outbound),
             is_paused.clone(),
             processed.clone(),
         );
-        let (report, reports) = watch::channel(String::new());
         let chitchat = chitchat::spawn_chitchat(chitchat_config(&config), Vec::new(), &shim)
             .await
             .map_err(|error| GossipError {
                 reason: format!("{error:#}"),
             })?;
+
         let stop = CancellationToken::new();
         tokio::spawn(run(
             config,
@@ -116,6 +118,7 @@ impl Gossip {
             known,
             stop.clone(),
         ));
+
         Ok(Self {
             targets,
             report,
@@ -135,7 +138,7 @@ impl Gossip {
         self.report.send_replace(report);
     }
 
-    /// Processes a message from a node. Drops it if too many are waiting.
+    /// Processes a message from a node. Drops it if the queue is full.
     pub fn receive(&self, from: NodeId, bytes: Vec<u8>) {
         if !self.is_paused.load(Ordering::Relaxed) {
             let _ = self.inbound.try_send((from, bytes));
@@ -155,6 +158,7 @@ fn chitchat_config(config: &GossipConfig) -> ChitchatConfig {
         advertise,
         cluster,
     } = *config;
+
     ChitchatConfig {
         chitchat_id: ChitchatId::new(key.node_id().to_string(), incarnation, advertise),
         cluster_id: cluster.to_string(),
@@ -188,58 +192,62 @@ async fn run(
     let me = config.key.node_id();
     loop {
         tokio::select! {
-            biased; // a new report comes before the exchanges that are to spread it
+            biased; // Store a new report before starting the exchanges that should spread it.
             () = stop.cancelled() => break,
             Ok(()) = reports.changed() => {
                 let signed = signature::sign(&config.key, config.incarnation, &reports.borrow_and_update());
                 chitchat.with_chitchat(|chitchat| chitchat.self_node_state().set(REPORT_KEY, &signed)).await;
             }
             node = targets.recv() => {
-                if node.is_none_or(|node| chitchat.gossip(shim::address_of(node)).is_err()) {
+                let Some(node) = node else { break };
+                if chitchat.gossip(shim::address_of(node)).is_err() {
                     break;
                 }
             }
             () = processed.notified() => {
-                let now = chitchat.with_chitchat(|chitchat| advertised(me, chitchat, &known.borrow())).await;
-                if *known.borrow() != now {
-                    known.send_replace(now);
+                let latest = chitchat.with_chitchat(|chitchat| advertised(me, chitchat, &known.borrow())).await;
+                if *known.borrow() != latest {
+                    known.send_replace(latest);
                 }
             }
         }
     }
+
     let _ = chitchat.initiate_shutdown();
 }
 
 /// Returns what chitchat knows of the other nodes. Verifies only the reports that have changed since `before`.
 fn advertised(me: NodeId, chitchat: &Chitchat, before: &Advertised) -> Advertised {
+    // Sorted by incarnation, so that each node's newest state is the one that remains in the map.
     let mut states: Vec<_> = chitchat.node_states().iter().collect();
     states.sort_by_key(|(id, _)| id.generation_id);
     let newest: BTreeMap<NodeId, _> = states
         .into_iter()
         .filter_map(|(id, state)| Some((id.node_id.parse().ok()?, (id, state))))
         .collect();
-    let others = newest
-        .into_iter()
-        .filter(|(node, _)| *node != me)
-        .map(|(node, (id, state))| {
-            let version = (id.generation_id, state.max_version());
-            let report = match before.get(&node).filter(|before| before.version == version) {
-                Some(before) => before.report.clone(),
-                None => state
-                    .get(REPORT_KEY)
-                    .and_then(|text| signature::verify(node, id.generation_id, text))
-                    .map(Arc::from),
-            };
-            (
-                node,
-                Advertisement {
-                    address: id.gossip_advertise_addr,
-                    report,
-                    version,
-                },
-            )
-        });
-    others.collect()
+
+    let mut advertised = Advertised::new();
+    for (node, (id, state)) in newest {
+        if node == me {
+            continue;
+        }
+
+        let version = (id.generation_id, state.max_version());
+        let report = match before.get(&node) {
+            Some(before) if before.version == version => before.report.clone(),
+            Some(_) | None => state
+                .get(REPORT_KEY)
+                .and_then(|text| signature::verify(node, id.generation_id, text))
+                .map(Arc::from),
+        };
+        let advertisement = Advertisement {
+            address: id.gossip_advertise_addr,
+            report,
+            version,
+        };
+        advertised.insert(node, advertisement);
+    }
+    advertised
 }
 
 #[cfg(test)]

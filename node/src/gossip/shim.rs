@@ -1,4 +1,4 @@
-//! A transport for chitchat that hands its messages over as bytes.
+//! A transport for chitchat that exposes its messages as bytes.
 //!
 //! chitchat 0.13 does not export its wire codec, which only its own UDP socket can use. So two sockets on the loopback
 //! interface do the encoding. Outgoing messages go from chitchat's socket to this module's and come out as bytes.
@@ -20,8 +20,7 @@ use shoal_protocol::NodeId;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 
-/// Timeout for a datagram between the two loopback sockets. Without a datagram by then, the message could not be
-/// decoded.
+/// Timeout for a datagram between the two loopback sockets. If it expires, the message is considered undecodable.
 const LOOPBACK_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Size of the largest datagram over IPv4.
@@ -31,8 +30,8 @@ const LOOPBACK: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCA
 
 type Frame = (NodeId, Vec<u8>);
 
-/// Returns the address by which chitchat names a partner: its ID, with port 0. Real addresses would not do, as nodes
-/// behind two NATs may have the same.
+/// Returns the address by which chitchat identifies a partner: its ID, with port 0. Real addresses are ambiguous, as
+/// nodes behind different NATs may have the same one.
 pub(super) fn address_of(node: NodeId) -> SocketAddr {
     (Ipv6Addr::from_bits(node.0), 0).into()
 }
@@ -74,6 +73,7 @@ impl Transport for Shim {
     async fn open(&self, _: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
         let channels = self.channels.lock().take();
         let (inbound, outbound) = channels.context("the transport was opened before")?;
+
         let codec = UdpSocket::open(LOOPBACK).await?;
         let codec_address = codec.local_addr()?;
         let raw = tokio::net::UdpSocket::bind(LOOPBACK)
@@ -86,6 +86,7 @@ impl Transport for Shim {
         let raw_address = raw
             .local_addr()
             .context("failed to read a socket's address")?;
+
         Ok(Box::new(ShimSocket {
             advertise: self.advertise,
             codec,
@@ -111,7 +112,7 @@ struct ShimSocket {
     outbound: mpsc::Sender<Frame>,
     is_paused: Arc<AtomicBool>,
     processed: Arc<Notify>,
-    /// The sender of the frame that is being decoded. A field, as a call of `recv` may be cancelled half way.
+    /// The sender of the frame that is being decoded. It is a field because `recv` may be cancelled midway.
     decoding: Option<NodeId>,
     decoded: VecDeque<RecvOutcome>,
     buffer: Vec<u8>,
@@ -128,11 +129,15 @@ impl Socket for ShimSocket {
         to: SocketAddr,
         envelope: ChitchatEnvelope,
     ) -> anyhow::Result<SendOutcome> {
-        // The rounds that chitchat starts by itself go to real addresses, regardless of links, and are dropped here.
-        let Some(to) = node_at(to).filter(|_| !self.is_paused.load(Ordering::Relaxed)) else {
+        // The exchanges that chitchat starts by itself go to real addresses, regardless of links, and are dropped here.
+        let Some(to) = node_at(to) else {
             return Ok(SendOutcome { num_bytes_sent: 0 });
         };
-        // An error would end gossip for good, so a failure loses only this message.
+        if self.is_paused.load(Ordering::Relaxed) {
+            return Ok(SendOutcome { num_bytes_sent: 0 });
+        }
+
+        // Returning an error would stop gossip permanently, so a failure only drops this message.
         let sent = match self.codec.send(self.raw_address, envelope).await {
             Ok(sent) => sent,
             Err(error) => {
@@ -140,6 +145,7 @@ impl Socket for ShimSocket {
                 return Ok(SendOutcome { num_bytes_sent: 0 });
             }
         };
+
         if let Ok(Ok(bytes)) = timeout(LOOPBACK_TIMEOUT, self.raw.recv(&mut self.buffer)).await {
             let _ = self.outbound.try_send((to, self.buffer[..bytes].to_vec()));
         }
@@ -147,12 +153,14 @@ impl Socket for ShimSocket {
     }
 
     async fn recv(&mut self) -> anyhow::Result<RecvOutcome> {
-        // chitchat asks for a message once it has dealt with the last one.
+        // chitchat asks for the next message once it has processed the previous one.
         self.processed.notify_one();
+
         loop {
             if let Some(outcome) = self.decoded.pop_front() {
                 return Ok(outcome);
             }
+
             let from = match self.decoding {
                 Some(from) => from,
                 None => {
@@ -164,9 +172,11 @@ impl Socket for ShimSocket {
                     from
                 }
             };
+
             let outcome = timeout(LOOPBACK_TIMEOUT, self.codec.recv()).await;
             match outcome {
-                Ok(Ok(outcome)) if outcome.from_addr != self.raw_address => {} // From another local process, so it is ignored.
+                // The datagram comes from another local process.
+                Ok(Ok(outcome)) if outcome.from_addr != self.raw_address => {}
                 Ok(Ok(outcome)) => {
                     self.decoding = None;
                     self.decoded.push_back(RecvOutcome {

@@ -1,4 +1,4 @@
-//! Signs a node's report, so that those who pass it on cannot change it: `PUBLIC_KEY SIGNATURE REPORT`.
+//! Signs a node's report, so that the nodes that forward it cannot alter it: `PUBLIC_KEY SIGNATURE REPORT`.
 
 use libp2p::identity::ed25519::PublicKey;
 use shoal_identity::NodeKey;
@@ -21,16 +21,17 @@ pub(super) fn verify(node: NodeId, incarnation: u64, signed: &str) -> Option<&st
     let mut parts = signed.splitn(3, ' ');
     let key: [u8; 32] = hex::decode(parts.next()?).ok()?.try_into().ok()?;
     let signature = hex::decode(parts.next()?).ok()?;
-    let report = parts
-        .next()
-        .filter(|_| NodeId::from_public_key(&key) == node)?;
-    PublicKey::try_from_bytes(&key)
-        .ok()?
-        .verify(&message(incarnation, report), &signature)
-        .then_some(report)
+    let report = parts.next()?;
+    if NodeId::from_public_key(&key) != node {
+        return None;
+    }
+
+    let key = PublicKey::try_from_bytes(&key).ok()?;
+    let is_valid = key.verify(&message(incarnation, report), &signature);
+    is_valid.then_some(report)
 }
 
-/// The prefix keeps these signatures apart from all others by the same key.
+/// Returns the bytes to sign. The prefix separates these signatures from all others by the same key.
 fn message(incarnation: u64, report: &str) -> Vec<u8> {
     format!("shoal link report {incarnation} {report}").into_bytes()
 }

@@ -2,8 +2,8 @@
 //! node.
 //!
 //! Pure modules make the decisions: [`shoal_control::load_balancer`] chooses the backend,
-//! [`shoal_control::connections`] chooses the connection to end when there are too many, and [`shoal_control::flows`]
-//! ends flows of datagrams. This module opens sockets, relays bytes and reports ports that it could not open. Its owner
+//! [`shoal_control::connections`] chooses the connection to evict when there are too many, and [`shoal_control::flows`]
+//! expires UDP flows. This module opens sockets, relays bytes and reports the ports that it failed to open. Its owner
 //! computes the route table and carries the tunnels to other nodes.
 
 use std::collections::BTreeMap;
@@ -64,18 +64,18 @@ use udp::Upstream;
 /// exceeds its source's share.
 pub const CONNECTIONS_MAX: usize = 8192;
 
-/// Maximum number of tunnels that a node serves for others, unless 3/5 of its file descriptors are less. More are refused
-/// as busy, and the other node tries another backend.
+/// Maximum number of tunnels that a node serves for others, further limited to 3/5 of its file descriptors. More are
+/// refused as busy, and the other node tries another backend.
 const TUNNELS_MAX: usize = 32_768;
 
 /// A task gets another tunnel while it has fewer than this many connections for each tunnel that is still free.
 const TASK_FACTOR: usize = 7;
 
-/// The bytes by which the buffers of the proxy and the windows of trunks may grow, in sum. One service gets half of
-/// what the others leave. Without them a transfer is slower.
+/// Total bytes by which the proxy's buffers and the trunks' windows may grow. One service gets at most half of what the
+/// others leave. A transfer that gets none is slower.
 const BUFFER_BUDGET_BYTES: usize = 32 << 20;
 
-/// Maximum number of flows of datagrams that a node serves for others. More are refused as busy.
+/// Maximum number of UDP flows that a node serves for others. More are refused as busy.
 pub const FLOWS_SERVED_MAX: usize = 4096;
 
 /// Limits on the bytes of datagrams queued for tunnels, in total and per client. Excess datagrams are dropped.
@@ -84,7 +84,7 @@ const QUEUED_BYTES: Limits = Limits::new(16 << 20, 4 << 20);
 /// Label of the one task behind a port in host mode, whose name is not known here.
 const HOST_NAME: &str = "host";
 
-/// Stands for the one task behind a port in host mode, whose identifier is not known here.
+/// Placeholder for the one task behind a port in host mode, whose ID is not known here.
 const HOST_TASK: TaskId = TaskId(0);
 
 /// Interval at which idle flows are expired.
@@ -99,11 +99,11 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> TunnelStream for T {}
 /// [`tunnel::serve_tunnel`].
 #[async_trait]
 pub trait Tunnels: Send + Sync + 'static {
-    /// Opens a stream to `node`. May take long if the node is gone, as the ingress has timeouts of its own.
+    /// Opens a stream to `node`. May take a long time if the node is gone, as the ingress applies its own timeouts.
     async fn open(&self, node: NodeId) -> io::Result<Box<dyn TunnelStream>>;
 
-    /// Opens a stream that the other node has to pass to [`IngressHandle::serve_trunk`]; `None` if its version cannot. The
-    /// token is cancelled once new tunnels should take another trunk.
+    /// Opens a stream that the other node has to pass to [`IngressHandle::serve_trunk`]; `None` if its version does not
+    /// support trunks. The token is cancelled once new tunnels should use another trunk.
     async fn open_trunk(
         &self,
         _node: NodeId,
@@ -124,7 +124,7 @@ pub struct IngressConfig {
     pub publish_addr: Option<IpAddr>,
     /// Maximum number of client connections, at least 1; normally [`CONNECTIONS_MAX`].
     pub connections_max: usize,
-    /// Maximum number of flows of datagrams, at least 1; normally [`flows_max`].
+    /// Maximum number of UDP flows, at least 1; normally [`flows_max`].
     pub flows_max: usize,
     /// Seed of the random choice among backends.
     pub seed: u64,
@@ -152,8 +152,8 @@ impl fmt::Debug for IngressConfig {
     }
 }
 
-/// Returns the number of flows of datagrams that this process can hold: [`FLOWS_MAX`], or a quarter of its file
-/// descriptors if that is less. Each flow to a task of this node takes a descriptor, and any client can begin flows.
+/// Returns the number of UDP flows that this process can hold: [`FLOWS_MAX`], or a quarter of its file descriptors if
+/// that is less. Each flow to a local task uses a descriptor, and any client can start flows.
 pub fn flows_max() -> usize {
     FLOWS_MAX.min(descriptors_max() / 4)
 }
@@ -169,14 +169,14 @@ fn descriptors_max() -> usize {
 struct Shared {
     config: IngressConfig,
     tunnels: Arc<dyn Tunnels>,
-    /// The round trips to other nodes.
+    /// The round-trip times to other nodes.
     distances: RwLock<BTreeMap<NodeId, Duration>>,
     pool: Arc<ConnectionPool>,
     peer_pools: Mutex<BTreeMap<NodeId, Arc<ConnectionPool>>>,
     /// Limits the clients that wait for a permit.
     waiting: FairSemaphore<IpAddr>,
     flows: Mutex<Flows<Upstream>>,
-    /// The bytes of datagrams that wait for tunnels, by client.
+    /// The bytes of datagrams queued for tunnels, by client.
     queued_bytes: FairSemaphore<IpAddr>,
     tunnels_served: Semaphore,
     tunnels_max: usize,
@@ -205,8 +205,8 @@ struct DesiredPorts {
 #[derive(Debug)]
 pub struct Ingress;
 
-/// A handle on a running ingress. It listens until the last handle is dropped. Connections that are open then continue
-/// until they end.
+/// A handle on a running ingress. It listens until the last handle is dropped. Connections that are open at that point
+/// continue until they end.
 #[derive(Clone)]
 pub struct IngressHandle {
     desired: Arc<watch::Sender<DesiredPorts>>,
@@ -248,11 +248,14 @@ impl Ingress {
             tunnels,
             config,
         });
+
         let (desired, changes) = watch::channel(DesiredPorts::default());
         tokio::spawn(reconcile_ports(shared.clone(), changes));
+
         let (http, tables) = watch::channel(Arc::default());
         let proxy = front_door::new_proxy(&shared);
         tokio::spawn(front_door::run(shared.clone(), proxy.clone(), tables));
+
         IngressHandle {
             proxy,
             desired: Arc::new(desired),
@@ -268,9 +271,9 @@ impl IngressHandle {
         &self.shared.config.links
     }
 
-    /// Replaces the ports to listen on. `table` has those of all nodes. `host` has the ports that tasks of this node
-    /// publish in host mode, each with the task's own address. Connections to backends that are no longer listed
-    /// continue until they end. Flows get another backend with their next datagram.
+    /// Replaces the ports to listen on. `table` has the ports of all nodes. `host` has those that local tasks publish
+    /// in host mode, each with the task's own address. Connections to backends that are no longer listed continue until
+    /// they end. Flows move to another backend with their next datagram.
     pub fn apply(&self, table: RouteTable, host: BTreeMap<PublishedPort, SocketAddr>) {
         self.desired.send_if_modified(|desired| {
             let changed = desired.table != table || desired.host != host;
@@ -300,9 +303,8 @@ impl IngressHandle {
         self.shared.metrics.clone()
     }
 
-    /// Serves a tunnel that another node opened. It only reaches tasks that run here and are behind a published port or
-    /// an HTTP route, at exactly that port. It ends with its task, and when `gone` tells that the other node has
-    /// dropped it.
+    /// Serves a tunnel that another node opened. It can only reach local tasks behind a published port or an HTTP
+    /// route, at exactly that port. It ends when its task exits, or when `gone` signals that the other node dropped it.
     pub async fn serve_tunnel(
         &self,
         mut stream: impl TunnelStream,
@@ -313,9 +315,10 @@ impl IngressHandle {
             metrics.tunnels_refused.add(1);
             return tunnel::refuse_busy(&mut stream).await;
         };
+
         metrics.tunnels_served.add(1);
-        let resolve = |task, port| self.connection(task, port);
-        let result = tunnel::serve_tunnel(stream, resolve, gone).await;
+        let result =
+            tunnel::serve_tunnel(stream, |task, port| self.connection(task, port), gone).await;
         if matches!(result, Err(TunnelError::Refused(_))) {
             metrics.tunnels_refused.add(1);
         }
@@ -325,71 +328,85 @@ impl IngressHandle {
     /// Serves the tunnels in a trunk that another node opened.
     pub async fn serve_trunk(&self, stream: impl TunnelStream) {
         let _serving = self.shared.trunks_served.token();
-        let accept = |channel: trunk::Channel| {
-            let ingress = self.clone();
-            tokio::spawn(async move {
-                let gone = channel.gone().cancelled_owned();
-                if let Err(error) = ingress.serve_tunnel(channel, gone).await {
-                    tracing::debug!(%error, "tunnel failed");
-                }
-            });
-        };
-        trunk::serve(stream, self.shared.buffers.share(), accept).await;
+        let buffers = self.shared.buffers.share();
+        trunk::serve(stream, buffers, |channel| self.spawn_tunnel(channel)).await;
     }
 
-    /// Serves a flow of datagrams that another node opened, under the same conditions as a tunnel.
+    /// Serves a channel of a trunk as a tunnel, in its own tokio task.
+    fn spawn_tunnel(&self, channel: trunk::Channel) {
+        let ingress = self.clone();
+        tokio::spawn(async move {
+            let gone = channel.gone().cancelled_owned();
+            if let Err(error) = ingress.serve_tunnel(channel, gone).await {
+                tracing::debug!(%error, "tunnel failed");
+            }
+        });
+    }
+
+    /// Serves a UDP flow that another node opened, under the same conditions as a tunnel.
     pub async fn serve_datagrams(&self, mut stream: impl TunnelStream) -> Result<(), TunnelError> {
         let metrics = &self.shared.metrics;
         let Ok(_permit) = self.shared.flows_served.try_acquire() else {
             metrics.tunnels_refused.add(1);
             return tunnel::refuse_busy(&mut stream).await;
         };
+
         metrics.tunnels_served.add(1);
-        let resolve = |task, port| self.local_backend(Transport::Udp, task, port);
-        let result = datagrams::serve(stream, resolve).await;
+        let result = datagrams::serve(stream, |task, port| {
+            self.local_backend(Transport::Udp, task, port)
+        })
+        .await;
         if matches!(result, Err(TunnelError::Refused(_))) {
             metrics.tunnels_refused.add(1);
         }
         result
     }
 
-    /// Returns the address of a task of this node and counts a connection to it.
+    /// Returns the address of a local task and counts a connection to it.
     fn connection(&self, task: TaskId, port: u16) -> Result<(SocketAddr, Connection), Refusal> {
         let tracker = &self.shared.config.tracker;
-        let has_share =
+        let exceeds_share =
             tracker.open(task) > TASK_FACTOR * self.shared.tunnels_served.available_permits();
-        if has_share || *self.shared.phase.borrow() == Phase::Closed {
+        if exceeds_share || *self.shared.phase.borrow() == Phase::Closed {
             return Err(Refusal::Busy);
         }
 
         let address = self
             .local_backend(Transport::Tcp, task, port)
             .ok_or(Refusal::NoSuchTask)?;
-        Ok((address, tracker.connect(task).ok_or(Refusal::NoSuchTask)?))
+        let connection = tracker.connect(task).ok_or(Refusal::NoSuchTask)?;
+        Ok((address, connection))
     }
 
+    /// Returns the address of a local task that is not draining, if a published port or an HTTP route targets `port`.
     fn local_backend(&self, transport: Transport, task: TaskId, port: u16) -> Option<SocketAddr> {
         if self.shared.config.tracker.is_draining(task) {
             return None;
         }
+
         let desired = self.desired.borrow();
-        let routes = desired
-            .table
-            .iter()
-            .filter(|(published, _)| published.transport == transport);
         let http = self.http.borrow();
-        let upstreams = http
-            .routes
+        for (published, route) in &desired.table {
+            if published.transport == transport
+                && let Some(address) = self.local_address(route.backends.get(&task), port)
+            {
+                return Some(address);
+            }
+        }
+
+        if transport != Transport::Tcp {
+            return None;
+        }
+        http.routes
             .iter()
-            .filter(|_| transport == Transport::Tcp)
-            .map(|(_, it)| &it.backends);
-        let mut backends = routes
-            .map(|(_, route)| &route.backends)
-            .chain(upstreams)
-            .filter_map(|all| all.get(&task));
-        let backend = backends
-            .find(|backend| backend.node == self.shared.config.node && backend.port == port)?;
-        Some(SocketAddr::new(backend.address, backend.port))
+            .find_map(|(_, upstream)| self.local_address(upstream.backends.get(&task), port))
+    }
+
+    /// Returns the address of a backend if it is on this node and has this port.
+    fn local_address(&self, backend: Option<&Backend>, port: u16) -> Option<SocketAddr> {
+        let backend = backend?;
+        let is_match = backend.node == self.shared.config.node && backend.port == port;
+        is_match.then_some(SocketAddr::new(backend.address, backend.port))
     }
 }
 
@@ -400,75 +417,84 @@ struct OpenPort {
     task: JoinHandle<()>,
 }
 
+impl OpenPort {
+    /// Spawns the tokio task that opens and serves a port.
+    fn spawn(shared: &Arc<Shared>, published: PublishedPort, route: Route) -> Self {
+        let port = Arc::new(Port::new(published, route, &shared.config));
+        let closing = CancellationToken::new();
+        let task = match published.transport {
+            Transport::Udp => {
+                tokio::spawn(udp::listen(shared.clone(), port.clone(), closing.clone()))
+            }
+            Transport::Tcp | Transport::Sctp => tokio::spawn(listener::listen(
+                shared.clone(),
+                port.clone(),
+                closing.clone(),
+            )),
+        };
+
+        Self {
+            port,
+            closing,
+            task,
+        }
+    }
+
+    /// Returns true if `routes` still has this port, with the same listen address.
+    fn is_wanted(&self, routes: &RouteTable) -> bool {
+        routes
+            .get(&self.port.published)
+            .is_some_and(|route| route.settings.address == self.port.address)
+    }
+}
+
 /// Opens, updates and closes ports as the table changes, until the last handle is dropped.
 async fn reconcile_ports(shared: Arc<Shared>, mut changes: watch::Receiver<DesiredPorts>) {
     let mut open_ports: BTreeMap<PublishedPort, OpenPort> = BTreeMap::new();
     let mut shadowed = Vec::new();
     loop {
         let routes = merge_routes(&changes.borrow_and_update(), shared.config.node);
-        std::mem::replace(&mut shadowed, changes.borrow().shadowed())
-            .iter()
-            .for_each(|port| shared.clear_port_error(*port));
-        let stays = |published: &PublishedPort, open: &OpenPort| {
-            routes
-                .get(published)
-                .is_some_and(|route| route.settings.address == open.port.address)
-        };
-        let unwanted: Vec<PublishedPort> = open_ports
-            .iter()
-            .filter(|(published, open)| !stays(published, open))
-            .map(|(port, _)| *port)
-            .collect();
-        for published in unwanted {
-            close(&shared, published, open_ports.remove(&published)).await;
+        for port in std::mem::replace(&mut shadowed, changes.borrow().shadowed()) {
+            shared.clear_port_error(port);
         }
+
+        let unwanted: Vec<_> = open_ports
+            .extract_if(.., |_, open| !open.is_wanted(&routes))
+            .collect();
+        for (published, open) in unwanted {
+            close(&shared, published, open).await;
+        }
+
         for (published, route) in routes {
-            match open_ports.get(&published) {
-                Some(open) => {
-                    // A flow sticks to its task while that is in the route. All host-mode tasks share one ID, so their
-                    // flows have to be ended explicitly.
-                    if open.port.set_route(route) {
-                        let ended = shared.flows().end_port(published.number);
-                        drop(ended);
-                    }
-                }
-                None => {
-                    let port = Arc::new(Port::new(published, route, &shared.config));
-                    let closing = CancellationToken::new();
-                    let task = match published.transport {
-                        Transport::Udp => {
-                            tokio::spawn(udp::listen(shared.clone(), port.clone(), closing.clone()))
-                        }
-                        Transport::Tcp | Transport::Sctp => tokio::spawn(listener::listen(
-                            shared.clone(),
-                            port.clone(),
-                            closing.clone(),
-                        )),
-                    };
-                    open_ports.insert(
-                        published,
-                        OpenPort {
-                            port,
-                            closing,
-                            task,
-                        },
-                    );
-                }
+            let Some(open) = open_ports.get(&published) else {
+                open_ports.insert(published, OpenPort::spawn(&shared, published, route));
+                continue;
+            };
+
+            // A flow sticks to its task while that is in the route. All host-mode tasks share one ID, so their flows
+            // have to be ended explicitly.
+            let has_moved = open.port.set_route(route);
+            if has_moved {
+                let ended = shared.flows().end_port(published.number);
+                drop(ended);
             }
         }
-        shadowed.iter().for_each(|port| {
-            shared.set_port_error(*port, "a standalone container has this port".to_owned())
-        });
+
+        for port in &shadowed {
+            shared.set_port_error(*port, "a standalone container has this port".to_owned());
+        }
+
         if wait_for_change(&shared, &mut changes).await.is_err() {
             break;
         }
     }
-    for (published, port) in open_ports {
-        close(&shared, published, Some(port)).await;
+
+    for (published, open) in open_ports {
+        close(&shared, published, open).await;
     }
 }
 
-/// Waits for a change of the wanted ports. Meanwhile ends idle flows.
+/// Waits for a change of the desired ports, and expires idle flows meanwhile.
 async fn wait_for_change(
     shared: &Shared,
     changes: &mut watch::Receiver<DesiredPorts>,
@@ -499,23 +525,37 @@ impl DesiredPorts {
 
     /// Returns the ports that a service publishes but a standalone container already holds.
     fn shadowed(&self) -> Vec<PublishedPort> {
-        let is_wanted =
-            |port: &PublishedPort| self.table.contains_key(port) || self.host.contains_key(port);
-        self.standalone.keys().copied().filter(is_wanted).collect()
+        self.standalone
+            .keys()
+            .copied()
+            .filter(|port| self.has_service_port(port))
+            .collect()
+    }
+
+    /// Returns true if a service publishes the port, on all nodes or in host mode.
+    fn has_service_port(&self, port: &PublishedPort) -> bool {
+        self.table.contains_key(port) || self.host.contains_key(port)
+    }
+
+    /// Returns true if a service or a standalone container publishes the port.
+    fn contains(&self, port: &PublishedPort) -> bool {
+        self.has_service_port(port) || self.standalone.contains_key(port)
     }
 }
 
-/// Closes a port and waits until its socket is gone, so that the port can be opened again at once.
-async fn close(shared: &Shared, published: PublishedPort, open_ports: Option<OpenPort>) {
-    let Some(open_ports) = open_ports else { return };
-    open_ports.closing.cancel();
-    if let Err(error) = open_ports.task.await {
+/// Closes a port and waits until its socket is gone, so that the port can be reopened immediately.
+async fn close(shared: &Shared, published: PublishedPort, open: OpenPort) {
+    tracing::debug!(port = %published, "closing published port");
+    open.closing.cancel();
+    if let Err(error) = open.task.await {
         tracing::error!(port = %published, %error, "the listener of a published port panicked");
     }
+
     if published.transport == Transport::Udp {
         let ended = shared.flows().end_port(published.number);
         drop(ended);
     }
+
     shared.clear_port_error(published);
     shared
         .bind_results
@@ -526,37 +566,36 @@ async fn close(shared: &Shared, published: PublishedPort, open_ports: Option<Ope
 /// Merges all kinds of ports. A port of the route table wins over the same port in host mode, as it is published on
 /// every node. A standalone container keeps its port, as it was there first.
 fn merge_routes(desired: &DesiredPorts, here: NodeId) -> RouteTable {
-    let host_route = |address: Option<IpAddr>, to: &SocketAddr| {
-        let backend = Backend {
-            name: HOST_NAME.into(),
-            node: here,
-            address: to.ip(),
-            port: to.port(),
-            suspect: false,
-        };
-        Route {
-            service: ServiceId::default(),
-            settings: PortSettings {
-                address,
-                ..PortSettings::default()
-            },
-            backends: BTreeMap::from([(HOST_TASK, backend)]),
-            expects_backends: false,
-        }
-    };
-    let mut routes: RouteTable = desired
-        .host
-        .iter()
-        .map(|(port, to)| (*port, host_route(None, to)))
-        .collect();
+    let mut routes = RouteTable::new();
+    for (port, target) in &desired.host {
+        routes.insert(*port, host_route(here, None, *target));
+    }
     routes.extend(desired.table.clone());
-    routes.extend(
-        desired
-            .standalone
-            .iter()
-            .map(|(port, (address, to))| (*port, host_route(*address, to))),
-    );
+    for (port, (address, target)) in &desired.standalone {
+        routes.insert(*port, host_route(here, *address, *target));
+    }
     routes
+}
+
+/// Returns the route of a port that listens on `address` and has the local container at `target` as its only backend.
+fn host_route(here: NodeId, address: Option<IpAddr>, target: SocketAddr) -> Route {
+    let backend = Backend {
+        name: HOST_NAME.into(),
+        node: here,
+        address: target.ip(),
+        port: target.port(),
+        suspect: false,
+    };
+
+    Route {
+        service: ServiceId::default(),
+        settings: PortSettings {
+            address,
+            ..PortSettings::default()
+        },
+        backends: BTreeMap::from([(HOST_TASK, backend)]),
+        expects_backends: false,
+    }
 }
 
 impl Shared {
@@ -571,10 +610,11 @@ impl Shared {
     /// Returns the source address for a client's connection to a task; `None` for the host's address. As with Docker,
     /// tasks behind host-mode ports see the client's address.
     fn transparent_source(&self, task: TaskId, client: SocketAddr) -> Option<SocketAddr> {
-        let containers = self
-            .config
-            .transparent_subnet
-            .filter(|_| task == HOST_TASK)?;
+        if task != HOST_TASK {
+            return None;
+        }
+
+        let containers = self.config.transparent_subnet?;
         match client.ip().to_canonical() {
             IpAddr::V4(ip) if !ip.is_loopback() && !containers.contains(ip) => {
                 Some((ip, client.port()).into())

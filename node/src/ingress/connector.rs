@@ -1,4 +1,4 @@
-//! Connects the HTTP proxy to tasks: directly, or by a tunnel in a trunk.
+//! Connects the HTTP proxy to tasks: directly, or through a tunnel in a trunk.
 
 use std::collections::HashMap;
 use std::io;
@@ -17,17 +17,17 @@ use super::trunk::Trunk;
 use super::tunnel::{self, Refusal, TunnelError};
 use super::{Shared, relay};
 
-/// Limits on the tunnels to nodes whose version has no trunks, in total and to one node. The second is below the number
-/// of streams of a link.
+/// Limits on the tunnels to nodes whose version has no trunks, in total and per node. The latter is below a link's
+/// stream limit.
 const PLAIN_TUNNELS: Limits = Limits::new(8192, 1280);
 
-/// A trunk, and the token that tells when its link was replaced. Locked while the next is opened.
+/// A trunk, and a token that is cancelled when its link is replaced. Locked while the next trunk is being opened.
 type TrunkSlot = Arc<tokio::sync::Mutex<Option<(Trunk, CancellationToken)>>>;
 
-/// Connects to a task. Its node counts the connection, and so drains it before the task stops.
+/// Connects to a task. The task's node counts the connection, so that it can drain it before the task stops.
 pub(super) struct TaskConnector {
     shared: Arc<Shared>,
-    /// Each thread has its own trunks, so that it passes the frames of many requests to the link at once.
+    /// Each thread has its own trunks, so that it can pass the frames of many requests to the link in one batch.
     trunks: Mutex<HashMap<(ThreadId, NodeId), TrunkSlot>>,
     plain_tunnels: FairSemaphore<NodeId>,
 }
@@ -44,10 +44,8 @@ impl Connector for TaskConnector {
         if node == self.shared.config.node {
             let connection = self.shared.config.tracker.connect(task);
             let connection = connection.ok_or_else(|| io::Error::other(Refusal::NoSuchTask))?;
-            return Ok(guarded(
-                relay::dial(endpoint.address, None).await?,
-                connection,
-            ));
+            let stream = relay::dial(endpoint.address, None).await?;
+            return Ok(guarded(stream, connection));
         }
 
         let mut stream = self.open_tunnel(node, buffers).await?;
@@ -76,6 +74,7 @@ impl TaskConnector {
         {
             return Ok(Box::new(channel));
         }
+
         if let Some((stream, replaced)) = self.shared.tunnels.open_trunk(node).await? {
             let (trunk, channel) = Trunk::start(stream, buffers);
             *slot = Some((trunk, replaced));
@@ -83,6 +82,7 @@ impl TaskConnector {
         }
         drop(slot);
 
+        // The other node's version has no trunks, so the tunnel gets a stream of its own.
         let permit = self
             .plain_tunnels
             .try_acquire(node)
@@ -90,6 +90,7 @@ impl TaskConnector {
         Ok(guarded(self.shared.tunnels.open(node).await?, permit))
     }
 
+    /// Returns this thread's slot for the trunk to a node. Before it adds a slot, it removes those of ended trunks.
     fn slot(&self, node: NodeId) -> TrunkSlot {
         let key = (thread::current().id(), node);
         let mut trunks = self.trunks.lock();

@@ -1,8 +1,8 @@
 //! Sends UDP datagrams to and from a task: over a socket on the task's node, and over a tunnel stream from other nodes.
 //!
-//! A stream begins like a tunnel, with a request for a task and port and the answer. After that, each datagram is
-//! preceded by its length in two bytes, big-endian. A stream carries one flow. It ends when the near node ends the
-//! flow, or when the task turns out not to listen, as UDP has no other way to report that.
+//! A stream starts like a tunnel, with a request for a task and port, and the response. After that, each datagram is
+//! prefixed with its length in two bytes, big-endian. A stream carries one flow. It ends when the near node ends the
+//! flow, or when the task turns out not to be listening, as UDP has no other way to report that.
 
 use std::cell::RefCell;
 use std::io;
@@ -17,15 +17,14 @@ use tokio::net::UdpSocket;
 use super::relay;
 use super::tunnel::{self, Refusal, TunnelError};
 
-/// Maximum size of a datagram in bytes, as IPv4 can carry it over UDP (RFC 768, RFC 791). A longer one on a stream is
-/// an error.
+/// Maximum size of a UDP datagram over IPv4, in bytes (RFC 768, RFC 791). A longer one on a stream is an error.
 pub(super) const DATAGRAM_BYTES_MAX: usize = 65_507;
 
 /// Size of the length before each datagram on a stream.
 const LENGTH_BYTES: usize = 2;
 
 thread_local! {
-    /// Buffer for receiving datagrams. Their length is not known before, and thousands of flows cannot have a large
+    /// Buffer for receiving datagrams. Their length is not known in advance, and thousands of flows cannot have a large
     /// buffer each.
     static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; usize::from(u16::MAX)]);
 }
@@ -40,15 +39,18 @@ pub(super) fn connect(task: SocketAddr, source: Option<SocketAddr>) -> io::Resul
     };
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
     let socket = rustix::net::socket_with(family, SocketType::DGRAM, flags, None)?;
-    source.map_or(Ok(()), |source| relay::bind_transparent(&socket, source))?;
+
+    if let Some(source) = source {
+        relay::bind_transparent(&socket, source)?;
+    }
     rustix::net::connect(&socket, &task)?;
     UdpSocket::from_std(socket.into())
 }
 
-/// Sends a datagram to a task. Returns false if the kernel dropped it. An error means that the task does not listen,
+/// Sends a datagram to a task. Returns false if the kernel dropped it. An error means that the task is not listening,
 /// which the kernel learns from earlier datagrams.
 pub(super) fn send(socket: &UdpSocket, datagram: &[u8]) -> io::Result<bool> {
-    // tokio's own call sends nothing on a socket that the runtime has not polled yet.
+    // tokio's `try_send` sends nothing on a socket that the runtime has not polled yet.
     match rustix::net::send(socket, datagram, SendFlags::DONTWAIT | SendFlags::NOSIGNAL) {
         Ok(_) => Ok(true),
         Err(rustix::io::Errno::AGAIN | rustix::io::Errno::NOBUFS | rustix::io::Errno::MSGSIZE) => {
@@ -58,24 +60,27 @@ pub(super) fn send(socket: &UdpSocket, datagram: &[u8]) -> io::Result<bool> {
     }
 }
 
-/// Waits for a datagram from a task. An error means that the task does not listen.
+/// Waits for a datagram from a task. An error means that the task is not listening.
 pub(super) async fn receive(socket: &UdpSocket) -> io::Result<Vec<u8>> {
     // An ICMP refusal sets an error on a socket but does not make it readable.
     let interest = Interest::READABLE | Interest::ERROR;
-    let receive = || {
-        BUFFER.with_borrow_mut(|buffer| {
-            let (bytes, _) = rustix::net::recv(socket, &mut buffer[..], RecvFlags::DONTWAIT)?;
-            Ok(buffer[..bytes].to_vec())
-        })
-    };
-    socket.async_io(interest, receive).await
+    socket.async_io(interest, || try_receive(socket)).await
 }
 
-/// Returns a datagram in the form in which it is written to a stream; `None` if it is too long.
+fn try_receive(socket: &UdpSocket) -> io::Result<Vec<u8>> {
+    BUFFER.with_borrow_mut(|buffer| {
+        let (bytes, _) = rustix::net::recv(socket, &mut buffer[..], RecvFlags::DONTWAIT)?;
+        Ok(buffer[..bytes].to_vec())
+    })
+}
+
+/// Encodes a datagram for a stream; `None` if it is too long.
 pub(super) fn frame(datagram: &[u8]) -> Option<Vec<u8>> {
-    let length = u16::try_from(datagram.len())
-        .ok()
-        .filter(|_| datagram.len() <= DATAGRAM_BYTES_MAX)?;
+    if datagram.len() > DATAGRAM_BYTES_MAX {
+        return None;
+    }
+
+    let length = u16::try_from(datagram.len()).ok()?;
     let mut frame = Vec::with_capacity(LENGTH_BYTES + datagram.len());
     frame.extend(length.to_be_bytes());
     frame.extend(datagram);
@@ -93,13 +98,14 @@ pub(super) async fn read(
     if length > DATAGRAM_BYTES_MAX {
         return Err(CodecError::TooLarge { bytes: length }.into());
     }
+
     let mut datagram = vec![0; length];
     stream.read_exact(&mut datagram).await?;
     Ok(Some(datagram))
 }
 
-/// Serves one flow on the far node until it ends. `resolve` returns the address of a task of this node that publishes
-/// the container port over UDP.
+/// Serves one flow on the far node until it ends. `resolve` returns the address of a local task that publishes the
+/// container port over UDP.
 pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     mut stream: S,
     resolve: impl Fn(TaskId, u16) -> Option<SocketAddr>,
@@ -111,6 +117,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
         return tunnel::refuse(&mut stream, Refusal::Refused).await;
     };
     tunnel::confirm(&mut stream).await?;
+
     let (mut from_near, mut to_near) = tokio::io::split(stream);
     let to_task = async {
         while let Some(datagram) = read(&mut from_near).await? {
@@ -127,6 +134,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
             }
         }
     };
+
     // The direction that ends first ends the flow and its stream.
     tokio::select! {
         result = to_task => result,

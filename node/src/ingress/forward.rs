@@ -26,10 +26,10 @@ use super::tunnel::{self, Refusal, TunnelError};
 use super::{Shared, TunnelStream, relay};
 use crate::connection_tracker::Connection;
 
-/// Time that a client waits for a backend, over all attempts. After that its connection is reset.
+/// How long a client waits for a backend, over all attempts. After that its connection is reset.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Delay before all backends are retried after none took the connection. The route may be about to change.
+/// Delay before all backends are retried after none accepted the connection. The route may be about to change.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 enum Upstream {
@@ -37,23 +37,29 @@ enum Upstream {
     Tunnel(Box<dyn TunnelStream>, permit::Reservation),
 }
 
-/// Forwards `client` until its connection has ended. Waits first if the node forwards too many connections.
+/// Forwards `client` until its connection ends. Waits first if the node is at its connection limit.
 pub(super) async fn forward(
     shared: &Arc<Shared>,
     port: &Arc<Port>,
     client: TcpStream,
     load: LoadGuard,
 ) {
-    // A client that is already gone has no address any more.
+    // A client that has already disconnected has no address.
     let Ok(address) = client.peer_addr() else {
         return;
     };
+
     let metrics = &port.metrics;
     let Some(permit) = Permit::acquire(shared, port, address.ip()).await else {
         metrics.add(|port| &port.given_up, 1);
-        debug!(port = %port.published, client = %address, "reset a connection at the node's connection limit");
+        debug!(
+            port = %port.published,
+            client = %address,
+            "reset a connection at the node's connection limit"
+        );
         return relay::reset(client);
     };
+
     metrics.add(|port| &port.open, 1);
     forward_permitted(shared, port, client, load, permit).await;
     metrics.sub(|port| &port.open, 1);
@@ -73,6 +79,7 @@ async fn forward_permitted(
         debug!(port = %port.published, "no backend took the connection");
         return relay::reset(client);
     };
+
     let _open = selected.count_open();
     if let Err(error) = send_proxy_header(port, &client, &mut upstream).await {
         debug!(port = %port.published, %error, "failed to send the client's address to a task");
@@ -84,26 +91,22 @@ async fn forward_permitted(
         Upstream::Task(task, connection) => {
             let _load = load;
             let (touch, evicted) = permit.watch();
-            relay::relay_tcp(
-                client,
-                task,
-                counters(metrics, &touch, wait),
-                relay::either(evicted, connection.task_exited()),
-            )
-            .await
+            let counters = counters(metrics, &touch, wait);
+            let evicted = relay::either(evicted, connection.task_exited());
+            relay::relay_tcp(client, task, counters, evicted).await
         }
         Upstream::Tunnel(stream, _to_node) => {
             drop(load);
             relay_on_links(shared, port, client, stream, permit, wait).await
         }
     };
+
     if let Err(error) = result {
         debug!(port = %port.published, %error, "a forwarded connection failed");
     }
 }
 
-/// Relays on the runtime that drives the links to other nodes, since a tunnel's bytes would otherwise cross threads
-/// once more.
+/// Relays on the runtime that drives the links to other nodes, which saves the tunnel's bytes one hop between threads.
 async fn relay_on_links(
     shared: &Shared,
     port: &Arc<Port>,
@@ -117,14 +120,8 @@ async fn relay_on_links(
     let relayed = shared.config.links.spawn(async move {
         let client = TcpStream::from_std(client)?;
         let (touch, evicted) = permit.watch();
-        relay::relay(
-            client,
-            relay::Party::Client,
-            stream,
-            counters(&port.metrics, &touch, wait),
-            evicted,
-        )
-        .await
+        let counters = counters(&port.metrics, &touch, wait);
+        relay::relay(client, relay::Party::Client, stream, counters, evicted).await
     });
     relayed.await.map_err(io::Error::other)?
 }
@@ -150,8 +147,8 @@ fn counters(
     )
 }
 
-/// Sends the PROXY protocol header with the client's address to the task, if the port is set to. It precedes all other
-/// data.
+/// Sends the task a PROXY protocol header with the client's address, if the port is configured for that. The header
+/// precedes all other data.
 async fn send_proxy_header(
     port: &Port,
     client: &TcpStream,
@@ -160,6 +157,7 @@ async fn send_proxy_header(
     let Some(version) = port.proxy() else {
         return Ok(());
     };
+
     let header = proxy_protocol::header(version, client.peer_addr()?, client.local_addr()?);
     match upstream {
         Upstream::Task(task, _) => task.write_all(&header).await,
@@ -170,10 +168,10 @@ async fn send_proxy_header(
     }
 }
 
-/// Connects to a backend of the port. Gives up after [`CONNECT_TIMEOUT`], or at once if there is no backend and none is
-/// expected.
+/// Connects to a backend of the port. Gives up after [`CONNECT_TIMEOUT`], or immediately if there is no backend and
+/// none is expected.
 ///
-/// Slow attempts continue while others are tried, and the first to succeed wins. So a backend is reached even if all of
+/// Slow attempts continue while others are tried, and the first to succeed wins, so a backend is reached even if all of
 /// them are slow. There is at most one attempt per backend at a time.
 async fn connect(
     shared: &Shared,
@@ -185,6 +183,7 @@ async fn connect(
     let mut tried = BTreeSet::new();
     let mut pending = BTreeSet::new();
     let mut attempts = FuturesUnordered::new();
+
     loop {
         let newest = port.choose(&tried, &shared.distances.read(), (shared.config.clock)());
         let started = newest
@@ -200,6 +199,8 @@ async fn connect(
             None if attempts.is_empty() && !port.is_served() => return None,
             None => RETRY_DELAY,
         };
+
+        // Wait until the next backend is due: after `wait`, or after a failure if an attempt was just started.
         let next = deadline.min(Instant::now() + wait);
         loop {
             tokio::select! {
@@ -220,12 +221,14 @@ async fn connect(
                 () = sleep_until(next) => {
                     match started {
                         Some((task, counts)) => record_slow(shared, port, task, &counts),
+                        // No untried backend was left, so retry all that have no attempt in progress.
                         None => tried = pending.clone(),
                     }
                     break;
                 }
             }
         }
+
         if Instant::now() >= deadline {
             return None;
         }
@@ -239,16 +242,18 @@ async fn attempt(
     client: &TcpStream,
     permit: &Permit,
 ) -> (SelectedBackend, Result<Upstream, TunnelError>) {
-    let backend = &selected.backend;
-    let result = if backend.node == shared.config.node {
+    let is_local = selected.backend.node == shared.config.node;
+    let result = if is_local {
         connect_local(shared, &selected, client).await
     } else {
         open_tunnel(shared, &selected, permit).await
     };
+
     if result.is_ok() {
-        match backend.node == shared.config.node {
-            true => port.metrics.add(|port| &port.connected_local, 1),
-            false => port.metrics.add(|port| &port.connected_remote, 1),
+        if is_local {
+            port.metrics.add(|port| &port.connected_local, 1);
+        } else {
+            port.metrics.add(|port| &port.connected_remote, 1);
         }
     }
     (selected, result)
@@ -262,12 +267,11 @@ async fn connect_local(
     let connection = shared.config.tracker.connect(selected.task);
     let connection = connection.ok_or(TunnelError::Refused(Refusal::NoSuchTask))?;
     let address = SocketAddr::new(selected.backend.address, selected.backend.port);
-    if let Some(source) = client
-        .peer_addr()
-        .ok()
-        .and_then(|client| shared.transparent_source(selected.task, client))
+
+    if let Ok(client_address) = client.peer_addr()
+        && let Some(source) = shared.transparent_source(selected.task, client_address)
     {
-        // Another program may have broken the routing of replies. Hiding the client's address is then better than
+        // Other software may have broken the routing of replies. Hiding the client's address is then better than
         // failing the connection.
         match timeout(HEDGE_DELAY, relay::dial(address, Some(source))).await {
             Ok(Ok(task)) => return Ok(Upstream::Task(task, connection)),
@@ -279,6 +283,7 @@ async fn connect_local(
             }
         }
     }
+
     let task = relay::dial(address, None).await?;
     Ok(Upstream::Task(task, connection))
 }

@@ -1,12 +1,12 @@
-//! The thread pool that proxies TCP connections, with one thread per processor.
+//! The thread pool that proxies TCP connections, with one thread per CPU.
 //!
-//! Each forwarder is one thread with a runtime of its own, and a connection to a task of this node stays on its
-//! forwarder. So forwarding needs no wake-ups or locks across threads, and does not hold up the rest of the daemon, as
-//! the kernel divides the processors between them. Only one forwarder accepts the connections of a port, and gives each
-//! to the forwarder that has the fewest. If all forwarders accepted, each new connection would wake all of them, and
-//! one forwarder could end up with all long connections while the others are idle.
+//! Each forwarder is one thread with its own runtime, and a connection to a local task stays on its forwarder.
+//! Forwarding therefore needs no wake-ups or locks across threads, and does not starve the rest of the daemon, as the
+//! kernel shares the CPUs between them. Only one forwarder accepts the connections of a port, and hands each to the
+//! forwarder that has the fewest. If all forwarders accepted, each new connection would wake all of them, and one
+//! forwarder could end up with all long-lived connections while the others are idle.
 //!
-//! Forwarders preempt no other thread, so on a busy machine a byte may wait some milliseconds.
+//! Forwarders never preempt other threads, so on a busy machine data may wait a few milliseconds.
 
 use std::io;
 use std::sync::Arc;
@@ -18,11 +18,11 @@ use tracing::debug;
 
 use crate::dedicated_runtime::DedicatedRuntime;
 
-/// Maximum number of forwarders, however many processors there are.
+/// Maximum number of forwarders, regardless of the number of CPUs.
 const FORWARDERS_MAX: usize = 16;
 
-/// The threads on which TCP connections are accepted, and forwarded if they need no tunnel. They end when the last
-/// clone is dropped. Open ports and connections hold one.
+/// The threads on which TCP connections are accepted, and forwarded if they need no tunnel. They exit when the last
+/// clone is dropped. Open ports and connections each hold a clone.
 #[derive(Debug, Clone)]
 pub struct Forwarders {
     forwarders: Arc<[Forwarder]>,
@@ -39,24 +39,15 @@ struct Forwarder {
 pub(super) struct LoadGuard(Arc<AtomicUsize>);
 
 impl Forwarders {
-    /// Starts a thread for each processor.
+    /// Starts one thread per CPU.
     pub fn start() -> io::Result<Self> {
         let count = thread::available_parallelism()
             .map_or(1, usize::from)
             .min(FORWARDERS_MAX);
-        let forwarder = |number| {
-            let thread = DedicatedRuntime::start(format!("ingress-{number}"))?;
-            thread.runtime().spawn(async { set_sched_batch() });
-            let runtime = thread.runtime().clone();
-            Ok(Forwarder {
-                _thread: Some(thread),
-                ..Forwarder::new(runtime)
-            })
-        };
-        let forwarders: io::Result<Vec<_>> = (0..count).map(forwarder).collect();
-        Ok(Self {
-            forwarders: forwarders?.into(),
-        })
+        let forwarders = (0..count)
+            .map(Forwarder::start)
+            .collect::<io::Result<_>>()?;
+        Ok(Self { forwarders })
     }
 
     /// Returns forwarders that use the caller's runtime instead of threads.
@@ -80,10 +71,10 @@ impl Forwarders {
         &self.for_port(port).runtime
     }
 
-    /// Runs the future that `forward` returns, which forwards a connection of a port, on one of the forwarders.
+    /// Spawns the future that `forward` returns, which forwards a connection of a port, on one of the forwarders.
     ///
-    /// The accepting forwarder is preferred because it needs no wake-up. The least loaded one is chosen if it has
-    /// clearly fewer connections.
+    /// The accepting forwarder is preferred because it needs no wake-up. The least loaded one is chosen if the acceptor
+    /// has over 25% more connections.
     pub(super) fn spawn<F>(&self, port: u16, forward: impl FnOnce(LoadGuard) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -99,6 +90,7 @@ impl Forwarders {
         } else {
             least
         };
+
         forwarder.connections.fetch_add(1, Ordering::Relaxed);
         forwarder
             .runtime
@@ -120,20 +112,35 @@ impl Forwarder {
         }
     }
 
+    /// Starts a forwarder on a thread of its own.
+    fn start(number: usize) -> io::Result<Self> {
+        let thread = DedicatedRuntime::start(format!("ingress-{number}"))?;
+        thread.runtime().spawn(async { set_sched_batch() });
+
+        let runtime = thread.runtime().clone();
+        Ok(Self {
+            _thread: Some(thread),
+            ..Self::new(runtime)
+        })
+    }
+
     fn count(&self) -> usize {
         self.connections.load(Ordering::Relaxed)
     }
 }
 
 /// Lets other threads finish their time slice when bytes arrive for this one, instead of preempting them
-/// (`SCHED_BATCH`, sched(7)). On busy processors a task then writes more before its data is read, so each wake-up moves
-/// more bytes.
+/// (`SCHED_BATCH`, sched(7)). On busy CPUs a task then writes more before its data is read, so each wake-up moves more
+/// bytes.
 fn set_sched_batch() {
-    // SAFETY: the structure consists of integers. Which ones depends on the C library.
+    // SAFETY: the structure consists only of integers, although its fields depend on the C library.
     let parameter: libc::sched_param = unsafe { std::mem::zeroed() };
-    // SAFETY: the parameter outlives the call, which concerns the calling thread alone.
+    // SAFETY: the parameter outlives the call, which affects only the calling thread.
     if unsafe { libc::sched_setscheduler(0, libc::SCHED_BATCH, &raw const parameter) } != 0 {
-        debug!(error = %io::Error::last_os_error(), "failed to set SCHED_BATCH for a thread that forwards connections");
+        debug!(
+            error = %io::Error::last_os_error(),
+            "failed to set SCHED_BATCH for a thread that forwards connections"
+        );
     }
 }
 

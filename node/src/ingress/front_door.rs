@@ -1,5 +1,5 @@
 //! Runs the HTTP proxy on the ingress's threads: opens ports 80 and 443 while the table has them, passes it the
-//! routes, and reports what it finds out about tasks.
+//! routes, and reports what it observes about tasks.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -29,34 +29,35 @@ use super::{IngressHandle, Shared, descriptors_max, listener};
 /// Interval at which the proxy's failing tasks and its load are read.
 const MONITOR_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Time for which a task has to fail before the cluster is told.
+/// How long a task has to keep failing before it is reported to the cluster.
 const FAILING_MIN: Duration = Duration::from_secs(10);
 
-/// Time for which clients of port 443 wait in the backlog while a daemon that has just started gets its keys.
+/// How long clients of port 443 wait in the backlog while a newly started daemon fetches its keys.
 const KEYS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A self-signed certificate that names no site.
 static INTERIM_CERTIFICATE: LazyLock<Option<Arc<CertifiedKey>>> = LazyLock::new(|| {
-    let made = rcgen::generate_simple_self_signed(["shoal.invalid".to_owned()]).ok()?;
-    let key = made.signing_key.serialize_der().try_into().ok()?;
-    let certified = CertifiedKey::from_der(vec![made.cert.into()], key, &shoal_tls::provider());
+    let generated = rcgen::generate_simple_self_signed(["shoal.invalid".to_owned()]).ok()?;
+    let key = generated.signing_key.serialize_der().try_into().ok()?;
+    let chain = vec![generated.cert.into()];
+    let certified = CertifiedKey::from_der(chain, key, &shoal_tls::provider());
     certified.ok().map(Arc::new)
 });
 
-/// The certificates that a front door serves, by host name.
+/// The certificates that an ingress node serves, by host name.
 pub type Certificates = BTreeMap<String, Arc<CertifiedKey>>;
 
-/// What a front door has found out about tasks, for its node's status.
+/// What an ingress node has observed about tasks, for its status.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TaskFindings {
-    /// The tasks that keep giving no response or server errors, each with the cause.
+    /// The tasks that keep failing to respond or returning server errors, each with the cause.
     pub failing: BTreeMap<TaskId, String>,
     /// The verdicts on the new tasks of guarded updates.
     pub verdicts: BTreeMap<TaskId, Verdict>,
 }
 
 impl IngressHandle {
-    /// Replaces the HTTP routes. Connections of clients stay open.
+    /// Replaces the HTTP routes. Client connections stay open.
     pub fn apply_http(&self, table: Arc<HttpTable>) {
         self.http.send_replace(table);
     }
@@ -66,12 +67,12 @@ impl IngressHandle {
         self.http.subscribe()
     }
 
-    /// Returns the sender by which the certificates are replaced.
+    /// Returns a sender that replaces the certificates.
     pub fn certificates(&self) -> watch::Sender<Certificates> {
         self.shared.certificates.clone()
     }
 
-    /// Returns a watch on what the proxy has found out about tasks.
+    /// Returns a watch on what the proxy has observed about tasks.
     pub fn task_findings(&self) -> watch::Receiver<TaskFindings> {
         self.shared.task_findings.subscribe()
     }
@@ -103,7 +104,7 @@ pub(super) fn new_proxy(shared: &Arc<Shared>) -> Proxy {
     })
 }
 
-/// Follows the tables and the certificates until the last handle of the ingress is dropped.
+/// Applies each new table and set of certificates, until the last handle of the ingress is dropped.
 pub(super) async fn run(
     shared: Arc<Shared>,
     proxy: Proxy,
@@ -113,6 +114,7 @@ pub(super) async fn run(
     let has_keys = watch::Sender::new(false);
     let mut certificates = shared.certificates.subscribe();
     let mut listeners: BTreeMap<u16, AbortOnDropHandle<()>> = BTreeMap::new();
+
     loop {
         let table = tables.borrow_and_update().clone();
         let served = certificates.borrow_and_update().clone();
@@ -129,21 +131,20 @@ pub(super) async fn run(
             .extract_if(.., |port, _| !table.ports.contains(port))
             .collect();
         for (port, listener) in unwanted {
+            tracing::debug!(port, "closing the port of HTTP routes");
             listener.abort();
             let _ = listener.await;
             shared.clear_port_error(tcp(port));
         }
+
         for &port in &table.ports {
             listeners.entry(port).or_insert_with(|| {
                 let acceptor = shared.config.forwarders.acceptor(port);
-                AbortOnDropHandle::new(acceptor.spawn(listen(
-                    shared.clone(),
-                    proxy.clone(),
-                    port,
-                    has_keys.subscribe(),
-                )))
+                let listening = listen(shared.clone(), proxy.clone(), port, has_keys.subscribe());
+                AbortOnDropHandle::new(acceptor.spawn(listening))
             });
         }
+
         let changed = tokio::select! {
             changed = tables.changed() => changed,
             changed = certificates.changed() => changed,
@@ -199,7 +200,7 @@ async fn listen(shared: Arc<Shared>, proxy: Proxy, port: u16, mut has_keys: watc
             return proxy.serve(socket, Scheme::Http).await;
         }
 
-        // A key that does not come must not keep the other sites waiting.
+        // A key that never arrives must not block the other sites.
         let _ = timeout(KEYS_TIMEOUT, has_keys.wait_for(|has_keys| *has_keys)).await;
         proxy.serve(socket, Scheme::Https).await
     };
@@ -228,6 +229,7 @@ fn convert(table: &HttpTable, certificates: Certificates, here: NodeId) -> Table
     if ports.is_empty() {
         return Table::default();
     }
+
     Table {
         routes: routes
             .iter()
@@ -258,6 +260,7 @@ fn convert_route(route: &HttpRoute, upstream: &Upstream, table: &HttpTable, here
         suspect: backend.suspect,
         rollout: upstream.rollouts.get(task).copied().unwrap_or_default(),
     });
+
     Route {
         host: route.host.clone(),
         path: route.path.clone(),

@@ -25,8 +25,8 @@ const BIND_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Delay after a failed accept, so that other connections can close and free descriptors or memory.
 pub(super) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Upper bound on connections that wait in the kernel to be accepted. The kernel lowers it to `net.core.somaxconn` and
-/// drops the rest.
+/// Upper bound on connections that wait in the kernel to be accepted. The kernel caps it at `net.core.somaxconn`, and
+/// drops further connections.
 const BACKLOG: u32 = 4096;
 
 /// Opens a TCP port and forwards its connections until `closing` is cancelled. The socket is closed when this returns.
@@ -37,6 +37,7 @@ pub(super) async fn listen(shared: Arc<Shared>, port: Arc<Port>, closing: Cancel
     let Some((listener, _kept)) = opened else {
         return;
     };
+
     let forwarder = shared
         .config
         .forwarders
@@ -44,7 +45,7 @@ pub(super) async fn listen(shared: Arc<Shared>, port: Arc<Port>, closing: Cancel
         .clone();
     let published = port.published;
     let acceptor_shared = shared.clone();
-    // Aborted when this future is dropped. A detached acceptor would keep its own thread alive for ever.
+    // Aborted when this future is dropped. A detached acceptor would keep its own thread alive forever.
     let accepting = AbortOnDropHandle::new(forwarder.spawn(async move {
         let accepting = accept(&acceptor_shared, &port, listener);
         closing
@@ -53,24 +54,25 @@ pub(super) async fn listen(shared: Arc<Shared>, port: Arc<Port>, closing: Cancel
             .flatten()
             .unwrap_or(Ok(()))
     }));
+
     if let Err(error) = accepting.await.map_err(io::Error::other).flatten() {
         error!(port = %published, %error, "failed to accept connections; the published port is closed");
         shared.set_port_error(published, error.to_string());
     }
 }
 
-/// Opens a port with `open`, and tries again while that fails.
+/// Opens a port with `open`, retrying until that succeeds. Records the result of each attempt.
 pub(super) async fn open_port<T>(
     shared: &Shared,
     port: &Port,
     open: fn(SocketAddr) -> io::Result<T>,
 ) -> T {
-    let on_attempt = |result| {
-        shared
-            .bind_results
-            .send_modify(|results| drop(results.insert(port.published, result)))
-    };
-    bind_with_retry(shared, port.published, port.address, open, on_attempt).await
+    bind_with_retry(shared, port.published, port.address, open, |result| {
+        shared.bind_results.send_modify(|results| {
+            results.insert(port.published, result);
+        });
+    })
+    .await
 }
 
 /// Binds a socket, and reports the error in the node's status until that succeeds.
@@ -86,6 +88,7 @@ pub(super) async fn bind_with_retry<T>(
         let address = listen_address(shared.config.publish_addr, wanted);
         let opened = address.and_then(|address| bind(address, published.number, open));
         on_attempt(opened.as_ref().map(drop).map_err(ToString::to_string));
+
         match opened {
             Ok(opened) => {
                 info!(port = %published, "listening on published port");
@@ -97,6 +100,7 @@ pub(super) async fn bind_with_retry<T>(
                     warn!(port = %published, %error, "failed to open published port; trying again");
                 }
                 reported = true;
+
                 let text = match wanted {
                     Some(address) => format!("{address}: {error}"),
                     None => error.to_string(),
@@ -108,8 +112,8 @@ pub(super) async fn bind_with_retry<T>(
     }
 }
 
-/// Returns the address to listen on, given the node's own address for published ports and that of the service. The
-/// node's address is a limit set by its operator, so a service with another one is refused.
+/// Returns the address to listen on, given the node's address for published ports (`own`) and the service's (`wanted`).
+/// The node's address is a restriction set by its operator, so a service that wants another one is refused.
 pub(super) fn listen_address(
     own: Option<IpAddr>,
     wanted: Option<IpAddr>,
@@ -128,19 +132,20 @@ fn bind<T>(
     port: u16,
     open: fn(SocketAddr) -> io::Result<T>,
 ) -> io::Result<T> {
-    match address {
-        Some(address) => open(SocketAddr::new(address, port)),
-        None => match open(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port)) {
-            Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
-                debug!(%error, "failed to listen on IPv6; using only IPv4");
-                open(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port))
-            }
-            result => result,
-        },
+    if let Some(address) = address {
+        return open(SocketAddr::new(address, port));
+    }
+
+    match open(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port)) {
+        Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
+            debug!(%error, "failed to listen on IPv6; using only IPv4");
+            open(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port))
+        }
+        result => result,
     }
 }
 
-/// Opens a listening socket that is not registered with a runtime yet, or takes over that of the last daemon.
+/// Opens a listening socket that is not registered with a runtime yet, or inherits that of the previous daemon.
 pub(super) fn open(address: SocketAddr) -> io::Result<(std::net::TcpListener, Kept)> {
     systemd::inherit_or_open("tcp", address, || open_new(address))
 }
@@ -150,18 +155,19 @@ fn open_new(address: SocketAddr) -> io::Result<std::net::TcpListener> {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
         SocketAddr::V6(_) => TcpSocket::new_v6()?,
     };
+
     if address.ip() == Ipv6Addr::UNSPECIFIED {
         // One socket serves both families, whatever `net.ipv6.bindv6only` says.
         rustix::net::sockopt::set_ipv6_v6only(&socket, false)?;
     }
     socket.set_reuseaddr(true)?;
     relay::set_socket_options(&socket);
+
     socket.bind(address)?;
     socket.listen(BACKLOG)?.into_std()
 }
 
-/// Accepts connections, each once the port's limit allows another one. Clients that have to wait do so in the kernel's
-/// backlog.
+/// Accepts connections as the port's limit allows. Other clients wait in the kernel's backlog.
 async fn accept(
     shared: &Arc<Shared>,
     port: &Arc<Port>,
@@ -171,19 +177,17 @@ async fn accept(
     // dropped.
     let listener = unsafe { AsyncFd::register_with_interest(listener, Interest::READABLE) }
         .map_err(io::Error::from)?;
+
     loop {
         // Yields to the thread's other connections during a flood of new ones.
         tokio::task::coop::consume_budget().await;
         let mut waiting = listener.readable().await?;
         let admitted = port.admit().await;
-        // Accepted without tokio, as another forwarder may forward the connection, and it has to be registered with
-        // that forwarder's runtime only.
-        let accepted = waiting.try_io(|listener| {
-            Ok(rustix::net::accept_with(
-                listener,
-                SocketFlags::NONBLOCK | SocketFlags::CLOEXEC,
-            )?)
-        });
+
+        // Accepted without tokio: the connection may go to another forwarder, and must be registered with that
+        // forwarder's runtime only.
+        let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
+        let accepted = waiting.try_io(|listener| Ok(rustix::net::accept_with(listener, flags)?));
         match accepted {
             Err(_would_block) => {}
             Ok(Ok(client)) => spawn_forwarding(shared, port, admitted, client.into()),
@@ -196,7 +200,7 @@ async fn accept(
     }
 }
 
-/// Forwards `client` in a tokio task of its own.
+/// Forwards `client` in its own tokio task.
 fn spawn_forwarding(
     shared: &Arc<Shared>,
     port: &Arc<Port>,
@@ -208,6 +212,7 @@ fn spawn_forwarding(
     let port = port.clone();
     let forwarders = shared.config.forwarders.clone();
     let number = port.published.number;
+
     forwarders.spawn(number, |load| async move {
         let _admitted = admitted;
         match TcpStream::from_std(client) {

@@ -1,14 +1,14 @@
-//! Gives memory back to the system after a peak of load. glibc keeps freed pages unless they are at the end of a heap.
+//! Releases memory to the system after a load peak. glibc keeps freed pages unless they are at the end of a heap.
 
-/// The least load whose memory is worth the effort.
+/// The lowest peak after which releasing memory is worthwhile.
 const PEAK_MIN: usize = 128;
 
-/// The highest load since memory was last given back.
+/// The highest load since memory was last released.
 #[derive(Default)]
 pub(super) struct Peak(usize);
 
 impl Peak {
-    /// Takes a sample of the open requests and tunnels.
+    /// Records the number of open requests and tunnels. Releases memory once that has fallen to a quarter of the peak.
     pub(super) fn observe(&mut self, load: usize) {
         self.0 = self.0.max(load);
         if self.0 >= PEAK_MIN && load <= self.0 / 4 {

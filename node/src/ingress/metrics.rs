@@ -1,5 +1,5 @@
-//! Metrics of the ingress: for each published port, for the tasks behind it, and for all ports together, with their
-//! OpenMetrics form.
+//! Metrics of the ingress, and their OpenMetrics encoding: for each published port, for the tasks behind it, and for
+//! all ports together.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -46,10 +46,10 @@ impl Counter {
     }
 }
 
-/// Counters of clients' connections. For UDP they count flows.
+/// Counters of client connections. For UDP they count flows.
 #[derive(Debug, Default)]
 pub struct Connections {
-    /// Accepted connections, or flows that have begun.
+    /// Accepted connections, or started flows.
     pub accepted: Counter,
     /// Connections that are open now (a gauge).
     pub open: Counter,
@@ -57,13 +57,13 @@ pub struct Connections {
     pub connected_local: Counter,
     /// Connections that reached a task on another node.
     pub connected_remote: Counter,
-    /// Connections that were reset because no backend took them in time. For UDP, datagrams without a backend.
+    /// Connections that were reset because no backend accepted them in time. For UDP, datagrams without a backend.
     pub given_up: Counter,
     /// Attempts to reach a backend that failed or were too slow.
     pub attempts_failed: Counter,
     /// Times that a backend was ejected, so that it is not tried for a while.
     pub ejections: Counter,
-    /// Times that accepting was paused because the port has as many connections as its service allows.
+    /// Times that accepting was paused because the port reached its service's connection limit.
     pub paused: Counter,
     /// Bytes from clients to tasks.
     pub bytes_in: Counter,
@@ -87,8 +87,8 @@ impl PortMetrics {
         which(&self.all).add(amount);
     }
 
-    /// Returns the counters of the tasks that are behind the port now. Those of other tasks vanish with their last
-    /// connection.
+    /// Returns the counters of the tasks that are currently behind the port. Those of other tasks are removed after
+    /// their last connection.
     pub(super) fn backends(
         &self,
         route: &BTreeMap<TaskId, Backend>,
@@ -106,15 +106,15 @@ impl PortMetrics {
 /// The metrics of a node's ingress since the daemon started.
 #[derive(Debug, Default)]
 pub struct IngressMetrics {
-    /// The metrics of HTTP routes, which are a collector of their own.
+    /// The metrics of HTTP routes, which are a separate collector.
     pub http: Arc<shoal_proxy::Metrics>,
     /// Counters of all ports together, including closed ones.
     pub all: Arc<Connections>,
-    /// Connections that had to wait because the node forwards as many as it may.
+    /// Connections that had to wait because the node was at its connection limit.
     pub paused: Counter,
     /// Connections that were evicted at the connection limit.
     pub connections_evicted: Counter,
-    /// Failures to accept a connection, because of missing file descriptors or memory.
+    /// Failures to accept a connection, for lack of file descriptors or memory.
     pub accept_errors: Counter,
     /// Tunnels from other nodes that were accepted.
     pub tunnels_served: Counter,
@@ -147,13 +147,36 @@ impl Ports {
         published: PublishedPort,
         route: &BTreeMap<TaskId, Backend>,
     ) -> BTreeMap<TaskId, Arc<BackendCounts>> {
-        let elsewhere = self.tracked.iter().filter(|(port, _)| **port != published);
-        let capacity =
-            BACKENDS_MAX.saturating_sub(elsewhere.map(|(_, port)| port.backends.len()).sum());
+        let used_elsewhere = self
+            .tracked
+            .iter()
+            .filter(|(port, _)| **port != published)
+            .map(|(_, port)| port.backends.len())
+            .sum();
+        let capacity = BACKENDS_MAX.saturating_sub(used_elsewhere);
+
         match self.tracked.get_mut(&published) {
             Some(port) => port.backends.set_backends(route, capacity),
             None => self.others.backends.set_backends(route, 0),
         }
+    }
+
+    /// Returns the counters to export, with their labels. Port `other` is included only once it has had a connection.
+    fn export(&mut self) -> Vec<(Labels, PortCounts)> {
+        let mut exported = Vec::new();
+        for (published, port) in &mut self.tracked {
+            port.backends.prune();
+            exported.push((labels_of(*published), port.clone()));
+        }
+
+        if self.others.connections.accepted.get() > 0 {
+            let labels = [
+                ("port", "other".to_owned()),
+                ("protocol", "other".to_owned()),
+            ];
+            exported.push((labels, self.others.clone()));
+        }
+        exported
     }
 }
 
@@ -161,24 +184,22 @@ impl IngressMetrics {
     /// Returns the counters for a port that is being opened.
     pub(super) fn port(self: &Arc<Self>, published: PublishedPort) -> PortMetrics {
         let mut ports = self.lock();
-        let own = match ports.tracked.len() < PORTS_MAX || ports.tracked.contains_key(&published) {
-            true => ports
-                .tracked
-                .entry(published)
-                .or_default()
-                .connections
-                .clone(),
-            false => ports.others.connections.clone(),
+        let is_tracked = ports.tracked.len() < PORTS_MAX || ports.tracked.contains_key(&published);
+        let counts = if is_tracked {
+            ports.tracked.entry(published).or_default()
+        } else {
+            &ports.others
         };
+
         PortMetrics {
             metrics: self.clone(),
             published,
-            port: own,
+            port: counts.connections.clone(),
             all: self.all.clone(),
         }
     }
 
-    /// Removes the counters of a closed port. The counters of all ports together keep its share.
+    /// Removes the counters of a closed port. The totals over all ports are unaffected.
     pub(super) fn close(&self, published: PublishedPort) {
         self.lock().tracked.remove(&published);
     }
@@ -241,66 +262,59 @@ fn labels_of(published: PublishedPort) -> Labels {
 
 impl Collector for IngressMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
-        let exported: Vec<(Labels, PortCounts)> = {
-            let mut ports = self.lock();
-            for port in ports.tracked.values_mut() {
-                port.backends.prune();
-            }
-            let own = ports
-                .tracked
-                .iter()
-                .map(|(published, port)| (labels_of(*published), port.clone()));
-            let other = || "other".to_owned();
-            let others = (
-                [("port", other()), ("protocol", other())],
-                ports.others.clone(),
-            );
-            own.chain(
-                [others]
-                    .into_iter()
-                    .filter(|(_, port)| port.connections.accepted.get() > 0),
-            )
-            .collect()
-        };
-        backends::encode(
-            &mut encoder,
-            exported
-                .iter()
-                .map(|(labels, port)| (labels, &port.backends)),
-        )?;
-        let ports: Vec<(Labels, Arc<Connections>)> = exported
-            .into_iter()
-            .map(|(labels, port)| (labels, port.connections))
-            .collect();
-        for (name, help, value) in PORT_COUNTERS {
-            let kind = ConstCounter::new(0u64).metric_type();
-            let mut family = encoder.encode_descriptor(name, help, None, kind)?;
-            for (labels, counters) in &ports {
-                ConstCounter::new(value(counters).get()).encode(family.encode_family(labels)?)?;
-            }
+        let ports = self.lock().export();
+        let backends = ports.iter().map(|(labels, port)| (labels, &port.backends));
+
+        backends::encode(&mut encoder, backends)?;
+        encode_ports(&mut encoder, &ports)?;
+        self.encode_node_counters(&mut encoder)
+    }
+}
+
+/// Encodes the metrics that each port has.
+fn encode_ports(
+    encoder: &mut DescriptorEncoder<'_>,
+    ports: &[(Labels, PortCounts)],
+) -> fmt::Result {
+    for (name, help, value) in PORT_COUNTERS {
+        let kind = ConstCounter::new(0u64).metric_type();
+        let mut family = encoder.encode_descriptor(name, help, None, kind)?;
+        for (labels, counts) in ports {
+            let count = value(&counts.connections).get();
+            ConstCounter::new(count).encode(family.encode_family(labels)?)?;
         }
-        let name = "shoal_ingress_connected";
-        let help = "Client connections (UDP: flows) that reached a task, by published port and whether the task is on this node";
-        let mut family =
-            encoder.encode_descriptor(name, help, None, ConstCounter::new(0u64).metric_type())?;
-        for ([port, protocol], counters) in &ports {
-            for (node, counter) in [
-                ("this", &counters.connected_local),
-                ("other", &counters.connected_remote),
-            ] {
-                let labels = [port.clone(), protocol.clone(), ("node", node.to_owned())];
-                ConstCounter::new(counter.get()).encode(family.encode_family(&labels)?)?;
-            }
+    }
+
+    let name = "shoal_ingress_connected";
+    let help = "Client connections (UDP: flows) that reached a task, by published port and whether the task is on this \
+                node";
+    let kind = ConstCounter::new(0u64).metric_type();
+    let mut family = encoder.encode_descriptor(name, help, None, kind)?;
+    for ([port, protocol], counts) in ports {
+        for (node, counter) in [
+            ("this", &counts.connections.connected_local),
+            ("other", &counts.connections.connected_remote),
+        ] {
+            let labels = [port.clone(), protocol.clone(), ("node", node.to_owned())];
+            ConstCounter::new(counter.get()).encode(family.encode_family(&labels)?)?;
         }
-        let name = "shoal_ingress_open";
-        let help = "Open client connections (UDP: flows), by published port";
-        let mut family =
-            encoder.encode_descriptor(name, help, None, ConstGauge::new(0i64).metric_type())?;
-        for (labels, counters) in &ports {
-            let open = i64::try_from(counters.open.get()).unwrap_or(i64::MAX);
-            ConstGauge::new(open).encode(family.encode_family(labels)?)?;
-        }
-        for (name, help, counter) in [
+    }
+
+    let name = "shoal_ingress_open";
+    let help = "Open client connections (UDP: flows), by published port";
+    let kind = ConstGauge::new(0i64).metric_type();
+    let mut family = encoder.encode_descriptor(name, help, None, kind)?;
+    for (labels, counts) in ports {
+        let open = i64::try_from(counts.connections.open.get()).unwrap_or(i64::MAX);
+        ConstGauge::new(open).encode(family.encode_family(labels)?)?;
+    }
+    Ok(())
+}
+
+impl IngressMetrics {
+    /// Encodes the counters that belong to no particular port.
+    fn encode_node_counters(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let counters = [
             (
                 "shoal_ingress_paused",
                 "Connections that waited at the connection limit of the node",
@@ -336,14 +350,12 @@ impl Collector for IngressMetrics {
                 "Connections forwarded by other nodes that reached no task on this node",
                 &self.tunnels_refused,
             ),
-        ] {
+        ];
+
+        for (name, help, counter) in counters {
             let counter = ConstCounter::new(counter.get());
-            counter.encode(encoder.encode_descriptor(
-                name,
-                help,
-                None,
-                counter.metric_type(),
-            )?)?;
+            let kind = counter.metric_type();
+            counter.encode(encoder.encode_descriptor(name, help, None, kind)?)?;
         }
         Ok(())
     }

@@ -27,8 +27,8 @@ pub(super) const WAITING: Limits = Limits::new(1024, 256);
 /// Interval at which waiting clients retry. No notification is sent when a connection becomes idle and thus evictable.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Divisor for the share of a node's connections that may go to the same other node. The result is below the number of
-/// streams of a link, so that flows of datagrams and API requests have streams left.
+/// Divisor for the share of a node's connections that may go to one other node. The result is below a link's stream
+/// limit, which leaves streams for UDP flows and API requests.
 const NODE_SHARE: usize = 8;
 
 /// A set of connections that share a limit.
@@ -64,21 +64,20 @@ pub(super) struct Permit {
 
 impl Permit {
     /// Waits until a connection of `client` to `port` may be forwarded; `None` if that takes longer than
-    /// [`PERMIT_TIMEOUT`] or too many wait.
+    /// [`PERMIT_TIMEOUT`] or too many clients are waiting.
     pub(super) async fn acquire(shared: &Arc<Shared>, port: &Port, client: IpAddr) -> Option<Self> {
         let source = (port.published.number, client);
         if let Ok(permit) = Self::try_acquire(shared, source) {
             return Some(permit);
         }
+
         shared.metrics.paused.add(1);
         let _waiting = shared.waiting.try_acquire(client_key(client))?;
+
         let deadline = Instant::now() + PERMIT_TIMEOUT;
         while Instant::now() < deadline {
-            let _ = timeout_at(
-                deadline.min(Instant::now() + RETRY_INTERVAL),
-                shared.pool.freed.notified(),
-            )
-            .await;
+            let retry_at = deadline.min(Instant::now() + RETRY_INTERVAL);
+            let _ = timeout_at(retry_at, shared.pool.freed.notified()).await;
             if let Ok(permit) = Self::try_acquire(shared, source) {
                 return Some(permit);
             }
@@ -88,11 +87,12 @@ impl Permit {
 
     fn try_acquire(shared: &Arc<Shared>, source: (u16, IpAddr)) -> Result<Self, Full> {
         let (evict, evicted) = oneshot::channel();
-        let used = AtomicU64::new((shared.config.clock)().0);
+        let last_used = AtomicU64::new((shared.config.clock)().0);
         let handle = Arc::new(Handle {
-            last_used: used,
+            last_used,
             evict: Mutex::new(Some(evict)),
         });
+
         let reservation = shared.pool.reserve(shared, source, &handle)?;
         Ok(Self {
             shared: shared.clone(),
@@ -105,19 +105,22 @@ impl Permit {
 
     /// Reserves an entry in the pool of connections to another node.
     pub(super) fn reserve_tunnel(&self, node: NodeId) -> Result<Reservation, Full> {
-        let pool = {
-            let mut tunnels = self.shared.peer_pools.lock();
-            if !tunnels.contains_key(&node) {
-                tunnels.retain(|_, pool| !pool.table().is_empty());
-            }
-            tunnels
-                .entry(node)
-                .or_insert_with(|| {
-                    ConnectionPool::new(self.shared.config.connections_max / NODE_SHARE)
-                })
-                .clone()
-        };
-        pool.reserve(&self.shared, self.source, &self.handle)
+        self.peer_pool(node)
+            .reserve(&self.shared, self.source, &self.handle)
+    }
+
+    /// Returns the pool of connections to a node. Before it adds a pool, it removes the empty ones.
+    fn peer_pool(&self, node: NodeId) -> Arc<ConnectionPool> {
+        let mut pools = self.shared.peer_pools.lock();
+        if !pools.contains_key(&node) {
+            pools.retain(|_, pool| !pool.is_empty());
+        }
+
+        let limit = self.shared.config.connections_max / NODE_SHARE;
+        pools
+            .entry(node)
+            .or_insert_with(|| ConnectionPool::new(limit))
+            .clone()
     }
 
     /// Returns a function that records activity, and a future that completes when the connection is evicted.
@@ -128,17 +131,13 @@ impl Permit {
             evicted,
             ..
         } = self;
-        let used = move || {
-            handle
-                .last_used
-                .store((shared.config.clock)().0, Ordering::Relaxed)
-        };
+
         let evicted = async move {
             if evicted.await.is_err() {
                 future::pending().await
             }
         };
-        (used, evicted)
+        (move || handle.touch((shared.config.clock)()), evicted)
     }
 }
 
@@ -161,12 +160,14 @@ impl ConnectionPool {
         handle: &Arc<Handle>,
     ) -> Result<Reservation, Full> {
         let now = (shared.config.clock)();
-        let used = |handle: &Arc<Handle>| Time(handle.last_used.load(Ordering::Relaxed));
-        let (id, evicted) = self.table().add(source, handle.clone(), used, now)?;
+        let (id, evicted) =
+            self.table()
+                .add(source, handle.clone(), |handle| handle.last_used(), now)?;
         if let Some(evicted) = evicted {
             evicted.evict();
             shared.metrics.connections_evicted.add(1);
         }
+
         Ok(Reservation {
             pool: self.clone(),
             id,
@@ -179,10 +180,20 @@ impl ConnectionPool {
 }
 
 impl Handle {
+    fn touch(&self, now: Time) {
+        self.last_used.store(now.0, Ordering::Relaxed);
+    }
+
+    fn last_used(&self) -> Time {
+        Time(self.last_used.load(Ordering::Relaxed))
+    }
+
     fn evict(&self) {
         let evict = self.evict.lock().take();
-        // An error means that the connection has just ended.
-        let _ = evict.map(|evict| evict.send(()));
+        if let Some(evict) = evict {
+            // An error means that the connection has just ended.
+            let _ = evict.send(());
+        }
     }
 }
 

@@ -20,7 +20,7 @@ use super::{HOST_TASK, IngressConfig};
 
 pub(super) struct Port {
     pub(super) published: PublishedPort,
-    /// Address that the service asks for; `None` if the node decides.
+    /// Listen address that the service requests; `None` if the node decides.
     pub(super) address: Option<IpAddr>,
     pub(super) metrics: PortMetrics,
     here: NodeId,
@@ -78,23 +78,19 @@ impl Port {
         }
     }
 
-    /// Replaces the port's route. Returns true if a port in host mode belongs to another task now.
+    /// Replaces the port's route. Returns true if a port in host mode now belongs to another task.
     pub(super) fn set_route(&self, route: Route) -> bool {
         let counts = self.metrics.backends(&route.backends);
+
         let mut state = self.state();
-        let host = |route: &Route| {
-            route
-                .backends
-                .get(&HOST_TASK)
-                .map(|backend| backend.address)
-        };
-        let has_moved = host(&state.route) != host(&route);
+        let has_moved = host_task_address(&state.route) != host_task_address(&route);
         (state.route, state.counts) = (route, counts);
         let State {
             route, balancer, ..
         } = &mut *state;
         balancer.retain(route);
         drop(state);
+
         self.capacity_freed.notify_one();
         has_moved
     }
@@ -103,24 +99,28 @@ impl Port {
     pub(super) async fn admit(self: &Arc<Self>) -> PortPermit {
         let mut is_paused = false;
         loop {
-            {
-                let mut state = self.state();
-                if state
-                    .route
-                    .settings
-                    .connections
-                    .is_none_or(|limit| state.admitted < limit.get())
-                {
-                    state.admitted += 1;
-                    return PortPermit(self.clone());
-                }
+            if let Some(permit) = self.try_admit() {
+                return permit;
             }
+
             if !is_paused {
                 self.metrics.add(|port| &port.paused, 1);
             }
             is_paused = true;
             self.capacity_freed.notified().await;
         }
+    }
+
+    fn try_admit(self: &Arc<Self>) -> Option<PortPermit> {
+        let mut state = self.state();
+        if let Some(limit) = state.route.settings.connections
+            && state.admitted >= limit.get()
+        {
+            return None;
+        }
+
+        state.admitted += 1;
+        Some(PortPermit(self.clone()))
     }
 
     /// Chooses a backend that is not in `tried` and counts a connection to it; `None` if there is none.
@@ -138,6 +138,7 @@ impl Port {
             counts,
             ..
         } = &mut *state;
+
         let task = balancer.choose(route, self.here, distances, tried, rng, now)?;
         let backend = route.backends.get(&task)?.clone();
         let counts = counts.get(&task)?.clone();
@@ -161,7 +162,7 @@ impl Port {
         self.state().route.settings.proxy
     }
 
-    /// Returns true if a flow stays with `task`.
+    /// Returns true if an existing flow should stay with `task`.
     pub(super) fn keeps_flow(&self, task: TaskId, now: Time) -> bool {
         let state = self.state();
         flows::keeps_backend(task, &state.route, &state.balancer, now)
@@ -184,6 +185,11 @@ impl Port {
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock()
     }
+}
+
+/// Returns the address of the task behind a port in host mode; `None` for other ports.
+fn host_task_address(route: &Route) -> Option<IpAddr> {
+    Some(route.backends.get(&HOST_TASK)?.address)
 }
 
 impl SelectedBackend {

@@ -22,8 +22,8 @@ use tracing::trace;
 /// Initial size of the buffer for one direction. Small, as there may be thousands of idle connections.
 const BUFFER_MIN: usize = 8 * 1024;
 
-/// Size up to which a buffer grows while reads fill it and the writer takes all at once, so that bulk transfers need few
-/// system calls. There is no other buffer, so a slow reader stops its writer.
+/// Size up to which a buffer grows while reads fill it and writes do not block, so that bulk transfers need few system
+/// calls. There is no other buffer, so a slow reader applies backpressure to its writer.
 const BUFFER_MAX: usize = 256 * 1024;
 
 /// Idle time after which the kernel probes whether the other end of a connection still exists.
@@ -37,7 +37,7 @@ const KEEPALIVE_PROBES: u32 = 6;
 
 /// Connects to a task and sets the socket options.
 ///
-/// A task on this machine usually answers during the call of `connect`. So the socket is polled at once, and most
+/// A local task usually accepts during the `connect` call itself. The socket is therefore polled immediately, and most
 /// connections need neither the runtime's reactor nor a timer.
 ///
 /// `source` is the address that the task sees; `None` for one of this machine's own.
@@ -50,7 +50,10 @@ pub(super) async fn dial(address: SocketAddr, source: Option<SocketAddr>) -> io:
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
     let socket = rustix::net::socket_with(family, SocketType::STREAM, flags, None)?;
     set_socket_options(&socket);
-    source.map_or(Ok(()), |source| bind_transparent(&socket, source))?;
+    if let Some(source) = source {
+        bind_transparent(&socket, source)?;
+    }
+
     let is_connected = match rustix::net::connect(&socket, &address) {
         Ok(()) => true,
         Err(Errno::INPROGRESS) => is_writable(&socket),
@@ -67,7 +70,7 @@ pub(super) async fn dial(address: SocketAddr, source: Option<SocketAddr>) -> io:
 }
 
 /// Binds a socket to a client's address (`IP_TRANSPARENT`), so that the task sees that address. The driver routes the
-/// replies back to this host. Another port is used if the client's is taken here.
+/// replies back to this host. Another port is used if the client's is already in use here.
 pub(super) fn bind_transparent(socket: &impl AsFd, client: SocketAddr) -> io::Result<()> {
     setsockopt(socket, IpTransparent, &true)?;
     // An earlier connection or flow of the client may still have its port.
@@ -81,13 +84,11 @@ pub(super) fn bind_transparent(socket: &impl AsFd, client: SocketAddr) -> io::Re
 /// Returns true if a socket is writable now and has no error.
 fn is_writable(socket: &impl AsFd) -> bool {
     let mut polled = [PollFd::new(socket, PollFlags::OUT)];
-    let result = rustix::event::poll(
-        &mut polled,
-        Some(&Timespec {
-            tv_sec: 0,
-            tv_nsec: 0,
-        }),
-    );
+    let no_wait = Timespec {
+        tv_sec: 0,
+        tv_nsec: 0,
+    };
+    let result = rustix::event::poll(&mut polled, Some(&no_wait));
     result.is_ok() && polled[0].revents() == PollFlags::OUT
 }
 
@@ -101,13 +102,13 @@ pub(super) fn set_socket_options(socket: &impl AsFd) {
         .and_then(|()| sockopt::set_tcp_keepcnt(socket, KEEPALIVE_PROBES))
         .and_then(|()| sockopt::set_socket_keepalive(socket, true));
     if let Err(error) = result {
-        // The connection works without these options, too.
+        // The connection also works without these options.
         trace!(%error, "failed to set socket options");
     }
 }
 
 /// Relays between `client` and a task over TCP until both have ended, or until `evicted` completes. If one direction
-/// fails, both are ended, with a reset instead of an ordinary end.
+/// fails, both connections are reset instead of closed normally.
 pub(super) async fn relay_tcp(
     mut client: TcpStream,
     mut task: TcpStream,
@@ -118,18 +119,15 @@ pub(super) async fn relay_tcp(
         let (from_client, to_client) = client.split();
         let (from_task, to_task) = task.split();
         let has_ended = AtomicBool::new(false);
-        // The direction that ends last needs no shutdown, as both connections are closed right after it.
-        let end = async |mut writer: WriteHalf<'_>| match has_ended.swap(true, Ordering::Relaxed) {
-            false => writer.shutdown().await,
-            true => Ok(()),
-        };
+
         let from_party = async {
             let (from_client, to_task) = copy(from_client, to_task, bytes.0, |_, _| {}).await?;
-            end(to_task).await.map(|()| from_client)
+            end_direction(to_task, &has_ended).await?;
+            Ok(from_client)
         };
         let to_party = async {
             let (_, to_client) = copy(from_task, to_client, bytes.1, cork_if_closed).await?;
-            end(to_client).await
+            end_direction(to_client, &has_ended).await
         };
         join_directions(from_party, to_party, Party::Client, evicted).await
     };
@@ -143,6 +141,16 @@ pub(super) async fn relay_tcp(
     result
 }
 
+/// Half-closes the direction that ends first. The other one needs no shutdown, as both connections are closed right
+/// after it.
+async fn end_direction(mut writer: WriteHalf<'_>, has_ended: &AtomicBool) -> io::Result<()> {
+    let is_last = has_ended.swap(true, Ordering::Relaxed);
+    if is_last {
+        return Ok(());
+    }
+    writer.shutdown().await
+}
+
 /// Holds back the last bytes of a task that has already closed, so that they share a packet with the FIN. On a short
 /// connection that saves one packet, and one wake-up of the client.
 fn cork_if_closed(from_task: &ReadHalf<'_>, to_client: &WriteHalf<'_>) {
@@ -153,7 +161,7 @@ fn cork_if_closed(from_task: &ReadHalf<'_>, to_client: &WriteHalf<'_>) {
     }
 }
 
-/// The program at the other end of a TCP connection.
+/// The process at the other end of a TCP connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Party {
     /// A client's reset ends the relay at once, even after a half-close.
@@ -171,7 +179,7 @@ pub(super) async fn either(first: impl Future<Output = ()>, second: impl Future<
 }
 
 /// Relays between a TCP connection and another kind of stream until both have ended, or until `evicted` completes.
-/// `bytes` are called with the number of bytes from TCP to the stream, and in the other direction.
+/// The functions in `bytes` are called with the number of bytes from TCP to the stream, and in the other direction.
 pub(super) async fn relay<S: AsyncRead + AsyncWrite + Unpin>(
     mut tcp: TcpStream,
     party: Party,
@@ -194,19 +202,14 @@ pub(super) async fn relay<S: AsyncRead + AsyncWrite + Unpin>(
         };
         let to_party = async {
             let sent = async {
-                copy(from_stream, &mut to_tcp, bytes.1, |_, _| {})
-                    .await?
-                    .1
-                    .shutdown()
-                    .await
+                let (_, to_tcp) = copy(from_stream, &mut to_tcp, bytes.1, |_, _| {}).await?;
+                to_tcp.shutdown().await
             };
             match sent.await {
-                // A task may answer and close without reading all. The answer is still in the socket.
+                // A task may respond and close without reading everything. Its response is still in the socket.
                 Err(error) if party == Party::Task && to_tcp.peer_addr().is_err() => {
-                    was_reset.store(
-                        error.kind() == io::ErrorKind::ConnectionReset,
-                        Ordering::Relaxed,
-                    );
+                    let is_reset = error.kind() == io::ErrorKind::ConnectionReset;
+                    was_reset.store(is_reset, Ordering::Relaxed);
                     Ok(())
                 }
                 result => result,
@@ -214,6 +217,7 @@ pub(super) async fn relay<S: AsyncRead + AsyncWrite + Unpin>(
         };
         join_directions(from_party, to_party, party, evicted).await
     };
+
     if result.is_err() {
         reset(tcp);
     }
@@ -244,6 +248,7 @@ async fn join_directions<'a>(
                 return from_party.await.map(drop);
             }
         };
+
         // A full close looks like a half-close until the client rejects data or a keep-alive probe.
         tokio::select! {
             biased;
@@ -251,6 +256,7 @@ async fn join_directions<'a>(
             _ = socket.ready(Interest::ERROR), if party == Party::Client => Err(io::ErrorKind::ConnectionReset.into()),
         }
     };
+
     tokio::select! {
         biased;
         result = relayed => result,
@@ -258,8 +264,8 @@ async fn join_directions<'a>(
     }
 }
 
-/// Copies until the reader ends. Returns both, and the caller has to shut the writer down; the other direction may
-/// continue.
+/// Copies until the reader ends, and returns the reader and the writer. The caller has to shut the writer down; the
+/// other direction may continue.
 async fn copy<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
     mut reader: R,
     mut writer: W,

@@ -1,4 +1,4 @@
-//! The ingress's part of an orderly shutdown: lets the requests and connections that are under way finish.
+//! The ingress's part of a graceful shutdown: lets in-flight requests and connections finish.
 
 use std::time::Duration;
 
@@ -7,35 +7,36 @@ use tracing::{info, warn};
 
 use super::{IngressHandle, Shared};
 
-/// Time for the requests of routes. New ones wait meanwhile, so it is well below the 30 s for which they do.
+/// Timeout for the requests of routes. New requests are held meanwhile, so it is well below their limit of 30 s.
 const REQUESTS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time for the connections of published ports. It is short, as nothing tells an idle one from one that waits.
+/// Timeout for the connections of published ports. It is short, because an idle connection is indistinguishable from
+/// one that waits for a response.
 const CONNECTIONS_TIMEOUT: Duration = Duration::from_secs(2);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How far a shutdown is.
+/// The progress of a shutdown.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Phase {
     #[default]
     Serving,
-    /// Ports 80 and 443 accept no more.
+    /// Ports 80 and 443 no longer accept connections.
     FinishingRequests,
-    /// Nor do published ports. Other nodes open tunnels only for lack of other tasks.
+    /// Published ports no longer accept either. Other nodes open tunnels only if they have no other task.
     FinishingConnections,
     /// Tunnels are refused, so their clients wait for the next daemon.
     Closed,
 }
 
 impl IngressHandle {
-    /// Makes the health path fail, so that balancers send their clients elsewhere.
+    /// Makes the health endpoint fail, so that load balancers send their clients elsewhere.
     pub fn announce_shutdown(&self) {
         self.proxy.announce_shutdown();
     }
 
-    /// Stops accepting, and waits for what is under way. Other nodes have to be told of the restart meanwhile, so that
-    /// they close their trunks after the last responses.
+    /// Stops accepting, and waits for in-flight requests and connections. Other nodes have to be told of the restart
+    /// meanwhile, so that they close their trunks after the last responses.
     pub async fn shut_down(&self) {
         let shared = &self.shared;
         self.announce_shutdown();
@@ -69,7 +70,7 @@ impl Shared {
     pub(super) async fn until<T>(&self, phase: Phase, work: impl Future<Output = T>) -> Option<T> {
         let mut phases = self.phase.subscribe();
         tokio::select! {
-            // A listener first accepts what waits, which closing it would reset.
+            // A listener first accepts its backlog, which closing it would reset.
             biased;
             output = work => Some(output),
             _ = phases.wait_for(|now| *now >= phase) => None,

@@ -1,10 +1,10 @@
-//! A trunk: many tunnels of a front door to one node, multiplexed on one stream of their link.
+//! A trunk: many tunnels from an ingress node to one other node, multiplexed on one stream of their link.
 //!
-//! A stream for each tunnel would not do. Yamux has room for 4,000 on a connection, and lets the sender of each fill
-//! 256 KiB at the receiver. Here a [`Channel`] has a large window only while the budget of buffers pays for it. HTTP/2
-//! could not replace this, as `h2` has one window size for all streams.
+//! One stream per tunnel would not scale: Yamux allows 4,000 on a connection, and lets the sender of each fill 256 KiB
+//! at the receiver. Here a [`Channel`] has a large window only while the buffer budget allows it. HTTP/2 could not
+//! replace this, as `h2` has one window size for all streams.
 //!
-//! [`state`] and [`window`] have the rules, and [`frame`] the format. This module does the I/O.
+//! [`state`] and [`window`] implement the flow control, and [`frame`] the wire format. This module does the I/O.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -57,7 +57,7 @@ impl Trunk {
         (trunk, first)
     }
 
-    /// Opens a channel whose window grows at the cost of `buffers`; `None` if the trunk has ended or is full.
+    /// Opens a channel whose window growth is charged to `buffers`; `None` if the trunk has ended or is full.
     pub(super) fn open(&self, buffers: &Arc<Share>) -> Option<Channel> {
         let id = self.0.lock().open(buffers)?;
         Some(Channel {
@@ -78,18 +78,18 @@ pub(super) async fn serve(
     accept: impl Fn(Channel),
 ) {
     let state = Arc::<Mutex<State>>::default();
-    let on_open = |id| {
+    drive(stream, &state, |id| {
         state.lock().accept(id, &buffers)?;
         accept(Channel {
             state: state.clone(),
             id,
         });
         Ok(())
-    };
-    drive(stream, &state, on_open).await;
+    })
+    .await;
 }
 
-/// Moves frames in both directions. Reading never waits for a channel, since each has room for its window.
+/// Moves frames in both directions. Reading never waits for a channel, since each can buffer its whole window.
 async fn drive(
     stream: impl AsyncRead + AsyncWrite,
     state: &Mutex<State>,
@@ -107,6 +107,7 @@ async fn drive(
         }
         io::Result::Ok(())
     };
+
     let write = async {
         let mut frames = FramedWrite::new(writer, Codec);
         frames.set_backpressure_boundary(DATA_BYTES_MAX);
@@ -125,6 +126,7 @@ async fn drive(
         result = write => result,
         never = reclaim_idle(state) => match never {},
     };
+
     state.lock().end();
     if let Err(error) = result {
         debug!(%error, "a trunk failed");
@@ -170,7 +172,7 @@ impl AsyncWrite for Channel {
         self.state.lock().poll_write(self.id, cx, bytes)
     }
 
-    /// What was written is sent in any case, also after a drop.
+    /// Does nothing: written data is always sent, even after the channel is dropped.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }

@@ -2,7 +2,7 @@
 //! node, which runs the task, replies whether it has connected.
 //!
 //! A tunnel counts as connected only once the far node has connected to the task. Until then the near node can try
-//! another backend. Both messages are `protocol::codec` frames after two bytes of length.
+//! another backend. Both messages are `protocol::codec` frames with a two-byte length prefix.
 
 use std::io;
 use std::net::SocketAddr;
@@ -48,18 +48,18 @@ pub enum Refusal {
     /// No such task runs on the node, or the task does not publish that port.
     #[error("no such task behind a published port")]
     NoSuchTask,
-    /// The task does not listen on the port.
+    /// The task is not listening on the port.
     #[error("the task refused the connection")]
     Refused,
-    /// The task did not answer in time.
+    /// The task did not respond in time.
     #[error("the task did not answer in time")]
     TimedOut,
-    /// The far node serves as many tunnels as it may.
+    /// The far node is at its tunnel limit.
     #[error("the node serves too many connections")]
     Busy,
 }
 
-/// A tunnel was not connected, or it failed later.
+/// A tunnel failed to connect, or failed later.
 #[derive(Debug, thiserror::Error)]
 pub enum TunnelError {
     /// The far node did not connect. On the far node itself: the refusal that it sent.
@@ -88,8 +88,8 @@ where
     }
 }
 
-/// Serves a tunnel on the far node until it ends, its task has ended, or `gone` completes. `resolve` returns the
-/// address of a task of this node that publishes the container port, and counts a connection to it.
+/// Serves a tunnel on the far node until it ends, its task exits, or `gone` completes. `resolve` returns the address of
+/// a local task that publishes the container port, and counts a connection to it.
 pub async fn serve_tunnel<S>(
     mut stream: S,
     resolve: impl Fn(TaskId, u16) -> Result<(SocketAddr, Connection), Refusal>,
@@ -102,25 +102,22 @@ where
         Ok(resolved) => resolved,
         Err(refusal) => return refuse(&mut stream, refusal).await,
     };
+
     let task = match timeout(TASK_CONNECT_TIMEOUT, relay::dial(address, None)).await {
         Err(_) => return refuse(&mut stream, Refusal::TimedOut).await,
         Ok(Err(_)) => return refuse(&mut stream, Refusal::Refused).await,
         Ok(Ok(task)) => task,
     };
     confirm(&mut stream).await?;
-    // Not counted here, as the near node counts the connection's bytes.
-    relay::relay(
-        task,
-        relay::Party::Task,
-        stream,
-        (|_| {}, |_| {}),
-        relay::either(gone, connection.task_exited()),
-    )
-    .await?;
+
+    // Nothing is counted here, as the near node counts the connection's bytes.
+    let counters = (|_| {}, |_| {});
+    let ended = relay::either(gone, connection.task_exited());
+    relay::relay(task, relay::Party::Task, stream, counters, ended).await?;
     Ok(())
 }
 
-/// Reads the near node's request and returns what `resolve` has for it.
+/// Reads the near node's request and passes it to `resolve`.
 pub(super) async fn read_request<S: AsyncRead + Unpin, T>(
     stream: &mut S,
     resolve: impl Fn(TaskId, u16) -> T,
@@ -143,19 +140,19 @@ pub(super) async fn refuse_busy<S: AsyncRead + AsyncWrite + Unpin>(
     refuse(stream, Refusal::Busy).await
 }
 
+/// Sends a refusal to the near node. Always returns an error: the refusal itself, or the failure to send it.
 pub(super) async fn refuse<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     refusal: Refusal,
 ) -> Result<(), TunnelError> {
-    let answer = async {
+    let reply = async {
         send(stream, &Reply::NotConnected(refusal)).await?;
         stream.shutdown().await
     };
-    match timeout(REQUEST_TIMEOUT, answer).await {
+    match timeout(REQUEST_TIMEOUT, reply).await {
+        Ok(Ok(())) => Err(TunnelError::Refused(refusal)),
+        Ok(Err(error)) => Err(TunnelError::Io(error)),
         Err(_) => Err(TunnelError::TimedOut),
-        Ok(result) => result
-            .map_err(TunnelError::Io)
-            .and(Err(TunnelError::Refused(refusal))),
     }
 }
 

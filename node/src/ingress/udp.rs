@@ -27,9 +27,10 @@ pub(super) async fn listen(shared: Arc<Shared>, port: Arc<Port>, closing: Cancel
 async fn receive(shared: Arc<Shared>, port: Arc<Port>) {
     let socket = Arc::new(open_port(&shared, &port, PortSocket::open).await);
     let mut buffer = vec![0; usize::from(u16::MAX)];
+
     loop {
         match socket.receive(&mut buffer).await {
-            // Such a client cannot be answered, as nothing can be sent to port 0.
+            // Such a client cannot receive a response, as nothing can be sent to port 0.
             Ok(Received { client, .. }) if client.port() == 0 => {}
             Ok(Received {
                 bytes,
@@ -61,36 +62,26 @@ fn forward(
     datagram: &[u8],
 ) {
     let mut tried = BTreeSet::new();
-    // The loop ends, because each further round has one backend fewer to try.
+    // The loop terminates, because each iteration has one backend fewer to try.
     loop {
-        let now = (shared.config.clock)();
-        let sent = shared
-            .flows()
-            .sent(&key, |task| port.keeps_flow(task, now), now)
-            .map(|(id, upstream)| {
-                (
-                    id,
-                    upstream.task(),
-                    upstream.send(shared, key.client.ip(), datagram),
-                )
-            });
-        let (id, task, sent) = match sent {
-            Some(sent) => sent,
-            None => match start_flow(shared, port, socket, key, &mut tried, datagram) {
-                Some(sent) => sent,
-                None => {
-                    port.metrics.add(|port| &port.given_up, 1);
-                    return debug!(port = %port.published, "no backend is left for a datagram");
-                }
-            },
+        let sent = send_on_existing_flow(shared, port, key, datagram)
+            .or_else(|| start_flow(shared, port, socket, key, &mut tried, datagram));
+        let Some((id, task, result)) = sent else {
+            port.metrics.add(|port| &port.given_up, 1);
+            debug!(port = %port.published, "no backend is left for a datagram");
+            return;
         };
-        match sent {
+
+        match result {
             Ok(true) => {
-                return port
-                    .metrics
-                    .add(|port| &port.bytes_in, datagram.len() as u64);
+                let bytes = datagram.len() as u64;
+                port.metrics.add(|port| &port.bytes_in, bytes);
+                return;
             }
-            Ok(false) => return shared.metrics.datagrams_dropped.add(1),
+            Ok(false) => {
+                shared.metrics.datagrams_dropped.add(1);
+                return;
+            }
             Err(error) => {
                 tried.insert(task);
                 flow::end(shared, port, &key, id, task, &error);
@@ -99,11 +90,25 @@ fn forward(
     }
 }
 
-/// A flow, its task, and the result of sending: false if the datagram was dropped, an error if the task does not
-/// listen.
+/// A flow, its task, and the result of sending: false if the datagram was dropped, an error if the task is not
+/// listening.
 type Sent = (FlowId, TaskId, std::io::Result<bool>);
 
-/// Begins a flow with its first datagram; `None` if every backend was tried.
+/// Sends a datagram on the client's flow; `None` if there is none, or if it has to move to another backend.
+fn send_on_existing_flow(
+    shared: &Shared,
+    port: &Port,
+    key: FlowKey,
+    datagram: &[u8],
+) -> Option<Sent> {
+    let now = (shared.config.clock)();
+    let mut flows = shared.flows();
+    let (id, upstream) = flows.sent(&key, |task| port.keeps_flow(task, now), now)?;
+    let result = upstream.send(shared, key.client.ip(), datagram);
+    Some((id, upstream.task(), result))
+}
+
+/// Starts a flow with its first datagram; `None` if every backend was tried.
 fn start_flow(
     shared: &Arc<Shared>,
     port: &Arc<Port>,
@@ -117,11 +122,17 @@ fn start_flow(
         match Path::to(shared, &selected, key.client) {
             Ok(path) => break (selected, path),
             Err(error) => {
-                debug!(port = %port.published, task = %selected.task, %error, "failed to open a socket for a flow");
+                debug!(
+                    port = %port.published,
+                    task = %selected.task,
+                    %error,
+                    "failed to open a socket for a flow"
+                );
                 tried.insert(selected.task);
             }
         }
     };
+
     let now = (shared.config.clock)();
     let task = selected.task;
     let mut sent = None;
@@ -131,6 +142,7 @@ fn start_flow(
         sent = Some((id, task, upstream.send(shared, key.client.ip(), datagram)));
         upstream
     });
+
     if ended.evicted.is_some() {
         shared.metrics.flows_evicted.add(1);
     }

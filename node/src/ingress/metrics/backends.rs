@@ -62,7 +62,7 @@ pub(super) struct Backends {
 struct TaskSeries {
     name: Arc<str>,
     counts: Arc<BackendCounts>,
-    /// True if the task is not behind the port any more.
+    /// True if the task is no longer behind the port.
     is_gone: bool,
 }
 
@@ -83,6 +83,7 @@ impl Backends {
             series.is_gone = !route.contains_key(task);
         }
         self.prune();
+
         let mut counts = BTreeMap::new();
         for (&task, backend) in route {
             if self.tasks.len() < capacity && !self.tasks.contains_key(&task) {
@@ -93,6 +94,7 @@ impl Backends {
                 };
                 self.tasks.insert(task, series);
             }
+
             let own = self
                 .tasks
                 .get(&task)
@@ -108,7 +110,7 @@ impl Backends {
             .retain(|_, series| !series.is_gone || series.counts.open.get() > 0);
     }
 
-    /// Returns the name, identifier and counters of each task.
+    /// Returns the name, ID and counters of each task. Task `other` is included only once it has been used.
     fn series(&self) -> impl Iterator<Item = (String, String, &BackendCounts)> {
         let own = self
             .tasks
@@ -123,7 +125,7 @@ impl Backends {
 /// Label for the tasks without counters of their own.
 const OTHER: &str = "other";
 
-/// Returns the label for a task's identifier. It is empty for a port in host mode, whose task is not known here.
+/// Returns the label for a task's ID. It is empty for a port in host mode, whose task is not known here.
 fn label(task: TaskId) -> String {
     if task == TaskId::default() {
         String::new()
@@ -158,19 +160,19 @@ pub(super) fn encode<'a>(
     encoder: &mut DescriptorEncoder<'_>,
     ports: impl Iterator<Item = (&'a Labels, &'a Backends)> + Clone,
 ) -> fmt::Result {
-    let tasks = ports.flat_map(|(port, backends)| {
-        let [number, protocol] = port;
-        backends.series().map(move |(name, task, counts)| {
+    let mut tasks = Vec::new();
+    for ([number, protocol], backends) in ports {
+        for (name, task, counts) in backends.series() {
             let labels = [
                 number.clone(),
                 protocol.clone(),
                 ("name", name),
                 ("task", task),
             ];
-            (labels, counts)
-        })
-    });
-    let tasks: Vec<_> = tasks.collect();
+            tasks.push((labels, counts));
+        }
+    }
+
     for (name, help, value) in COUNTERS {
         let mut family =
             encoder.encode_descriptor(name, help, None, ConstCounter::new(0u64).metric_type())?;
@@ -178,6 +180,7 @@ pub(super) fn encode<'a>(
             ConstCounter::new(value(counts).get()).encode(family.encode_family(labels)?)?;
         }
     }
+
     let help = "Open client connections (UDP: flows) to a task, by published port and task";
     let kind = ConstGauge::new(0i64).metric_type();
     let mut family = encoder.encode_descriptor("shoal_ingress_backend_open", help, None, kind)?;

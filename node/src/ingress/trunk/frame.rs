@@ -20,24 +20,24 @@ const RELEASE: u8 = 6;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Frame {
-    /// Begins a channel. Only the near end sends it.
+    /// Opens a channel. Only the near end sends it.
     Open,
     Data(Bytes),
-    /// Allows so many more bytes.
+    /// Allows the other end to send this many more bytes.
     Credit(usize),
-    /// Asks for unused credit. It is encoded as a credit of 0, which version 0.4 ignores.
+    /// Asks the other end to release unused credit. It is encoded as a credit of 0, which version 0.4 ignores.
     Reclaim,
-    /// Gives up so much credit. It is sent only in response to [`Frame::Reclaim`], so version 0.4 never gets it.
+    /// Releases this much credit. It is sent only in response to [`Frame::Reclaim`], so version 0.4 never receives it.
     Release(usize),
     /// The data that follows uses up the sender's credit, as with `STREAM_DATA_BLOCKED` of QUIC.
     Blocked,
     /// Ends one direction.
     Finish,
-    /// Ends both.
+    /// Ends both directions.
     Reset,
 }
 
-/// Reads and writes frames, each with the number of its channel.
+/// Encodes and decodes frames, each with the ID of its channel.
 pub(super) struct Codec;
 
 impl Encoder<(u32, Frame)> for Codec {

@@ -1,4 +1,4 @@
-//! The channels of one end of a trunk: their flow control, and the order in which their frames leave.
+//! The channels of one end of a trunk: their flow control, and the order in which their frames are sent.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -13,10 +13,10 @@ use tokio_util::sync::CancellationToken;
 use super::frame::{DATA_BYTES_MAX, Frame};
 use super::window::{WINDOW_BYTES_MIN, Window};
 
-/// Upper bound on the channels that the near end has open. It starts another trunk then.
+/// Upper bound on the open channels of the near end. Beyond it, that end starts another trunk.
 const CHANNELS_MAX: usize = 16_384;
 
-/// Upper bound on the frames that wait to be sent. Only a peer that sends without reading causes more, which ends the
+/// Upper bound on the frames that wait to be sent. Only a peer that sends without reading can exceed it, which ends the
 /// trunk.
 const OUTBOX_MAX: usize = 16 * CHANNELS_MAX;
 
@@ -55,14 +55,14 @@ struct Inbound {
 #[derive(Default)]
 struct Outbound {
     credit: usize,
-    /// True while the outbox has data of this channel. One frame at a time makes the channels take turns.
+    /// True while the outbox has data of this channel. Queuing one frame at a time makes the channels take turns.
     is_queued: bool,
     is_finished: bool,
     writer: Option<Waker>,
 }
 
 impl State {
-    /// Adds a channel at the near end, and returns its number.
+    /// Adds a channel at the near end, and returns its ID.
     pub(super) fn open(&mut self, buffers: &Arc<Share>) -> Option<u32> {
         if self.has_ended || self.channels.len() >= CHANNELS_MAX {
             return None;
@@ -74,7 +74,7 @@ impl State {
         Some(self.opened)
     }
 
-    /// Adds a channel at the far end. That may still have some which the near end has closed.
+    /// Adds a channel at the far end. Its limit is higher, as it may still have channels that the near end has closed.
     pub(super) fn accept(&mut self, id: u32, buffers: &Arc<Share>) -> io::Result<()> {
         self.outbox.check()?;
         if self.channels.len() >= 4 * CHANNELS_MAX || self.channels.contains_key(&id) {
@@ -95,7 +95,7 @@ impl State {
         self.channels.insert(id, entry);
     }
 
-    /// Asks for the credit of the channels that have been idle since the last call, if their budget is running low.
+    /// Reclaims the credit of the channels that have been idle since the last call, if their budget is running low.
     pub(super) fn reclaim_idle(&mut self) {
         for (id, entry) in &mut self.channels {
             if entry.inbound.window.check_idle() {
@@ -104,7 +104,7 @@ impl State {
         }
     }
 
-    /// Takes a frame of the other end. Those for a channel that was closed here are dropped.
+    /// Processes a frame from the other end. Frames for a channel that was closed here are dropped.
     pub(super) fn receive(&mut self, id: u32, frame: Frame) -> io::Result<()> {
         self.outbox.check()?;
         let Some(entry) = self.channels.get_mut(&id) else {
@@ -126,7 +126,7 @@ impl State {
             }
             Frame::Release(bytes) => {
                 let window = &mut entry.inbound.window;
-                if !window.has_room(entry.inbound.unread.len().saturating_add(bytes)) {
+                if !window.can_hold(entry.inbound.unread.len().saturating_add(bytes)) {
                     return Err(violation("releases more than it has"));
                 }
                 if let Some(credit) = window.release(bytes) {
@@ -177,6 +177,7 @@ impl State {
             gone,
             ..
         } = self.channels.get_mut(&id).expect(OWNED);
+
         if !inbound.unread.is_empty() {
             if let Some(credit) = inbound.read(buffer) {
                 self.outbox.push(id, Frame::Credit(credit));
@@ -206,6 +207,7 @@ impl State {
         let Entry {
             outbound, is_reset, ..
         } = self.channels.get_mut(&id).expect(OWNED);
+
         if *is_reset || outbound.is_finished {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
@@ -217,6 +219,7 @@ impl State {
         let length = bytes.len().min(outbound.credit).min(DATA_BYTES_MAX);
         outbound.credit -= length;
         outbound.is_queued = true;
+
         if outbound.credit == 0 {
             self.outbox.push(id, Frame::Blocked);
         }
@@ -303,7 +306,7 @@ impl Entry {
 impl Inbound {
     fn store(&mut self, data: &[u8]) -> io::Result<()> {
         let length = self.unread.len() + data.len();
-        if self.is_finished || !self.window.has_room(length) {
+        if self.is_finished || !self.window.can_hold(length) {
             return Err(violation("sends more than it may"));
         }
 

@@ -1,26 +1,28 @@
-//! The receive window of a channel: how it grows at the cost of the budget of buffers, and shrinks again.
+//! The receive window of a channel: how it grows within the buffer budget, and how it shrinks again.
 //!
-//! At all times it is the sum of the sender's credit, the bytes in transit or unread, and what the sender is owed.
+//! Its size is always the sum of the sender's credit, the bytes in transit or unread, and the credit that the sender is
+//! owed.
 
 use std::sync::Arc;
 
 use shoal_proxy::{Grant, Share};
 
-/// The credit that each direction has without any frame. It is a part of the protocol.
+/// The credit that each direction starts with, before any frame. It is part of the protocol.
 pub(super) const WINDOW_BYTES_MIN: usize = 32 << 10;
 
-/// The window of a new channel while the budget has room. The tunnel of a published port begins with as much.
+/// The window of a new channel while the budget has headroom. The tunnel of a published port starts with the same size.
 pub(super) const WINDOW_BYTES_FIRST: usize = 256 << 10;
 
 const WINDOW_BYTES_MAX: usize = 4 << 20;
 
-/// The budget has room while it would pay for a window's last doubling. Below that, it is kept for proven transfers.
-const ROOM_BYTES: usize = WINDOW_BYTES_MAX / 2;
+/// The budget has headroom while it can cover a window's last doubling. The rest is reserved for transfers that have
+/// proved to need a larger window.
+const HEADROOM_BYTES: usize = WINDOW_BYTES_MAX / 2;
 
 pub(super) struct Window {
     /// A power of two.
     size: usize,
-    /// The part that the sender has not been given yet.
+    /// The credit that has not been sent to the sender yet.
     owed: usize,
     is_sender_blocked: bool,
     activity: Activity,
@@ -50,14 +52,14 @@ impl Window {
         }
     }
 
-    /// Grows to the first size if the budget has room. Returns the credit that is due.
+    /// Grows to the initial size if the budget has headroom. Returns the credit that is due.
     pub(super) fn open(&mut self) -> Option<usize> {
         self.grow_to_first_size();
         self.take_credit()
     }
 
-    /// Returns true if the sender can have used so much credit that the reader has not consumed.
-    pub(super) fn has_room(&self, bytes: usize) -> bool {
+    /// Returns true if the sender's credit can cover this many bytes that the reader has not consumed.
+    pub(super) fn can_hold(&self, bytes: usize) -> bool {
         bytes <= self.size - self.owed
     }
 
@@ -65,26 +67,26 @@ impl Window {
         self.is_sender_blocked = true;
     }
 
-    /// Records that the reader has taken bytes, and whether those were all. Returns the credit that is due.
+    /// Records that the reader has consumed bytes, and whether none are left. Returns the credit that is due.
     pub(super) fn consume(&mut self, bytes: usize, is_drained: bool) -> Option<usize> {
         self.owed += bytes;
         self.activity = Activity::Active;
 
-        // Both ends now wait for nothing but the window.
-        if is_drained && std::mem::take(&mut self.is_sender_blocked) && self.size < WINDOW_BYTES_MAX
-        {
+        // The reader has caught up and the sender is blocked, so the window is the bottleneck.
+        let is_bottleneck = is_drained && std::mem::take(&mut self.is_sender_blocked);
+        if is_bottleneck && self.size < WINDOW_BYTES_MAX {
             self.double();
             self.grow_to_first_size();
         }
         self.take_credit()
     }
 
-    /// Returns true if the sender should be asked for its credit. It is called at an interval.
+    /// Returns true if the sender should be asked to release its credit. Called periodically.
     pub(super) fn check_idle(&mut self) -> bool {
-        let is_wanted = self.size > WINDOW_BYTES_MIN && !self.buffers.has_room(ROOM_BYTES);
+        let should_shrink = self.size > WINDOW_BYTES_MIN && !self.buffers.has_room(HEADROOM_BYTES);
         match self.activity {
             Activity::Active => self.activity = Activity::Idle,
-            Activity::Idle if is_wanted => {
+            Activity::Idle if should_shrink => {
                 self.activity = Activity::Reclaimed;
                 return true;
             }
@@ -93,7 +95,7 @@ impl Window {
         false
     }
 
-    /// Shrinks by the credit that the sender has given up. Returns the rest of that, if it is due.
+    /// Shrinks by the credit that the sender has released. Returns the remainder as new credit, if that is due.
     pub(super) fn release(&mut self, bytes: usize) -> Option<usize> {
         self.owed += bytes;
         while self.size > WINDOW_BYTES_MIN && self.owed >= self.size / 2 {
@@ -105,11 +107,14 @@ impl Window {
     }
 
     fn grow_to_first_size(&mut self) {
-        while self.size < WINDOW_BYTES_FIRST && self.buffers.has_room(ROOM_BYTES) && self.double() {
+        while self.size < WINDOW_BYTES_FIRST && self.buffers.has_room(HEADROOM_BYTES) {
+            if !self.double() {
+                break;
+            }
         }
     }
 
-    /// Returns false if the budget does not allow it.
+    /// Doubles the window. Returns false if the budget does not allow it.
     fn double(&mut self) -> bool {
         let Some(grant) = self.buffers.take(self.size) else {
             return false;
@@ -121,6 +126,7 @@ impl Window {
         true
     }
 
+    /// Takes the owed credit once it amounts to a quarter of the window.
     fn take_credit(&mut self) -> Option<usize> {
         (self.owed >= self.size / 4).then(|| std::mem::take(&mut self.owed))
     }

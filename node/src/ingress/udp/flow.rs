@@ -29,7 +29,7 @@ use super::datagrams;
 /// are lost.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Upper bound on datagrams of one flow that wait for its tunnel. More are dropped.
+/// Upper bound on the datagrams of one flow that are queued for its tunnel. More are dropped.
 const QUEUE_MAX: usize = 64;
 
 /// The connection of a flow to its backend. Dropping it ends the flow.
@@ -50,13 +50,13 @@ enum Sink {
     Tunnel(Sender<Queued>),
 }
 
-/// A datagram that waits for a tunnel.
+/// A datagram that is queued for a tunnel.
 struct Queued {
     frame: Vec<u8>,
     _bytes: Permit<IpAddr>,
 }
 
-/// The data of a flow for the tokio task that serves it.
+/// The state that the tokio task of a flow needs.
 pub(super) struct Flow {
     shared: Arc<Shared>,
     port: Arc<Port>,
@@ -77,6 +77,7 @@ impl Path {
         if backend.node != shared.config.node {
             return Ok(Self::Tunnel);
         }
+
         let task_address = SocketAddr::new(backend.address, backend.port);
         let socket = datagrams::connect(task_address, shared.transparent_source(*task, client))?;
         Ok(Self::Task(Arc::new(socket)))
@@ -84,26 +85,23 @@ impl Path {
 }
 
 impl Upstream {
-    /// Starts the tokio task that returns the backend's answers.
+    /// Starts the tokio task that returns the backend's replies.
     pub(super) fn start(flow: Flow, selected: SelectedBackend, path: Path) -> Self {
         let port = selected.port.clone();
         let (sink, replies) = match path {
             Path::Task(socket) => {
                 port.metrics.add(|port| &port.connected_local, 1);
-                (
-                    Sink::Task(socket.clone()),
-                    tokio::spawn(flow.relay_local(socket, selected.count_open())),
-                )
+                let replies = tokio::spawn(flow.relay_local(socket.clone(), selected.count_open()));
+                (Sink::Task(socket), replies)
             }
             Path::Tunnel => {
                 let (sender, queue) = mpsc::channel(QUEUE_MAX);
                 let backend = (selected.backend.clone(), selected.counts.clone());
-                (
-                    Sink::Tunnel(sender),
-                    tokio::spawn(flow.relay_remote(backend, queue)),
-                )
+                let replies = tokio::spawn(flow.relay_remote(backend, queue));
+                (Sink::Tunnel(sender), replies)
             }
         };
+
         port.metrics.add(|port| &port.accepted, 1);
         port.metrics.add(|port| &port.open, 1);
         Self {
@@ -130,6 +128,7 @@ impl Upstream {
             Sink::Task(socket) => return datagrams::send(socket, datagram),
             Sink::Tunnel(queue) => queue,
         };
+
         let Some(frame) = datagrams::frame(datagram) else {
             return Ok(false);
         };
@@ -139,10 +138,12 @@ impl Upstream {
         else {
             return Ok(false);
         };
-        match queue.try_send(Queued {
+
+        let queued = Queued {
             frame,
             _bytes: bytes,
-        }) {
+        };
+        match queue.try_send(queued) {
             Ok(()) => Ok(true),
             Err(mpsc::error::TrySendError::Full(_)) => Ok(false),
             Err(mpsc::error::TrySendError::Closed(_)) => Err(io::ErrorKind::NotConnected.into()),
@@ -203,6 +204,7 @@ impl Flow {
             tunnel::request(&mut stream, self.task, backend.port).await?;
             Ok::<_, TunnelError>(stream)
         };
+
         let result = match timeout(OPEN_TIMEOUT, open).await {
             Err(_) => Err(TunnelError::TimedOut),
             Ok(Err(error)) => Err(error),
@@ -212,6 +214,7 @@ impl Flow {
                 self.relay(stream, queue).await
             }
         };
+
         match result {
             Ok(()) => self.fail(&"the backend's node ended the flow"),
             Err(error) => self.fail(&error),
@@ -245,6 +248,7 @@ impl Flow {
             Answer::First => self.port.record_success(self.task),
             Answer::Subsequent => {}
         }
+
         let Some(socket) = self.socket.upgrade() else {
             return;
         };
@@ -269,7 +273,7 @@ impl Flow {
     }
 }
 
-/// Ends a flow whose backend failed, unless it has ended already. The client's next datagram gets another backend.
+/// Ends a flow whose backend failed, unless it has already ended. The client's next datagram gets another backend.
 pub(super) fn end(
     shared: &Shared,
     port: &Port,
@@ -281,11 +285,18 @@ pub(super) fn end(
     let Some(upstream) = shared.flows().end(key, id) else {
         return;
     };
-    debug!(port = %port.published, %task, node = %upstream.selected.backend.node, %error, "backend failed a flow");
+
+    debug!(
+        port = %port.published,
+        %task,
+        node = %upstream.selected.backend.node,
+        %error,
+        "backend failed a flow"
+    );
     port.record_failure(task, &upstream.selected.counts, (shared.config.clock)());
 }
 
-/// Writes the queued datagrams until the flow ends.
+/// Writes the queued datagrams until the flow ends, and flushes whenever the queue is empty.
 async fn write_all(
     mut queue: Receiver<Queued>,
     mut stream: impl AsyncWrite + Unpin,

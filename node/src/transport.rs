@@ -1,18 +1,18 @@
 //! The transport: authenticated links between nodes over one TCP port, with Noise and Yamux.
 //!
 //! Every connection begins with the handshake `/shoal/hello/1`, in which both sides present a certificate for the key
-//! that Noise has proved. Before that a connection can only be used to join (`/shoal/join/3`), and it is closed after a
-//! timeout. Two nodes that admitted each other keep one link: the control stream `/shoal/control/3`, and beside it
+//! that Noise has authenticated. Before that a connection can only be used to join (`/shoal/join/3`), and it is closed
+//! after a timeout. Two nodes that admitted each other keep one link: the control stream `/shoal/control/3`, plus
 //! streams for tunnels, API calls, certificate renewals and secrets. This module makes no decisions about the cluster:
 //! its owner tells it who is a member, who is banned and who may join.
 //!
-//! Some protocols have several names, one for each level that this version works with. The dialling node
-//! proposes the highest first, so both nodes know what the other one reads. If they have nothing in common, the owner
-//! learns that the other node is there and *incompatible*.
+//! Some protocols have several names, one for each level that this version supports. The dialling node proposes the
+//! highest first, so both nodes know what the other one can read. If they have none in common, the owner learns that
+//! the other node is alive but *incompatible*.
 //!
-//! Members are dialled until there is a link. A link ends when its connection ends or when nothing was received on it
-//! for four seconds, or as long as the owner's patience with that node. Members that are *far* are dialled only when a
-//! stream to them is opened: see `event_loop/on_demand.rs`. Those that cannot be dialled get a relayed link.
+//! Members are dialled until there is a link. A link ends when its connection ends, or when nothing was received on it
+//! for four seconds or for the owner's longer grace period for that node. *Far* members are dialled only when a stream
+//! to them is opened: see `event_loop/on_demand.rs`. Members that cannot be dialled get a relayed link.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -72,16 +72,16 @@ pub use stream::PeerStream;
 use event_loop::Command;
 use state::SharedState;
 
-/// Port of an address that names none.
+/// Default port for an address that has none.
 pub const PORT_DEFAULT: u16 = 2377;
 
 /// Timeout for opening a stream to a linked node.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Time for which a call from another cluster is reported. Members dial a missing member more often than that.
+/// How long a connection from another cluster is reported. Members dial a missing member more often than that.
 const FOREIGN_CALL_MEMORY: Duration = Duration::from_secs(30);
 
-/// Upper bound on commands that wait for the event loop. Callers wait while there are more.
+/// Upper bound on commands queued for the event loop. Callers wait while the queue is full.
 const COMMANDS_MAX: usize = 256;
 
 /// Settings of the transport.
@@ -90,8 +90,8 @@ pub struct TransportConfig {
     pub key: NodeKey,
     /// Address to listen on. Port 0 lets the system choose.
     pub listen: SocketAddr,
-    /// Address at which other nodes reach this one. Port 0 stands for the port that it listens on. The IP address
-    /// is unspecified while the node has not chosen one.
+    /// Address at which other nodes reach this one. Port 0 means the port that it listens on. The IP address is
+    /// unspecified until the node has chosen one.
     pub advertise: SocketAddr,
     /// This node's membership, if it is in a cluster; see also [`TransportHandle::set_membership`].
     pub membership: Option<Membership>,
@@ -99,10 +99,10 @@ pub struct TransportConfig {
     pub clock: fn() -> WallTime,
 }
 
-/// The transport could not start.
+/// The transport failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum TransportError {
-    /// The address cannot be bound.
+    /// Binding the address failed.
     #[error("failed to listen on {address}")]
     Listen {
         address: SocketAddr,
@@ -111,7 +111,7 @@ pub enum TransportError {
     /// The key or the membership is damaged.
     #[error(transparent)]
     Identity(#[from] shoal_identity::IdentityError),
-    /// The encryption could not be set up.
+    /// Setting up the encryption failed.
     #[error("failed to set up Noise: {0}")]
     Noise(String),
 }
@@ -132,8 +132,8 @@ pub enum TransportEvent {
     },
     /// The link to a node is gone: the connection broke, fell silent or was closed.
     Down { node: NodeId },
-    /// A member answers but speaks no control protocol that this cluster can use. Reported again every few seconds for
-    /// as long as that is so.
+    /// A member responds but supports no control protocol that this cluster can use. Reported again every few seconds
+    /// for as long as that lasts.
     Incompatible { node: NodeId },
     /// A linked node sent a message.
     Message { from: NodeId, message: PeerMessage },
@@ -158,7 +158,7 @@ pub enum TransportEvent {
     Peer {
         /// Its proof.
         request: PeerRequest,
-        /// Receives the answer.
+        /// Receives the response.
         reply: oneshot::Sender<PeerResponse>,
     },
     /// A node that claims to be a member of a cluster has dialled this one, which is in none.
@@ -182,7 +182,7 @@ pub enum TransportEvent {
     },
     /// A linked node wants a secret for one of its tasks. Reported only on managers.
     Secret {
-        /// The node, whose identity the connection has proved.
+        /// The node, as authenticated by the connection.
         from: NodeId,
         /// The task that needs the secret.
         task: TaskId,
@@ -225,7 +225,7 @@ pub enum TransportEvent {
         /// The address that was dialled.
         address: SocketAddr,
         reason: Refusal,
-        /// The refusing node, if it has proved that it is a member of this node's cluster.
+        /// The refusing node, if it has proved its membership in this node's cluster.
         by: Option<(NodeId, Role)>,
     },
 }
@@ -242,7 +242,7 @@ pub enum Refusal {
     /// The certificate was not accepted.
     #[error("{0}")]
     Certificate(String),
-    /// There is a link between the two nodes already.
+    /// The two nodes already have a link.
     #[error("the two nodes are connected already")]
     Duplicate,
 }
@@ -264,9 +264,9 @@ pub struct PeerInfo {
     pub granted: RoleGrant,
     /// Address that the node advertises.
     pub address: SocketAddr,
-    /// Address at the other end of the connection. If that node dialled, the port is one that its system chose.
+    /// Address at the other end of the connection. If that node dialled, the port is an ephemeral one.
     pub remote: SocketAddr,
-    /// The node through which the link leads, and whose address `remote` then is; `None` if the link is direct.
+    /// The node that relays the link, in which case `remote` is its address; `None` if the link is direct.
     pub relay: Option<NodeId>,
     /// Round-trip time of the last ping; `None` before the first reply.
     pub round_trip: Option<Duration>,
@@ -328,14 +328,14 @@ impl TransportHandle {
         }
     }
 
-    /// Lets the link to a node stay open through a silence of this length, unless a new connection works sooner.
+    /// Sets how long the link to a node may stay silent before it is closed, unless a new connection works sooner.
     pub fn set_patience(&self, node: NodeId, patience: Patience) {
         if let Some(link) = self.shared.link(node) {
             link.set_patience(patience);
         }
     }
 
-    /// Returns the present state of all links.
+    /// Returns the current state of all links.
     pub fn sample_links(&self) -> BTreeMap<NodeId, LinkSample> {
         self.shared
             .links()
@@ -350,7 +350,7 @@ impl TransportHandle {
     }
 
     /// Replaces the members to keep links with. Those without a link are dialled until there is one. Links to other
-    /// nodes stay.
+    /// nodes stay open.
     pub fn set_peers(&self, peers: BTreeMap<NodeId, Vec<SocketAddr>>) {
         self.shared.change(|changes| changes.peers = Some(peers));
     }
@@ -377,16 +377,14 @@ impl TransportHandle {
             .change(|changes| changes.recheck_admission = true);
     }
 
-    /// Replaces this node's membership and presents the new certificate on all links, which stay. Links to members of
-    /// another cluster are closed; without a membership all links are.
+    /// Replaces this node's membership and presents the new certificate on all links, which stay open. Links to members
+    /// of another cluster are closed; without a membership all links are.
     pub fn set_membership(&self, membership: Option<Membership>) -> Result<(), TransportError> {
         self.shared.admission_mut().set_membership(membership)?;
         self.shared.change(|changes| {
-            (
-                changes.recheck_admission,
-                changes.retry,
-                changes.refresh_certificate,
-            ) = (true, true, true)
+            changes.recheck_admission = true;
+            changes.retry = true;
+            changes.refresh_certificate = true;
         });
         Ok(())
     }
@@ -395,12 +393,14 @@ impl TransportHandle {
     /// longer admitted are closed.
     pub fn set_trust(&self, trust: shoal_control::core::Trust) -> Result<(), TransportError> {
         self.shared.admission_mut().set_replicated(trust)?;
-        self.shared
-            .change(|changes| (changes.recheck_admission, changes.retry) = (true, true));
+        self.shared.change(|changes| {
+            changes.recheck_admission = true;
+            changes.retry = true;
+        });
         Ok(())
     }
 
-    /// Returns the public key (Ed25519) of a linked node, which its connection has proved.
+    /// Returns the public key (Ed25519) of a linked node, as authenticated by its connection.
     pub fn public_key(&self, node: NodeId) -> Option<[u8; 32]> {
         multiaddr::public_key(&self.shared.link(node)?.peer_id)
     }
@@ -419,23 +419,21 @@ impl TransportHandle {
         address: SocketAddr,
         timeout: Duration,
     ) -> ProbeOutcome {
-        let answers = async {
-            let (reply, answer) = oneshot::channel();
-            self.commands
-                .send(Command::Probe {
-                    node,
-                    address,
-                    reply,
-                })
-                .await
-                .ok()?;
-            answer.await.ok()
+        let probing = async {
+            let (reply, outcome) = oneshot::channel();
+            let command = Command::Probe {
+                node,
+                address,
+                reply,
+            };
+            self.commands.send(command).await.ok()?;
+            outcome.await.ok()
         };
-        tokio::time::timeout(timeout, answers)
-            .await
-            .ok()
-            .flatten()
-            .unwrap_or(ProbeOutcome::Silent)
+
+        match tokio::time::timeout(timeout, probing).await {
+            Ok(Some(outcome)) => outcome,
+            Ok(None) | Err(_) => ProbeOutcome::Silent,
+        }
     }
 
     /// Opens a tunnel to a linked node, for a connection to one of its tasks.
@@ -443,8 +441,8 @@ impl TransportHandle {
         self.open(node, protocols::TUNNEL).await
     }
 
-    /// Opens a stream for many tunnels to a linked node; `None` if its version has none. The token is cancelled when the
-    /// stream's link is replaced.
+    /// Opens a stream for many tunnels to a linked node; `None` if its version does not support trunks. The token is
+    /// cancelled when the stream's link is replaced.
     pub async fn open_trunk(
         &self,
         node: NodeId,
@@ -454,10 +452,9 @@ impl TransportHandle {
         if link.level < Level::FRONT_DOORS {
             return Ok(None);
         }
-        Ok(Some((
-            self.open(node, protocols::TRUNK).await?,
-            link.retired.child_token(),
-        )))
+
+        let stream = self.open(node, protocols::TRUNK).await?;
+        Ok(Some((stream, link.retired.child_token())))
     }
 
     /// Opens a tunnel for datagrams to a linked node. If the node's version does not support them, the first read
@@ -488,29 +485,30 @@ impl TransportHandle {
             .opened
             .try_acquire(node)
             .ok_or(io::ErrorKind::QuotaExceeded)?;
+
         let opening = async {
             let link = self
                 .link_to(node)
                 .await
                 .ok_or(io::ErrorKind::NotConnected)?;
+
             let framed = protocols::framed(&protocol, link.level);
             let tie = link.register_stream(&protocol);
             let is_framed = framed.is_some();
+            let protocols = vec![framed.unwrap_or(protocol)];
+
             let stream = self
-                .open_on(
-                    link.peer_id,
-                    link.connection,
-                    vec![framed.unwrap_or(protocol)],
-                )
+                .open_on(link.peer_id, link.connection, protocols)
                 .await?;
             Ok(PeerStream::on_link(stream, tie, permit, is_framed))
         };
+
         tokio::time::timeout(OPEN_TIMEOUT, opening)
             .await
             .map_err(|_| io::ErrorKind::TimedOut)?
     }
 
-    /// Returns the link to a node. A far one is dialled if there is none.
+    /// Returns the link to a node. Dials a far node that has none.
     async fn link_to(&self, node: NodeId) -> Option<Arc<link::Link>> {
         if self.shared.link(node).is_none() {
             let (reply, finished) = oneshot::channel();
@@ -529,23 +527,25 @@ impl TransportHandle {
         connection: libp2p::swarm::ConnectionId,
         protocols: Vec<libp2p::StreamProtocol>,
     ) -> io::Result<libp2p::Stream> {
-        let gone = || io::Error::from(io::ErrorKind::NotConnected);
-        let (reply, stream) = oneshot::channel();
+        let (reply, opened) = oneshot::channel();
+        let command = Command::Open {
+            peer,
+            connection,
+            protocols,
+            reply,
+        };
         self.commands
-            .send(Command::Open {
-                peer,
-                connection,
-                protocols,
-                reply,
-            })
+            .send(command)
             .await
-            .map_err(|_| gone())?;
-        stream.await.map_err(|_| gone())?.map(|(stream, _)| stream)
+            .map_err(|_| io::ErrorKind::NotConnected)?;
+
+        let (stream, _) = opened.await.map_err(|_| io::ErrorKind::NotConnected)??;
+        Ok(stream)
     }
 }
 
-/// Reports a request of another node to the transport's owner and waits for the decision. Returns `None` if there is
-/// none within `limit`, which includes the time for which the event waits behind others.
+/// Passes another node's request to the transport's owner and waits for the decision. Returns `None` if there is none
+/// within `limit`, which includes the time that the event spends in the queue.
 async fn request_decision<T>(
     events: &mpsc::Sender<TransportEvent>,
     limit: Duration,

@@ -1,11 +1,11 @@
-//! Signs of life on a link beside its messages: data on any of its streams.
+//! Signs of life on a link other than its messages: data on any of its streams.
 
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Least time between two reports.
+/// Minimum time between two reports.
 const REPORT_INTERVAL: Duration = Duration::from_millis(400);
 
 /// Wakes the reader of a link when data has arrived. The link and each of its streams hold one reference.

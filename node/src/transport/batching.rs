@@ -1,11 +1,11 @@
 //! Decides when the frames that Yamux writes through Noise go to the socket. The protocol does not change.
 //!
-//! Yamux flushes after each frame of at most 16 KiB, which would cost a system call and a TCP segment each. So frames
-//! that follow each other at once are sent as one batch.
+//! Yamux flushes after each frame of at most 16 KiB, which would cost a system call and a TCP segment each. Consecutive
+//! frames are therefore sent as one batch.
 //!
-//! Yamux also goes on writing while its flush is pending, and Noise would then buffer 256 KiB. On a narrow link that is
-//! seconds of data, which no other stream can overtake. So nothing is taken while a batch waits for the socket, and a
-//! narrow link gets its frames one by one.
+//! Yamux also keeps writing while its flush is pending, and Noise would then buffer 256 KiB. On a narrow link that is
+//! seconds of data, which no other stream can overtake. No data is therefore accepted while a batch waits for the
+//! socket, and a narrow link gets its frames one by one.
 
 use std::io;
 use std::mem;
@@ -16,20 +16,20 @@ use std::time::{Duration, Instant};
 use futures::{AsyncRead, AsyncWrite};
 use libp2p::core::upgrade::{InboundConnectionUpgrade, OutboundConnectionUpgrade, UpgradeInfo};
 
-/// Size from which a batch takes no further frame.
+/// Size at which a batch accepts no further frame.
 const FULL_BATCH_BYTES: usize = 64 << 10;
 
 /// A link is narrow if a batch has waited this long for the socket.
 const NARROW_WAIT: Duration = Duration::from_millis(20);
 
-/// Time for which it then counts as narrow.
+/// How long the link then counts as narrow.
 const NARROW_PERIOD: Duration = Duration::from_secs(1);
 
 /// A multiplexer's upgrade that wraps its connection in [`Batched`].
 #[derive(Clone)]
 pub(super) struct WithBatching<U>(pub(super) U);
 
-/// A connection whose flush first lets the writer add to the batch, and that takes no data while it sends one.
+/// A connection whose flush first lets the writer add to the batch, and that accepts no data while it sends one.
 pub(super) struct Batched<C> {
     inner: C,
     batch: Batch,
@@ -41,7 +41,7 @@ struct Batch {
     bytes: usize,
     /// True if something was written after the last attempt to flush.
     has_grown: bool,
-    /// When the socket first had no room for the batch.
+    /// When sending the batch first blocked on the socket.
     blocked_since: Option<Instant>,
     narrow_until: Option<Instant>,
 }
@@ -52,8 +52,8 @@ impl Batch {
         self.has_grown = true;
     }
 
-    /// Returns true if this attempt to flush is put off. The next one is not, unless more is written before it.
-    fn put_off_flush(&mut self, now: Instant) -> bool {
+    /// Returns true if this attempt to flush is deferred. The next one is not, unless more is written before it.
+    fn defer_flush(&mut self, now: Instant) -> bool {
         let has_grown = mem::take(&mut self.has_grown);
         let is_narrow = self.narrow_until.is_some_and(|until| now < until);
         has_grown && !is_narrow && self.bytes < FULL_BATCH_BYTES
@@ -138,7 +138,7 @@ impl<C: AsyncWrite + Unpin> AsyncWrite for Batched<C> {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let now = Instant::now();
-        if self.batch.put_off_flush(now) {
+        if self.batch.defer_flush(now) {
             // No timer is involved: the task runs again as soon as the others on its thread have had their turn.
             cx.waker().wake_by_ref();
             return Poll::Pending;
@@ -222,7 +222,7 @@ mod tests {
             batch.on_sent(start + wait);
 
             batch.on_written(FRAME.len());
-            let is_put_off = batch.put_off_flush(start + wait + later);
+            let is_put_off = batch.defer_flush(start + wait + later);
             assert_eq!(is_put_off, is_batched, "{wait:?}, {later:?}");
         }
     }

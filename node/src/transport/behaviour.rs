@@ -1,8 +1,8 @@
 //! A libp2p behaviour that opens and accepts streams on particular connections.
 //!
 //! `libp2p-stream` is similar, but opens streams on any connection to a peer, and drops inbound streams while another
-//! one waits. Here nodes are admitted per connection, and no tunnel of a burst may be lost. So inbound streams are
-//! events that name their connection, and outbound ones are requested for a connection.
+//! one waits. Here nodes are admitted per connection, and no tunnel of a burst may be lost. Inbound streams are
+//! therefore events that name their connection, and outbound ones are requested for a connection.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -32,7 +32,7 @@ const INBOUND_WAITING_MAX: usize = 512;
 /// Receives the opened stream with its protocol, or the error.
 pub(super) type OpenReply = oneshot::Sender<io::Result<(Stream, StreamProtocol)>>;
 
-/// A request to open a stream of the first of these protocols that the peer knows.
+/// A request to open a stream with the first of these protocols that the peer supports.
 pub(super) struct Open {
     protocols: Vec<StreamProtocol>,
     reply: OpenReply,
@@ -62,10 +62,11 @@ impl Streams {
         }
     }
 
-    /// Opens a stream on a connection, of the first of these protocols that the peer knows. If the connection ends
+    /// Opens a stream on a connection, with the first of these protocols that the peer supports. If the connection ends
     /// first, the sender of the reply is dropped.
     ///
-    /// The last protocol is selected optimistically if the peer rejects all others, so that data can follow at once.
+    /// The last protocol is selected optimistically if the peer rejects all others, so that data can follow without
+    /// delay.
     pub(super) fn open(
         &mut self,
         peer: PeerId,
@@ -135,6 +136,7 @@ impl NetworkBehaviour for Streams {
                 event,
             });
         }
+
         match self.arrived.pop_front() {
             Some(inbound) => Poll::Ready(ToSwarm::GenerateEvent(inbound)),
             None => Poll::Pending,
@@ -179,6 +181,7 @@ impl ConnectionHandler for Handler {
             let protocol = SubstreamProtocol::new(Protocols(protocols), reply);
             return Poll::Ready(ConnectionHandlerEvent::OutboundSubstreamRequest { protocol });
         }
+
         match self.arrived.pop_front() {
             Some(negotiated) => Poll::Ready(ConnectionHandlerEvent::NotifyBehaviour(negotiated)),
             None => Poll::Pending,
@@ -209,12 +212,13 @@ impl ConnectionHandler for Handler {
                 let _ = info.send(Ok(protocol));
             }
             ConnectionEvent::DialUpgradeError(DialUpgradeError { info, error }) => {
-                let _ = info.send(Err(match error {
+                let error = match error {
                     StreamUpgradeError::Timeout => io::ErrorKind::TimedOut.into(),
                     StreamUpgradeError::NegotiationFailed => io::ErrorKind::Unsupported.into(),
                     StreamUpgradeError::Io(error) => error,
                     StreamUpgradeError::Apply(never) => match never {},
-                }));
+                };
+                let _ = info.send(Err(error));
             }
             _ => {} // The enum is non-exhaustive and foreign; the other events are irrelevant here.
         }

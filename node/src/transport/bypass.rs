@@ -1,8 +1,7 @@
-//! The bypass: a second connection between two managers, on which renewals of leases overtake bulk data.
+//! The bypass: a second connection between two managers, on which lease renewals overtake bulk data.
 //!
-//! Yamux serves its streams in turn, so a message waits for 16 KiB of each busy one. While a link is busy,
-//! renewals are *copied* to its bypass. Leases tolerate repeated and reordered messages, and a broken bypass loses
-//! nothing.
+//! Yamux serves its streams round-robin, so a message waits for 16 KiB of each busy one. While a link is busy, renewals
+//! are *copied* to its bypass. Leases tolerate duplicated and reordered messages, so a broken bypass loses nothing.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -17,10 +16,10 @@ use tokio::time::timeout;
 use super::stream::PeerStream;
 use super::{TransportEvent, wire};
 
-/// Upper bound on the messages that wait for a bypass. More take only the link.
+/// Upper bound on the messages queued for a bypass. Further ones are sent only on the link.
 const QUEUE_MAX: usize = 16;
 
-/// Interval of keep-alives, and least time between two dials.
+/// Interval of keep-alives, and minimum time between two dials.
 const INTERVAL: Duration = Duration::from_secs(5);
 
 /// Silence after which a bypass is closed.
@@ -34,7 +33,7 @@ pub(super) struct Bypass {
 }
 
 impl Bypass {
-    /// Returns true, and notes the attempt, if there is no connection and one may be dialled.
+    /// Returns true, and records the attempt, if there is no connection and one may be dialled now.
     pub(super) fn take_dial(&self) -> bool {
         let mut dialled_at = self.dialled_at.lock();
         let is_due = dialled_at.is_none_or(|at| at.elapsed() >= INTERVAL) && !self.is_open();
@@ -67,29 +66,32 @@ impl Bypass {
         let (sender, mut queue) = mpsc::channel(QUEUE_MAX);
         *self.queue.lock() = Some(sender);
         let (mut reader, mut writer) = tokio::io::split(stream);
+
         let write = async {
             loop {
                 let next = match timeout(INTERVAL, queue.recv()).await {
+                    Ok(Some(message)) => Some(message),
                     Ok(None) => return io::Result::Ok(()),
-                    next => next.ok().flatten(),
+                    Err(_elapsed) => None,
                 };
                 wire::write(&mut writer, &next).await?;
             }
         };
+
         let read = async {
             loop {
                 let message: Option<LeaseMessage> =
                     timeout(SILENCE_MAX, wire::read(&mut reader)).await??;
-                if let Some(message) = message.map(PeerMessage::Lease)
-                    && events
-                        .send(TransportEvent::Message { from, message })
-                        .await
-                        .is_err()
-                {
+                let Some(message) = message.map(PeerMessage::Lease) else {
+                    continue;
+                };
+                let event = TransportEvent::Message { from, message };
+                if events.send(event).await.is_err() {
                     return io::Result::Ok(());
                 }
             }
         };
+
         tokio::select! {
             ended = write => ended,
             ended = read => ended,
@@ -97,7 +99,7 @@ impl Bypass {
     }
 }
 
-/// Returns the message if it may take a bypass. A release may not: it has to follow its holder's last records.
+/// Returns the message if it may use a bypass. A release may not, as it has to follow its holder's last records.
 pub(super) fn renewal(message: &PeerMessage) -> Option<&LeaseMessage> {
     let PeerMessage::Lease(message) = message else {
         return None;

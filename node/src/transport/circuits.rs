@@ -1,7 +1,7 @@
 //! A libp2p transport whose connections are circuits: streams that a relay joins to each other.
 //!
 //! Noise, Yamux and the handshake run on a circuit as on a TCP connection, so the relay can neither read nor forge
-//! anything. The event loop opens and accepts the streams, and hands them in here.
+//! anything. The event loop opens and accepts the streams, and passes them to this transport.
 
 use std::collections::VecDeque;
 use std::future::{Ready, ready};
@@ -36,7 +36,7 @@ struct Pending {
 }
 
 impl Circuits {
-    /// Sets the circuit that the next dial of a circuit's address gets.
+    /// Sets the circuit that the next dial of a circuit address returns.
     pub(super) fn prepare_dial(
         &self,
         opening: impl Future<Output = io::Result<PeerStream>> + Send + 'static,
@@ -78,8 +78,11 @@ impl Transport for Circuits {
         address: Multiaddr,
         _: DialOpts,
     ) -> Result<Self::Dial, TransportError<io::Error>> {
-        let circuit =
-            super::multiaddr::relay_of(&address).and_then(|_| self.0.lock().outbound.take());
+        if super::multiaddr::relay_of(&address).is_none() {
+            return Err(TransportError::MultiaddrNotSupported(address));
+        }
+
+        let circuit = self.0.lock().outbound.take();
         circuit.ok_or(TransportError::MultiaddrNotSupported(address))
     }
 
@@ -92,6 +95,7 @@ impl Transport for Circuits {
             pending.waker = Some(cx.waker().clone());
             return Poll::Pending;
         };
+
         Poll::Ready(TransportEvent::Incoming {
             listener_id: ListenerId::next(),
             upgrade: ready(Ok(circuit)),

@@ -16,7 +16,7 @@ use shoal_control::quota::Limits;
 use shoal_control::view::ProbeOutcome;
 use shoal_identity::Certificate;
 use shoal_network::netlink_monitor::NetlinkMonitor;
-use shoal_protocol::{Level, NodeId};
+use shoal_protocol::{Level, NodeId, WallTime};
 use shoal_semaphore::{FairSemaphore, Permit};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
@@ -25,7 +25,7 @@ use tokio::time::Instant as TokioInstant;
 use super::behaviour::OpenReply;
 use super::circuits::Circuits;
 use super::handshake::{Greeting, Outcome};
-use super::link::Link;
+use super::link::{Link, Violation};
 use super::multiaddr::{multiaddr, public_key, relay_of, socket_address};
 use super::rate_limiter::RateLimiter;
 use super::state::{Admission, SharedState};
@@ -46,13 +46,13 @@ pub(crate) use admission::outdated_message;
 use connection::{Connection, State};
 use dial::Dial;
 
-/// Time that a connecting node has to complete the handshake or to begin to join.
+/// Time that a connecting node has to complete the handshake or to start joining.
 const ADMISSION_TIMEOUT: Duration = HANDSHAKE_TIMEOUT;
 
 /// Limits on concurrent joins, in total and per IPv4 address or IPv6 /64. Further nodes are told to retry.
 pub(super) const JOINS: Limits = Limits::new(16, 8);
 
-/// The kind of error with which a dial fails that has reached this node itself.
+/// The error kind of a dial that has reached this node itself.
 pub(super) const OWN_ADDRESS: io::ErrorKind = io::ErrorKind::AlreadyExists;
 
 /// Limits on concurrent secret requests, in total and per node. Further ones wait briefly and are then told to retry.
@@ -64,13 +64,13 @@ pub(super) const OUTBOX: Limits = Limits::new(1024, 512);
 /// Capacity of the queue from spawned tasks to the event loop. Tasks wait while it is full.
 const TASK_EVENTS_MAX: usize = 256;
 
-/// Interval at which links with expired certificates are looked for.
+/// Interval of the check for links with expired certificates.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A request of a handle to the event loop.
+/// A request from a handle to the event loop.
 #[derive(Debug)]
 pub(super) enum Command {
-    /// Opens a stream on a connection, of the first of these protocols that the peer knows.
+    /// Opens a stream on a connection, with the first of these protocols that the peer supports.
     Open {
         peer: PeerId,
         connection: ConnectionId,
@@ -97,7 +97,7 @@ pub(super) enum Command {
     Close { connection: ConnectionId },
 }
 
-/// A message of a spawned task to the event loop.
+/// A message from a spawned task to the event loop.
 enum TaskEvent {
     /// The outcome of a handshake with a node that this one dialled.
     OutboundHandshake {
@@ -106,7 +106,7 @@ enum TaskEvent {
         address: SocketAddr,
         outcome: Outcome,
     },
-    /// The first message of a handshake from a node that dialled. It has to be answered on the stream.
+    /// The first message of a handshake from a node that dialled. The response has to be sent on the stream.
     InboundHandshake {
         connection: ConnectionId,
         greeting: Greeting,
@@ -121,7 +121,7 @@ enum TaskEvent {
     /// A link ended, perhaps because the peer violated the protocol.
     LinkEnded {
         link: Arc<Link>,
-        violation: Option<String>,
+        violation: Option<Violation>,
     },
     /// The link to a node is stalled.
     LinkStalled(NodeId),
@@ -133,7 +133,7 @@ enum TaskEvent {
         source: IpAddr,
         admitted: bool,
     },
-    /// The connection is not needed any more.
+    /// The connection is no longer needed.
     Close(ConnectionId),
 }
 
@@ -184,18 +184,11 @@ pub(super) fn start(
         membership,
         clock,
     } = config;
-    // libp2p listens with SO_REUSEPORT, with which two daemons could share a port unnoticed. So the port is first bound
-    // without it, which fails if it is taken.
-    let refused = |source| TransportError::Listen {
-        address: listen,
-        source,
-    };
-    let listen = std::net::TcpListener::bind(listen)
-        .and_then(|listener| listener.local_addr())
-        .map_err(refused)?;
+    let listen = check_port(listen)?;
     if advertise.port() == 0 {
         advertise.set_port(listen.port());
     }
+
     let admission = Admission::new(membership)?;
     let incarnation = u64::from_le_bytes(shoal_identity::random()?);
     let shared = SharedState::new(
@@ -206,28 +199,13 @@ pub(super) fn start(
         clock,
         admission,
     );
+
     let circuits = Circuits::default();
     let mut swarm = build_swarm(&key, shared.sockets.clone(), circuits.clone())?;
-    swarm
-        .listen_on(multiaddr(listen))
-        .map_err(|error| TransportError::Listen {
-            address: listen,
-            source: io::Error::other(error),
-        })?;
-    // 0.0.0.0 is the default, also of Docker's clients, so it has to cover the address that others are told to dial.
-    // A peer that has not chosen its address yet may be called by either protocol.
-    if listen.ip() == Ipv4Addr::UNSPECIFIED
-        && (advertise.is_ipv6() || advertise.ip().is_unspecified())
-    {
-        let address = SocketAddr::from((Ipv6Addr::UNSPECIFIED, listen.port()));
-        if let Err(error) = swarm.listen_on(multiaddr(address))
-            && advertise.is_ipv6()
-        {
-            tracing::warn!(%address, ?error, "failed to listen on IPv6; advertise an IPv4 address instead");
-        }
-    }
+    start_listening(&mut swarm, listen, advertise)?;
+
     let (task_events, task_receiver) = mpsc::channel(TASK_EVENTS_MAX);
-    let service = EventLoop {
+    let event_loop = EventLoop {
         swarm,
         circuits,
         relayed: FairSemaphore::new(relay::CIRCUITS),
@@ -252,8 +230,44 @@ pub(super) fn start(
         last_warning: None,
         expiry_check: Instant::now() + EXPIRY_CHECK_INTERVAL,
     };
-    tokio::spawn(service.run(commands, task_receiver));
+    tokio::spawn(event_loop.run(commands, task_receiver));
     Ok(shared)
+}
+
+/// Fails if the port is in use. Returns the address, with the port that the system chose if it was 0.
+///
+/// libp2p listens with SO_REUSEPORT, with which two daemons could share a port unnoticed, so this binds without it.
+fn check_port(address: SocketAddr) -> Result<SocketAddr, TransportError> {
+    std::net::TcpListener::bind(address)
+        .and_then(|listener| listener.local_addr())
+        .map_err(|source| TransportError::Listen { address, source })
+}
+
+fn start_listening(
+    swarm: &mut Swarm<Behaviour>,
+    listen: SocketAddr,
+    advertise: SocketAddr,
+) -> Result<(), TransportError> {
+    swarm
+        .listen_on(multiaddr(listen))
+        .map_err(|error| TransportError::Listen {
+            address: listen,
+            source: io::Error::other(error),
+        })?;
+
+    // 0.0.0.0 is the default, also for Docker's clients, so it has to cover the address that others are told to dial.
+    // A peer that has not chosen its address yet may be dialled over either IP version.
+    let needs_ipv6 = listen.ip() == Ipv4Addr::UNSPECIFIED
+        && (advertise.is_ipv6() || advertise.ip().is_unspecified());
+    if needs_ipv6 {
+        let address = SocketAddr::from((Ipv6Addr::UNSPECIFIED, listen.port()));
+        if let Err(error) = swarm.listen_on(multiaddr(address))
+            && advertise.is_ipv6()
+        {
+            tracing::warn!(%address, ?error, "failed to listen on IPv6; advertise an IPv4 address instead");
+        }
+    }
+    Ok(())
 }
 
 impl EventLoop {
@@ -264,6 +278,7 @@ impl EventLoop {
     ) {
         let closing = self.shared.closing.clone();
         let mut interfaces = NetlinkMonitor::addresses();
+
         loop {
             let wake = TokioInstant::from_std(self.next_timer());
             let events = self.events.clone();
@@ -278,12 +293,17 @@ impl EventLoop {
                 () = interfaces.changed() => self.check_local_addresses(),
                 () = tokio::time::sleep_until(wake) => self.on_timer(),
                 permit = events.reserve(), if !self.outbox.is_empty() => match permit {
-                    Ok(permit) => if let Some((event, _permit)) = self.outbox.pop_front() { permit.send(event) },
+                    Ok(permit) => {
+                        if let Some((event, _permit)) = self.outbox.pop_front() {
+                            permit.send(event);
+                        }
+                    }
                     Err(_) => break,
                 },
                 () = closing.cancelled() => break,
             }
         }
+
         for link in self.shared.links() {
             link.close();
         }
@@ -300,10 +320,8 @@ impl EventLoop {
                 self.on_connected(peer_id, connection_id, &endpoint);
             }
             Libp2pEvent::ConnectionClosed { connection_id, .. } => {
-                if let Some(Connection {
-                    state: State::Linked(link),
-                    ..
-                }) = self.connections.remove(&connection_id)
+                if let Some(connection) = self.connections.remove(&connection_id)
+                    && let State::Linked(link) = &connection.state
                 {
                     link.close();
                 }
@@ -316,11 +334,8 @@ impl EventLoop {
                 let reason = error.to_string();
                 if let Some((address, dial)) = self.dialling.remove(&connection_id) {
                     tracing::debug!(%address, %reason, "failed to dial a node");
-                    self.dial_failed(
-                        address,
-                        dial,
-                        io::Error::new(dial::error_kind(&error), reason),
-                    );
+                    let error = io::Error::new(dial::error_kind(&error), reason);
+                    self.dial_failed(address, dial, error);
                 }
             }
             Libp2pEvent::IncomingConnectionError {
@@ -338,7 +353,11 @@ impl EventLoop {
                 reason: Err(error), ..
             }
             | Libp2pEvent::ListenerError { error, .. } => {
-                tracing::error!(address = %self.shared.listen, %error, "failed to accept connections from other nodes");
+                tracing::error!(
+                    address = %self.shared.listen,
+                    %error,
+                    "failed to accept connections from other nodes"
+                );
             }
             _ => {} // The enum is non-exhaustive and foreign; the other events are irrelevant here.
         }
@@ -350,6 +369,7 @@ impl EventLoop {
             self.swarm.close_connection(connection);
             return;
         };
+
         let dial = self.dialling.remove(&connection);
         let deadline = Some(Instant::now() + ADMISSION_TIMEOUT);
         let relay = relay_of(endpoint.get_remote_address());
@@ -363,6 +383,7 @@ impl EventLoop {
             deadline,
         };
         self.connections.insert(connection, entry);
+
         match dial {
             None => self.evict_unadmitted(),
             Some((address, dial)) => self.on_dialled(connection, peer, public_key, address, dial),
@@ -389,42 +410,47 @@ impl EventLoop {
                 stream,
                 level,
             } => {
-                if let Some(Connection {
-                    state: State::Admitted(peer),
-                    ..
-                }) = self.connections.get(&connection)
+                if let Some(entry) = self.connections.get(&connection)
+                    && let State::Admitted(peer) = entry.state
                 {
-                    let peer = *peer;
                     self.start_link(connection, peer, stream, level);
                 }
             }
-            TaskEvent::LinkEnded { link, violation } => {
-                let node = link.peer.certificate.node;
-                if let Some(reason) = violation.filter(|_| self.may_warn()) {
-                    tracing::error!(%node, %reason, "closed a connection on which the peer broke the protocol");
-                }
-                self.close(link.connection);
-                if self.shared.link(node).is_none() {
-                    self.dialer.unlinked(node, self.time());
-                    self.close_draining(node);
-                }
-            }
+            TaskEvent::LinkEnded { link, violation } => self.on_link_ended(&link, violation),
             TaskEvent::LinkStalled(node) => self.redial(node),
             TaskEvent::Hop(hop) => self.relay(hop),
             TaskEvent::JoinServed {
                 connection,
                 source,
                 admitted,
-            } => {
-                if admitted {
-                    self.limiter.refund(source);
-                }
-                // The joining node closes the connection once it has the answer. The deadline closes it otherwise.
-                if let Some(entry) = self.connections.get_mut(&connection) {
-                    entry.deadline = Some(Instant::now() + ADMISSION_TIMEOUT);
-                }
-            }
+            } => self.on_join_served(connection, source, admitted),
             TaskEvent::Close(connection) => self.close(connection),
+        }
+    }
+
+    fn on_link_ended(&mut self, link: &Link, violation: Option<Violation>) {
+        let node = link.node();
+        if let Some(reason) = violation
+            && self.may_warn()
+        {
+            tracing::error!(%node, %reason, "closed a connection on which the peer broke the protocol");
+        }
+
+        self.close(link.connection);
+        if self.shared.link(node).is_none() {
+            self.dialer.unlinked(node, self.time());
+            self.close_draining(node);
+        }
+    }
+
+    fn on_join_served(&mut self, id: ConnectionId, source: IpAddr, admitted: bool) {
+        if admitted {
+            self.limiter.refund(source);
+        }
+
+        // The joining node closes the connection once it has the response. Otherwise the deadline closes it.
+        if let Some(connection) = self.connections.get_mut(&id) {
+            connection.deadline = Some(Instant::now() + ADMISSION_TIMEOUT);
         }
     }
 
@@ -463,24 +489,16 @@ impl EventLoop {
             self.dialer.set_relays(relays);
         }
         if let Some(peers) = changes.peers {
-            let addresses = peers.values().flatten().map(SocketAddr::ip);
-            self.swarm.behaviour_mut().handshakes.set_members(addresses);
-            let now = self.time();
-            let shared = &self.shared;
-            let mut relayed = shared.links();
-            relayed.retain(|link| link.relay.is_some() && !self.dialer.is_member(link.node()));
-            self.dialer
-                .set_members(peers, |node| shared.link(node).is_some(), now);
-            relayed
-                .iter()
-                .for_each(|link| self.dialer.relayed(link.node()));
+            self.set_members(peers);
         }
+
         for address in changes.dials {
             self.dial_seed(address);
         }
         for node in changes.bypasses {
             self.dial_bypass(node);
         }
+
         if changes.retry {
             self.dialer.reset_backoff(self.time());
         }
@@ -492,21 +510,37 @@ impl EventLoop {
         }
     }
 
+    /// Replaces the members that the dialer keeps links with.
+    fn set_members(&mut self, members: BTreeMap<NodeId, Vec<SocketAddr>>) {
+        let addresses = members.values().flatten().map(SocketAddr::ip);
+        self.swarm.behaviour_mut().handshakes.set_members(addresses);
+
+        // The dialer only learns whether a new member is linked, so it is told afterwards which links are relayed.
+        let now = self.time();
+        let mut relayed = self.shared.links();
+        relayed.retain(|link| link.relay.is_some() && !self.dialer.is_member(link.node()));
+        self.dialer
+            .set_members(members, |node| self.shared.link(node).is_some(), now);
+        for link in &relayed {
+            self.dialer.relayed(link.node());
+        }
+    }
+
     fn on_timer(&mut self) {
         self.dial_members();
+
         let now = Instant::now();
-        let is_expired =
-            |connection: &Connection| connection.deadline.is_some_and(|deadline| deadline <= now);
         let expired: Vec<_> = self
             .connections
             .iter()
-            .filter(|(_, connection)| is_expired(connection))
+            .filter(|(_, connection)| connection.is_expired(now))
             .map(|(id, _)| *id)
             .collect();
         for id in expired {
             self.close(id);
         }
         self.close_unused(now);
+
         if self.expiry_check <= now {
             self.expiry_check = now + EXPIRY_CHECK_INTERVAL;
             self.check_admissions();
@@ -517,25 +551,28 @@ impl EventLoop {
     /// Closes links to nodes that would no longer be admitted.
     fn check_admissions(&mut self) {
         let admission = self.shared.admission();
-        let trust = admission.credentials().map(|(_, trust)| trust);
         let now = (self.shared.clock)();
         let lowest = admission.level();
-        let is_admitted = |certificate: &Certificate| {
-            !admission.banned.contains(&certificate.node)
-                && trust.is_some_and(|trust| trust.still_admits(certificate, now))
-        };
+
         let mut rejected = Vec::new();
         for (id, connection) in &self.connections {
             match &connection.state {
-                State::Admitted(peer) if !is_admitted(&peer.certificate) => rejected.push(*id),
-                State::Linked(link) if !is_admitted(&link.certificate()) || link.level < lowest => {
-                    link.close()
+                State::Admitted(peer) if !still_admits(&admission, &peer.certificate, now) => {
+                    rejected.push(*id);
+                }
+                State::Linked(link)
+                    if !still_admits(&admission, &link.certificate(), now)
+                        || link.level < lowest =>
+                {
+                    tracing::debug!(node = %link.node(), "closing the link to a node that is no longer admitted");
+                    link.close();
                 }
                 State::New | State::Handshaking | State::Closing | State::Joining => {}
                 State::Admitted(_) | State::Linked(_) | State::Bypass => {}
             }
         }
         drop(admission);
+
         for id in rejected {
             self.close(id);
         }
@@ -591,15 +628,23 @@ impl EventLoop {
         }
     }
 
-    /// Returns true if another log message about a misbehaving peer is allowed: one a second.
+    /// Returns true if another log message about a misbehaving peer is allowed: one per second.
     fn may_warn(&mut self) -> bool {
         let now = Instant::now();
-        let may = self
+        let is_allowed = self
             .last_warning
             .is_none_or(|last| now - last >= Duration::from_secs(1));
-        if may {
+        if is_allowed {
             self.last_warning = Some(now);
         }
-        may
+        is_allowed
     }
+}
+
+/// Returns true if a node that was admitted with `certificate` is neither banned nor distrusted by now.
+fn still_admits(admission: &Admission, certificate: &Certificate, now: WallTime) -> bool {
+    !admission.banned.contains(&certificate.node)
+        && admission
+            .credentials()
+            .is_some_and(|(_, trust)| trust.still_admits(certificate, now))
 }

@@ -1,10 +1,10 @@
 //! Length-prefixed framing on a Yamux stream, which distinguishes a half-close from a reset.
 //!
-//! Yamux 0.14 sends no reset for a stream that is dropped after a half-close, so the peer would wait for ever. It also
+//! Yamux 0.14 sends no reset for a stream that is dropped after a half-close, so the peer would wait forever. It also
 //! reports a reset as an ordinary EOF, so a truncated stream would look complete. Here the half-close is a frame and
 //! Yamux's own is never used: every drop is a reset, and EOF without that frame is an error.
 //!
-//! A frame is two bytes of length, big-endian, and that many bytes. Length 0 is the half-close.
+//! A frame is a two-byte length, big-endian, followed by that many bytes. Length 0 is the half-close.
 
 use std::io;
 use std::pin::Pin;
@@ -16,10 +16,10 @@ use tokio_util::task::AbortOnDropHandle;
 
 const HEADER_BYTES: usize = 2;
 
-/// Upper bound on the bytes in a frame. With its header, it fits into one frame of Yamux.
+/// Upper bound on the bytes in a frame. With its header, it fits into one Yamux frame.
 const BODY_BYTES_MAX: usize = 16 * 1024 - HEADER_BYTES;
 
-/// A stream in frames. It has no buffer, so it holds no memory while it waits.
+/// A framed stream. It has no buffer, so it holds no memory while it waits.
 pub(super) struct Framed<S> {
     /// `None` after the other end's half-close.
     reader: Option<ReadHalf<S>>,
@@ -77,9 +77,13 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Framed<S> {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Some(reader) = self.reader.as_mut().filter(|_| buffer.remaining() > 0) else {
+        let Some(reader) = &mut self.reader else {
             return Poll::Ready(Ok(()));
         };
+        if buffer.remaining() == 0 {
+            return Poll::Ready(Ok(()));
+        }
+
         let frame = &mut self.incoming;
         while frame.header_left > 0 {
             frame.header_left -= ready!(poll_read_some(reader, cx, frame.rest_of_header()))?;
@@ -89,6 +93,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Framed<S> {
             self.watch_for_reset();
             return Poll::Ready(Ok(()));
         }
+
         let unfilled = buffer.initialize_unfilled_to(frame.body_left.min(buffer.remaining()));
         let count = ready!(poll_read_some(reader, cx, unfilled))?;
         buffer.advance(count);
@@ -104,6 +109,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Framed<S> {
         let Some(mut reader) = self.reader.take() else {
             return;
         };
+
         let gone = self.gone.clone();
         self.watcher = Some(AbortOnDropHandle::new(tokio::spawn(async move {
             // Nothing may follow a half-close, so any result is the end.
@@ -149,7 +155,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> AsyncRead for Framed<S> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let start = buffer.filled().len();
-        // Takes all frames that have arrived, so that a large transfer needs few system calls of the reader.
+        // Reads all frames that have arrived, so that the caller needs few system calls for a large transfer.
         loop {
             let polled = self.poll_frames(cx, buffer);
             match polled {
@@ -184,6 +190,7 @@ impl<S: AsyncWrite> AsyncWrite for Framed<S> {
         if bytes.is_empty() {
             return Poll::Ready(Ok(0));
         }
+
         if outgoing.body_left == 0 {
             let body = &bytes[..bytes.len().min(BODY_BYTES_MAX)];
             let mut frame = Frame::new(body.len());
@@ -196,14 +203,12 @@ impl<S: AsyncWrite> AsyncWrite for Framed<S> {
                 return Poll::Ready(Ok(body_written));
             }
         }
+
         while outgoing.header_left > 0 {
             outgoing.header_left -= ready!(poll_write_some(writer, cx, outgoing.rest_of_header()))?;
         }
-        let count = ready!(poll_write_some(
-            writer,
-            cx,
-            &bytes[..bytes.len().min(outgoing.body_left)]
-        ))?;
+        let body = &bytes[..bytes.len().min(outgoing.body_left)];
+        let count = ready!(poll_write_some(writer, cx, body))?;
         outgoing.body_left -= count;
         Poll::Ready(Ok(count))
     }
@@ -224,6 +229,7 @@ impl<S: AsyncWrite> AsyncWrite for Framed<S> {
                 "a write to the stream was not finished",
             )));
         }
+
         if !std::mem::replace(is_shut_down, true) {
             *outgoing = Frame::new(0);
         }

@@ -13,7 +13,7 @@ use super::state::SharedState;
 use super::stream::PeerStream;
 use super::wire::{self, Hello, HelloReply, Purpose};
 
-/// Timeout for writing an answer.
+/// Timeout for writing a response.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The outcome of a handshake for the node that dialled.
@@ -25,11 +25,11 @@ pub(super) enum Outcome {
     Refused(Refusal, Option<Certificate>),
     /// This node refuses the other one's certificate.
     Untrusted(Refusal),
-    /// There was no valid answer.
+    /// There was no valid response.
     Failed(io::Error),
 }
 
-/// Performs the handshake on a connection that this node dialled, and verifies the answer.
+/// Performs the handshake on a connection that this node dialled, and verifies the response.
 pub(super) async fn initiate(
     shared: &SharedState,
     public_key: &[u8; 32],
@@ -39,36 +39,36 @@ pub(super) async fn initiate(
     let Some(introduction) = shared.introduction() else {
         return Outcome::Untrusted(Refusal::NotInCluster);
     };
+
+    let hello = Hello {
+        purpose,
+        introduction,
+    };
     let exchange = async {
-        wire::write(
-            stream,
-            &Hello {
-                purpose,
-                introduction,
-            },
-        )
-        .await?;
+        wire::write(stream, &hello).await?;
         wire::read::<HelloReply>(stream).await
     };
-    match timeout(HANDSHAKE_TIMEOUT, exchange).await {
-        Err(_) => Outcome::Failed(io::ErrorKind::TimedOut.into()),
-        Ok(Err(error)) => Outcome::Failed(error),
-        Ok(Ok(HelloReply::Refused(reason, certificate))) => {
+    let reply = match timeout(HANDSHAKE_TIMEOUT, exchange).await {
+        Ok(Ok(reply)) => reply,
+        Ok(Err(error)) => return Outcome::Failed(error),
+        Err(_) => return Outcome::Failed(io::ErrorKind::TimedOut.into()),
+    };
+
+    match reply {
+        HelloReply::Refused(reason, certificate) => {
             let by =
                 certificate.and_then(|certificate| shared.admit(&certificate, public_key).ok());
             Outcome::Refused(reason, by)
         }
-        Ok(Ok(HelloReply::Welcome(theirs))) => {
-            match shared.admit(&theirs.certificate, public_key) {
-                Err(refusal) => Outcome::Untrusted(refusal),
-                Ok(certificate) => Outcome::Admitted(Peer {
-                    certificate,
-                    incarnation: theirs.incarnation,
-                    advertise: theirs.advertise,
-                    dialled: true,
-                }),
-            }
-        }
+        HelloReply::Welcome(theirs) => match shared.admit(&theirs.certificate, public_key) {
+            Err(refusal) => Outcome::Untrusted(refusal),
+            Ok(certificate) => Outcome::Admitted(Peer {
+                certificate,
+                incarnation: theirs.incarnation,
+                advertise: theirs.advertise,
+                dialled: true,
+            }),
+        },
     }
 }
 
@@ -83,7 +83,7 @@ pub(super) struct Greeting {
     pub(super) is_foreign: bool,
 }
 
-/// Reads the first message of a handshake from the node that dialled, and verifies it. Does not answer yet.
+/// Reads the first message of a handshake from the node that dialled, and verifies it. Does not respond yet.
 pub(super) async fn read_hello(
     shared: &SharedState,
     public_key: &[u8; 32],
@@ -91,6 +91,7 @@ pub(super) async fn read_hello(
 ) -> io::Result<Greeting> {
     let hello: Hello = timeout(HANDSHAKE_TIMEOUT, wire::read(stream)).await??;
     let theirs = hello.introduction;
+
     let peer = shared
         .admit(&theirs.certificate, public_key)
         .map(|certificate| Peer {
@@ -99,6 +100,7 @@ pub(super) async fn read_hello(
             advertise: theirs.advertise,
             dialled: false,
         });
+
     Ok(Greeting {
         purpose: hello.purpose,
         port: theirs.advertise.port(),
@@ -107,7 +109,7 @@ pub(super) async fn read_hello(
     })
 }
 
-/// Answers a handshake with this node's own certificate or with a refusal.
+/// Responds to a handshake with this node's own certificate or with a refusal.
 pub(super) async fn reply(
     shared: &SharedState,
     refusal: Option<Refusal>,

@@ -1,7 +1,7 @@
 //! Denial-of-service limits on unfinished handshakes and on connections that are not admitted yet.
 //!
 //! Each source address has a limited share, and members' addresses have a separate pool, so other hosts cannot lock
-//! members out. Members' failed handshakes are rate limited, so that they cannot exhaust this node's processor.
+//! members out. Members' failed handshakes are rate limited, so that they cannot exhaust this node's CPU.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,8 +47,8 @@ pub(super) struct Unadmitted<K> {
 
 /// Returns the connection to evict if there are too many. `unadmitted` is ordered from oldest to newest.
 ///
-/// It is the oldest connection of the address that has most of them, but those that ask to join go last. Among
-/// addresses with equally many, those of members go last.
+/// It is the oldest connection of the address that has the most, but connections that ask to join are evicted last.
+/// Among addresses with equally many, those of members are evicted last.
 pub(super) fn choose_victim<K: Copy>(
     unadmitted: &[Unadmitted<K>],
     is_member: impl Fn(IpAddr) -> bool,
@@ -56,20 +56,23 @@ pub(super) fn choose_victim<K: Copy>(
     if unadmitted.len() <= UNADMITTED_MAX {
         return None;
     }
-    let count = |source| {
-        unadmitted
-            .iter()
-            .filter(|other| client_key(other.source) == client_key(source))
-            .count()
-    };
-    let first = unadmitted.iter().min_by_key(|one| {
+
+    let victim = unadmitted.iter().min_by_key(|connection| {
         (
-            Reverse(count(one.source)),
-            is_member(one.source),
-            one.is_joining,
+            Reverse(count_from(unadmitted, connection.source)),
+            is_member(connection.source),
+            connection.is_joining,
         )
     });
-    first.map(|one| one.id)
+    victim.map(|connection| connection.id)
+}
+
+/// Returns the number of connections from the same address or IPv6 /64 as `source`.
+fn count_from<K>(unadmitted: &[Unadmitted<K>], source: IpAddr) -> usize {
+    unadmitted
+        .iter()
+        .filter(|other| client_key(other.source) == client_key(source))
+        .count()
 }
 
 /// A libp2p behaviour that refuses connections while too many handshakes are unfinished.
@@ -99,7 +102,7 @@ impl Default for HandshakeLimits {
     }
 }
 
-/// One address, or all together, have too many unfinished handshakes.
+/// One address, or all addresses together, have too many unfinished handshakes.
 #[derive(Debug, thiserror::Error)]
 #[error("too many handshakes at once")]
 struct TooMany;
@@ -115,7 +118,7 @@ impl HandshakeLimits {
         self.members.contains(&client_key(source))
     }
 
-    /// Notes that a connection from this address has become a link.
+    /// Records that a connection from this address has become a link.
     pub(super) fn succeeded(&mut self, source: IpAddr) {
         if self.is_member(source) {
             self.member_rate.refund();
@@ -130,10 +133,12 @@ impl HandshakeLimits {
         } else {
             &self.other_permits
         };
+
         let permit = permits.try_acquire(source).ok_or(TooMany)?;
         if is_member && !self.member_rate.take(Time(0) + self.started.elapsed()) {
             return Err(TooMany);
         }
+
         self.pending.insert(id, permit);
         Ok(())
     }

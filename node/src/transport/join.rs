@@ -1,8 +1,8 @@
 //! `/shoal/join/3` and `/shoal/renew/1`: how a node gets its first certificate and later ones.
 //!
-//! The node that is asked first presents the cluster's root and its own certificate. The joining node sends its secret
-//! only if the token names that root, the root signed the certificate for the key at the other end of the connection,
-//! and the certificate is a manager's.
+//! The contacted node first presents the cluster's root and its own certificate. The joining node sends its secret only
+//! if the token names that root, the root signed the certificate for the key at the other end of the connection, and
+//! the certificate is a manager's.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -29,7 +29,7 @@ use super::{
     request_decision,
 };
 
-/// Time that the managers have to decide about a joining node, which takes a write by quorum.
+/// Time that the managers have to decide on a joining node, which requires a quorum write.
 pub const DECISION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Timeout for connecting to one address.
@@ -44,7 +44,7 @@ const ADDRESSES_MAX: usize = 32;
 /// Maximum number of managers that a worker names.
 const MANAGERS_MAX: usize = 16;
 
-/// The node could not join. Nothing was stored, and joining may be tried again.
+/// The node failed to join. Nothing was stored, and joining may be retried.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
     /// No address of a cluster's node was given.
@@ -57,18 +57,18 @@ pub enum JoinError {
         seed: String,
         source: io::Error,
     },
-    /// No node answers at the address.
+    /// No node responds at the address.
     #[error("failed to reach {address}")]
     Unreachable {
         address: SocketAddr,
         source: io::Error,
     },
-    /// The node that answered belongs to another cluster than the token. The secret was not sent.
+    /// The responding node belongs to a different cluster than the token. The secret was not sent.
     #[error(
         "remote CA does not match fingerprint: the node at {address} belongs to another cluster than the join token"
     )]
     WrongCluster { address: SocketAddr },
-    /// The node that answered could not prove that it is a member of the token's cluster. The secret was not sent.
+    /// The responding node failed to prove that it is a member of the token's cluster. The secret was not sent.
     #[error("the node at {address} is not trusted: {reason}")]
     Untrusted { address: SocketAddr, reason: String },
     /// The cluster refused the node.
@@ -80,7 +80,7 @@ pub enum JoinError {
     },
 }
 
-/// A certificate was not renewed. The present one stays in use.
+/// A certificate was not renewed. The current one stays in use.
 #[derive(Debug, thiserror::Error)]
 pub enum RenewError {
     /// The manager cannot be reached.
@@ -115,14 +115,16 @@ impl TransportHandle {
                 }
             }
         }
+
         let mut tried = BTreeSet::new();
         while let Some(address) = queue.pop_front() {
             if tried.len() >= ADDRESSES_MAX || !tried.insert(address) {
                 continue;
             }
+
             match self.request_admission(address, token, availability).await {
-                Ok(Answer::Admitted(reply)) => return Ok(reply),
-                Ok(Answer::Managers(managers)) => {
+                Ok(JoinOutcome::Admitted(reply)) => return Ok(reply),
+                Ok(JoinOutcome::Redirected(managers)) => {
                     if managers.is_empty() {
                         last_error = JoinError::Refused {
                             address,
@@ -132,7 +134,10 @@ impl TransportHandle {
                     queue.extend(managers);
                 }
                 Err(error) if error.is_final() => return Err(error),
-                Err(error) => last_error = error,
+                Err(error) => {
+                    tracing::debug!(%address, %error, "failed to join through this address");
+                    last_error = error;
+                }
             }
         }
         Err(last_error)
@@ -147,15 +152,13 @@ impl TransportHandle {
                 Err(error) => tracing::debug!(%seed, %error, "failed to resolve a seed"),
             }
         }
+
         let linked: BTreeSet<_> = self.peers().into_iter().map(|peer| peer.address).collect();
         let own = [self.advertise_address(), self.listen_address()];
-        let worth_dialling =
-            |address: &SocketAddr| !linked.contains(address) && !own.contains(address);
-        addresses
-            .into_iter()
-            .filter(worth_dialling)
-            .take(ADDRESSES_MAX)
-            .for_each(|address| self.dial(address));
+        addresses.retain(|address| !linked.contains(address) && !own.contains(address));
+        for address in addresses.into_iter().take(ADDRESSES_MAX) {
+            self.dial(address);
+        }
     }
 
     /// Asks a linked manager for a new certificate, and verifies that it is valid for this node's key.
@@ -165,19 +168,16 @@ impl TransportHandle {
             wire::write(&mut stream, &()).await?;
             wire::read::<RenewResponse>(&mut stream).await
         };
-        match timeout(DECISION_TIMEOUT + HELLO_TIMEOUT, exchange)
-            .await
-            .map_err(io::Error::from)??
-        {
-            RenewResponse::Refused(reason) => Err(RenewError::Refused(reason)),
-            RenewResponse::Renewed(renewed) => match self
-                .shared
-                .admit(&renewed.certificate, &self.shared.public_key)
-            {
-                Ok(_) => Ok(renewed),
-                Err(refusal) => Err(RenewError::Refused(refusal.to_string())),
-            },
-        }
+        let response = with_timeout(DECISION_TIMEOUT + HELLO_TIMEOUT, exchange).await?;
+
+        let renewed = match response {
+            RenewResponse::Renewed(renewed) => renewed,
+            RenewResponse::Refused(reason) => return Err(RenewError::Refused(reason)),
+        };
+        self.shared
+            .admit(&renewed.certificate, &self.shared.public_key)
+            .map_err(|refusal| RenewError::Refused(refusal.to_string()))?;
+        Ok(renewed)
     }
 
     async fn request_admission(
@@ -185,26 +185,28 @@ impl TransportHandle {
         address: SocketAddr,
         token: &JoinToken,
         availability: Availability,
-    ) -> Result<Answer, JoinError> {
-        let unreachable = |source| JoinError::Unreachable { address, source };
-        let (peer, connection) = self.connect(address).await.map_err(unreachable)?;
-        let answer = self
+    ) -> Result<JoinOutcome, JoinError> {
+        let (peer, connection) = self
+            .connect(address)
+            .await
+            .map_err(|source| JoinError::Unreachable { address, source })?;
+
+        let outcome = self
             .join_over(peer, connection, address, token, availability)
             .await;
         let _ = self.commands.send(Command::Close { connection }).await;
-        answer
+        outcome
     }
 
     pub(super) async fn connect(&self, address: SocketAddr) -> io::Result<(PeerId, ConnectionId)> {
-        let gone = |_| io::Error::from(io::ErrorKind::NotConnected);
         let (reply, connected) = oneshot::channel();
         self.commands
             .send(Command::Connect { address, reply })
             .await
-            .map_err(|_| gone(()))?;
+            .map_err(|_| io::ErrorKind::NotConnected)?;
         timeout(CONNECT_TIMEOUT, connected)
             .await?
-            .map_err(|_| gone(()))?
+            .map_err(|_| io::ErrorKind::NotConnected)?
     }
 
     async fn join_over(
@@ -214,74 +216,71 @@ impl TransportHandle {
         address: SocketAddr,
         token: &JoinToken,
         availability: Availability,
-    ) -> Result<Answer, JoinError> {
-        let unreachable = |source| JoinError::Unreachable { address, source };
-        let refused = |reason| JoinError::Refused { address, reason };
-        let untrusted = |reason: String| JoinError::Untrusted { address, reason };
+    ) -> Result<JoinOutcome, JoinError> {
         let public_key =
-            public_key(&peer).ok_or_else(|| untrusted("its key is not Ed25519".into()))?;
-        let open = self.open_on(
-            peer,
-            connection,
-            protocols::names(&protocols::JOIN).collect(),
-        );
-        let stream = with_timeout(HELLO_TIMEOUT, open)
+            public_key(&peer).ok_or_else(|| untrusted(address, "its key is not Ed25519"))?;
+        let protocols = protocols::names(&protocols::JOIN).collect();
+        let stream = with_timeout(HELLO_TIMEOUT, self.open_on(peer, connection, protocols))
             .await
-            .map_err(unreachable)?;
+            .map_err(|source| JoinError::Unreachable { address, source })?;
         let mut stream = PeerStream::new(stream);
 
-        let answer = with_timeout(HELLO_TIMEOUT, exchange(&mut stream, &JoinStep::Root))
-            .await
-            .map_err(unreachable)?;
-        let (root_pem, certificate, managers) = match answer {
+        let response = exchange(&mut stream, address, &JoinStep::Root, HELLO_TIMEOUT).await?;
+        let (root_pem, certificate, managers) = match response {
             JoinResponse::Root {
                 root_pem,
                 certificate,
                 managers,
             } => (root_pem, certificate, managers),
-            JoinResponse::Refused(reason) => return Err(refused(reason)),
-            JoinResponse::Admitted(_) => return Err(untrusted("it violated the protocol".into())),
+            JoinResponse::Refused(reason) => return Err(JoinError::Refused { address, reason }),
+            JoinResponse::Admitted(_) => {
+                return Err(untrusted(address, "it violated the protocol"));
+            }
         };
-        let root = Root::from_pem(&root_pem).map_err(|error| untrusted(error.to_string()))?;
+
+        let root = Root::from_pem(&root_pem).map_err(|error| untrusted(address, error))?;
         if !token.is_for_root(root.der()) {
             return Err(JoinError::WrongCluster { address });
         }
-        // The clocks may differ: a manager that was demoted or removed has no certificate of the root that the token
-        // names.
+
+        // Expiry is not checked, as the clocks may differ. That is safe because a manager that was demoted or removed
+        // has no certificate from the root that the token names.
         let seed = root
             .verify(&certificate, &public_key)
-            .map_err(|error| untrusted(error.to_string()))?;
+            .map_err(|error| untrusted(address, error))?;
         if seed.granted.role != Role::Manager {
-            return Ok(Answer::Managers(
-                managers.into_iter().take(MANAGERS_MAX).collect(),
-            ));
+            let managers = managers.into_iter().take(MANAGERS_MAX).collect();
+            return Ok(JoinOutcome::Redirected(managers));
         }
 
-        let secret = token.secret.clone();
-        let advertise = self.shared.advertise;
         let request = JoinStep::Admit {
-            secret,
-            advertise,
+            secret: token.secret.clone(),
+            advertise: self.shared.advertise,
             availability,
         };
-        let deciding = exchange(&mut stream, &request);
-        match with_timeout(DECISION_TIMEOUT + HELLO_TIMEOUT, deciding)
-            .await
-            .map_err(unreachable)?
-        {
-            JoinResponse::Root { .. } => Err(untrusted("it violated the protocol".into())),
-            JoinResponse::Refused(reason) => Err(refused(reason)),
-            JoinResponse::Admitted(reply) => {
-                let own = root
-                    .verify(&reply.membership.certificate, &self.shared.public_key)
-                    .map_err(|error| untrusted(error.to_string()))?;
-                if reply.membership.root_pem != root_pem || reply.membership.granted != own.granted
-                {
-                    return Err(untrusted("its answer contradicts itself".into()));
-                }
-                Ok(Answer::Admitted(reply))
+        let limit = DECISION_TIMEOUT + HELLO_TIMEOUT;
+        let reply = match exchange(&mut stream, address, &request, limit).await? {
+            JoinResponse::Admitted(reply) => reply,
+            JoinResponse::Refused(reason) => return Err(JoinError::Refused { address, reason }),
+            JoinResponse::Root { .. } => {
+                return Err(untrusted(address, "it violated the protocol"));
             }
+        };
+
+        let own = root
+            .verify(&reply.membership.certificate, &self.shared.public_key)
+            .map_err(|error| untrusted(address, error))?;
+        if reply.membership.root_pem != root_pem || reply.membership.granted != own.granted {
+            return Err(untrusted(address, "its answer contradicts itself"));
         }
+        Ok(JoinOutcome::Admitted(reply))
+    }
+}
+
+fn untrusted(address: SocketAddr, reason: impl ToString) -> JoinError {
+    JoinError::Untrusted {
+        address,
+        reason: reason.to_string(),
     }
 }
 
@@ -305,10 +304,11 @@ impl JoinError {
     }
 }
 
-/// The answer to a node that may join: its membership, or the managers that it has to ask.
-enum Answer {
+/// The outcome of a request to join that was not refused.
+enum JoinOutcome {
     Admitted(JoinReply),
-    Managers(Vec<SocketAddr>),
+    /// The contacted node is a worker. These are the managers to ask instead.
+    Redirected(Vec<SocketAddr>),
 }
 
 /// Serves a joining node. Returns true if it was admitted.
@@ -325,11 +325,12 @@ pub(super) async fn serve(
             "the secret was sent before the root was requested",
         ));
     };
-    let (answer, role) = root_response(shared);
-    with_timeout(HELLO_TIMEOUT, wire::write(stream, &answer)).await?;
+    let (response, role) = root_response(shared);
+    with_timeout(HELLO_TIMEOUT, wire::write(stream, &response)).await?;
     if role != Some(Role::Manager) {
         return Ok(false);
     }
+
     let JoinStep::Admit {
         secret,
         advertise,
@@ -338,6 +339,7 @@ pub(super) async fn serve(
     else {
         return Err(wire::invalid("the root was requested twice"));
     };
+
     let node = NodeId::from_public_key(&public_key);
     let address = dial_address(advertise, source);
     let request = JoinRequest {
@@ -349,41 +351,45 @@ pub(super) async fn serve(
         availability,
         level,
     };
-    let decision = match shared.admission().banned.contains(&node) {
-        true => Err(JoinRefusal::Banned),
-        false => Ok(()),
+    let is_banned = shared.admission().banned.contains(&node);
+    let decision = if is_banned {
+        Err(JoinRefusal::Banned)
+    } else {
+        decide_join(events, request).await
     };
-    let decision = match decision {
-        Err(refusal) => Err(refusal),
-        Ok(()) => request_decision(events, DECISION_TIMEOUT, |reply| TransportEvent::Join {
-            request,
-            reply,
-        })
-        .await
-        .unwrap_or_else(|| {
-            Err(JoinRefusal::Unavailable(
-                "the managers did not decide in time".into(),
-            ))
-        }),
-    };
+
     let admitted = decision.is_ok();
-    let answer = match decision {
+    let response = match decision {
         Ok(reply) => JoinResponse::Admitted(reply),
-        Err(refusal) => JoinResponse::Refused(refusal),
+        Err(refusal) => {
+            tracing::debug!(%node, %source, %refusal, "refused a joining node");
+            JoinResponse::Refused(refusal)
+        }
     };
-    with_timeout(HELLO_TIMEOUT, wire::write(stream, &answer)).await?;
+    with_timeout(HELLO_TIMEOUT, wire::write(stream, &response)).await?;
     Ok(admitted)
 }
 
-/// Tells a joining node that too many others try to join.
+/// Asks the transport's owner whether a node may join.
+async fn decide_join(
+    events: &mpsc::Sender<TransportEvent>,
+    request: JoinRequest,
+) -> Result<JoinReply, JoinRefusal> {
+    let decision = request_decision(events, DECISION_TIMEOUT, |reply| TransportEvent::Join {
+        request,
+        reply,
+    })
+    .await;
+    decision
+        .ok_or_else(|| JoinRefusal::Unavailable("the managers did not decide in time".into()))?
+}
+
+/// Tells a joining node that too many others are trying to join.
 pub(super) async fn refuse_busy(stream: &mut PeerStream) -> io::Result<()> {
-    // A stream that is closed before everything was read is reset, and the answer with it.
+    // Closing a stream with unread data resets it, which would discard the response.
     with_timeout(HELLO_TIMEOUT, wire::read::<JoinStep>(stream)).await?;
-    with_timeout(
-        HELLO_TIMEOUT,
-        wire::write(stream, &JoinResponse::Refused(JoinRefusal::Busy)),
-    )
-    .await
+    let response = JoinResponse::Refused(JoinRefusal::Busy);
+    with_timeout(HELLO_TIMEOUT, wire::write(stream, &response)).await
 }
 
 /// Serves a member that wants a new certificate.
@@ -394,34 +400,36 @@ pub(super) async fn serve_renewal(
     stream: &mut PeerStream,
 ) -> io::Result<()> {
     let () = with_timeout(HELLO_TIMEOUT, wire::read(stream)).await?;
-    let is_manager = matches!(root_response(shared).1, Some(Role::Manager));
+
+    let (_, role) = root_response(shared);
     let from = NodeId::from_public_key(&public_key);
-    let decision = match is_manager {
-        false => Some(Err("this node is not a manager".to_owned())),
-        true => {
-            request_decision(events, DECISION_TIMEOUT, |reply| TransportEvent::Renew {
-                from,
-                public_key,
-                reply,
-            })
-            .await
-        }
+    let decision = if role == Some(Role::Manager) {
+        request_decision(events, DECISION_TIMEOUT, |reply| TransportEvent::Renew {
+            from,
+            public_key,
+            reply,
+        })
+        .await
+    } else {
+        Some(Err("this node is not a manager".to_owned()))
     };
-    let answer = match decision.unwrap_or_else(|| Err("the managers did not decide in time".into()))
-    {
-        Ok(renewed) => RenewResponse::Renewed(renewed),
-        Err(reason) => RenewResponse::Refused(reason),
+
+    let response = match decision {
+        Some(Ok(renewed)) => RenewResponse::Renewed(renewed),
+        Some(Err(reason)) => RenewResponse::Refused(reason),
+        None => RenewResponse::Refused("the managers did not decide in time".into()),
     };
-    with_timeout(HELLO_TIMEOUT, wire::write(stream, &answer)).await
+    with_timeout(HELLO_TIMEOUT, wire::write(stream, &response)).await
 }
 
-/// Returns this node's first answer to a joining node, and its own role.
+/// Returns this node's first response to a joining node, and its own role.
 pub(super) fn root_response(shared: &SharedState) -> (JoinResponse, Option<Role>) {
     let links = shared.links();
     let admission = shared.admission();
     let Some((membership, trust)) = admission.credentials() else {
         return (JoinResponse::Refused(JoinRefusal::NotInCluster), None);
     };
+
     let managers = match membership.role() {
         Role::Manager => Vec::new(),
         Role::Worker => links
@@ -432,30 +440,39 @@ pub(super) fn root_response(shared: &SharedState) -> (JoinResponse, Option<Role>
             .take(MANAGERS_MAX)
             .collect(),
     };
-    let root_pem = trust.newest().pem().to_owned();
-    let certificate = membership.certificate.clone();
-    (
-        JoinResponse::Root {
-            root_pem,
-            certificate,
-            managers,
-        },
-        Some(membership.role()),
-    )
+
+    let response = JoinResponse::Root {
+        root_pem: trust.newest().pem().to_owned(),
+        certificate: membership.certificate.clone(),
+        managers,
+    };
+    (response, Some(membership.role()))
 }
 
 /// Returns the address at which to dial a joining node. If it does not know its own IP address, the source address is
 /// used.
 fn dial_address(advertise: SocketAddr, source: SocketAddr) -> SocketAddr {
-    match advertise.ip().is_unspecified() {
-        true => SocketAddr::new(source.ip(), advertise.port()),
-        false => advertise,
+    if advertise.ip().is_unspecified() {
+        SocketAddr::new(source.ip(), advertise.port())
+    } else {
+        advertise
     }
 }
 
-async fn exchange(stream: &mut PeerStream, request: &JoinStep) -> io::Result<JoinResponse> {
-    wire::write(stream, request).await?;
-    wire::read(stream).await
+/// Sends a request to the node at `address`, and reads its response within `limit`.
+async fn exchange(
+    stream: &mut PeerStream,
+    address: SocketAddr,
+    request: &JoinStep,
+    limit: Duration,
+) -> Result<JoinResponse, JoinError> {
+    let round_trip = async {
+        wire::write(stream, request).await?;
+        wire::read(stream).await
+    };
+    with_timeout(limit, round_trip)
+        .await
+        .map_err(|source| JoinError::Unreachable { address, source })
 }
 
 async fn with_timeout<T>(
@@ -473,6 +490,7 @@ pub async fn resolve(seed: &str) -> io::Result<Vec<SocketAddr>> {
     if let Ok(ip) = seed.parse() {
         return Ok(vec![SocketAddr::new(ip, PORT_DEFAULT)]);
     }
+
     let with_port = match seed.rsplit_once(':') {
         Some((_, port)) if port.parse::<u16>().is_ok() => seed.to_owned(),
         _ => format!("{seed}:{PORT_DEFAULT}"),
@@ -480,11 +498,11 @@ pub async fn resolve(seed: &str) -> io::Result<Vec<SocketAddr>> {
     let addresses: Vec<_> = timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(with_port))
         .await??
         .collect();
-    match addresses.is_empty() {
-        true => Err(io::Error::new(
+    if addresses.is_empty() {
+        return Err(io::Error::new(
             io::ErrorKind::NotFound,
             "no address is known for this name",
-        )),
-        false => Ok(addresses),
+        ));
     }
+    Ok(addresses)
 }

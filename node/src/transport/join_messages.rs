@@ -8,11 +8,11 @@ use shoal_protocol::spec::Availability;
 use shoal_protocol::token::JoinSecret;
 use shoal_protocol::{Level, NodeId};
 
-/// A request of a node to join the cluster.
+/// A node's request to join the cluster.
 #[derive(Debug)]
 pub struct JoinRequest {
     pub node: NodeId,
-    /// The node's public key, proved by the connection.
+    /// The node's public key, as authenticated by the connection.
     pub public_key: [u8; 32],
     /// Address that the node advertises.
     pub address: SocketAddr,
@@ -26,7 +26,7 @@ pub struct JoinRequest {
     pub level: Level,
 }
 
-/// The answer to a node that was admitted to the cluster.
+/// The response to a node that was admitted to the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinReply {
     /// The node's membership, to be kept on disk.
@@ -35,7 +35,7 @@ pub struct JoinReply {
     pub peers: Vec<(NodeId, SocketAddr)>,
 }
 
-/// The answer to a member that asked for a new certificate.
+/// The response to a member that asked for a new certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Renewed {
     /// The certificate, DER.
@@ -46,7 +46,7 @@ pub struct Renewed {
     pub lock: Option<Lock>,
 }
 
-/// Maximum number of members that a joining node is told of. The replicated state has the others.
+/// Maximum number of members in the response to a joining node. It learns the others from the replicated state.
 pub const JOIN_PEERS_MAX: usize = 128;
 
 /// The reason why a node may not join.
@@ -69,10 +69,10 @@ pub enum JoinRefusal {
     /// The node that was asked is a worker and has no link to a manager.
     #[error("that node is a worker and knows no manager")]
     NoManager,
-    /// Too many nodes try to join at the same time. The node may try again.
+    /// Too many nodes are trying to join at the same time. The node may retry.
     #[error("too many attempts to join; try again later")]
     Busy,
-    /// The managers cannot decide now. The node may try again.
+    /// The managers cannot decide now. The node may retry.
     #[error("{0}")]
     Unavailable(String),
 }

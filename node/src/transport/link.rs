@@ -1,7 +1,7 @@
 //! A link: the control stream to an admitted peer, its bounded queues, and the two tasks that read and write it.
 //!
 //! Links to the same node never overlap: the reader of a link waits for that of its predecessor before it reports
-//! anything. So the owner always sees `Up`, messages and `Down` of a node in this order.
+//! anything. The owner therefore always sees a node's `Up`, messages and `Down` in this order.
 //!
 //! A link that is replaced *drains*: its connection stays until its tunnels and API calls have ended, since it may only
 //! be waiting for TCP's next retransmission.
@@ -37,16 +37,16 @@ use super::{Priority, TransportEvent};
 /// Upper bound on frames in each of a peer's two queues. More are dropped.
 const QUEUE_FRAMES_MAX: usize = 1024;
 
-/// Queued bytes for one peer from which high-priority messages are dropped.
+/// Queued bytes for one peer at which high-priority messages are dropped.
 const QUEUE_BYTES_MAX: usize = 16 << 20;
 
-/// Queued bytes for one peer from which bulk messages are dropped.
+/// Queued bytes for one peer at which bulk messages are dropped.
 const BULK_BYTES_MAX: usize = 8 << 20;
 
 /// Number of bytes that are gathered for one write to the stream.
 const BATCH_BYTES: usize = 64 << 10;
 
-/// Size of the buffer for reading, unless a longer frame has begun.
+/// Size of the read buffer, unless a longer frame is arriving.
 const READ_BYTES: usize = 8 << 10;
 
 /// Interval after which a keep-alive is sent on an idle link.
@@ -77,7 +77,7 @@ pub(super) struct Link {
     /// Address at the other end of the connection; the relay's if there is one.
     pub(super) remote: SocketAddr,
     pub(super) relay: Option<NodeId>,
-    /// Random number that tells this link from others to the same node.
+    /// Random number that distinguishes this link from others to the same node.
     pub(super) serial: u64,
     /// The peer, as it was when the link began.
     pub(super) peer: Peer,
@@ -124,7 +124,23 @@ pub(super) struct Queues {
     bulk: mpsc::Receiver<Queued>,
 }
 
-/// What the reader of a link needs when that falls silent.
+impl Queues {
+    /// Takes the next frame without waiting, high priority first.
+    fn try_recv(&mut self) -> Option<Queued> {
+        self.high.try_recv().or_else(|_| self.bulk.try_recv()).ok()
+    }
+}
+
+/// A peer's violation of the protocol on the control stream.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub(super) enum Violation {
+    #[error("a frame of {length} bytes is over the limit of {FRAME_BYTES_MAX}")]
+    FrameTooLarge { length: usize },
+    #[error(transparent)]
+    Malformed(CodecError),
+}
+
+/// What the reader of a link needs when the link falls silent.
 pub(super) struct Watch<F> {
     pub(super) sockets: Sockets,
     /// Called repeatedly while the link is stalled.
@@ -144,6 +160,7 @@ impl Link {
         let (high, high_queue) = mpsc::channel(QUEUE_FRAMES_MAX);
         let (bulk, bulk_queue) = mpsc::channel(QUEUE_FRAMES_MAX);
         let closing = CancellationToken::new();
+
         let link = Self {
             connection,
             peer_id,
@@ -169,13 +186,12 @@ impl Link {
             last_read_ms: AtomicU64::new(0),
             round_trip_us: AtomicU64::new(0),
         };
-        (
-            Arc::new(link),
-            Queues {
-                high: high_queue,
-                bulk: bulk_queue,
-            },
-        )
+
+        let queues = Queues {
+            high: high_queue,
+            bulk: bulk_queue,
+        };
+        (Arc::new(link), queues)
     }
 
     pub(super) fn node(&self) -> NodeId {
@@ -184,21 +200,24 @@ impl Link {
 
     /// Returns the address that was dialled, or else the source with the advertised port; `None` behind a relay.
     pub(super) fn observed_address(&self) -> Option<SocketAddr> {
+        if self.relay.is_some() {
+            return None;
+        }
+
         let port = if self.peer.dialled {
             self.remote.port()
         } else {
             self.peer.advertise.port()
         };
-        self.relay
-            .is_none()
-            .then(|| SocketAddr::new(self.remote.ip(), port))
+        Some(SocketAddr::new(self.remote.ip(), port))
     }
 
     /// Returns what the kernel knows of the connection; `None` behind a relay.
     pub(super) fn socket(&self, sockets: &Sockets) -> Option<SocketInfo> {
-        sockets
-            .info(self.remote, self.started)
-            .filter(|_| self.relay.is_none())
+        if self.relay.is_some() {
+            return None;
+        }
+        sockets.info(self.remote, self.started)
     }
 
     /// Returns the certificate that the peer presented last.
@@ -213,9 +232,10 @@ impl Link {
 
     /// Returns the round-trip time of the last ping; `None` before the first reply.
     pub(super) fn round_trip(&self) -> Option<Duration> {
-        Some(self.round_trip_us.load(Ordering::Relaxed))
-            .filter(|us| *us > 0)
-            .map(Duration::from_micros)
+        match self.round_trip_us.load(Ordering::Relaxed) {
+            0 => None,
+            micros => Some(Duration::from_micros(micros)),
+        }
     }
 
     /// Records the round-trip time of a ping.
@@ -234,7 +254,7 @@ impl Link {
         self.stalled.load(Ordering::Relaxed) || self.obsolete.load(Ordering::Relaxed)
     }
 
-    /// Records whether what carries the link is gone: its source address, or the link to its relay.
+    /// Records whether the link's underlying path is gone: its source address, or the link to its relay.
     pub(super) fn set_obsolete(&self, is_obsolete: bool) {
         self.obsolete.store(is_obsolete, Ordering::Relaxed);
     }
@@ -245,6 +265,7 @@ impl Link {
             Priority::High => (&self.high, QUEUE_BYTES_MAX),
             Priority::Bulk => (&self.bulk, BULK_BYTES_MAX),
         };
+
         let before = self.queued.fetch_add(frame.len(), Ordering::Relaxed);
         let queued = Queued {
             frame,
@@ -282,7 +303,9 @@ impl Link {
     /// Drains the link because another one to the same process replaces it. The owner gets no event.
     pub(super) fn replace(&self, successor: &Self) {
         successor.set_patience(*self.patience.lock());
-        if let Some(round_trip) = self.round_trip().filter(|_| self.relay == successor.relay) {
+        if self.relay == successor.relay
+            && let Some(round_trip) = self.round_trip()
+        {
             successor.record_round_trip(round_trip);
         }
         self.replaced.store(true, Ordering::SeqCst);
@@ -291,9 +314,9 @@ impl Link {
 
     /// Returns true if a new connection to the same node replaces this link.
     ///
-    /// A connection from a restarted process always does, and any replaces a link that seems dead. Otherwise direct
-    /// wins over relayed. Among equals, the newer wins if the same side dialled or has moved, as that side has given up
-    /// the older. If both sides dialled at once, both keep the one that the node with the lower identifier dialled.
+    /// A connection from a restarted process always does, and any connection replaces a link that seems dead. Otherwise
+    /// direct wins over relayed. Among equals, the newer wins if the same side dialled or has moved, as that side has
+    /// given up the older. If both sides dialled simultaneously, both keep the one that the lower node ID dialled.
     pub(super) fn yields_to(
         &self,
         new: &Peer,
@@ -301,18 +324,20 @@ impl Link {
         relay: Option<NodeId>,
         own: NodeId,
     ) -> bool {
-        if new.incarnation != self.peer.incarnation
-            || self.is_stalled()
-            || self.silence() > HEALTHY_SILENCE_MAX
-        {
+        let has_restarted = new.incarnation != self.peer.incarnation;
+        if has_restarted || self.is_stalled() || self.silence() > HEALTHY_SILENCE_MAX {
             return true;
         }
+
         if relay.is_some() != self.relay.is_some() {
             return relay.is_none();
         }
+
         let has_moved = (relay.is_some() || remote.ip() != self.remote.ip())
             && self.started.elapsed() > SILENCE_MAX;
-        has_moved || new.dialled == self.peer.dialled || new.dialled == (own < new.certificate.node)
+        let same_side_dialled = new.dialled == self.peer.dialled;
+        let lower_id_dialled = new.dialled == (own < new.certificate.node);
+        has_moved || same_side_dialled || lower_id_dialled
     }
 
     /// Spawns the link's tasks. The returned task ends after the link's last event was delivered, and returns true if
@@ -327,38 +352,28 @@ impl Link {
         ended: E,
     ) -> JoinHandle<bool>
     where
-        E: FnOnce(Arc<Link>, Option<String>) -> F + Send + 'static,
+        E: FnOnce(Arc<Link>, Option<Violation>) -> F + Send + 'static,
         F: Future<Output = ()> + Send,
     {
         let (mut reader, writer) = tokio::io::split(stream);
         let link = self.clone();
         let writing = tokio::spawn(link.clone().write(writer, queues));
+
         tokio::spawn(async move {
             let is_new = match predecessor {
                 Some(predecessor) => predecessor.await.unwrap_or(true),
                 None => true,
             };
             if is_new {
-                let Peer {
-                    certificate: Certificate { node, granted, .. },
-                    advertise,
-                    incarnation,
-                    ..
-                } = link.peer;
-                let _ = events
-                    .send(TransportEvent::Up {
-                        node,
-                        granted,
-                        address: advertise,
-                        incarnation,
-                    })
-                    .await;
+                let _ = events.send(link.up_event()).await;
             }
+
             let violation = link
                 .retired
                 .run_until_cancelled(link.read(&mut reader, &events, watch))
                 .await
-                .flatten();
+                .and_then(Result::err);
+
             // The end of a link that still works must not reach the peer before the start of its successor.
             let is_in_use = link.has_streams() || link.relay.is_some();
             if link.replaced.load(Ordering::SeqCst) && is_in_use && violation.is_none() {
@@ -372,6 +387,7 @@ impl Link {
                 });
                 return false;
             }
+
             link.close();
             writing.abort();
             let node = link.peer.certificate.node;
@@ -384,16 +400,26 @@ impl Link {
         })
     }
 
-    /// Reads messages until the stream ends. Returns the violation if the peer broke the protocol.
+    fn up_event(&self) -> TransportEvent {
+        TransportEvent::Up {
+            node: self.node(),
+            granted: self.peer.certificate.granted,
+            address: self.peer.advertise,
+            incarnation: self.peer.incarnation,
+        }
+    }
+
+    /// Reads messages until the stream ends or stays silent for too long. Fails only if the peer violates the protocol.
     async fn read(
         &self,
         reader: &mut ReadHalf<PeerStream>,
         events: &mpsc::Sender<TransportEvent>,
         Watch { sockets, redial }: Watch<impl Fn()>,
-    ) -> Option<String> {
+    ) -> Result<(), Violation> {
         let from = self.peer.certificate.node;
         let mut buffer = BytesMut::new();
         let mut silence = Silence::default();
+
         loop {
             buffer.reserve(READ_BYTES);
             let started = Instant::now();
@@ -402,12 +428,16 @@ impl Link {
                 () = self.activity.reported() => None,
             };
             let has_read = read.is_some();
+
             match read {
-                None => events
-                    .send(TransportEvent::DataReceived { from })
-                    .await
-                    .ok()?,
-                Some(Err(_)) => {
+                // Data has arrived on another stream of the link.
+                None => {
+                    let event = TransportEvent::DataReceived { from };
+                    if events.send(event).await.is_err() {
+                        return Ok(());
+                    }
+                }
+                Some(Err(_elapsed)) => {
                     let is_acknowledged = self
                         .socket(&sockets)
                         .is_some_and(|socket| socket.ack_wait < SILENCE_STEP);
@@ -417,39 +447,33 @@ impl Link {
                             self.stalled.store(true, Ordering::Relaxed);
                             redial();
                         }
-                        Verdict::Close => return None,
+                        Verdict::Close => {
+                            tracing::debug!(node = %from, "closing a link that has been silent for too long");
+                            return Ok(());
+                        }
                     }
                     continue;
                 }
-                Some(Ok(Err(_) | Ok(0))) => return None,
+                Some(Ok(Err(_) | Ok(0))) => return Ok(()),
                 Some(Ok(Ok(_))) => {}
             }
+
             silence = Silence::default();
             self.stalled.store(false, Ordering::Relaxed);
             self.last_read_ms
                 .store(self.started.elapsed().as_millis() as u64, Ordering::Relaxed);
-            // A ping may be waiting behind bulk data, so the keep-alive of a link in use stands in for its answer.
+
+            // A ping may be waiting behind bulk data, so the keep-alive of a link in use counts as its response.
             let is_keepalive = buffer[..] == [0; LENGTH_BYTES] && self.has_streams();
-            loop {
-                match take_message(&mut buffer) {
-                    Ok(Some(received)) => {
-                        let event = match received {
-                            Received::Known(message) => TransportEvent::Message {
-                                from,
-                                message: *message,
-                            },
-                            Received::Unknown(number) => TransportEvent::Unknown { from, number },
-                        };
-                        if events.send(event).await.is_err() {
-                            return None;
-                        }
-                    }
-                    Ok(None) => break,
-                    Err(violation) => return Some(violation),
+            while let Some(received) = take_message(&mut buffer)? {
+                if events.send(received.into_event(from)).await.is_err() {
+                    return Ok(());
                 }
             }
-            if is_keepalive || has_read && !buffer.is_empty() {
-                self.activity.record(); // or a long message is arriving
+
+            let has_partial_message = has_read && !buffer.is_empty();
+            if is_keepalive || has_partial_message {
+                self.activity.record();
             }
         }
     }
@@ -461,7 +485,8 @@ impl Link {
         let limit = self.patience.lock().limit() * 2;
         let mut discarded = vec![0; READ_BYTES];
         let mut used_at = Instant::now();
-        // The last bytes of a stream may still be on their way after it was dropped here.
+
+        // The last bytes of a stream may still be in transit after it was dropped here.
         while used_at.elapsed() < limit {
             let Ok(Ok(1..)) = tokio::time::timeout(limit, reader.read(&mut discarded)).await else {
                 return;
@@ -476,7 +501,7 @@ impl Link {
         self.streams() > 0
     }
 
-    /// Returns the number of open streams beside the control stream.
+    /// Returns the number of open streams other than the control stream.
     pub(super) fn streams(&self) -> usize {
         Arc::strong_count(&self.activity) - 1
     }
@@ -492,6 +517,7 @@ impl Link {
             if batch.capacity() > BATCH_BYTES * 4 {
                 batch = BytesMut::new();
             }
+
             let mut next = tokio::select! {
                 biased;
                 queued = queues.high.recv() => queued,
@@ -501,25 +527,23 @@ impl Link {
                     None
                 }
             };
+
             while let Some(queued) = next {
                 batch.extend_from_slice(&wire::length(&queued.frame));
                 batch.extend_from_slice(&queued.frame);
-                next = match batch.len() {
-                    ..BATCH_BYTES => queues
-                        .high
-                        .try_recv()
-                        .or_else(|_| queues.bulk.try_recv())
-                        .ok(),
-                    BATCH_BYTES.. => None,
+                next = if batch.len() < BATCH_BYTES {
+                    queues.try_recv()
+                } else {
+                    None
                 };
             }
         }
     }
 
+    /// Returns the time since data last arrived.
     fn silence(&self) -> Duration {
-        self.started.elapsed().saturating_sub(Duration::from_millis(
-            self.last_read_ms.load(Ordering::Relaxed),
-        ))
+        let last_read = Duration::from_millis(self.last_read_ms.load(Ordering::Relaxed));
+        self.started.elapsed().saturating_sub(last_read)
     }
 }
 
@@ -531,26 +555,38 @@ enum Received {
     Unknown(u32),
 }
 
+impl Received {
+    fn into_event(self, from: NodeId) -> TransportEvent {
+        match self {
+            Self::Known(message) => TransportEvent::Message {
+                from,
+                message: *message,
+            },
+            Self::Unknown(number) => TransportEvent::Unknown { from, number },
+        }
+    }
+}
+
 /// Removes the next complete message from the front of the buffer; `None` if more has to be read.
-fn take_message(buffer: &mut BytesMut) -> Result<Option<Received>, String> {
+fn take_message(buffer: &mut BytesMut) -> Result<Option<Received>, Violation> {
     while let Some(length) = buffer.first_chunk::<LENGTH_BYTES>() {
         let length = u32::from_be_bytes(*length) as usize;
         if length > FRAME_BYTES_MAX {
-            return Err(format!(
-                "a frame of {length} bytes is over the limit of {FRAME_BYTES_MAX}"
-            ));
+            return Err(Violation::FrameTooLarge { length });
         }
         if buffer.len() < LENGTH_BYTES + length {
             buffer.reserve((LENGTH_BYTES + length - buffer.len()).min(BATCH_BYTES));
             return Ok(None);
         }
+
+        // An empty frame is a keep-alive, and is skipped.
         buffer.advance(LENGTH_BYTES);
         if length > 0 {
             let frame = buffer.split_to(length);
             return match codec::decode_lenient(&frame) {
                 Ok(message) => Ok(Some(Received::Known(message))),
                 Err(CodecError::UnknownVariant { number }) => Ok(Some(Received::Unknown(number))),
-                Err(error) => Err(error.to_string()),
+                Err(error) => Err(Violation::Malformed(error)),
             };
         }
     }

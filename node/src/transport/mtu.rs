@@ -1,12 +1,14 @@
 //! Detects path MTU black holes (RFC 2923): paths that drop large packets without an ICMP error.
 //!
-//! After the handshake of a probe, the other node echoes what it gets. Each message fills one packet. TCP never gets
-//! past a packet that is too large, so each series of sizes needs a connection of its own.
+//! After the handshake of a probe, the other node echoes what it receives. Each message fills one packet. TCP never
+//! gets past a packet that is too large, so each series of sizes needs its own connection.
 
 use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use libp2p::PeerId;
+use libp2p::swarm::ConnectionId;
 use shoal_control::dialer::HANDSHAKE_TIMEOUT;
 use shoal_control::links::MtuOutcome;
 use shoal_protocol::{Level, NodeId};
@@ -38,21 +40,21 @@ const SIZES: [u16; 9] = [
 /// Size of the largest packet that is tried: a jumbo frame.
 const PACKET_BYTES_MAX: u16 = 9000;
 
-/// Bytes around a message: Noise's length and tag, Yamux's header, and its own length.
+/// Overhead of a message in bytes: Noise's length and tag, Yamux's header, and the message's own length.
 const FRAMING_BYTES: usize = 2 + 16 + 12 + 2;
 
-/// A packet has vanished after this time and this many round trips, which allow for three retransmissions.
+/// A packet counts as lost after this time plus this many round trips, which allows for three retransmissions.
 const ECHO_TIMEOUT: (Duration, u32) = (Duration::from_secs(2), 8);
 
 impl TransportHandle {
-    /// Tests whether large packets vanish on the way to a directly linked node, or on the way back.
+    /// Tests whether large packets are dropped on the way to a directly linked node, or on the way back.
     pub async fn probe_mtu(&self, node: NodeId) -> MtuOutcome {
         self.find_black_hole(node)
             .await
             .unwrap_or(MtuOutcome::Inconclusive)
     }
 
-    /// Limits the IP packets on present and later links to a node to this many bytes, or lifts the limit.
+    /// Limits the IP packets on current and future links to a node to this many bytes, or lifts the limit.
     pub fn limit_packets(&self, node: NodeId, bytes: Option<u16>) {
         match bytes {
             Some(bytes) => self.shared.packet_limits.lock().insert(node, bytes),
@@ -64,32 +66,33 @@ impl TransportHandle {
     }
 
     async fn find_black_hole(&self, node: NodeId) -> Option<MtuOutcome> {
-        let link = self
-            .shared
-            .link(node)
-            .filter(|link| link.level >= Level::RELAYS)?;
+        let link = self.shared.link(node)?;
+        if link.level < Level::RELAYS {
+            return None;
+        }
         let address = link.observed_address()?;
-        let full = self
-            .shared
-            .socket_of(&link)?
-            .mtu
-            .clamp(PACKET_BYTES_MIN.into(), PACKET_BYTES_MAX.into()) as u16;
+
+        let mtu = self.shared.socket_of(&link)?.mtu;
+        let full = mtu.clamp(PACKET_BYTES_MIN.into(), PACKET_BYTES_MAX.into()) as u16;
         if self.count_echoes(node, address, &[full]).await? == 1 {
             return Some(MtuOutcome::Clear);
         }
+
         let sizes: Vec<u16> = SIZES
             .into_iter()
             .filter(|size| *size < full)
             .chain([full])
             .collect();
         let passed = self.count_echoes(node, address, &sizes).await?;
-        // An outage or an overload hardly begins at the same size twice.
+
+        // Repeat the last size that passed and the first that did not. An outage or an overload is unlikely to begin at
+        // the same size twice.
         let edge = sizes.get(passed.checked_sub(1)?..=passed)?;
-        (self.count_echoes(node, address, edge).await? == 1)
-            .then_some(MtuOutcome::BlackHole(edge[0]))
+        let is_confirmed = self.count_echoes(node, address, edge).await? == 1;
+        is_confirmed.then_some(MtuOutcome::BlackHole(edge[0]))
     }
 
-    /// Sends packets of these sizes on a new connection, and returns how many came back before one did not.
+    /// Sends packets of these sizes on a new connection, and returns how many were echoed before the first loss.
     async fn count_echoes(
         &self,
         node: NodeId,
@@ -97,40 +100,49 @@ impl TransportHandle {
         sizes: &[u16],
     ) -> Option<usize> {
         let (peer, connection) = self.connect(address).await.ok()?;
-        let counted = async {
-            let key = public_key(&peer).filter(|key| NodeId::from_public_key(key) == node)?;
-            let began = Instant::now();
-            let mut stream =
-                PeerStream::new(self.open_on(peer, connection, vec![HELLO]).await.ok()?);
-            let Outcome::Admitted(_) =
-                handshake::initiate(&self.shared, &key, Purpose::Probe, &mut stream).await
-            else {
-                return None;
-            };
-            let limit = ECHO_TIMEOUT.0 + began.elapsed() * ECHO_TIMEOUT.1;
-            for (passed, size) in sizes.iter().enumerate() {
-                let exchange = async {
-                    write_padding(
-                        &mut stream,
-                        size - (header_bytes(address) + FRAMING_BYTES) as u16,
-                    )
-                    .await?;
-                    read_padding(&mut stream).await
-                };
-                let Ok(echoed) = timeout(limit, exchange).await else {
-                    return Some(passed);
-                };
-                echoed.ok()?;
-            }
-            Some(sizes.len())
-        };
-        let counted = timeout(HANDSHAKE_TIMEOUT, counted).await;
+        let counting = self.count_echoes_on(peer, connection, node, address, sizes);
+        let counted = timeout(HANDSHAKE_TIMEOUT, counting).await;
         let _ = self.commands.send(Command::Close { connection }).await;
         counted.ok()?
     }
+
+    async fn count_echoes_on(
+        &self,
+        peer: PeerId,
+        connection: ConnectionId,
+        node: NodeId,
+        address: SocketAddr,
+        sizes: &[u16],
+    ) -> Option<usize> {
+        let key = public_key(&peer).filter(|key| NodeId::from_public_key(key) == node)?;
+
+        let started = Instant::now();
+        let stream = self.open_on(peer, connection, vec![HELLO]).await.ok()?;
+        let mut stream = PeerStream::new(stream);
+        let Outcome::Admitted(_) =
+            handshake::initiate(&self.shared, &key, Purpose::Probe, &mut stream).await
+        else {
+            return None;
+        };
+        let limit = ECHO_TIMEOUT.0 + started.elapsed() * ECHO_TIMEOUT.1;
+
+        let overhead = (header_bytes(address) + FRAMING_BYTES) as u16;
+        for (passed, size) in sizes.iter().enumerate() {
+            let exchange = async {
+                write_padding(&mut stream, size - overhead).await?;
+                read_padding(&mut stream).await
+            };
+            match timeout(limit, exchange).await {
+                Ok(Ok(_)) => {}
+                Ok(Err(_)) => return None,
+                Err(_elapsed) => return Some(passed),
+            }
+        }
+        Some(sizes.len())
+    }
 }
 
-/// Answers the messages of a member's probe with ones of the same size.
+/// Responds to each message of a member's probe with one of the same size.
 pub(super) async fn echo(stream: &mut PeerStream) -> io::Result<()> {
     for _ in 0..=SIZES.len() {
         let bytes = read_padding(stream).await?;

@@ -6,7 +6,7 @@ use libp2p::multiaddr::Protocol;
 use libp2p::{Multiaddr, PeerId};
 use shoal_protocol::NodeId;
 
-/// Returns the Ed25519 key in a peer's identifier; `None` for other kinds of keys.
+/// Returns the Ed25519 key in a peer ID; `None` for other kinds of keys.
 pub(super) fn public_key(peer: &PeerId) -> Option<[u8; 32]> {
     let hash: &libp2p::multihash::Multihash<64> = peer.as_ref();
     let key = libp2p::identity::PublicKey::try_decode_protobuf(hash.digest()).ok()?;

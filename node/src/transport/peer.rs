@@ -1,13 +1,15 @@
 //! `/shoal/peer/1`: how a node that has the cluster secret finds out what is at the address of a seed.
 //!
-//! It proves the secret, and the seed does the same. A manager then gives it the managers' join token, with which it
-//! joins like any other node. A seed that is in no cluster tells which nodes it has found: see
+//! The node proves that it knows the secret, and the seed does the same. A manager then gives it the managers' join
+//! token, with which it joins like any other node. A seed that is in no cluster reports which nodes it has found: see
 //! [`shoal_control::founding`].
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::{fmt, io};
 
+use libp2p::PeerId;
+use libp2p::swarm::ConnectionId;
 use serde::{Deserialize, Serialize};
 use shoal_identity::{PeerProof, PeerSecret};
 use shoal_protocol::NodeId;
@@ -21,6 +23,9 @@ use super::state::SharedState;
 use super::stream::PeerStream;
 use super::wire::{self, HELLO_TIMEOUT, JoinResponse};
 use super::{TransportEvent, TransportHandle, join, protocols, request_decision};
+
+/// Length to which the reason for a seed's refusal is truncated.
+const REASON_CHARS_MAX: usize = 200;
 
 /// What a seed tells a node that has proved the secret. Its `Debug` form hides the token.
 #[derive(Serialize, Deserialize)]
@@ -43,18 +48,18 @@ impl fmt::Debug for Standing {
     }
 }
 
-/// The answer of a seed.
+/// The response of a seed.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum PeerResponse {
     /// It has the same secret.
     Proved(PeerProof, Standing),
     /// It is a worker, which cannot check the secret. These are managers.
     Managers(Vec<SocketAddr>),
-    /// It does not accept the proof, and says why.
+    /// It rejects the proof, for this reason.
     Refused(String),
 }
 
-/// A node's proof of the secret, with the keys that it is about.
+/// A node's proof of the secret, with the two public keys that it is bound to.
 #[derive(Debug)]
 pub struct PeerRequest {
     proof: PeerProof,
@@ -63,7 +68,7 @@ pub struct PeerRequest {
 }
 
 impl PeerRequest {
-    /// Returns the answer of a node with this `secret`.
+    /// Returns the response of a node that has this `secret`.
     pub fn answer(&self, secret: &PeerSecret, standing: Standing) -> PeerResponse {
         if secret.verify(&self.proof, &self.from, &self.to) {
             PeerResponse::Proved(secret.prove(&self.to, &self.from), standing)
@@ -85,19 +90,19 @@ pub enum Seed {
     Worker(Vec<SocketAddr>),
 }
 
-/// The reason why nothing is known of a seed.
+/// The reason why querying a seed failed.
 #[derive(Debug, thiserror::Error)]
 pub enum SeedError {
-    /// There was no connection.
+    /// Connecting failed.
     #[error("no daemon answers there ({})", .0.kind())]
     Unreachable(io::Error),
-    /// The node refused to answer, or its answer was invalid.
+    /// The node refused the query, or its response was invalid.
     #[error(transparent)]
     Exchange(io::Error),
 }
 
 impl TransportHandle {
-    /// Asks the node at an address.
+    /// Queries the node at an address.
     pub async fn ask_seed(
         &self,
         address: SocketAddr,
@@ -109,42 +114,51 @@ impl TransportHandle {
             Ok(connected) => connected,
         };
 
-        let own = self.shared.public_key;
-        let exchange = async {
-            let theirs =
-                public_key(&peer).ok_or_else(|| wire::invalid("its key is not Ed25519"))?;
-            let mut stream = PeerStream::new(
-                self.open_on(peer, connection, vec![protocols::PEER])
-                    .await?,
-            );
-            wire::write(&mut stream, &secret.prove(&own, &theirs)).await?;
-            match wire::read(&mut stream).await? {
-                PeerResponse::Proved(proof, standing) if secret.verify(&proof, &theirs, &own) => {
-                    Ok(Seed::Peer(NodeId::from_public_key(&theirs), standing))
-                }
-                PeerResponse::Proved(..) => {
-                    Err(wire::invalid("it failed to prove the cluster secret"))
-                }
-                PeerResponse::Managers(managers) => Ok(Seed::Worker(managers)),
-                // Anybody may have sent this text.
-                PeerResponse::Refused(reason) => Err(wire::invalid(
-                    reason
-                        .chars()
-                        .filter(|c| !c.is_control())
-                        .take(200)
-                        .collect::<String>(),
-                )),
-            }
-        };
-        let answer = timeout(HELLO_TIMEOUT * 2, exchange).await;
+        let exchange = self.exchange_proofs(peer, connection, secret);
+        let result = timeout(HELLO_TIMEOUT * 2, exchange).await;
         let _ = self.commands.send(Command::Close { connection }).await;
-        answer
-            .unwrap_or_else(|elapsed| Err(elapsed.into()))
-            .map_err(SeedError::Exchange)
+
+        match result {
+            Ok(result) => result.map_err(SeedError::Exchange),
+            Err(elapsed) => Err(SeedError::Exchange(elapsed.into())),
+        }
+    }
+
+    /// Sends this node's proof of the secret to a seed, and verifies the seed's response.
+    async fn exchange_proofs(
+        &self,
+        peer: PeerId,
+        connection: ConnectionId,
+        secret: &PeerSecret,
+    ) -> io::Result<Seed> {
+        let own = self.shared.public_key;
+        let theirs = public_key(&peer).ok_or_else(|| wire::invalid("its key is not Ed25519"))?;
+        let stream = self
+            .open_on(peer, connection, vec![protocols::PEER])
+            .await?;
+        let mut stream = PeerStream::new(stream);
+
+        wire::write(&mut stream, &secret.prove(&own, &theirs)).await?;
+        match wire::read(&mut stream).await? {
+            PeerResponse::Proved(proof, standing) if secret.verify(&proof, &theirs, &own) => {
+                Ok(Seed::Peer(NodeId::from_public_key(&theirs), standing))
+            }
+            PeerResponse::Proved(..) => Err(wire::invalid("it failed to prove the cluster secret")),
+            PeerResponse::Managers(managers) => Ok(Seed::Worker(managers)),
+            PeerResponse::Refused(reason) => Err(wire::invalid(sanitize(&reason))),
+        }
     }
 }
 
-/// Serves a node that asks. Returns true if it has proved the secret.
+/// Makes a text from an unauthenticated node safe to print.
+fn sanitize(text: &str) -> String {
+    text.chars()
+        .filter(|character| !character.is_control())
+        .take(REASON_CHARS_MAX)
+        .collect()
+}
+
+/// Serves a node's query. Returns true if it has proved that it knows the secret.
 pub(super) async fn serve(
     shared: &SharedState,
     from: [u8; 32],
@@ -152,6 +166,7 @@ pub(super) async fn serve(
     stream: &mut PeerStream,
 ) -> io::Result<bool> {
     let proof = timeout(HELLO_TIMEOUT, wire::read(stream)).await??;
+
     let response = match join::root_response(shared) {
         (JoinResponse::Root { managers, .. }, Some(Role::Worker)) => {
             PeerResponse::Managers(managers)
@@ -176,7 +191,7 @@ pub(super) async fn serve(
     Ok(matches!(response, PeerResponse::Proved(..)))
 }
 
-/// Tells a node that too many others ask.
+/// Tells a node that too many others are querying this one.
 pub(super) async fn refuse_busy(stream: &mut PeerStream) -> io::Result<()> {
     timeout(HELLO_TIMEOUT, wire::read::<PeerProof>(stream)).await??;
     let response = PeerResponse::Refused("too many nodes ask it at once".to_owned());

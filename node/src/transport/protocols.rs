@@ -5,7 +5,7 @@ use shoal_protocol::Level;
 
 pub(super) const HELLO: StreamProtocol = StreamProtocol::new("/shoal/hello/1");
 /// The protocols by which nodes join, in the order in which they are proposed. The messages are the same; the protocol
-/// tells the level that both nodes know.
+/// only identifies the level that both nodes support.
 pub(super) const JOIN: [(StreamProtocol, Level); 5] = [
     (StreamProtocol::new("/shoal/join/6"), Level(6)),
     (StreamProtocol::new("/shoal/join/5"), Level(5)),
@@ -26,7 +26,7 @@ pub(super) const CONTROL: [(StreamProtocol, Level); 6] = [
     (StreamProtocol::new("/shoal/control/1"), Level(1)),
 ];
 pub(super) const TUNNEL: StreamProtocol = StreamProtocol::new("/shoal/tunnel/1");
-/// Many tunnels of a front door, from [`Level::FRONT_DOORS`] on. It has frames of its own.
+/// Many tunnels of an ingress node, from [`Level::FRONT_DOORS`] on. It has its own framing.
 pub(super) const TRUNK: StreamProtocol = StreamProtocol::new("/shoal/trunk/1");
 /// A tunnel for datagrams. Nodes of versions without it refuse the protocol when it is negotiated.
 pub(super) const DATAGRAMS: StreamProtocol = StreamProtocol::new("/shoal/datagrams/1");
@@ -52,9 +52,13 @@ pub(super) const FRAMED: [(StreamProtocol, StreamProtocol); 4] = [
 
 /// Returns the framed version of a protocol, if there is one at this level.
 pub(super) fn framed(plain: &StreamProtocol, level: Level) -> Option<StreamProtocol> {
-    let pair = FRAMED.into_iter().find(|(name, _)| name == plain);
-    pair.map(|(_, framed)| framed)
-        .filter(|_| level >= Level::FRAMED_STREAMS)
+    if level < Level::FRAMED_STREAMS {
+        return None;
+    }
+    FRAMED
+        .into_iter()
+        .find(|(name, _)| name == plain)
+        .map(|(_, framed)| framed)
 }
 
 /// Returns the unframed version of a framed protocol; `None` for any other protocol.

@@ -24,7 +24,7 @@ const ADDRESSES_MAX: usize = 1024;
 #[derive(Debug, Default)]
 pub(super) struct RateLimiter {
     buckets: BTreeMap<IpAddr, TokenBucket>,
-    /// The first attempt, from which the buckets count their time.
+    /// The time of the first attempt, which is the origin of the buckets' clock.
     origin: Option<Instant>,
 }
 
@@ -33,19 +33,24 @@ impl RateLimiter {
     pub(super) fn allow(&mut self, source: IpAddr, now: Instant) -> bool {
         let source = client_key(source);
         let now = Time(0) + now.duration_since(*self.origin.get_or_insert(now));
-        if self.buckets.len() >= ADDRESSES_MAX
-            && !self.buckets.contains_key(&source)
-            && let Some((&fullest, _)) = self
-                .buckets
-                .iter()
-                .min_by_key(|(_, bucket)| bucket.full_at())
-        {
-            self.buckets.remove(&fullest);
+        if self.buckets.len() >= ADDRESSES_MAX && !self.buckets.contains_key(&source) {
+            self.evict_fullest();
         }
+
         self.buckets
             .entry(source)
             .or_insert_with(|| TokenBucket::new(BURST, REFILL))
             .take(now)
+    }
+
+    fn evict_fullest(&mut self) {
+        let fullest = self
+            .buckets
+            .iter()
+            .min_by_key(|(_, bucket)| bucket.full_at());
+        if let Some((&address, _)) = fullest {
+            self.buckets.remove(&address);
+        }
     }
 
     /// Refunds an attempt that turned out to be legitimate.

@@ -1,4 +1,4 @@
-//! Reads a socket in large pieces for a reader that asks for small ones.
+//! Reads a socket in large chunks for a reader that asks for small ones.
 //!
 //! libp2p's Noise layer reads 8 KiB at a time. Each of those reads would be a system call, and most would also send an
 //! acknowledgement.

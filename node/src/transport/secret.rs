@@ -1,8 +1,8 @@
 //! `/shoal/secret/2`: gives a node the secrets and registry credentials for its own tasks, which only managers can
-//! open.
+//! decrypt.
 //!
-//! There is one request and one answer on a stream of an admitted link, so the identity of the asking node is proved.
-//! The transport's owner decides what may be handed out.
+//! There is one request and one response on a stream of an admitted link, so the requesting node is authenticated. The
+//! transport's owner decides what may be handed out.
 
 use std::io;
 
@@ -27,9 +27,9 @@ use super::{TransportEvent, TransportHandle, request_decision};
 pub enum SecretKind {
     /// The data of a user's secret.
     Secret(ObjectId),
-    /// The registry credentials of the task's service. The answer is empty if it has none.
+    /// The registry credentials of the task's service. The response is empty if it has none.
     Credentials,
-    /// The chain and private key of a site's certificate with this ID. A front door gets them without a task.
+    /// The chain and private key of a site's certificate with this ID. An ingress node gets them without a task.
     SiteKey(Key, u128),
 }
 
@@ -57,10 +57,11 @@ impl TransportHandle {
             wire::write(&mut stream, &SecretRequest { task, what }).await?;
             wire::read_at_most::<SecretResponse>(FRAME_BYTES_MAX, &mut stream).await
         };
-        match timeout(HELLO_TIMEOUT * 2, exchange)
+        let response = timeout(HELLO_TIMEOUT * 2, exchange)
             .await
-            .map_err(io::Error::from)??
-        {
+            .map_err(io::Error::from)??;
+
+        match response {
             SecretResponse::Secret(bytes) => Ok(Zeroizing::new(bytes)),
             SecretResponse::NotYet(reason) => Err(AccessError::NotYet(reason).into()),
             SecretResponse::Refused(reason) => Err(AccessError::Refused(reason).into()),
@@ -77,36 +78,42 @@ pub(super) async fn serve(
     stream: &mut PeerStream,
 ) -> io::Result<()> {
     let SecretRequest { task, what } = timeout(HELLO_TIMEOUT, wire::read(stream)).await??;
-    let not_yet = |reason: &str| Err(AccessError::NotYet(reason.to_owned()));
-    // Held until the answer is sent, which bounds the number of opened secrets in memory.
+
+    // Held until the response is sent, which bounds the number of decrypted secrets in memory.
     let permit = timeout(HELLO_TIMEOUT, limit.acquire(from)).await;
-    let decision = match permit {
-        _ if !is_manager(shared) => not_yet("the contacted node is not a manager"),
-        Ok(_) => {
-            match request_decision(events, HELLO_TIMEOUT, |reply| TransportEvent::Secret {
-                from,
-                task,
-                what,
-                reply,
-            })
-            .await
-            {
-                Some(decision) => decision,
-                None => not_yet("the manager did not decide in time"),
-            }
-        }
-        Err(_) => not_yet("the manager is serving too many secret requests; try again"),
+    let decision = if !is_manager(shared) {
+        Err(not_yet("the contacted node is not a manager"))
+    } else if permit.is_err() {
+        Err(not_yet(
+            "the manager is serving too many secret requests; try again",
+        ))
+    } else {
+        request_decision(events, HELLO_TIMEOUT, |reply| TransportEvent::Secret {
+            from,
+            task,
+            what,
+            reply,
+        })
+        .await
+        .unwrap_or_else(|| Err(not_yet("the manager did not decide in time")))
     };
-    let answer = match decision {
+
+    let response = match decision {
         Ok(mut bytes) => SecretResponse::Secret(std::mem::take(&mut *bytes)),
         Err(AccessError::NotYet(reason)) => SecretResponse::NotYet(reason),
         Err(AccessError::Refused(reason)) => SecretResponse::Refused(reason),
     };
-    let written = timeout(HELLO_TIMEOUT, wire::write(stream, &answer)).await;
-    if let SecretResponse::Secret(bytes) = answer {
+    let written = timeout(HELLO_TIMEOUT, wire::write(stream, &response)).await;
+
+    // Erase the secret from memory, even if writing failed.
+    if let SecretResponse::Secret(bytes) = response {
         drop(Zeroizing::new(bytes));
     }
     written?
+}
+
+fn not_yet(reason: &str) -> AccessError {
+    AccessError::NotYet(reason.to_owned())
 }
 
 fn is_manager(shared: &SharedState) -> bool {

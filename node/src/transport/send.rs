@@ -9,8 +9,8 @@ use shoal_protocol::{Level, NodeId};
 use super::link::Link;
 use super::{Priority, TransportHandle, bypass};
 
-/// Number of streams from which a link counts as busy even if its socket is empty, as it is before a burst or after the
-/// daemon has waited for the processor.
+/// Number of streams at which a link counts as busy even if its socket is empty, as it is before a burst or after the
+/// daemon has waited for the CPU.
 const BUSY_STREAMS_MIN: usize = 4;
 
 impl TransportHandle {
@@ -42,11 +42,14 @@ impl TransportHandle {
     pub fn send_all(&self, to: &[NodeId], message: &PeerMessage) {
         let mut frames = BTreeMap::new();
         let needed = message.level();
-        for link in to
-            .iter()
-            .filter_map(|node| self.shared.link(*node))
-            .filter(|link| link.level >= needed)
-        {
+        for node in to {
+            let Some(link) = self.shared.link(*node) else {
+                continue;
+            };
+            if link.level < needed {
+                continue;
+            }
+
             if let Some(frame) = frames
                 .entry(link.level)
                 .or_insert_with(|| encode(message, link.level))
@@ -64,31 +67,38 @@ impl TransportHandle {
             tracing::debug!(%node, level = %link.level, "dropped a message that the peer's version cannot read");
             return false;
         }
+
         self.copy_to_bypass(link, message);
         encode(message, link.level).is_some_and(|frame| link.send(frame, priority))
     }
 
-    /// Sends a renewal of leases past a link's backlog. The end that dialled the link also dials the bypass.
+    /// Copies a lease renewal to the bypass if the link is busy. The end that dialled the link also dials the bypass.
     fn copy_to_bypass(&self, link: &Link, message: &PeerMessage) {
-        let Some(renewal) = bypass::renewal(message).filter(|_| link.level >= Level::RELAYS) else {
+        let Some(renewal) = bypass::renewal(message) else {
             return;
         };
-        if link.peer.dialled && link.bypass.take_dial() {
-            self.shared
-                .change(|changes| changes.bypasses.extend([link.node()]));
+        if link.level < Level::RELAYS {
+            return;
         }
-        if link.streams() >= BUSY_STREAMS_MIN
+
+        if link.peer.dialled && link.bypass.take_dial() {
+            self.shared.change(|changes| {
+                changes.bypasses.insert(link.node());
+            });
+        }
+
+        let is_busy = link.streams() >= BUSY_STREAMS_MIN
             || self
                 .shared
                 .socket_of(link)
-                .is_some_and(|socket| socket.has_backlog)
-        {
+                .is_some_and(|socket| socket.has_backlog);
+        if is_busy {
             link.bypass.send(renewal);
         }
     }
 }
 
-/// Encodes a message. One that is too large for a frame is a bug of this node: it is logged and not sent.
+/// Encodes a message. One that is too large for a frame is a bug in this node: it is logged and not sent.
 fn encode(message: &PeerMessage, level: Level) -> Option<Bytes> {
     match message.encode(level) {
         Ok(frame) => Some(frame.into()),

@@ -5,16 +5,16 @@
 
 use std::time::Duration;
 
-/// Time without received data after which a link is closed and dialled again, unless the owner is more patient.
+/// Time without received data after which a link is closed and dialled again, unless the owner sets a longer one.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(4);
 
 /// The same for a busy peer.
 const BUSY_SILENCE_MAX: Duration = Duration::from_secs(20);
 
-/// Upper bound on that time, however patient the owner is. TCP hardly retransmits any more by then.
+/// Upper bound on the grace period that the owner can set. By then TCP hardly retransmits any more.
 const PATIENCE_MAX: Duration = Duration::from_secs(60);
 
-/// Silence after which even a busy peer is dialled, because a proxy on the way may be the one that acknowledges.
+/// Silence after which even a busy peer is dialled, because the acknowledgements may come from a proxy on the path.
 const BUSY_REDIAL_AFTER: Duration = Duration::from_secs(10);
 
 /// Silence is measured in steps of this length. It exceeds the interval of keep-alives, so no step elapses on a healthy
@@ -27,10 +27,10 @@ const STEP_OVERRUN_MAX: Duration = Duration::from_millis(500);
 /// A link that received data within this time is considered to work.
 pub(super) const HEALTHY_SILENCE_MAX: Duration = Duration::from_millis(2500);
 
-/// How long the transport's owner waits for a silent peer.
+/// The grace period that the transport's owner gives a silent peer.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Patience {
-    /// The silence after which the link is closed. The transport keeps it between 4 s and a minute.
+    /// The silence after which the link is closed. The transport clamps it to between 4 s and a minute.
     pub timeout: Duration,
     /// True if the peer has failed or left. It then gets no extra time for being busy, so that its tunnels end.
     pub is_gone: bool,
@@ -55,7 +55,7 @@ pub(super) enum Verdict {
 #[derive(Debug, Default)]
 pub(super) struct Silence {
     counted: Duration,
-    /// True once acknowledgements were missing. Even if they return, the peer's retransmissions have backed off.
+    /// True once acknowledgements were missing. Even if they resume, the peer's retransmissions have backed off.
     had_outage: bool,
 }
 
@@ -71,6 +71,7 @@ impl Silence {
             self.counted += SILENCE_STEP;
             self.had_outage |= !is_acknowledged;
         }
+
         let timeout = patience.limit();
         let is_busy = !self.had_outage && !patience.is_gone;
         let (redial_after, close_after) = if is_busy {
@@ -78,6 +79,7 @@ impl Silence {
         } else {
             (HEALTHY_SILENCE_MAX, timeout)
         };
+
         if self.counted >= close_after {
             Verdict::Close
         } else if self.counted > redial_after && close_after > SILENCE_MAX {

@@ -25,10 +25,10 @@ const UNSENT_BYTES_MAX: libc::c_int = 32 << 10;
 /// All flows between two nodes share one connection, which must not slow down for each lost packet as with CUBIC.
 const CONGESTION_CONTROL: &str = "bbr";
 
-/// Size of a packet that every host has to take (RFC 791). No limit is lower.
+/// Size of a packet that every host has to accept (RFC 791). No limit is lower.
 pub(super) const PACKET_BYTES_MIN: u16 = 576;
 
-/// Room that selective acknowledgements may take in a TCP header (RFC 2018).
+/// Space that selective acknowledgements may use in a TCP header (RFC 2018).
 const SACK_BYTES_MAX: usize = 28;
 
 /// The open sockets by their remote address, the oldest first. Clones share them.
@@ -51,15 +51,15 @@ pub(super) struct SocketInfo {
     /// The smoothed round-trip time, which includes delayed acknowledgements.
     pub(super) round_trip: Duration,
     pub(super) segments: Segments,
-    /// True if data is unsent or not acknowledged. Whatever is written next arrives only after it and its repairs.
+    /// True if data is unsent or unacknowledged. The next write arrives only after that data and its retransmissions.
     pub(super) has_backlog: bool,
     /// Time since the last acknowledgement; zero if no data waits for one.
     pub(super) ack_wait: Duration,
-    /// The path MTU in bytes, as far as ICMP has told it.
+    /// The path MTU in bytes, as far as ICMP has reported it.
     pub(super) mtu: u32,
 }
 
-/// A socket that is listed in [`Sockets`] until it is dropped.
+/// A socket that is registered in [`Sockets`] until it is dropped.
 pub(super) struct Socket {
     stream: TcpStream,
     read_ahead: ReadAhead,
@@ -70,12 +70,13 @@ pub(super) struct Socket {
 }
 
 impl Sockets {
-    /// Sets the options of a new socket and lists it.
+    /// Sets the options of a new socket and registers it.
     pub(super) fn register(self, stream: TcpStream) -> io::Result<Socket> {
         let remote = stream.0.peer_addr()?;
         if let Err(error) = set_options(&stream) {
             tracing::debug!(%remote, %error, "failed to tune a socket; it keeps the system's defaults");
         }
+
         let segment_bytes_max = Arc::<AtomicUsize>::default();
         let entry = Entry {
             descriptor: stream.0.as_raw_fd(),
@@ -84,6 +85,7 @@ impl Sockets {
             segment_bytes_max: segment_bytes_max.clone(),
         };
         self.0.lock().entry(remote).or_default().push(entry);
+
         Ok(Socket {
             stream,
             read_ahead: ReadAhead::default(),
@@ -93,32 +95,31 @@ impl Sockets {
         })
     }
 
-    /// Limits the IP packets of the sockets to an address that were open at a time.
+    /// Limits the IP packets of the sockets to `remote` that were already open at `open_at`.
     pub(super) fn limit_packets(&self, remote: SocketAddr, open_at: Instant, bytes: Option<u16>) {
-        let data = |bytes: u16| {
+        let segment_bytes = bytes.map_or(0, |bytes| {
             usize::from(bytes.max(PACKET_BYTES_MIN)) - header_bytes(remote) - SACK_BYTES_MAX
+        });
+
+        let sockets = self.0.lock();
+        let Some(entries) = sockets.get(&remote) else {
+            return;
         };
-        for entry in self
-            .0
-            .lock()
-            .get(&remote)
-            .into_iter()
-            .flatten()
-            .filter(|entry| entry.opened <= open_at)
-        {
+        for entry in entries.iter().filter(|entry| entry.opened <= open_at) {
             entry
                 .segment_bytes_max
-                .store(bytes.map_or(0, data), Ordering::Relaxed);
+                .store(segment_bytes, Ordering::Relaxed);
         }
     }
 
-    /// Describes the newest socket to an address that was open at a time. Source: Linux, `struct tcp_info`.
+    /// Describes the newest socket to `remote` that was already open at `open_at`. Source: Linux, `struct tcp_info`.
     pub(super) fn info(&self, remote: SocketAddr, open_at: Instant) -> Option<SocketInfo> {
         let sockets = self.0.lock();
         let entry = sockets
             .get(&remote)?
             .iter()
             .rfind(|entry| entry.opened <= open_at)?;
+
         let socket = entry.descriptor;
         // SAFETY: the structure consists of integers.
         let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
@@ -133,31 +134,38 @@ impl Sockets {
                 &raw mut length,
             )
         };
-        let is_delivered = info.tcpi_unacked == 0 && info.tcpi_notsent_bytes == 0;
-        (result == 0 && info.tcpi_min_rtt != u32::MAX).then(|| SocketInfo {
+        if result != 0 || info.tcpi_min_rtt == u32::MAX {
+            return None;
+        }
+
+        let has_backlog = info.tcpi_unacked != 0 || info.tcpi_notsent_bytes != 0;
+        let ack_wait = if has_backlog {
+            Duration::from_millis(info.tcpi_last_ack_recv.into())
+        } else {
+            Duration::ZERO
+        };
+        // Retransmissions that are still unanswered count as an outage so far, not as loss.
+        let lost = info
+            .tcpi_total_retrans
+            .saturating_sub(info.tcpi_dsack_dups)
+            .saturating_sub(info.tcpi_retransmits.into());
+
+        Some(SocketInfo {
             local: entry.local,
             round_trip_min: Duration::from_micros(info.tcpi_min_rtt.into()),
             round_trip: Duration::from_micros(info.tcpi_rtt.into()),
             segments: Segments {
                 sent: info.tcpi_data_segs_out,
-                // Timeouts that are still unanswered are an outage so far.
-                lost: info
-                    .tcpi_total_retrans
-                    .saturating_sub(info.tcpi_dsack_dups)
-                    .saturating_sub(info.tcpi_retransmits.into()),
+                lost,
             },
-            has_backlog: !is_delivered,
-            ack_wait: Duration::from_millis(if is_delivered {
-                0
-            } else {
-                info.tcpi_last_ack_recv.into()
-            }),
+            has_backlog,
+            ack_wait,
             mtu: info.tcpi_pmtu,
         })
     }
 }
 
-/// Returns the bytes of the IP and TCP headers of a packet to an address, with the timestamp option.
+/// Returns the size of the IP and TCP headers of a packet to an address, including the timestamp option.
 pub(super) fn header_bytes(to: SocketAddr) -> usize {
     32 + if to.is_ipv4() { 20 } else { 40 }
 }
@@ -166,7 +174,7 @@ fn set_options(stream: &TcpStream) -> io::Result<()> {
     let limit = std::ptr::from_ref(&UNSENT_BYTES_MAX).cast();
     let length = size_of_val(&UNSENT_BYTES_MAX) as libc::socklen_t;
     // SAFETY: the socket is open, and the kernel reads `length` bytes of a constant.
-    if unsafe {
+    let result = unsafe {
         libc::setsockopt(
             stream.0.as_raw_fd(),
             libc::IPPROTO_TCP,
@@ -174,14 +182,13 @@ fn set_options(stream: &TcpStream) -> io::Result<()> {
             limit,
             length,
         )
-    } != 0
-    {
+    };
+    if result != 0 {
         return Err(io::Error::last_os_error());
     }
-    Ok(rustix::net::sockopt::set_tcp_congestion(
-        &stream.0,
-        CONGESTION_CONTROL,
-    )?)
+
+    rustix::net::sockopt::set_tcp_congestion(&stream.0, CONGESTION_CONTROL)?;
+    Ok(())
 }
 
 impl Drop for Socket {
@@ -216,18 +223,16 @@ impl AsyncWrite for Socket {
             0 => return Pin::new(&mut self.stream).poll_write(cx, bytes),
             limit => &bytes[..bytes.len().min(limit)],
         };
+
         // TCP_MAXSEG has no effect on an open connection. Linux does not merge data across MSG_EOR.
         let stream = &self.stream.0;
-        let send = || {
-            Ok(rustix::net::send(
-                stream,
-                segment,
-                SendFlags::EOR | SendFlags::NOSIGNAL,
-            )?)
-        };
+        let flags = SendFlags::EOR | SendFlags::NOSIGNAL;
         loop {
             ready!(stream.poll_write_ready(cx))?;
-            match stream.try_io(Interest::WRITABLE, send) {
+            let sent = stream.try_io(Interest::WRITABLE, || {
+                Ok(rustix::net::send(stream, segment, flags)?)
+            });
+            match sent {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 sent => return Poll::Ready(sent),
             }

@@ -73,7 +73,7 @@ pub(super) struct PendingChanges {
     pub(super) recheck_admission: bool,
     /// True if nodes that refused this one, or were refused, may be admitted now.
     pub(super) retry: bool,
-    /// True if the present certificate is to be presented on all links.
+    /// True if the current certificate has to be presented on all links.
     pub(super) refresh_certificate: bool,
 }
 
@@ -111,7 +111,7 @@ impl Admission {
         Ok(())
     }
 
-    /// Returns the lowest level that a linked node has to know.
+    /// Returns the lowest level that a linked node has to support.
     pub(super) fn level(&self) -> Level {
         self.replicated.level.max(Level::FIRST)
     }
@@ -159,13 +159,13 @@ impl SharedState {
     ) -> Result<Certificate, Refusal> {
         let admission = self.admission();
         let (_, trust) = admission.credentials().ok_or(Refusal::NotInCluster)?;
+
         // Checked first, so that a banned node is told the reason even if its certificate has expired.
-        if admission
-            .banned
-            .contains(&NodeId::from_public_key(public_key))
-        {
+        let node = NodeId::from_public_key(public_key);
+        if admission.banned.contains(&node) {
             return Err(Refusal::Banned);
         }
+
         trust
             .verify(certificate, public_key, (self.clock)())
             .map_err(|error| Refusal::Certificate(error.to_string()))
@@ -205,17 +205,15 @@ impl SharedState {
 
     pub(super) fn sample(&self, link: &Link) -> LinkSample {
         let socket = self.socket_of(link);
+        // Both overestimate: a ping waits for busy daemons, and the kernel for delayed acknowledgements.
+        let estimates = [link.round_trip(), socket.map(|socket| socket.round_trip)];
+
         LinkSample {
             serial: link.serial,
             relay: link.relay,
             address: link.observed_address(),
             is_outbound: link.peer.dialled,
-            // Both err upwards: a ping waits for busy daemons, and the kernel for delayed acknowledgements.
-            round_trip: link
-                .round_trip()
-                .into_iter()
-                .chain(socket.map(|socket| socket.round_trip))
-                .min(),
+            round_trip: estimates.into_iter().flatten().min(),
             segments: socket.map(|socket| socket.segments).unwrap_or_default(),
         }
     }

@@ -27,7 +27,7 @@ pub struct PeerStream {
     _permit: Option<Permit<NodeId>>,
 }
 
-/// What ties a stream to its link.
+/// The state that ties a stream to its link.
 pub(super) struct LinkTie {
     /// Cancelled when the stream has to end.
     pub(super) ended: CancellationToken,
@@ -49,7 +49,7 @@ impl PeerStream {
     }
 
     /// Returns a stream that fails once its link has ended. Without that, streams of a dead connection would hang:
-    /// libp2p tries to send what is left before it closes the connection, which may take minutes to fail.
+    /// libp2p tries to send the remaining data before it closes the connection, which may take minutes to fail.
     pub(super) fn on_link(
         stream: Stream,
         link: LinkTie,
@@ -63,6 +63,7 @@ impl PeerStream {
         } else {
             Box::new(stream)
         };
+
         Self {
             inner,
             gone,
@@ -167,12 +168,13 @@ impl<S: AsyncRead + Unpin> AsyncRead for Cancellable<S> {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         let polled = Pin::new(&mut self.inner).poll_read(cx, buffer);
+
         // A slow reader finds buffered data long after the peer has died, so only data that was waited for counts.
-        if std::mem::replace(&mut self.was_empty, polled.is_pending())
-            && buffer.filled().len() > before
-        {
+        let was_waiting = std::mem::replace(&mut self.was_empty, polled.is_pending());
+        if was_waiting && buffer.filled().len() > before {
             self.activity.record();
         }
+
         self.fail_if_cancelled(polled, |ended| &mut ended.reader, cx)
     }
 }
@@ -183,7 +185,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Cancellable<S> {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        // Checked first, as a connection that drains would still accept the bytes.
+        // Checked first, as a draining connection would still accept the bytes.
         match self.fail_if_cancelled(Poll::Pending, |ended| &mut ended.writer, cx) {
             Poll::Pending => Pin::new(&mut self.inner).poll_write(cx, bytes),
             failed @ Poll::Ready(_) => failed,

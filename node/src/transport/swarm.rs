@@ -6,7 +6,7 @@ use std::time::Duration;
 use libp2p::core::transport::timeout::TransportTimeout;
 use libp2p::core::upgrade::Version;
 use libp2p::core::{ConnectedPoint, Transport};
-use libp2p::swarm::{self, NetworkBehaviour, Swarm};
+use libp2p::swarm::{self, NetworkBehaviour, StreamProtocol, Swarm};
 use libp2p::tcp::tokio::TcpStream;
 use libp2p::{connection_limits, noise, tcp, yamux};
 use shoal_control::dialer::{DIAL_TIMEOUT, HANDSHAKE_TIMEOUT};
@@ -34,21 +34,21 @@ const NEGOTIATING_MAX: usize = 64;
 /// Maximum number of concurrent dials. More fail and are tried again later.
 const DIALS_MAX: u32 = 128;
 
-/// Maximum number of connections with one peer: the link, its bypass, links that drain, and the dials and probes of
+/// Maximum number of connections with one peer: the link, its bypass, draining links, and the dials and probes of
 /// both sides.
 const PER_PEER_MAX: u32 = 12;
 
 /// Maximum number of connections. More are refused.
 const CONNECTIONS_MAX: u32 = 4096;
 
-/// Number of streams on one connection from which yamux ends it; see [`super::link::STREAMS`].
+/// Number of streams on one connection at which Yamux closes it; see [`super::link::STREAMS`].
 ///
 /// Yamux has 1 GiB for the receive windows of a connection, reserves 256 KiB for each allowed stream, and lets windows
-/// grow by the rest. libp2p exposes only this number, so it is derived from that rest.
+/// grow by the remainder. libp2p exposes only this number, so it is derived from that remainder.
 const YAMUX_STREAMS_MAX: usize = ((1 << 30) - WINDOW_GROWTH_BYTES_MAX) / (256 << 10);
 
-/// Upper bound on the bytes by which the receive windows of one connection grow together. Half of a window is in
-/// flight at least, so this is enough for 500 Mbit/s at a round trip of 120 ms.
+/// Upper bound on the total growth of one connection's receive windows, in bytes. At least half of a window is in
+/// flight, so this is enough for 500 Mbit/s at a round-trip time of 120 ms.
 const WINDOW_GROWTH_BYTES_MAX: usize = 16 << 20;
 
 #[derive(NetworkBehaviour)]
@@ -70,6 +70,7 @@ pub(super) fn build_swarm(
         noise::Config::new(&pair).map_err(|error| TransportError::Noise(error.to_string()))?;
     let mut yamux = yamux::Config::default();
     yamux.set_max_num_streams(YAMUX_STREAMS_MAX);
+
     let tcp = tcp::tokio::Transport::new(tcp::Config::new().nodelay(true));
     let transport = TransportTimeout::with_outgoing_timeout(tcp, DIAL_TIMEOUT)
         .and_then(wait_for_first_bytes)
@@ -80,26 +81,17 @@ pub(super) fn build_swarm(
         .multiplex(WithBatching(yamux))
         .timeout(HANDSHAKE_TIMEOUT)
         .boxed();
+
     let limits = connection_limits::ConnectionLimits::default()
         .with_max_pending_outgoing(Some(DIALS_MAX))
         .with_max_established_per_peer(Some(PER_PEER_MAX))
         .with_max_established(Some(CONNECTIONS_MAX));
-    let others = [
-        HELLO, LEASES, TUNNEL, TRUNK, DATAGRAMS, PACKETS, API, RENEW, SECRET, RELAY_HOP, RELAY_STOP,
-    ];
-    let others = others.into_iter().chain(FRAMED.map(|(_, framed)| framed));
     let behaviour = Behaviour {
         limits: connection_limits::Behaviour::new(limits),
         handshakes: HandshakeLimits::default(),
-        streams: Streams::new(
-            others
-                .into_iter()
-                .chain([PEER])
-                .chain(names(&JOIN))
-                .chain(names(&CONTROL))
-                .collect(),
-        ),
+        streams: Streams::new(accepted_protocols()),
     };
+
     // The opener of each protocol writes first, so the protocol's name can be sent together with its first bytes.
     let config = swarm::Config::with_tokio_executor()
         .with_substream_upgrade_protocol_override(Version::V1Lazy)
@@ -112,14 +104,27 @@ pub(super) fn build_swarm(
     ))
 }
 
+/// Returns the protocols of the streams that peers may open.
+fn accepted_protocols() -> Vec<StreamProtocol> {
+    let mut protocols = vec![
+        HELLO, LEASES, TUNNEL, TRUNK, DATAGRAMS, PACKETS, API, RENEW, SECRET, RELAY_HOP, RELAY_STOP,
+    ];
+    protocols.extend(FRAMED.map(|(_, framed)| framed));
+    protocols.push(PEER);
+    protocols.extend(names(&JOIN));
+    protocols.extend(names(&CONTROL));
+    protocols
+}
+
 /// Waits for the first bytes on an inbound connection, and rejects it if the peer has already closed it. An overloaded
 /// node has a backlog of such connections, and their handshakes would starve the live ones.
 async fn wait_for_first_bytes(stream: TcpStream, end: ConnectedPoint) -> io::Result<TcpStream> {
-    if end.is_listener()
-        && timeout(FIRST_BYTES_TIMEOUT, stream.0.ready(Interest::READABLE))
-            .await??
-            .is_read_closed()
-    {
+    if !end.is_listener() {
+        return Ok(stream);
+    }
+
+    let ready = timeout(FIRST_BYTES_TIMEOUT, stream.0.ready(Interest::READABLE)).await??;
+    if ready.is_read_closed() {
         return Err(io::ErrorKind::ConnectionAborted.into());
     }
     Ok(stream)

@@ -32,7 +32,7 @@ pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) enum Purpose {
     /// The connection becomes a link.
     Link,
-    /// The caller only checks that the node answers.
+    /// The caller only checks that the node responds.
     Probe,
     /// The caller presents a new certificate on an existing link.
     Refresh,
@@ -43,8 +43,8 @@ pub(crate) enum Purpose {
 pub(crate) struct Introduction {
     /// The certificate, DER.
     pub(super) certificate: Vec<u8>,
-    /// Random number that is drawn when the process starts. It tells a restarted node from a second connection of the
-    /// same process.
+    /// Random number that is drawn when the process starts. It distinguishes a restarted node from a second connection
+    /// of the same process.
     pub(super) incarnation: u64,
     /// Address at which the node can be dialled.
     pub(super) advertise: SocketAddr,
@@ -57,7 +57,7 @@ pub(crate) struct Hello {
     pub(super) introduction: Introduction,
 }
 
-/// The answer in a handshake.
+/// The response in a handshake.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum HelloReply {
     /// The dialling node is admitted.
@@ -83,25 +83,25 @@ pub(crate) enum JoinStep {
     },
 }
 
-/// Answers to [`JoinStep`].
+/// Responses to [`JoinStep`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum JoinResponse {
-    /// The answer to [`JoinStep::Root`].
+    /// The response to [`JoinStep::Root`].
     Root {
         /// The cluster's root, PEM.
         root_pem: String,
-        /// The answering node's certificate, DER.
+        /// The responding node's certificate, DER.
         certificate: Vec<u8>,
-        /// Addresses of managers, if the answering node is a worker and so cannot admit others.
+        /// Addresses of managers, if the responding node is a worker and so cannot admit others.
         managers: Vec<SocketAddr>,
     },
-    /// The answer to [`JoinStep::Admit`].
+    /// The response to [`JoinStep::Admit`].
     Admitted(JoinReply),
     /// The request is refused.
     Refused(JoinRefusal),
 }
 
-/// The answer of a manager to a member that wants a new certificate.
+/// A manager's response to a member that wants a new certificate.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum RenewResponse {
     /// The new certificate.
@@ -113,13 +113,13 @@ pub(crate) enum RenewResponse {
 /// The request of a member that prepares a task.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SecretRequest {
-    /// The task, which must run on the asking node.
+    /// The task, which must run on the requesting node.
     pub(super) task: TaskId,
     /// The data that the task needs.
     pub(super) what: SecretKind,
 }
 
-/// The answer of a manager. It has no `Debug`, so that secrets are not logged by accident.
+/// A manager's response. It has no `Debug`, so that secrets are not logged by accident.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum SecretResponse {
     /// The requested data.
@@ -161,12 +161,13 @@ pub(super) async fn read_at_most<T: DeserializeOwned>(
             "a frame of {length} bytes exceeds the limit of {limit}"
         )));
     }
+
     let mut frame = Zeroizing::new(vec![0; length]);
     stream.read_exact(&mut frame).await?;
     codec::decode_lenient(&frame).map_err(|error| invalid(error.to_string()))
 }
 
-/// Returns the length of a frame as it is written before the frame.
+/// Returns the length prefix of a frame.
 pub(super) fn length(frame: &[u8]) -> [u8; LENGTH_BYTES] {
     u32::try_from(frame.len())
         .expect("the codec limits frames to far less")

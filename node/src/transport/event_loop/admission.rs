@@ -10,16 +10,17 @@ use libp2p::swarm::{ConnectionId, Stream, StreamProtocol};
 use shoal_control::connections::client_key;
 use shoal_control::dialer;
 use shoal_control::view::ProbeOutcome;
+use shoal_identity::Certificate;
 use shoal_protocol::{Level, NodeId};
 use tokio::sync::oneshot;
 
-use super::connection::{Connection, State};
+use super::connection::State;
 use super::dial::{self, Dial};
 use super::{ADMISSION_TIMEOUT, EventLoop, TaskEvent};
 use crate::transport::behaviour::Inbound;
 use crate::transport::handshake::{self, Greeting, Outcome};
 use crate::transport::handshake_limits::{self, Unadmitted};
-use crate::transport::link::{Link, Peer, Watch};
+use crate::transport::link::{Link, Peer, Queues, Watch};
 use crate::transport::protocols::{CONTROL, HELLO, JOIN, LEASES, PEER, level_of, names};
 use crate::transport::state::SharedState;
 use crate::transport::stream::PeerStream;
@@ -29,7 +30,7 @@ use crate::transport::{Refusal, TransportEvent, join, mtu, peer};
 /// Time that a refused node has to read the reason.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Time for which a joining node's connection is kept. Longer than [`join::DECISION_TIMEOUT`] and the steps around it.
+/// How long a joining node's connection is kept. Longer than [`join::DECISION_TIMEOUT`] and the steps around it.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Maximum number of addresses whose refusals are remembered. When there are more, all are forgotten.
@@ -39,23 +40,20 @@ const REFUSALS_MAX: usize = 256;
 const REFUSAL_REPEAT: Duration = Duration::from_secs(30);
 
 impl EventLoop {
-    /// Closes a connection of a node that is not admitted if there are too many of them.
+    /// Closes one connection from a node that is not admitted, if there are too many of them.
     pub(super) fn evict_unadmitted(&mut self) {
-        // A member that has proved its key is exempt, however slow its handshake is.
-        let is_unadmitted = |connection: &Connection| {
-            connection.is_unadmitted() && !self.dialer.is_member(connection.node())
-        };
-        let unadmitted = self
-            .connections
-            .iter()
-            .filter(|(_, connection)| is_unadmitted(connection));
-        let unadmitted: Vec<_> = unadmitted
-            .map(|(id, connection)| Unadmitted {
-                id: *id,
-                source: connection.remote.ip(),
-                is_joining: matches!(connection.state, State::Joining),
-            })
-            .collect();
+        let mut unadmitted = Vec::new();
+        for (id, connection) in &self.connections {
+            // A member that has proved its key is exempt, however slow its handshake is.
+            if connection.is_unadmitted() && !self.dialer.is_member(connection.node()) {
+                unadmitted.push(Unadmitted {
+                    id: *id,
+                    source: connection.remote.ip(),
+                    is_joining: matches!(connection.state, State::Joining),
+                });
+            }
+        }
+
         let handshakes = &self.swarm.behaviour().handshakes;
         if let Some(victim) =
             handshake_limits::choose_victim(&unadmitted, |source| handshakes.is_member(source))
@@ -86,18 +84,7 @@ impl EventLoop {
             Dial::Probe(_, replies) if self.may_link(node) => {
                 self.start_handshake(id, peer, public_key, None, address, replies);
             }
-            Dial::Probe(_, replies) => {
-                self.report_path(id);
-                self.set_state(id, State::Closing, ADMISSION_TIMEOUT);
-                let stream = self.open(id, peer, vec![HELLO]);
-                let shared = self.shared.clone();
-                let task_events = self.task_events.clone();
-                tokio::spawn(async move {
-                    let outcome = run_handshake(&shared, &public_key, Purpose::Probe, stream).await;
-                    dial::reply_to_probes(replies, probe_outcome(&outcome));
-                    let _ = task_events.send(TaskEvent::Close(id)).await;
-                });
-            }
+            Dial::Probe(_, replies) => self.start_probe(id, peer, public_key, replies),
             Dial::Bypass => self.open_bypass(id, peer, node),
             Dial::Relayed(wanted) if wanted != node => {
                 self.on_relay_failed(wanted);
@@ -109,23 +96,52 @@ impl EventLoop {
             Dial::Relayed(_) => {
                 self.start_handshake(id, peer, public_key, None, address, Vec::new())
             }
-            dial @ (Dial::Member(_) | Dial::Seed) => {
-                let member = if let Dial::Member(member) = dial {
-                    Some(member)
-                } else {
-                    None
-                };
-                let is_linked = self
-                    .shared
-                    .link(node)
-                    .is_some_and(|link| !self.may_replace(&link));
-                if is_linked || self.has_pending_link(node, false) {
-                    self.attempt_ended(member, address, dial_outcome(member, node));
-                    return self.close(id);
-                }
-                self.start_handshake(id, peer, public_key, member, address, Vec::new());
-            }
+            Dial::Member(member) => self.try_link(id, peer, public_key, Some(member), address),
+            Dial::Seed => self.try_link(id, peer, public_key, None, address),
         }
+    }
+
+    /// Starts the handshake on a connection to a member or a seed, unless that node has a link or is about to get one.
+    fn try_link(
+        &mut self,
+        id: ConnectionId,
+        peer: PeerId,
+        public_key: [u8; 32],
+        member: Option<NodeId>,
+        address: SocketAddr,
+    ) {
+        let node = NodeId::from_public_key(&public_key);
+        let is_linked = self
+            .shared
+            .link(node)
+            .is_some_and(|link| !self.may_replace(&link));
+        if is_linked || self.has_pending_link(node, false) {
+            self.attempt_ended(member, address, dial_outcome(member, node));
+            return self.close(id);
+        }
+
+        self.start_handshake(id, peer, public_key, member, address, Vec::new());
+    }
+
+    /// Starts the handshake of a probe whose connection is closed afterwards.
+    fn start_probe(
+        &mut self,
+        id: ConnectionId,
+        peer: PeerId,
+        public_key: [u8; 32],
+        replies: Vec<oneshot::Sender<ProbeOutcome>>,
+    ) {
+        self.report_path(id);
+        self.set_state(id, State::Closing, ADMISSION_TIMEOUT);
+        let stream = self.open(id, peer, vec![HELLO]);
+
+        let shared = self.shared.clone();
+        let task_events = self.task_events.clone();
+        tokio::spawn(async move {
+            let outcome = run_handshake(&shared, &public_key, Purpose::Probe, stream).await;
+            dial::reply_to_probes(replies, probe_outcome(&outcome));
+            let _ = task_events.send(TaskEvent::Close(id)).await;
+        });
     }
 
     /// Returns true if a node has a stalled or relayed link, or none although it is neither far nor incompatible.
@@ -137,8 +153,8 @@ impl EventLoop {
         needs_link && !self.has_pending_link(node, false)
     }
 
-    /// Begins the handshake for a link on a connection that this node dialled. Answers `probes` once the other node has
-    /// answered.
+    /// Starts the handshake for a link on a connection that this node dialled. Replies to `probes` once the other node
+    /// has responded.
     fn start_handshake(
         &mut self,
         id: ConnectionId,
@@ -150,19 +166,19 @@ impl EventLoop {
     ) {
         self.set_state(id, State::Handshaking, ADMISSION_TIMEOUT);
         let stream = self.open(id, peer, vec![HELLO]);
+
         let shared = self.shared.clone();
         let task_events = self.task_events.clone();
         tokio::spawn(async move {
             let outcome = run_handshake(&shared, &public_key, Purpose::Link, stream).await;
             dial::reply_to_probes(probes, probe_outcome(&outcome));
-            let _ = task_events
-                .send(TaskEvent::OutboundHandshake {
-                    connection: id,
-                    member,
-                    address,
-                    outcome,
-                })
-                .await;
+            let event = TaskEvent::OutboundHandshake {
+                connection: id,
+                member,
+                address,
+                outcome,
+            };
+            let _ = task_events.send(event).await;
         });
     }
 
@@ -177,31 +193,14 @@ impl EventLoop {
         };
         let public_key = connection.public_key;
         let remote = connection.remote;
+
         match (&connection.state, protocol) {
             (State::New, protocol) if protocol == HELLO && !connection.dialled => {
-                self.set_state(id, State::Handshaking, ADMISSION_TIMEOUT);
-                let shared = self.shared.clone();
-                let task_events = self.task_events.clone();
-                let mut stream = PeerStream::new(stream);
-                tokio::spawn(async move {
-                    let event = match handshake::read_hello(&shared, &public_key, &mut stream).await
-                    {
-                        Ok(greeting) => TaskEvent::InboundHandshake {
-                            connection: id,
-                            greeting,
-                            stream,
-                        },
-                        Err(_) => TaskEvent::Close(id),
-                    };
-                    let _ = task_events.send(event).await;
-                });
+                self.accept_handshake(id, public_key, PeerStream::new(stream));
             }
             (State::New, protocol) if protocol == LEASES && !connection.dialled => {
-                self.accept_bypass(
-                    id,
-                    NodeId::from_public_key(&public_key),
-                    PeerStream::new(stream),
-                );
+                let node = NodeId::from_public_key(&public_key);
+                self.accept_bypass(id, node, PeerStream::new(stream));
             }
             (State::New, protocol) if !connection.dialled && connection.relay.is_none() => {
                 let level = level_of(&protocol, &JOIN);
@@ -232,7 +231,26 @@ impl EventLoop {
         }
     }
 
-    /// Serves a node that joins at a `level`, or without one asks as a peer. Both count against the same limits.
+    /// Reads the first message of a handshake from a node that dialled this one.
+    fn accept_handshake(&mut self, id: ConnectionId, public_key: [u8; 32], mut stream: PeerStream) {
+        self.set_state(id, State::Handshaking, ADMISSION_TIMEOUT);
+
+        let shared = self.shared.clone();
+        let task_events = self.task_events.clone();
+        tokio::spawn(async move {
+            let event = match handshake::read_hello(&shared, &public_key, &mut stream).await {
+                Ok(greeting) => TaskEvent::InboundHandshake {
+                    connection: id,
+                    greeting,
+                    stream,
+                },
+                Err(_) => TaskEvent::Close(id),
+            };
+            let _ = task_events.send(event).await;
+        });
+    }
+
+    /// Serves a request to join at `level`, or a peer's query if that is `None`. Both count against the same limits.
     fn serve_join(
         &mut self,
         id: ConnectionId,
@@ -242,6 +260,7 @@ impl EventLoop {
         mut stream: PeerStream,
     ) {
         self.set_state(id, State::Joining, JOIN_TIMEOUT);
+
         let permit = self.joins.try_acquire(client_key(remote.ip()));
         let allowed = self.limiter.allow(remote.ip(), Instant::now());
         let (Some(permit), true) = (permit, allowed) else {
@@ -253,6 +272,7 @@ impl EventLoop {
             });
             return;
         };
+
         let shared = self.shared.clone();
         let events = self.events.clone();
         let task_events = self.task_events.clone();
@@ -264,21 +284,21 @@ impl EventLoop {
                 None => peer::serve(&shared, public_key, &events, &mut stream).await,
             };
             drop(permit);
+
             let admitted = served.unwrap_or_else(|error| {
                 tracing::debug!(source = %remote, %error, "failed to serve a joining node");
                 false
             });
-            let _ = task_events
-                .send(TaskEvent::JoinServed {
-                    connection: id,
-                    source: remote.ip(),
-                    admitted,
-                })
-                .await;
+            let event = TaskEvent::JoinServed {
+                connection: id,
+                source: remote.ip(),
+                admitted,
+            };
+            let _ = task_events.send(event).await;
         });
     }
 
-    /// Handles the answer of a node that this one dialled.
+    /// Handles the response of a node that this one dialled.
     pub(super) fn on_outbound_handshake(
         &mut self,
         id: ConnectionId,
@@ -286,56 +306,61 @@ impl EventLoop {
         address: SocketAddr,
         outcome: Outcome,
     ) {
-        let mut ended = dialer::Outcome::Refused;
-        let (admitted, reason) = match outcome {
-            Outcome::Admitted(peer) if self.is_incompatible(&peer) => (None, None),
-            Outcome::Admitted(peer) => {
-                ended = dial_outcome(member, peer.certificate.node);
-                (Some(peer), None)
+        let (attempt, admitted) = match outcome {
+            Outcome::Admitted(peer) if self.check_incompatible(&peer) => {
+                (dialer::Outcome::Refused, None)
             }
+            Outcome::Admitted(peer) => (dial_outcome(member, peer.certificate.node), Some(peer)),
             Outcome::Failed(error) => {
                 tracing::debug!(%address, %error, "the handshake with the node at this address failed");
-                ended = dialer::Outcome::Failed;
-                (None, None)
+                (dialer::Outcome::Failed, None)
             }
-            Outcome::Refused(Refusal::Duplicate, _) => {
-                ended = dialer::Outcome::SimultaneousOpen;
-                (None, None)
+            Outcome::Refused(Refusal::Duplicate, _) => (dialer::Outcome::SimultaneousOpen, None),
+            Outcome::Refused(reason, by) => {
+                self.report_refusal(address, reason, by);
+                (dialer::Outcome::Refused, None)
             }
-            Outcome::Refused(reason, by) => (
-                None,
-                Some((reason, by.map(|by| (by.node, by.granted.role)))),
-            ),
             Outcome::Untrusted(reason) => {
                 if self.is_new_refusal(address, format!("ours: {reason}")) {
                     tracing::warn!(%address, %reason, "refused the node at this address");
                 }
-                (None, None)
+                (dialer::Outcome::Refused, None)
             }
         };
-        if let Some((reason, by)) = reason
-            && self.is_new_refusal(address, reason.to_string())
-        {
-            tracing::warn!(%address, %reason, "the node at this address refused this one");
-            self.emit(
-                self.shared.node,
-                TransportEvent::Refused {
-                    address,
-                    reason,
-                    by,
-                },
-            );
+        self.attempt_ended(member, address, attempt);
+
+        match admitted {
+            Some(peer) if self.prevails(id, &peer) => {
+                self.refusals.remove(&address);
+                self.open_control_stream(id, peer);
+            }
+            Some(_) | None => self.close(id),
         }
-        self.attempt_ended(member, address, ended);
-        let Some(peer) = admitted.filter(|peer| self.prevails(id, peer)) else {
-            return self.close(id);
+    }
+
+    /// Logs and reports that the node at `address` refused this one, unless it recently did so for the same reason.
+    fn report_refusal(&mut self, address: SocketAddr, reason: Refusal, by: Option<Certificate>) {
+        if !self.is_new_refusal(address, reason.to_string()) {
+            return;
+        }
+
+        tracing::warn!(%address, %reason, "the node at this address refused this one");
+        let event = TransportEvent::Refused {
+            address,
+            reason,
+            by: by.map(|by| (by.node, by.granted.role)),
         };
-        self.refusals.remove(&address);
+        self.emit(self.shared.node, event);
+    }
+
+    /// Opens the control stream on a connection that this node dialled, once both nodes have admitted each other.
+    fn open_control_stream(&mut self, id: ConnectionId, peer: Peer) {
         let Some(peer_id) = self.connections.get(&id).map(|connection| connection.peer) else {
             return;
         };
         self.set_state(id, State::Admitted(peer), ADMISSION_TIMEOUT);
         let stream = self.open(id, peer_id, names(&CONTROL).collect());
+
         let task_events = self.task_events.clone();
         tokio::spawn(async move {
             let event = match stream.await {
@@ -371,6 +396,7 @@ impl EventLoop {
         };
         let node = connection.node();
         let source = connection.remote;
+
         let is_probe = purpose == Purpose::Probe && peer.is_ok();
         if is_probe {
             self.report_path(id);
@@ -383,61 +409,68 @@ impl EventLoop {
             self.emit(node, TransportEvent::MemberCalled { address });
         }
 
-        let (state, refusal) = match (purpose, peer) {
-            (Purpose::Probe, peer) => (State::Closing, peer.err()),
-            // A certificate can only be refreshed on a link, and this connection carries none.
-            (Purpose::Refresh, _) => (State::Closing, Some(Refusal::Duplicate)),
-            (Purpose::Link, Err(refusal)) => (State::Closing, Some(refusal)),
-            (Purpose::Link, Ok(peer)) if self.is_incompatible(&peer) => (
-                State::Closing,
-                Some(Refusal::Certificate(outdated_message())),
-            ),
-            (Purpose::Link, Ok(peer)) => {
-                match self.prevails(id, &peer)
-                    && !(self.shared.node < node && self.has_pending_link(node, true))
-                {
-                    true => (State::Admitted(peer), None),
-                    false => (State::Closing, Some(Refusal::Duplicate)),
-                }
-            }
-        };
-        // The other node takes either answer for a sign of life, so this one must do the same. A node with a new
-        // address is refused for as long as its young link seems to work, and nothing else of it arrives.
+        let (state, refusal) = self.decide_inbound(id, node, purpose, peer);
+
+        // The other node treats either response as a sign of life, so this one must do the same. A node with a new
+        // address is refused for as long as its recent link seems to work, and nothing else arrives from it.
         let is_duplicate = purpose == Purpose::Link && refusal == Some(Refusal::Duplicate);
         if is_probe || is_duplicate {
             self.emit(node, TransportEvent::DataReceived { from: node });
         }
 
-        self.set_state(
-            id,
-            state,
-            if refusal.is_some() {
-                REFUSAL_TIMEOUT
-            } else {
-                ADMISSION_TIMEOUT
-            },
-        );
-        if let Some(reason) = refusal
-            .as_ref()
-            .filter(|reason| **reason != Refusal::Duplicate)
+        // A refused node closes the connection once it has read the reason. Otherwise the deadline closes it.
+        let limit = if refusal.is_some() {
+            REFUSAL_TIMEOUT
+        } else {
+            ADMISSION_TIMEOUT
+        };
+        self.set_state(id, state, limit);
+        if let Some(reason) = &refusal
+            && *reason != Refusal::Duplicate
             && self.may_warn()
         {
             tracing::warn!(%node, %source, %reason, "refused a node");
         }
+
         let shared = self.shared.clone();
-        // A refused node closes the connection once it has read the reason. Otherwise the deadline closes it.
         tokio::spawn(async move {
-            if handshake::reply(&shared, refusal, &mut stream)
-                .await
-                .is_ok()
-                && is_probe
-            {
+            let replied = handshake::reply(&shared, refusal, &mut stream).await;
+            if replied.is_ok() && is_probe {
                 let _ = tokio::time::timeout(ADMISSION_TIMEOUT, mtu::echo(&mut stream)).await;
             }
         });
     }
 
-    /// Returns true if a connection would replace the present link to its node, or there is none.
+    /// Returns the next state of a connection that `node` dialled, and the refusal to send to it, if any.
+    fn decide_inbound(
+        &mut self,
+        id: ConnectionId,
+        node: NodeId,
+        purpose: Purpose,
+        peer: Result<Peer, Refusal>,
+    ) -> (State, Option<Refusal>) {
+        match (purpose, peer) {
+            (Purpose::Probe, peer) => (State::Closing, peer.err()),
+            // A certificate can only be refreshed on a link, and this connection carries none.
+            (Purpose::Refresh, _) => (State::Closing, Some(Refusal::Duplicate)),
+            (Purpose::Link, Err(refusal)) => (State::Closing, Some(refusal)),
+            (Purpose::Link, Ok(peer)) if self.check_incompatible(&peer) => (
+                State::Closing,
+                Some(Refusal::Certificate(outdated_message())),
+            ),
+            (Purpose::Link, Ok(peer)) if self.prevails(id, &peer) && !self.own_dial_wins(node) => {
+                (State::Admitted(peer), None)
+            }
+            (Purpose::Link, Ok(_)) => (State::Closing, Some(Refusal::Duplicate)),
+        }
+    }
+
+    /// Returns true if this node is dialling `node` at the same time and wins the tie, as it has the lower ID.
+    fn own_dial_wins(&self, node: NodeId) -> bool {
+        self.shared.node < node && self.has_pending_link(node, true)
+    }
+
+    /// Returns true if a connection would replace the current link to its node, or there is none.
     fn prevails(&self, id: ConnectionId, peer: &Peer) -> bool {
         let Some(connection) = self.connections.get(&id) else {
             return false;
@@ -448,6 +481,7 @@ impl EventLoop {
         })
     }
 
+    /// Turns an admitted connection into the link to its node, with `stream` as its control stream.
     pub(super) fn start_link(
         &mut self,
         id: ConnectionId,
@@ -457,10 +491,12 @@ impl EventLoop {
     ) {
         let node = peer.certificate.node;
         if level < self.shared.admission().level() {
+            tracing::debug!(%node, %level, "refused a link to a node whose level is too low");
             self.incompatible.insert(node, peer.incarnation);
-            self.is_incompatible(&peer);
+            self.emit(node, TransportEvent::Incompatible { node });
             return self.close(id);
         }
+
         let Some(connection) = self.connections.get_mut(&id) else {
             return;
         };
@@ -470,6 +506,7 @@ impl EventLoop {
                 .handshakes
                 .succeeded(connection.remote.ip());
         }
+
         let (link, queues) = Link::new(
             id,
             connection.peer,
@@ -482,15 +519,20 @@ impl EventLoop {
             if !old.yields_to(&peer, link.remote, link.relay, self.shared.node) {
                 return self.close(id);
             }
-            match old.peer.incarnation == peer.incarnation {
-                true => old.replace(&link),
-                false => old.close(),
+            if old.peer.incarnation == peer.incarnation {
+                tracing::debug!(%node, remote = %link.remote, "replacing the link to a node with a new connection");
+                old.replace(&link);
+            } else {
+                tracing::debug!(%node, "closing the previous link to a node that has restarted");
+                old.close();
             }
         }
+
         connection.state = State::Linked(link.clone());
         connection.deadline = None;
         self.shared.insert_link(link.clone());
         self.shared.apply_packet_limit(&link);
+
         match link.relay {
             Some(relay) => {
                 tracing::info!(%node, %relay, "found no direct path to a node; using a relay");
@@ -499,39 +541,39 @@ impl EventLoop {
             None => self.dialer.linked(node),
         }
         self.link_waiters.remove(&node);
-        let shared = self.shared.clone();
-        let task_events = self.task_events.clone();
-        let ended = move |link: Arc<Link>, violation| async move {
-            shared.remove_link(&link);
-            let _ = task_events
-                .send(TaskEvent::LinkEnded { link, violation })
-                .await;
-        };
-        let task_events = self.task_events.clone();
-        let redial = move || drop(task_events.try_send(TaskEvent::LinkStalled(node)));
-        let watch = Watch {
-            sockets: self.shared.sockets.clone(),
-            redial,
-        };
-        let predecessor = self.readers.remove(&node);
-        let stream = PeerStream::new(stream);
-        let reader = link.run(
-            stream,
-            queues,
-            predecessor,
-            self.events.clone(),
-            watch,
-            ended,
-        );
-        self.readers.insert(node, reader);
+
+        self.spawn_link_tasks(&link, PeerStream::new(stream), queues);
         self.report_path(id);
         self.trim_draining(&link);
         self.move_circuits(node);
     }
 
-    /// Returns true if a member was found to have no common protocol with this node and was not restarted since.
-    /// Reports it again, because it still answers.
-    fn is_incompatible(&mut self, peer: &Peer) -> bool {
+    /// Spawns the reader and the writer of a new link.
+    fn spawn_link_tasks(&mut self, link: &Arc<Link>, stream: PeerStream, queues: Queues) {
+        let node = link.node();
+        let task_events = self.task_events.clone();
+        let watch = Watch {
+            sockets: self.shared.sockets.clone(),
+            redial: move || drop(task_events.try_send(TaskEvent::LinkStalled(node))),
+        };
+
+        let shared = self.shared.clone();
+        let task_events = self.task_events.clone();
+        let on_ended = move |link: Arc<Link>, violation| async move {
+            shared.remove_link(&link);
+            let event = TaskEvent::LinkEnded { link, violation };
+            let _ = task_events.send(event).await;
+        };
+
+        let predecessor = self.readers.remove(&node);
+        let events = self.events.clone();
+        let reader = link.run(stream, queues, predecessor, events, watch, on_ended);
+        self.readers.insert(node, reader);
+    }
+
+    /// Returns true if a member was found to have no protocol in common with this node and has not restarted since.
+    /// Reports it to the owner again in that case, because it still responds.
+    fn check_incompatible(&mut self, peer: &Peer) -> bool {
         let node = peer.certificate.node;
         let is_incompatible = self.incompatible.get(&node) == Some(&peer.incarnation);
         if is_incompatible {
@@ -541,7 +583,7 @@ impl EventLoop {
     }
 
     /// Presents this node's new certificate on all links. If that fails on a link, the link is closed and dialled
-    /// again, with a new handshake. A peer that has not heard of a new root yet refuses the certificate. Its link
+    /// again, with a new handshake. A peer that does not know of a new root yet refuses the certificate, and its link
     /// continues with the old one.
     pub(super) fn refresh_links(&mut self) {
         for link in self.shared.links() {
@@ -551,6 +593,7 @@ impl EventLoop {
             let id = link.connection;
             let public_key = connection.public_key;
             let stream = self.open(id, link.peer_id, vec![HELLO]);
+
             let shared = self.shared.clone();
             let task_events = self.task_events.clone();
             tokio::spawn(async move {
@@ -562,11 +605,11 @@ impl EventLoop {
         }
     }
 
-    /// Returns true if a connection to a node is about to become a link: its handshake is under way or has succeeded.
+    /// Returns true if a connection to a node is about to become a link: its handshake is in progress or has succeeded.
     ///
-    /// Meanwhile this node begins no other connection to it. If two nodes dial each other, the one with the lower
-    /// identifier refuses the other's connection. So two connections hardly ever become links at once, and no message
-    /// is lost by closing one.
+    /// Meanwhile this node starts no other connection to it. If two nodes dial each other, the one with the lower ID
+    /// refuses the other's connection. Two connections therefore hardly ever become links at the same time, and no
+    /// message is lost by closing one.
     pub(super) fn has_pending_link(&self, node: NodeId, dialled_only: bool) -> bool {
         self.connections
             .values()
@@ -581,16 +624,16 @@ impl EventLoop {
             })
     }
 
-    /// Returns true if an address has not refused for the same reason within [`REFUSAL_REPEAT`].
+    /// Returns true, and records the refusal, unless the address had one for the same reason within [`REFUSAL_REPEAT`].
     fn is_new_refusal(&mut self, address: SocketAddr, reason: String) -> bool {
         let now = Instant::now();
-        if self
-            .refusals
-            .get(&address)
-            .is_some_and(|(last, at)| *last == reason && now - *at < REFUSAL_REPEAT)
+        if let Some((last_reason, at)) = self.refusals.get(&address)
+            && *last_reason == reason
+            && now - *at < REFUSAL_REPEAT
         {
             return false;
         }
+
         if self.refusals.len() >= REFUSALS_MAX {
             self.refusals.clear();
         }
@@ -607,7 +650,7 @@ pub(crate) fn outdated_message() -> String {
     )
 }
 
-/// Returns how the attempt to reach a member ended, if the node that answered admits this one.
+/// Returns the outcome of an attempt to reach a member, given that the responding node admits this one.
 fn dial_outcome(member: Option<NodeId>, node: NodeId) -> dialer::Outcome {
     if member == Some(node) {
         dialer::Outcome::Admitted

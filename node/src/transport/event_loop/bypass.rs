@@ -1,7 +1,7 @@
 //! Dials and admits the [bypass](crate::transport::bypass) of a link.
 //!
-//! It needs no certificates: Noise has proved the key of a linked node, and the bypass ends with that link. Its first
-//! frame has the incarnations of both ends, so that no message crosses a restart.
+//! It needs no certificates: Noise has authenticated the key of a linked node, and the bypass ends with that link. Its
+//! first frame has the incarnations of both ends, so that no message crosses a restart.
 
 use std::io;
 use std::sync::Arc;
@@ -21,10 +21,8 @@ use crate::transport::wire;
 
 impl EventLoop {
     pub(super) fn dial_bypass(&mut self, node: NodeId) {
-        if let Some(address) = self
-            .shared
-            .link(node)
-            .and_then(|link| link.observed_address())
+        if let Some(link) = self.shared.link(node)
+            && let Some(address) = link.observed_address()
         {
             self.dial(address, Dial::Bypass);
         }
@@ -34,6 +32,7 @@ impl EventLoop {
         let Some(link) = self.shared.link(node) else {
             return self.close(id);
         };
+
         let incarnations = (self.shared.incarnation, link.peer.incarnation);
         let opening = self.open(id, peer, vec![LEASES]);
         self.run_bypass(id, link, async move {
@@ -48,6 +47,7 @@ impl EventLoop {
         let Some(link) = self.shared.link(node) else {
             return self.close(id);
         };
+
         let expected = (link.peer.incarnation, self.shared.incarnation);
         self.run_bypass(id, link, async move {
             let incarnations: (u64, u64) = wire::read(&mut stream).await?;
@@ -70,17 +70,13 @@ impl EventLoop {
         };
         connection.state = State::Bypass;
         connection.deadline = None;
+
         let events = self.events.clone();
         let task_events = self.task_events.clone();
         tokio::spawn(async move {
             let run = async {
-                link.bypass
-                    .run(
-                        link.node(),
-                        timeout(ADMISSION_TIMEOUT, setup).await??,
-                        &events,
-                    )
-                    .await
+                let stream = timeout(ADMISSION_TIMEOUT, setup).await??;
+                link.bypass.run(link.node(), stream, &events).await
             };
             if let Some(Err(error)) = link.retired.run_until_cancelled(run).await {
                 tracing::debug!(node = %link.node(), %error, "the connection for leases failed");

@@ -14,11 +14,11 @@ use crate::transport::link::{Link, Peer};
 pub(super) enum State {
     /// The peer has not sent anything yet.
     New,
-    /// A handshake is under way that may lead to a link.
+    /// A handshake is in progress that may result in a link.
     Handshaking,
     /// The connection serves a probe or its handshake was refused, so it will be closed.
     Closing,
-    /// A node uses the connection to join, or this one to probe the path MTU.
+    /// A node uses the connection to join, or this node uses it to probe the path MTU.
     Joining,
     /// Both nodes have admitted each other. The control stream follows.
     Admitted(Peer),
@@ -43,6 +43,18 @@ pub(super) struct Connection {
 impl Connection {
     pub(super) fn node(&self) -> NodeId {
         NodeId::from_public_key(&self.public_key)
+    }
+
+    pub(super) fn is_expired(&self, now: Instant) -> bool {
+        self.deadline.is_some_and(|deadline| deadline <= now)
+    }
+
+    /// Returns true if the connection carries no link yet, but may still do so.
+    pub(super) fn is_connecting(&self) -> bool {
+        matches!(
+            self.state,
+            State::New | State::Handshaking | State::Admitted(_)
+        )
     }
 
     /// Returns true if the peer dialled and is not admitted yet. A connection that is being closed does not count.

@@ -14,7 +14,6 @@ use shoal_protocol::{NodeId, Time};
 use tokio::sync::oneshot;
 
 use super::EventLoop;
-use super::connection::State;
 use crate::transport::TransportEvent;
 use crate::transport::multiaddr::multiaddr;
 
@@ -35,7 +34,7 @@ pub(super) enum Dial {
 }
 
 impl EventLoop {
-    /// Returns the present time of the dialer.
+    /// Returns the current time on the dialer's clock.
     pub(super) fn time(&self) -> Time {
         Time(0) + self.started.elapsed()
     }
@@ -50,16 +49,13 @@ impl EventLoop {
     /// Dials the members that are due.
     pub(super) fn dial_members(&mut self) {
         let now = self.time();
-        let connections = &self.connections;
-        let is_connecting = |node| {
-            let is_open = |state: &State| {
-                matches!(state, State::New | State::Handshaking | State::Admitted(_))
-            };
-            connections
+        let due = self.dialer.take_due(now, |node| {
+            self.connections
                 .values()
-                .any(|connection| is_open(&connection.state) && connection.node() == node)
-        };
-        for (node, address) in self.dialer.take_due(now, is_connecting) {
+                .any(|connection| connection.is_connecting() && connection.node() == node)
+        });
+
+        for (node, address) in due {
             self.dial(address, Dial::Member(node));
             if self.dialer.was_relayed(node) {
                 self.dial_relayed(node);
@@ -90,21 +86,19 @@ impl EventLoop {
         let address = link
             .and_then(|link| link.observed_address())
             .unwrap_or(address);
-        let pending = self
-            .dialling
-            .values_mut()
-            .filter_map(|(_, dial)| match dial {
-                Dial::Probe(probed, replies) if *probed == node => Some(replies),
-                Dial::Probe(..)
-                | Dial::Member(_)
-                | Dial::Relayed(_)
-                | Dial::Seed
-                | Dial::Bypass
-                | Dial::Connect(_) => None,
-            });
-        let mut pending: Vec<_> = pending.collect();
+
+        let mut pending = Vec::new();
+        for (_, dial) in self.dialling.values_mut() {
+            if let Dial::Probe(probed, replies) = dial
+                && *probed == node
+            {
+                pending.push(replies);
+            }
+        }
+
+        let is_at_limit = pending.len() >= PROBES_PER_NODE_MAX;
         match pending.pop() {
-            Some(last) if pending.len() + 1 >= PROBES_PER_NODE_MAX => last.extend(reply),
+            Some(last) if is_at_limit => last.extend(reply),
             Some(_) | None => self.dial(address, Dial::Probe(node, Vec::from_iter(reply))),
         }
     }
@@ -133,16 +127,14 @@ impl EventLoop {
             Dial::Relayed(node) => self.on_relay_failed(node),
             Dial::Seed | Dial::Bypass => {}
             Dial::Probe(node, replies) => {
-                let is_refused = error.kind() == io::ErrorKind::ConnectionRefused;
-                reply_to_probes(
-                    replies,
-                    if is_refused {
-                        ProbeOutcome::Refused
-                    } else {
-                        ProbeOutcome::Silent
-                    },
-                );
-                // Without a link, the dialer's attempts lead to a relay.
+                let outcome = if error.kind() == io::ErrorKind::ConnectionRefused {
+                    ProbeOutcome::Refused
+                } else {
+                    ProbeOutcome::Silent
+                };
+                reply_to_probes(replies, outcome);
+
+                // Without a link, the dialer's own attempts fall back to a relay.
                 if self.shared.link(node).is_some() {
                     self.dial_relayed(node);
                 }
@@ -161,13 +153,16 @@ impl EventLoop {
         let Some(socket) = self.shared.sockets.info(connection.remote, Instant::now()) else {
             return;
         };
+
         let node = connection.node();
-        // The hop behind a relay is taken to be as long as the one to it.
-        let round_trip = socket.round_trip_min * if connection.relay.is_some() { 2 } else { 1 };
+        // The hop behind a relay is assumed to be as long as the one to it.
+        let hops = if connection.relay.is_some() { 2 } else { 1 };
+        let round_trip = socket.round_trip_min * hops;
         let is_relayed = self
             .shared
             .link(node)
             .is_some_and(|link| link.relay.is_some());
+
         let sample = PathSample {
             round_trip,
             is_outbound: connection.dialled,
@@ -176,18 +171,22 @@ impl EventLoop {
         self.emit(node, TransportEvent::PathMeasured { node, sample });
     }
 
+    /// Reports the outcome of a dial to the dialer, and falls back to a relay if it failed. Does nothing for a seed.
     pub(super) fn attempt_ended(
         &mut self,
         member: Option<NodeId>,
         address: SocketAddr,
         outcome: Outcome,
     ) {
-        if let Some(node) = member {
-            self.dialer
-                .on_attempt_ended(node, address, outcome, self.time());
-            if matches!(outcome, Outcome::Refused | Outcome::Failed) && !self.dial_relayed(node) {
-                self.link_waiters.remove(&node);
-            }
+        let Some(node) = member else {
+            return;
+        };
+        self.dialer
+            .on_attempt_ended(node, address, outcome, self.time());
+
+        let has_failed = matches!(outcome, Outcome::Refused | Outcome::Failed);
+        if has_failed && !self.dial_relayed(node) {
+            self.link_waiters.remove(&node);
         }
     }
 }
@@ -199,6 +198,7 @@ pub(super) fn error_kind(error: &DialError) -> io::ErrorKind {
         DialError::LocalPeerId { .. } => return super::OWN_ADDRESS,
         _ => return io::ErrorKind::Other,
     };
+
     let first = errors
         .first()
         .map(|(_, error)| error as &(dyn Error + 'static));

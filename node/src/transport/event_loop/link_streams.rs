@@ -1,4 +1,4 @@
-//! Serves the streams that another node opens on its link, each by its protocol.
+//! Dispatches the streams that another node opens on its link, by protocol.
 
 use std::io;
 use std::sync::Arc;
@@ -28,14 +28,13 @@ impl EventLoop {
         let Some(permit) = self.shared.accepted.try_acquire(from) else {
             return;
         };
+
         let plain = protocols::plain(protocol);
         let protocol = plain.as_ref().unwrap_or(protocol);
-        let mut stream = PeerStream::on_link(
-            stream,
-            link.register_stream(protocol),
-            permit,
-            plain.is_some(),
-        );
+        let tie = link.register_stream(protocol);
+        let is_framed = plain.is_some();
+        let mut stream = PeerStream::on_link(stream, tie, permit, is_framed);
+
         match protocol {
             protocol if *protocol == TUNNEL => {
                 self.emit(from, TransportEvent::Tunnel { from, stream })
@@ -100,6 +99,7 @@ async fn serve_refresh(
     if purpose != Purpose::Refresh {
         return handshake::reply(shared, Some(Refusal::Duplicate), stream).await;
     }
+
     match peer {
         Err(refusal) => handshake::reply(shared, Some(refusal), stream).await,
         Ok(peer) => {

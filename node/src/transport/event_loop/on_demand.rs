@@ -7,8 +7,9 @@ use shoal_protocol::NodeId;
 use tokio::sync::oneshot;
 
 use super::EventLoop;
+use crate::transport::link::Link;
 
-/// Time for which a link is kept after a stream was opened on it.
+/// How long a link is kept after a stream was opened on it.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Interval of the check for unused links. A link is closed on the second check in a row, which gives the peer time to
@@ -28,7 +29,7 @@ impl EventLoop {
 
     /// Closes unused links to far members, if the check is due.
     ///
-    /// Only the node that dialled a link closes it. A peer that wants to keep the link dials back once and then
+    /// Only the node that dialled a link closes it. A peer that wants to keep the link dials back once, and then
     /// controls it.
     pub(super) fn close_unused(&mut self, now: Instant) {
         if now < self.unused_check {
@@ -37,26 +38,27 @@ impl EventLoop {
         self.unused_check = now + CHECK_INTERVAL;
         self.link_waiters
             .retain(|_, waiting| waiting.iter().any(|caller| !caller.is_closed()));
-        let before = std::mem::take(&mut self.unused);
-        for link in self
-            .shared
-            .links()
-            .into_iter()
-            .filter(|link| link.peer.dialled)
-        {
-            let node = link.peer.certificate.node;
-            let has_streams =
-                || self.shared.opened.is_held_by(&node) || self.shared.accepted.is_held_by(&node);
-            if !self.dialer.is_on_demand(node)
-                || link.has_stream_within(IDLE_TIMEOUT)
-                || has_streams()
-            {
+
+        let unused_before = std::mem::take(&mut self.unused);
+        for link in self.shared.links() {
+            let node = link.node();
+            if !link.peer.dialled || !self.dialer.is_on_demand(node) || self.is_in_use(&link) {
                 continue;
             }
+
             self.unused.insert(node);
-            if before.contains(&node) {
+            if unused_before.contains(&node) {
+                tracing::debug!(%node, "closing an unused on-demand link");
                 link.close();
             }
         }
+    }
+
+    /// Returns true if a stream was recently opened on a link, or one to or from its node is still open.
+    fn is_in_use(&self, link: &Link) -> bool {
+        let node = link.node();
+        link.has_stream_within(IDLE_TIMEOUT)
+            || self.shared.opened.is_held_by(&node)
+            || self.shared.accepted.is_held_by(&node)
     }
 }

@@ -30,7 +30,7 @@ pub(in crate::transport) const CIRCUITS: Limits = Limits::new(2048, 128);
 /// Timeout for setting up a circuit, which takes one round trip.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Size of a relay's buffer for each direction of a circuit: one frame of Yamux.
+/// Size of a relay's buffer for each direction of a circuit: one Yamux frame.
 const BUFFER_BYTES: usize = 16 << 10;
 
 /// A request to relay, from a source that is within its share.
@@ -41,7 +41,7 @@ pub(super) struct Hop {
 }
 
 impl EventLoop {
-    /// Dials a member through a relay, unless it has a link that works. Returns true if a link may be on its way.
+    /// Dials a member through a relay, unless it has a working link. Returns true if an attempt to link is in progress.
     pub(super) fn dial_relayed(&mut self, node: NodeId) -> bool {
         if !self.needs_relay(node) {
             return false;
@@ -53,12 +53,14 @@ impl EventLoop {
         if is_dialled || self.has_pending_link(node, false) {
             return true;
         }
+
         let relay = self
             .dialer
             .relay_for(node, |relay| self.carrier(relay).is_some());
         let Some(link) = relay.and_then(|relay| self.carrier(relay)) else {
             return false;
         };
+
         let opening = self.open_on_link(&link, RELAY_HOP);
         let setup = async move {
             let mut stream = opening.await?;
@@ -68,11 +70,9 @@ impl EventLoop {
         };
         self.circuits
             .prepare_dial(async { timeout(SETUP_TIMEOUT, setup).await? });
-        self.dial_multiaddr(
-            circuit_address(link.remote, link.peer_id),
-            link.remote,
-            Dial::Relayed(node),
-        );
+
+        let address = circuit_address(link.remote, link.peer_id);
+        self.dial_multiaddr(address, link.remote, Dial::Relayed(node));
         true
     }
 
@@ -84,70 +84,72 @@ impl EventLoop {
 
     pub(super) fn on_relay_failed(&mut self, node: NodeId) {
         self.dialer.on_relay_failed(node);
-        if !self
+
+        let is_dialled_directly = self
             .dialling
             .values()
-            .any(|(_, dial)| matches!(dial, Dial::Member(to) if *to == node))
-        {
+            .any(|(_, dial)| matches!(dial, Dial::Member(to) if *to == node));
+        if !is_dialled_directly {
             self.link_waiters.remove(&node);
         }
     }
 
-    /// Replaces the links through a relay whose own link was replaced. They would keep the old connection for ever.
+    /// Replaces the links through a relay whose own link was replaced. They would keep the old connection open forever.
     pub(super) fn move_circuits(&mut self, relay: NodeId) {
-        for link in self
-            .shared
-            .links()
-            .into_iter()
-            .filter(|link| link.relay == Some(relay))
-        {
-            link.set_obsolete(true);
-            self.dial_relayed(link.node());
+        for link in self.shared.links() {
+            if link.relay == Some(relay) {
+                link.set_obsolete(true);
+                self.dial_relayed(link.node());
+            }
         }
     }
 
     /// Reads the request of a node that wants this one as its relay.
     pub(super) fn on_hop_stream(&self, from: NodeId, mut stream: PeerStream) {
         let Some(permit) = self.relayed.try_acquire(from) else {
+            tracing::debug!(node = %from, "refused to relay a circuit: the limit is reached");
             return;
         };
+
         let task_events = self.task_events.clone();
         tokio::spawn(async move {
             if let Ok(Ok(target)) = timeout(SETUP_TIMEOUT, wire::read(&mut stream)).await
                 && target != from
             {
-                let _ = task_events
-                    .send(TaskEvent::Hop(Hop {
-                        target,
-                        stream,
-                        permit,
-                    }))
-                    .await;
+                let hop = Hop {
+                    target,
+                    stream,
+                    permit,
+                };
+                let _ = task_events.send(TaskEvent::Hop(hop)).await;
             }
         });
     }
 
-    /// Relays a circuit until either end drops it. Dropping the stream is also the refusal.
-    pub(super) fn relay(
-        &mut self,
-        Hop {
+    /// Relays a circuit until either end drops it. A request is refused by dropping its stream.
+    pub(super) fn relay(&mut self, hop: Hop) {
+        let Hop {
             target,
             stream,
             permit,
-        }: Hop,
-    ) {
+        } = hop;
         let Some(link) = self.carrier(target) else {
+            tracing::debug!(node = %target, "refused to relay a circuit: no usable direct link to its target");
             return;
         };
+
         let opening = self.open_on_link(&link, RELAY_STOP);
         let setup = async {
             let mut onward = opening.await?;
-            wire::write(&mut onward, &()).await.map(|()| onward)
+            wire::write(&mut onward, &()).await?;
+            io::Result::Ok(onward)
         };
+
         tokio::spawn(async move {
             let Ok(Ok(onward)) = timeout(SETUP_TIMEOUT, setup).await else {
                 return;
             };
+
             let (from_source, to_source) = tokio::io::split(stream);
             let (from_target, to_target) = tokio::io::split(onward);
             let ended = tokio::select! {
@@ -189,11 +191,10 @@ impl EventLoop {
         let tie = link.register_stream(&protocol);
         let permit = self.shared.opened.try_acquire(link.node());
         let opening = permit.map(|permit| {
-            (
-                permit,
-                self.open(link.connection, link.peer_id, vec![protocol]),
-            )
+            let opening = self.open(link.connection, link.peer_id, vec![protocol]);
+            (permit, opening)
         });
+
         async move {
             let (permit, opening) = opening.ok_or(io::ErrorKind::QuotaExceeded)?;
             let (stream, _) = opening.await.map_err(|_| io::ErrorKind::NotConnected)??;

@@ -11,38 +11,37 @@ use super::EventLoop;
 use super::connection::State;
 use crate::transport::link::Link;
 
-/// Upper bound on the replaced links to one node that drain. While that many are in use, a stalled link has to recover
+/// Upper bound on the draining (replaced) links to one node. While that many are in use, a stalled link has to recover
 /// or time out.
 const DRAINING_MAX: usize = 3;
 
 impl EventLoop {
-    /// Probes a node whose link is stalled. If it answers, the probe's connection becomes the link.
+    /// Probes a node whose link is stalled. If it responds, the probe's connection becomes the link.
     pub(super) fn redial(&mut self, node: NodeId) {
         let Some(link) = self.shared.link(node).filter(|link| self.may_replace(link)) else {
             return;
         };
+
         if link.relay.is_some() {
             self.dial_relayed(node);
         } else {
-            self.probe(
-                node,
-                if link.peer.dialled {
-                    link.remote
-                } else {
-                    link.peer.advertise
-                },
-                None,
-            );
+            let address = if link.peer.dialled {
+                link.remote
+            } else {
+                link.peer.advertise
+            };
+            self.probe(node, address, None);
         }
     }
 
-    /// Dials again where a link's source address has left this machine, before the other end takes it for dead.
+    /// Redials the links whose source address was removed from this machine, before the other end considers them dead.
     pub(super) fn check_local_addresses(&mut self) {
         let mut checked = BTreeMap::new();
         for link in self.shared.links() {
             let Some(socket) = self.shared.socket_of(&link) else {
                 continue;
             };
+
             let is_gone = *checked
                 .entry(socket.local)
                 .or_insert_with(|| !is_local(socket.local));
@@ -63,21 +62,25 @@ impl EventLoop {
 
     /// Closes the oldest unused predecessor of a new link, if it has too many.
     pub(super) fn trim_draining(&self, new: &Link) {
-        let draining = || {
-            self.links_with(new.node())
-                .filter(|link| link.connection != new.connection)
-        };
-        if let Some(unused) = draining()
-            .find(|link| !link.has_streams())
-            .filter(|_| draining().count() > DRAINING_MAX)
-        {
+        if self.predecessors(new).count() <= DRAINING_MAX {
+            return;
+        }
+        if let Some(unused) = self.predecessors(new).find(|link| !link.has_streams()) {
             unused.close();
         }
     }
 
-    /// Closes the replaced links to a node that has no link any more. It might take one of them for the present one.
+    /// Closes the replaced links to a node that no longer has a link. It might mistake one of them for the current one.
     pub(super) fn close_draining(&self, node: NodeId) {
-        self.links_with(node).for_each(|link| link.close());
+        for link in self.links_with(node) {
+            link.close();
+        }
+    }
+
+    /// Returns the other links to the node of a new link.
+    fn predecessors(&self, new: &Link) -> impl Iterator<Item = &Arc<Link>> {
+        self.links_with(new.node())
+            .filter(|link| link.connection != new.connection)
     }
 
     fn links_with(&self, node: NodeId) -> impl Iterator<Item = &Arc<Link>> {

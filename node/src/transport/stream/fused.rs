@@ -1,7 +1,7 @@
 //! Keeps a stream whose negotiation has failed from being used again.
 //!
 //! The protocol of a stream is confirmed by its first read. If that fails, as when the peer dies, multistream-select
-//! 0.14 panics at the next call, which the other half of a split stream makes without knowing of the failure.
+//! 0.14 panics on the next call. The other half of a split stream makes that call, as it is unaware of the failure.
 
 use std::io;
 use std::pin::Pin;

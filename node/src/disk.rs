@@ -85,7 +85,11 @@ pub enum DiskError {
         reason: String,
     },
     /// The store was written by a newer version. It was not altered.
-    #[error("store {} has layout {version}, this version reads up to {}: start a newer version", path.display(), layout::VERSION)]
+    #[error(
+        "store {} has layout {version}, but this version only reads layouts up to {}; start a newer version",
+        path.display(),
+        layout::VERSION
+    )]
     Newer {
         path: PathBuf,
         /// Version of the file's layout.

@@ -243,7 +243,7 @@ pub enum Refusal {
     #[error("{0}")]
     Certificate(String),
     /// The two nodes already have a link.
-    #[error("the two nodes are connected already")]
+    #[error("the two nodes are already connected")]
     Duplicate,
 }
 

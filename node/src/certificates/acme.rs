@@ -142,7 +142,7 @@ impl Exchange<'_> {
         let nonce_url = directory["newNonce"].as_str();
         if nonce_url.is_none_or(|url| url.parse::<hyper::Uri>().is_err()) {
             return Err(other(format!(
-                "{url} answers with {} and no ACME directory",
+                "{url} responded with {} and no ACME directory",
                 response.parts.status
             )));
         }
@@ -231,7 +231,7 @@ impl Exchange<'_> {
                 tracing::debug!(
                     host = self.call.host,
                     %error,
-                    "ordering without naming the former certificate"
+                    "retrying the order without naming the certificate that it replaces"
                 );
                 account.new_order(&NewOrder::new(&names)).await?
             }
@@ -290,7 +290,7 @@ impl Exchange<'_> {
         });
         certificate
             .map(Reply::Issued)
-            .map_err(|error| refusal("invalid", format!("its chain is useless: {error}")))
+            .map_err(|error| refusal("invalid", format!("its chain is unusable: {error}")))
     }
 
     async fn validate(&self, stored: &Order) -> Result<Reply, Error> {
@@ -324,7 +324,7 @@ impl Exchange<'_> {
             tracing::warn!(
                 host = self.call.host,
                 url,
-                "the CA explains its renewal window"
+                "the CA has published an explanation for its renewal window"
             );
         }
 
@@ -478,7 +478,7 @@ fn stored_url(url: &str) -> Result<String, Error> {
     if url.len() <= URL_BYTES_MAX {
         Ok(url.to_owned())
     } else {
-        Err(other("the CA names a URL that is too long"))
+        Err(other("the CA returned a URL that is too long"))
     }
 }
 

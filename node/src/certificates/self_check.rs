@@ -52,7 +52,7 @@ async fn check(address: SocketAddr, host: &str, thumbprint: &str) -> Result<(), 
         Ok(_) => {
             return Err(Unreachable::Address(
                 ip,
-                "another server answers".to_owned(),
+                "another server responds".to_owned(),
             ));
         }
         Err(error) => return Err(Unreachable::Address(ip, error.to_string())),
@@ -63,7 +63,7 @@ async fn check(address: SocketAddr, host: &str, thumbprint: &str) -> Result<(), 
         Ok(response) if body_ends_with(&response, &key_authorization) => Ok(()),
         Ok(_) => Err(Unreachable::Redirected(
             ip,
-            "the answer is not this cluster's".to_owned(),
+            "the response is not from this cluster".to_owned(),
         )),
         Err(error) => Err(Unreachable::Redirected(ip, error.to_string())),
     }

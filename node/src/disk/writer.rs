@@ -214,7 +214,7 @@ impl Writer {
             Ok(()) => {
                 tracing::warn!(
                     store = %self.path.display(),
-                    "the disk had failed; the store was written to a new file"
+                    "rewrote the store into a new file after a disk failure"
                 );
                 self.pending_rewrite = None;
                 self.remove_stale_backup(&batches);

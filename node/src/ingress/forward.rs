@@ -76,7 +76,7 @@ async fn forward_permitted(
     let metrics = &port.metrics;
     let Some((selected, mut upstream)) = connect(shared, port, &client, &permit).await else {
         metrics.add(|port| &port.given_up, 1);
-        debug!(port = %port.published, "no backend took the connection");
+        debug!(port = %port.published, "no backend accepted the connection");
         return relay::reset(client);
     };
 

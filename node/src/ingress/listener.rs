@@ -120,7 +120,7 @@ pub(super) fn listen_address(
 ) -> io::Result<Option<IpAddr>> {
     match (own, wanted) {
         (Some(own), Some(wanted)) if !own.is_unspecified() && own != wanted => {
-            let reason = format!("published ports of this node are only on {own} (--publish-addr)");
+            let reason = format!("this node publishes ports only on {own} (--publish-addr)");
             Err(io::Error::new(io::ErrorKind::AddrNotAvailable, reason))
         }
         (own, wanted) => Ok(wanted.or(own)),
@@ -219,7 +219,7 @@ fn spawn_forwarding(
             Ok(client) => forward::forward(&shared, &port, client, load).await,
             Err(error) => {
                 shared.metrics.accept_errors.add(1);
-                debug!(port = %port.published, %error, "failed to take over a connection");
+                debug!(port = %port.published, %error, "failed to register a connection with its forwarder");
             }
         }
     });

@@ -12,7 +12,7 @@ impl Peak {
     pub(super) fn observe(&mut self, load: usize) {
         self.0 = self.0.max(load);
         if self.0 >= PEAK_MIN && load <= self.0 / 4 {
-            tracing::debug!(peak = self.0, load, "giving memory back");
+            tracing::debug!(peak = self.0, load, "releasing memory after a load peak");
             self.0 = load;
             tokio::task::spawn_blocking(trim);
         }

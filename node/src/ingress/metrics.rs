@@ -215,7 +215,7 @@ type PortFamily = (&'static str, &'static str, fn(&Connections) -> &Counter);
 const PORT_COUNTERS: [PortFamily; 7] = [
     (
         "shoal_ingress_connections",
-        "Client connections accepted (UDP: flows begun), by published port",
+        "Client connections accepted (UDP: flows started), by published port",
         |port| &port.accepted,
     ),
     (
@@ -322,7 +322,7 @@ impl IngressMetrics {
             ),
             (
                 "shoal_ingress_evicted",
-                "Connections reset to make room for others",
+                "Connections evicted at a connection limit",
                 &self.connections_evicted,
             ),
             (
@@ -337,7 +337,7 @@ impl IngressMetrics {
             ),
             (
                 "shoal_ingress_flows_evicted",
-                "UDP flows ended to make room for others",
+                "UDP flows evicted at the flow limit",
                 &self.flows_evicted,
             ),
             (

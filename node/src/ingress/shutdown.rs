@@ -49,7 +49,7 @@ impl IngressHandle {
             shared.trunks_served.wait().await;
         };
         if timeout(REQUESTS_TIMEOUT, requests).await.is_err() {
-            warn!("cutting HTTP requests that have not finished within {REQUESTS_TIMEOUT:?}");
+            warn!("aborting HTTP requests that have not finished within {REQUESTS_TIMEOUT:?}");
         }
 
         shared.phase.send_replace(Phase::FinishingConnections);
@@ -59,7 +59,7 @@ impl IngressHandle {
             }
         };
         if timeout(CONNECTIONS_TIMEOUT, connections).await.is_err() {
-            info!("cutting connections that have not ended within {CONNECTIONS_TIMEOUT:?}");
+            info!("aborting connections that have not ended within {CONNECTIONS_TIMEOUT:?}");
         }
         shared.phase.send_replace(Phase::Closed);
     }

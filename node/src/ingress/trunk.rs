@@ -48,7 +48,7 @@ impl Trunk {
         buffers: &Arc<Share>,
     ) -> (Self, Channel) {
         let trunk = Self(Arc::default());
-        let first = trunk.open(buffers).expect("a new trunk has room");
+        let first = trunk.open(buffers).expect("a new trunk is not full");
 
         let state = trunk.0.clone();
         tokio::spawn(async move {

@@ -52,7 +52,7 @@ pub enum Refusal {
     #[error("the task refused the connection")]
     Refused,
     /// The task did not respond in time.
-    #[error("the task did not answer in time")]
+    #[error("the task did not respond in time")]
     TimedOut,
     /// The far node is at its tunnel limit.
     #[error("the node serves too many connections")]
@@ -72,7 +72,7 @@ pub enum TunnelError {
     #[error("tunnel request did not arrive in time")]
     TimedOut,
     /// The stream or the connection to the task failed.
-    #[error("tunnel broke")]
+    #[error("tunnel I/O failed")]
     Io(#[from] io::Error),
 }
 

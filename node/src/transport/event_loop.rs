@@ -433,7 +433,7 @@ impl EventLoop {
         if let Some(reason) = violation
             && self.may_warn()
         {
-            tracing::error!(%node, %reason, "closed a connection on which the peer broke the protocol");
+            tracing::error!(%node, %reason, "closed a connection on which the peer violated the protocol");
         }
 
         self.close(link.connection);

@@ -271,7 +271,7 @@ impl TransportHandle {
             .verify(&reply.membership.certificate, &self.shared.public_key)
             .map_err(|error| untrusted(address, error))?;
         if reply.membership.root_pem != root_pem || reply.membership.granted != own.granted {
-            return Err(untrusted(address, "its answer contradicts itself"));
+            return Err(untrusted(address, "its response is inconsistent"));
         }
         Ok(JoinOutcome::Admitted(reply))
     }

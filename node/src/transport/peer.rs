@@ -194,6 +194,7 @@ pub(super) async fn serve(
 /// Tells a node that too many others are querying this one.
 pub(super) async fn refuse_busy(stream: &mut PeerStream) -> io::Result<()> {
     timeout(HELLO_TIMEOUT, wire::read::<PeerProof>(stream)).await??;
-    let response = PeerResponse::Refused("too many nodes ask it at once".to_owned());
+    let response =
+        PeerResponse::Refused("it is serving too many requests from other nodes".to_owned());
     timeout(HELLO_TIMEOUT, wire::write(stream, &response)).await?
 }

@@ -47,7 +47,7 @@ impl Transport {
     pub(super) async fn send(&self, request: Request<Bytes>) -> Result<BytesResponse, Error> {
         self.take_last();
         if request.uri().scheme() != Some(&Scheme::HTTPS) {
-            return Err(Error::Other("the CA names a URL without https".into()));
+            return Err(Error::Other("the CA's URL does not use https".into()));
         }
 
         let response = self

@@ -127,7 +127,7 @@ impl State {
             Frame::Release(bytes) => {
                 let window = &mut entry.inbound.window;
                 if !window.can_hold(entry.inbound.unread.len().saturating_add(bytes)) {
-                    return Err(violation("releases more than it has"));
+                    return Err(violation("releases more credit than it has"));
                 }
                 if let Some(credit) = window.release(bytes) {
                     self.outbox.push(id, Frame::Credit(credit));
@@ -307,7 +307,7 @@ impl Inbound {
     fn store(&mut self, data: &[u8]) -> io::Result<()> {
         let length = self.unread.len() + data.len();
         if self.is_finished || !self.window.can_hold(length) {
-            return Err(violation("sends more than it may"));
+            return Err(violation("sends more than flow control allows"));
         }
 
         // Windows are powers of two, so the capacity never exceeds them.

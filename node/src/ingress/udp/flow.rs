@@ -257,7 +257,9 @@ impl Flow {
                 .port
                 .metrics
                 .add(|port| &port.bytes_out, datagram.len() as u64),
-            Err(error) => trace!(port = %self.port.published, %error, "failed to answer a client"),
+            Err(error) => {
+                trace!(port = %self.port.published, %error, "failed to send a reply to a client")
+            }
         }
     }
 
@@ -291,7 +293,7 @@ pub(super) fn end(
         %task,
         node = %upstream.selected.backend.node,
         %error,
-        "backend failed a flow"
+        "ended a flow because its backend failed"
     );
     port.record_failure(task, &upstream.selected.counts, (shared.config.clock)());
 }

@@ -645,7 +645,7 @@ impl EventLoop {
 /// Returns the refusal for a node whose version is too old, worded for display on that node.
 pub(crate) fn outdated_message() -> String {
     format!(
-        "the cluster cannot talk to the version of this node: install shoal {} or later",
+        "this node's version is incompatible with the cluster; install shoal {} or later",
         Level::CURRENT
     )
 }

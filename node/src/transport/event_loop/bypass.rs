@@ -79,7 +79,7 @@ impl EventLoop {
                 link.bypass.run(link.node(), stream, &events).await
             };
             if let Some(Err(error)) = link.retired.run_until_cancelled(run).await {
-                tracing::debug!(node = %link.node(), %error, "the connection for leases failed");
+                tracing::debug!(node = %link.node(), %error, "the bypass connection for leases failed");
             }
             let _ = task_events.send(TaskEvent::Close(id)).await;
         });

@@ -76,7 +76,7 @@ impl EventLoop {
                     if let Err(error) =
                         secret::serve(&shared, from, &events, &limit, &mut stream).await
                     {
-                        tracing::debug!(node = %from, %error, "failed to answer a node that asked for a secret");
+                        tracing::debug!(node = %from, %error, "failed to serve a request for a secret");
                     }
                 });
             }

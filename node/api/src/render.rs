@@ -33,17 +33,17 @@ pub(crate) use task::{message_and_error, task, tasks};
 pub(crate) use tls::tls_info;
 pub(crate) use volume::volume;
 
-/// Returns a long list as JSON. That is many short writes, which a `Vec` takes faster than the buffer of axum's `Json`.
+/// Serializes a long list as JSON. This takes many short writes, for which a `Vec` is faster than the buffer of axum's
+/// `Json`.
 pub(crate) fn listing(list: &impl serde::Serialize) -> Result<Response, ApiError> {
     let body = serde_json::to_vec(list).map_err(|error| ApiError::internal(error.to_string()))?;
-    Ok((
-        [(
-            header::CONTENT_TYPE,
-            HeaderValue::from_static("application/json"),
-        )],
-        body,
-    )
-        .into_response())
+    let content_type = HeaderValue::from_static("application/json");
+    Ok(([(header::CONTENT_TYPE, content_type)], body).into_response())
+}
+
+/// Formats an optional value. Docker's API has an empty string for a value that is not set.
+pub(crate) fn string_or_empty(value: Option<impl ToString>) -> String {
+    value.map(|value| value.to_string()).unwrap_or_default()
 }
 
 /// Returns the number of earlier runs of a job at this index: every change of a job runs it again.

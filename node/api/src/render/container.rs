@@ -1,10 +1,10 @@
-//! Containers in the format of Docker's API. Source: Docker Engine API v1.50, as Docker Engine 20.10 answers.
+//! Containers in the format of Docker's API. Source: Docker Engine API v1.50, and the responses of Docker Engine 20.10.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use serde_json::{Map, Value, json};
-use shoal_containers::driver::container_manager::{Endpoint, StandaloneRecord};
+use shoal_containers::driver::container_manager::Endpoint;
 use shoal_containers::driver::inventory::{
     CheckInfo, ContainerHealth, ContainerInfo, ContainerState,
 };
@@ -17,42 +17,48 @@ use shoal_protocol::time::human_duration;
 use shoal_protocol::{WallTime, json};
 
 use super::network::mac_address;
+use super::string_or_empty;
 
 /// Docker's text for a time that is not set.
 pub(crate) const ZERO_TIME: &str = "0001-01-01T00:00:00Z";
 
 /// Returns the name that Docker uses for a container's state.
 pub(crate) fn container_state(container: &ContainerInfo) -> &'static str {
-    let restarts_after = |code| {
-        container
-            .standalone
-            .as_ref()
-            .is_some_and(|standalone| standalone.restarts_after(code))
-    };
     match container.state {
         ContainerState::Created => "created",
         ContainerState::Running { .. } if container.is_paused => "paused",
         ContainerState::Running { .. } => "running",
-        ContainerState::Exited { code, .. } if restarts_after(code) => "restarting",
-        ContainerState::Exited { .. } => "exited",
+        ContainerState::Exited { code, .. } => match &container.standalone {
+            Some(standalone) if standalone.restarts_after(code) => "restarting",
+            Some(_) | None => "exited",
+        },
     }
+}
+
+/// Returns true if the container is running, even if it is paused.
+fn is_running(container: &ContainerInfo) -> bool {
+    matches!(container.state, ContainerState::Running { .. })
 }
 
 /// Returns the status column of `docker ps`.
 fn status(container: &ContainerInfo, now: WallTime) -> String {
-    let since = |then: WallTime| human_duration(i128::from(now.0) - i128::from(then.0));
     let health = container.health.as_ref().map(|health| match health.status {
         HealthStatus::Starting => " (health: starting)",
         HealthStatus::Healthy => " (healthy)",
         HealthStatus::Unhealthy => " (unhealthy)",
     });
+
     match &container.state {
         ContainerState::Created => "Created".to_owned(),
         ContainerState::Running { started, .. } if container.is_paused => {
-            format!("Up {} (Paused)", since(*started))
+            format!("Up {} (Paused)", elapsed(*started, now))
         }
         ContainerState::Running { started, .. } => {
-            format!("Up {}{}", since(*started), health.unwrap_or_default())
+            format!(
+                "Up {}{}",
+                elapsed(*started, now),
+                health.unwrap_or_default()
+            )
         }
         ContainerState::Exited { code, ended, .. } => {
             let word = if container_state(container) == "restarting" {
@@ -60,9 +66,13 @@ fn status(container: &ContainerInfo, now: WallTime) -> String {
             } else {
                 "Exited"
             };
-            format!("{word} ({code}) {} ago", since(*ended))
+            format!("{word} ({code}) {} ago", elapsed(*ended, now))
         }
     }
+}
+
+fn elapsed(since: WallTime, now: WallTime) -> String {
+    human_duration(i128::from(now.0) - i128::from(since.0))
 }
 
 /// Renders a container for a listing.
@@ -83,6 +93,7 @@ pub(crate) fn container_summary(container: &ContainerInfo, now: WallTime) -> Val
         "NetworkSettings": {"Networks": container_networks(container)},
         "Mounts": mounts(container),
     });
+
     if let Some(sizes) = container.sizes {
         summary["SizeRw"] = json!(sizes.written_bytes);
         summary["SizeRootFs"] = json!(sizes.written_bytes + sizes.image_bytes);
@@ -94,20 +105,17 @@ pub(crate) fn seconds(moment: WallTime) -> u64 {
     moment.0 / 1_000_000_000
 }
 
-/// Joins a program and its arguments as `docker ps` does: arguments with spaces are quoted.
+/// Joins a command and its arguments as `docker ps` does: arguments with spaces are quoted.
 fn command(args: &[String]) -> String {
-    let quoted = |(index, arg): (usize, &String)| {
+    let mut words = Vec::new();
+    for (index, arg) in args.iter().enumerate() {
         if index > 0 && arg.contains(' ') {
-            format!("'{arg}'")
+            words.push(format!("'{arg}'"));
         } else {
-            arg.clone()
+            words.push(arg.clone());
         }
-    };
-    args.iter()
-        .enumerate()
-        .map(quoted)
-        .collect::<Vec<_>>()
-        .join(" ")
+    }
+    words.join(" ")
 }
 
 /// Returns the labels, without the internal one that stores `StdinOnce` for a standalone container.
@@ -131,78 +139,84 @@ struct PublishedPort {
 }
 
 fn published(container: &ContainerInfo) -> Vec<PublishedPort> {
-    let host_ports = container
-        .plan
-        .host_ports
-        .iter()
-        .filter(|port| port.published_port != 0);
-    let host_ports = host_ports.map(|port| PublishedPort {
-        container_port: (port.target_port, port.protocol.name()),
-        address: None,
-        number: port.published_port,
-    });
-    let standalone = container
-        .standalone
-        .iter()
-        .filter(|_| matches!(container.state, ContainerState::Running { .. }));
-    let bindings = standalone
-        .flat_map(StandaloneRecord::published)
-        .map(|(requested, port)| PublishedPort {
-            container_port: (requested.target, requested.transport.name()),
-            address: requested.address.or(Some(Ipv4Addr::UNSPECIFIED.into())),
-            number: port.number,
-        });
-    host_ports.chain(bindings).collect()
+    let mut published = Vec::new();
+    for port in &container.plan.host_ports {
+        if port.published_port != 0 {
+            published.push(PublishedPort {
+                container_port: (port.target_port, port.protocol.name()),
+                address: None,
+                number: port.published_port,
+            });
+        }
+    }
+
+    if let Some(standalone) = &container.standalone
+        && is_running(container)
+    {
+        for (requested, port) in standalone.published() {
+            published.push(PublishedPort {
+                container_port: (requested.target, requested.transport.name()),
+                address: requested.address.or(Some(Ipv4Addr::UNSPECIFIED.into())),
+                number: port.number,
+            });
+        }
+    }
+    published
 }
 
 /// Lists the published ports and, while the container runs, the other ports that it exposes.
 fn port_summaries(container: &ContainerInfo) -> Vec<Value> {
     let published = published(container);
-    let is_active = matches!(container.state, ContainerState::Running { .. });
-    let unpublished = exposed(container).into_iter().filter(|container_port| {
-        is_active
-            && !published
+    let mut summaries = Vec::new();
+    for port in &published {
+        let (target, kind) = port.container_port;
+        let address = port.address.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+        summaries.push(
+            json!({"IP": address, "PrivatePort": target, "PublicPort": port.number, "Type": kind}),
+        );
+    }
+
+    if is_running(container) {
+        for (target, kind) in exposed(container) {
+            if !published
                 .iter()
-                .any(|port| port.container_port == *container_port)
-    });
-    let unpublished =
-        unpublished.map(|(number, kind)| json!({"PrivatePort": number, "Type": kind}));
-    let summary = |PublishedPort {
-                       container_port,
-                       address,
-                       number,
-                   }: &PublishedPort| {
-        let address = address.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
-        json!({"IP": address, "PrivatePort": container_port.0, "PublicPort": number, "Type": container_port.1})
-    };
-    published.iter().map(summary).chain(unpublished).collect()
+                .any(|port| port.container_port == (target, kind))
+            {
+                summaries.push(json!({"PrivatePort": target, "Type": kind}));
+            }
+        }
+    }
+    summaries
 }
 
-/// Parses the ports that image and request expose; the protocol defaults to TCP.
+/// Returns the ports that the image or the create request exposes.
 fn exposed(container: &ContainerInfo) -> BTreeSet<(u16, &str)> {
-    let requested = container
-        .standalone
-        .iter()
-        .filter_map(|standalone| standalone.settings.shown["Config"]["ExposedPorts"].as_object());
-    let all = container
-        .exposed
-        .iter()
-        .chain(requested.flat_map(Map::keys));
-    all.filter_map(|port| {
-        let (number, kind) = port.split_once('/').unwrap_or((port, "tcp"));
-        Some((number.parse().ok()?, kind))
-    })
-    .collect()
+    let mut ports: Vec<&String> = container.exposed.iter().collect();
+    if let Some(standalone) = &container.standalone
+        && let Some(requested) = standalone.settings.shown["Config"]["ExposedPorts"].as_object()
+    {
+        ports.extend(requested.keys());
+    }
+    ports
+        .into_iter()
+        .filter_map(|port| parse_port(port))
+        .collect()
+}
+
+/// Parses `NUMBER[/PROTOCOL]`. The protocol defaults to TCP.
+fn parse_port(port: &str) -> Option<(u16, &str)> {
+    let (number, kind) = port.split_once('/').unwrap_or((port, "tcp"));
+    Some((number.parse().ok()?, kind))
 }
 
 fn network_mode(container: &ContainerInfo) -> &str {
-    let sent = container
-        .standalone
-        .as_ref()
-        .and_then(|standalone| standalone.settings.shown["HostConfig"]["NetworkMode"].as_str());
-    if let Some(sent) = sent.filter(|sent| !sent.is_empty()) {
-        return sent;
+    if let Some(standalone) = &container.standalone
+        && let Some(requested) = standalone.settings.shown["HostConfig"]["NetworkMode"].as_str()
+        && !requested.is_empty()
+    {
+        return requested;
     }
+
     match container.plan.network {
         NodeNetwork::Bridge => "default",
         other => other.name(),
@@ -212,104 +226,137 @@ fn network_mode(container: &ContainerInfo) -> &str {
 /// Renders a container's settings in each of its networks, by the name of the network.
 pub(crate) fn container_networks(container: &ContainerInfo) -> Map<String, Value> {
     let network = container.plan.network;
-    let is_active =
-        matches!(container.state, ContainerState::Running { .. }) && network == NodeNetwork::Bridge;
-    let text = |address: String| if is_active { address } else { String::new() };
-    let rendered = |id: String,
-                    gateway: Ipv4Addr,
-                    address: Ipv4Addr,
-                    prefix: u8,
-                    ipv6: Option<Ipv6Subnet>| {
-        let ipv6 = ipv6.filter(|_| is_active);
-        let text6 =
-            |address| ipv6.map_or_else(String::new, |ipv6| ipv6.ipv6_of(address).to_string());
-        json!({
-            "IPAMConfig": null, "Links": null, "Aliases": null, "NetworkID": id, "EndpointID": "",
-            "Gateway": text(gateway.to_string()), "IPAddress": text(address.to_string()),
-            "IPPrefixLen": if is_active { prefix } else { 0 },
-            "IPv6Gateway": text6(gateway), "GlobalIPv6Address": text6(address),
-            "GlobalIPv6PrefixLen": ipv6.map_or(0, Ipv6Subnet::prefix), "MacAddress": text(mac_address(address)), "DriverOpts": null,
-        })
-    };
-    let predefined = rendered(
-        network.id(),
-        container.gateway,
-        container.address,
-        container.prefix,
-        None,
-    );
-    // A task in networks has an address on the bridge only to reach the outside, and its neighbours cannot use it.
+    let is_active = is_running(container) && network == NodeNetwork::Bridge;
+    let mut networks = Map::new();
+
+    // A task with attachments has an address on the bridge only for outbound traffic. Other containers cannot use it.
     let has_bridge = match &container.standalone {
         Some(record) => record.settings.has_bridge,
         None => container.plan.attachments.is_empty(),
     };
-    let has_predefined = network != NodeNetwork::Bridge || has_bridge;
-    let mut networks: Map<_, _> = has_predefined
-        .then(|| (network.name().to_owned(), predefined))
-        .into_iter()
-        .collect();
+    if network != NodeNetwork::Bridge || has_bridge {
+        let interface = Interface {
+            gateway: container.gateway,
+            address: container.address,
+            prefix: container.prefix,
+            ipv6: None,
+        };
+        let settings = network_settings(network.id(), is_active.then_some(&interface));
+        networks.insert(network.name().to_owned(), settings);
+    }
+
     for (index, attachment) in container.plan.attachments.iter().enumerate() {
-        let mut settings = rendered(
+        let interface = Interface {
+            gateway: attachment.gateway,
+            address: attachment.address,
+            prefix: attachment.subnet.prefix(),
+            ipv6: attachment.ipv6,
+        };
+        let mut settings = network_settings(
             attachment.network.to_string(),
-            attachment.gateway,
-            attachment.address,
-            attachment.subnet.prefix(),
-            attachment.ipv6,
+            is_active.then_some(&interface),
         );
-        if let Some(Endpoint {
-            chosen,
-            aliases,
-            links,
-            ..
-        }) = container
-            .standalone
-            .as_ref()
-            .and_then(|record| record.endpoints.get(index))
+        if let Some(record) = &container.standalone
+            && let Some(endpoint) = record.endpoints.get(index)
         {
-            settings["IPAMConfig"] = json!(chosen.map(|chosen| json!({"IPv4Address": chosen})));
-            let links: Vec<String> = links
-                .iter()
-                .map(|(alias, target)| format!("{target}:{alias}"))
-                .collect();
-            settings["Links"] = json!(Some(links).filter(|links| !links.is_empty()));
-            settings["Aliases"] = json!(Some(aliases).filter(|aliases| !aliases.is_empty()));
+            add_endpoint(&mut settings, endpoint);
         }
         networks.insert(attachment.name.clone(), settings);
     }
     networks
 }
 
+/// A container's addresses in one network.
+struct Interface {
+    gateway: Ipv4Addr,
+    address: Ipv4Addr,
+    prefix: u8,
+    ipv6: Option<Ipv6Subnet>,
+}
+
+/// Renders a container's settings in one network. Without an interface, the addresses are empty.
+fn network_settings(id: String, interface: Option<&Interface>) -> Value {
+    let gateway = interface.map(|interface| interface.gateway);
+    let address = interface.map(|interface| interface.address);
+    let ipv6 = interface.and_then(|interface| interface.ipv6);
+    let ipv6_gateway = ipv6
+        .zip(gateway)
+        .map(|(ipv6, gateway)| ipv6.ipv6_of(gateway));
+    let ipv6_address = ipv6
+        .zip(address)
+        .map(|(ipv6, address)| ipv6.ipv6_of(address));
+
+    json!({
+        "IPAMConfig": null,
+        "Links": null,
+        "Aliases": null,
+        "NetworkID": id,
+        "EndpointID": "",
+        "Gateway": string_or_empty(gateway),
+        "IPAddress": string_or_empty(address),
+        "IPPrefixLen": interface.map_or(0, |interface| interface.prefix),
+        "IPv6Gateway": string_or_empty(ipv6_gateway),
+        "GlobalIPv6Address": string_or_empty(ipv6_address),
+        "GlobalIPv6PrefixLen": ipv6.map_or(0, Ipv6Subnet::prefix),
+        "MacAddress": address.map(mac_address).unwrap_or_default(),
+        "DriverOpts": null,
+    })
+}
+
+/// Adds the address, links and aliases that the user chose for a standalone container in one network.
+fn add_endpoint(settings: &mut Value, endpoint: &Endpoint) {
+    let links: Vec<String> = endpoint
+        .links
+        .iter()
+        .map(|(alias, target)| format!("{target}:{alias}"))
+        .collect();
+
+    settings["IPAMConfig"] = json!(endpoint.chosen.map(|chosen| json!({"IPv4Address": chosen})));
+    settings["Links"] = list_or_null(&links);
+    settings["Aliases"] = list_or_null(&endpoint.aliases);
+}
+
+fn list_or_null(list: &[String]) -> Value {
+    if list.is_empty() {
+        Value::Null
+    } else {
+        json!(list)
+    }
+}
+
 fn mounts(container: &ContainerInfo) -> Vec<Value> {
-    let path = |mount: &Mount| {
-        container
-            .volumes
-            .get(&mount.target)
-            .map_or_else(String::new, |path| path.display().to_string())
-    };
-    let render = |mount: &Mount| {
-        let mut rendered = json!({"Destination": mount.target, "Mode": "", "RW": !mount.read_only, "Propagation": ""});
-        match mount.kind {
-            MountKind::Bind => {
-                rendered["Type"] = json!("bind");
-                rendered["Source"] = json!(mount.source);
-                rendered["Propagation"] = json!("rprivate");
-            }
-            MountKind::Volume => {
-                rendered["Type"] = json!("volume");
-                rendered["Name"] = json!(mount.source);
-                rendered["Source"] = json!(path(mount));
-                rendered["Driver"] = json!("local");
-            }
-            MountKind::Tmpfs => {
-                rendered["Type"] = json!("tmpfs");
-                rendered["Source"] = json!("");
-            }
-            // The driver starts no container with a mount of these kinds.
-            MountKind::Unset | MountKind::Npipe | MountKind::Cluster | MountKind::Image => {}
+    let mounts = &container.plan.spec.mounts;
+    mounts
+        .iter()
+        .map(|mount| mount_point(container, mount))
+        .collect()
+}
+
+fn mount_point(container: &ContainerInfo, mount: &Mount) -> Value {
+    let mut rendered =
+        json!({"Destination": mount.target, "Mode": "", "RW": !mount.read_only, "Propagation": ""});
+
+    match mount.kind {
+        MountKind::Bind => {
+            rendered["Type"] = json!("bind");
+            rendered["Source"] = json!(mount.source);
+            rendered["Propagation"] = json!("rprivate");
         }
-        rendered
-    };
-    container.plan.spec.mounts.iter().map(render).collect()
+        MountKind::Volume => {
+            let path = container.volumes.get(&mount.target);
+            rendered["Type"] = json!("volume");
+            rendered["Name"] = json!(mount.source);
+            rendered["Source"] = json!(string_or_empty(path.map(|path| path.display())));
+            rendered["Driver"] = json!("local");
+        }
+        MountKind::Tmpfs => {
+            rendered["Type"] = json!("tmpfs");
+            rendered["Source"] = json!("");
+        }
+        // The driver starts no container with a mount of these kinds.
+        MountKind::Unset | MountKind::Npipe | MountKind::Cluster | MountKind::Image => {}
+    }
+    rendered
 }
 
 /// Renders a container for `inspect`.
@@ -338,38 +385,48 @@ pub(crate) fn container(container: &ContainerInfo) -> Value {
             "Networks": container_networks(container),
         },
     });
+
     if let Some(sizes) = container.sizes {
         rendered["SizeRw"] = json!(sizes.written_bytes);
         rendered["SizeRootFs"] = json!(sizes.written_bytes + sizes.image_bytes);
     }
-    for name in ["Gateway", "IPAddress", "IPPrefixLen", "MacAddress"] {
-        let none = if name == "IPPrefixLen" {
-            json!(0)
-        } else {
-            json!("")
-        };
-        rendered["NetworkSettings"][name] = rendered["NetworkSettings"]["Networks"]["bridge"]
-            .get(name)
-            .map_or(none, Value::clone);
+    copy_bridge_settings(&mut rendered["NetworkSettings"]);
+    if let Some(standalone) = &container.standalone {
+        apply_create_request(&mut rendered, &standalone.settings.shown);
     }
-    for part in ["Config", "HostConfig"] {
-        let sent = container
-            .standalone
-            .iter()
-            .filter_map(|standalone| standalone.settings.shown[part].as_object());
-        for (name, value) in sent.flatten().filter(|(name, _)| *name != "NetworkMode") {
-            let is_default = name == "LogConfig" && json::is_zero(value);
-            if !is_default {
-                rendered[part][name] = value.clone();
-            }
-        }
-    }
-    // Options without a driver are those of the default one.
+
+    // Log options without a driver apply to the default driver.
     let log_driver = &mut rendered["HostConfig"]["LogConfig"]["Type"];
     if json::is_zero(log_driver) {
         *log_driver = json!("json-file");
     }
     rendered
+}
+
+/// Repeats the container's addresses on the bridge at the top level of its `NetworkSettings`.
+fn copy_bridge_settings(settings: &mut Value) {
+    for name in ["Gateway", "IPAddress", "IPPrefixLen", "MacAddress"] {
+        settings[name] = match settings["Networks"]["bridge"].get(name) {
+            Some(value) => value.clone(),
+            None if name == "IPPrefixLen" => json!(0),
+            None => json!(""),
+        };
+    }
+}
+
+/// Overwrites the fields of `Config` and `HostConfig` with those that the client sent for a standalone container.
+fn apply_create_request(rendered: &mut Value, request: &Value) {
+    for part in ["Config", "HostConfig"] {
+        let Some(fields) = request[part].as_object() else {
+            continue;
+        };
+        for (name, value) in fields {
+            let is_default = name == "LogConfig" && json::is_zero(value);
+            if name != "NetworkMode" && !is_default {
+                rendered[part][name] = value.clone();
+            }
+        }
+    }
 }
 
 fn state(container: &ContainerInfo) -> Value {
@@ -384,9 +441,7 @@ fn state(container: &ContainerInfo) -> Value {
             ended,
         } => (0, *code, error.as_str(), *started, Some(*ended)),
     };
-    let moment = |moment: Option<WallTime>| {
-        moment.map_or_else(|| ZERO_TIME.to_owned(), |moment| moment.to_string())
-    };
+
     let mut rendered = json!({
         "Status": container_state(container),
         "Running": matches!(container_state(container), "running" | "paused" | "restarting"),
@@ -397,35 +452,44 @@ fn state(container: &ContainerInfo) -> Value {
         "Pid": pid,
         "ExitCode": code,
         "Error": error,
-        "StartedAt": moment(started),
-        "FinishedAt": moment(finished),
+        "StartedAt": timestamp(started),
+        "FinishedAt": timestamp(finished),
     });
+
     if let Some(health) = &container.health {
         rendered["Health"] = self::health(health);
     }
     rendered
 }
 
+fn timestamp(time: Option<WallTime>) -> String {
+    match time {
+        Some(time) => time.to_string(),
+        None => ZERO_TIME.to_owned(),
+    }
+}
+
 fn health(health: &ContainerHealth) -> Value {
-    let check = |check: &CheckInfo| {
-        json!({
-            "Start": check.began.to_string(),
-            "End": check.ended.to_string(),
-            "ExitCode": check.code,
-            "Output": check.output,
-        })
-    };
     json!({
         "Status": health.status,
         "FailingStreak": health.failures,
-        "Log": health.checks.iter().map(check).collect::<Vec<_>>(),
+        "Log": health.checks.iter().map(health_check).collect::<Vec<_>>(),
+    })
+}
+
+fn health_check(check: &CheckInfo) -> Value {
+    json!({
+        "Start": check.began.to_string(),
+        "End": check.ended.to_string(),
+        "ExitCode": check.code,
+        "Output": check.output,
     })
 }
 
 /// Renders the container's ports: the published ones and, while it runs, those that its image exposes.
 fn ports(container: &ContainerInfo) -> Value {
     let mut rendered = bindings(container);
-    if matches!(container.state, ContainerState::Running { .. }) {
+    if is_running(container) {
         for (number, kind) in exposed(container) {
             let name = format!("{number}/{kind}");
             if rendered.get(&name).is_none() {
@@ -456,13 +520,6 @@ fn host_config(container: &ContainerInfo) -> Value {
 
 fn config(container: &ContainerInfo) -> Value {
     let plan = &container.plan;
-    let list = |texts: &[String]| {
-        if texts.is_empty() {
-            Value::Null
-        } else {
-            json!(texts)
-        }
-    };
     let mut config = json!({
         "Hostname": container.hostname,
         "Domainname": "",
@@ -474,14 +531,15 @@ fn config(container: &ContainerInfo) -> Value {
         "OpenStdin": plan.spec.open_stdin,
         "StdinOnce": plan.spec.is_stdin_once(),
         "Env": container.env,
-        "Entrypoint": list(&plan.spec.command),
-        "Cmd": list(&plan.spec.args),
+        "Entrypoint": list_or_null(&plan.spec.command),
+        "Cmd": list_or_null(&plan.spec.args),
         "Image": plan.spec.image,
         "Volumes": null,
         "WorkingDir": container.dir,
         "Labels": labels(container),
         "StopTimeout": plan.stop_grace.as_secs(),
     });
+
     if !container.exposed.is_empty() {
         let ports = exposed(container)
             .into_iter()
@@ -490,7 +548,7 @@ fn config(container: &ContainerInfo) -> Value {
     }
     if let Some(check) = &plan.spec.healthcheck {
         config["Healthcheck"] = json!(check);
-        config["Healthcheck"]["StartInterval"] = check.start_interval.into(); // also if it is 0
+        config["Healthcheck"]["StartInterval"] = check.start_interval.into(); // even if it is 0
     }
     if !plan.spec.stop_signal.is_empty() {
         config["StopSignal"] = json!(plan.spec.stop_signal);
@@ -500,17 +558,14 @@ fn config(container: &ContainerInfo) -> Value {
 
 fn bindings(container: &ContainerInfo) -> Value {
     let mut bindings: BTreeMap<String, Vec<Value>> = BTreeMap::new();
-    for PublishedPort {
-        container_port: (target, protocol),
-        address,
-        number,
-    } in published(container)
-    {
-        let address = address.map_or_else(String::new, |address| address.to_string());
+    for port in published(container) {
+        let (target, protocol) = port.container_port;
+        let binding =
+            json!({"HostIp": string_or_empty(port.address), "HostPort": port.number.to_string()});
         bindings
             .entry(format!("{target}/{protocol}"))
             .or_default()
-            .push(json!({"HostIp": address, "HostPort": number.to_string()}));
+            .push(binding);
     }
     json!(bindings)
 }

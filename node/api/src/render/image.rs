@@ -26,21 +26,21 @@ pub(crate) fn image_summary(image: &ImageInfo) -> Image {
 /// Renders an image for `inspect`.
 pub(crate) fn image(image: &ImageDetails) -> Value {
     let stored: Value = serde_json::from_str(&image.config).unwrap_or_default();
-    let or_empty = |name: &str| stored[name].as_str().unwrap_or_default().to_owned();
     let layers: Vec<&String> = image.layers.iter().map(|(digest, _)| digest).collect();
+
     json!({
         "Id": image.info.id,
         "RepoTags": image.info.tags,
         "RepoDigests": image.info.digests,
         "Parent": "",
-        "Comment": or_empty("comment"),
-        "Created": or_empty("created"),
+        "Comment": string_field(&stored, "comment"),
+        "Created": string_field(&stored, "created"),
         "DockerVersion": "",
-        "Author": or_empty("author"),
+        "Author": string_field(&stored, "author"),
         "Config": stored["config"],
-        "Architecture": or_empty("architecture"),
-        "Variant": or_empty("variant"),
-        "Os": or_empty("os"),
+        "Architecture": string_field(&stored, "architecture"),
+        "Variant": string_field(&stored, "variant"),
+        "Os": string_field(&stored, "os"),
         "Size": image.info.size,
         "VirtualSize": image.info.size,
         "GraphDriver": {"Name": "overlay", "Data": null},
@@ -53,26 +53,34 @@ pub(crate) fn image(image: &ImageDetails) -> Value {
 pub(crate) fn image_history(image: &ImageDetails) -> Vec<Value> {
     let stored: Value = serde_json::from_str(&image.config).unwrap_or_default();
     let mut sizes = image.layers.iter().map(|(_, bytes)| *bytes);
-    let render = |step: &Value| {
-        let text = |name: &str| step[name].as_str().unwrap_or_default();
-        json!({
+
+    let mut steps = Vec::new();
+    for step in stored["history"].as_array().into_iter().flatten() {
+        let created = WallTime::parse(string_field(step, "created")).unwrap_or_default();
+        let size = if step["empty_layer"] == true {
+            0
+        } else {
+            sizes.next().unwrap_or(0)
+        };
+        steps.push(json!({
             "Id": "<missing>",
-            "Created": seconds(WallTime::parse(text("created")).unwrap_or_default()),
-            "CreatedBy": text("created_by"),
-            "Comment": text("comment"),
-            "Size": if step["empty_layer"] == true { 0 } else { sizes.next().unwrap_or(0) },
+            "Created": seconds(created),
+            "CreatedBy": string_field(step, "created_by"),
+            "Comment": string_field(step, "comment"),
+            "Size": size,
             "Tags": null,
-        })
-    };
-    let mut steps: Vec<Value> = stored["history"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .map(render)
-        .collect();
+        }));
+    }
+
     steps.reverse();
-    if let Some(last) = steps.first_mut() {
-        (last["Id"], last["Tags"]) = (json!(image.info.id), json!(image.info.tags));
+    if let Some(newest) = steps.first_mut() {
+        newest["Id"] = json!(image.info.id);
+        newest["Tags"] = json!(image.info.tags);
     }
     steps
+}
+
+/// Returns a field of a JSON object; empty if it is missing or not a string.
+fn string_field<'a>(object: &'a Value, name: &str) -> &'a str {
+    object[name].as_str().unwrap_or_default()
 }

@@ -13,8 +13,9 @@ use shoal_protocol::spec::NodeNetwork;
 use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{ObjectId, TaskState, WallTime, codec};
 
+use super::string_or_empty;
 use crate::server::filters::Filters;
-use crate::snapshot::{ObjectView, Snapshot, TaskView};
+use crate::snapshot::{ObjectView, ServiceView, Snapshot, TaskView};
 
 /// Returns true if a network matches the filters.
 pub(crate) fn network_matches(network: &Network, filters: &Filters) -> bool {
@@ -23,6 +24,7 @@ pub(crate) fn network_matches(network: &Network, filters: &Filters) -> bool {
     } else {
         "custom"
     };
+
     filters.any("driver", |driver| driver == network.driver)
         && filters.any("scope", |scope| scope == network.scope)
         && filters.any("type", |wanted| wanted == kind)
@@ -36,8 +38,9 @@ pub(crate) fn network(view: &ObjectView) -> Network {
     // The spec was valid when it was accepted. One that a newer version accepted may not be readable here.
     let spec = NetworkRequest::read(&view.head.spec).unwrap_or_default();
     let state: NetworkState = codec::decode(&view.data).unwrap_or_default();
-    let ipam = ipam(&state.blocks);
-    let config = ipam.config.into_iter();
+    let mut ipam = ipam(&state.blocks);
+    ipam.config.extend(ipv6(view.id, &spec, &state.blocks));
+
     Network {
         name: view.head.name.clone(),
         id: view.id.to_string(),
@@ -46,10 +49,7 @@ pub(crate) fn network(view: &ObjectView) -> Network {
         driver: "overlay".to_owned(),
         enable_ipv4: true,
         enable_ipv6: spec.enable_ipv6,
-        ipam: Ipam {
-            config: config.chain(ipv6(view.id, &spec, &state.blocks)).collect(),
-            ..ipam
-        },
+        ipam,
         internal: spec.internal,
         attachable: spec.attachable,
         ingress: view.is_ingress(),
@@ -68,42 +68,38 @@ pub(crate) fn network_with_endpoints(
     let mut rendered = network(view);
     let mut containers = BTreeMap::new();
     let mut peers = BTreeSet::new();
-    let address_of = |task: &TaskView| {
-        task.networks
-            .iter()
-            .find(|(network, _)| network.id == view.id)
-            .map(|(_, address)| *address)
-    };
-    for task in snapshot
-        .tasks
-        .iter()
-        .filter(|task| task.state() == TaskState::Running)
-    {
-        let Some((address, service)) = address_of(task).zip(
-            snapshot
-                .services
-                .iter()
-                .find(|service| service.id == task.service),
-        ) else {
+
+    for task in &snapshot.tasks {
+        if task.state() != TaskState::Running {
+            continue;
+        }
+        let Some(address) = address_in(task, view.id) else {
             continue;
         };
+        let Some(service) = snapshot
+            .services
+            .iter()
+            .find(|service| service.id == task.service)
+        else {
+            continue;
+        };
+
         let node = snapshot
             .nodes
             .iter()
             .find(|node| Some(node.id) == task.task.node);
-        let ip = node
-            .and_then(|node| node.status.as_ref()?.address)
-            .map(|address| address.ip().to_string());
-        let ip = ip.unwrap_or_default();
+        let host_address = node.and_then(|node| node.status.as_ref()?.address);
+        let host_ip = string_or_empty(host_address.map(|address| address.ip()));
+        if let Some(node) = node {
+            peers.insert(NetworkPeer {
+                name: node.hostname().to_owned(),
+                ip: host_ip.clone(),
+            });
+        }
+
         let name = format!("{}.{}.{}", service.spec.name, task.slot, task.task.id);
-        peers.extend(node.map(|node| NetworkPeer {
-            name: node.hostname().to_owned(),
-            ip: ip.clone(),
-        }));
-        if let Some(report) = task
-            .report
-            .as_ref()
-            .filter(|_| task.task.node == Some(snapshot.me))
+        if let Some(report) = &task.report
+            && task.task.node == Some(snapshot.me)
         {
             let container = NetworkContainer {
                 name: name.clone(),
@@ -114,46 +110,50 @@ pub(crate) fn network_with_endpoints(
             };
             containers.insert(report.container_id.clone(), container);
         }
+
         if is_verbose {
             let entry = rendered
                 .services
                 .entry(service.spec.name.clone())
-                .or_insert_with(|| {
-                    let id = view.id.to_string();
-                    let vip = service
-                        .addresses
-                        .iter()
-                        .find(|vip| vip.network_id == id)
-                        .map(|vip| &vip.addr);
-                    let vip = vip
-                        .and_then(|addr| addr.split('/').next())
-                        .unwrap_or_default()
-                        .to_owned();
-                    let ports = service.object.ports.iter().map(|port| {
-                        format!(
-                            "Target: {}, Publish: {}",
-                            port.target_port, port.published_port
-                        )
-                    });
-                    NetworkService {
-                        vip,
-                        ports: ports.collect(),
-                        ..NetworkService::default()
-                    }
-                });
-            let endpoint_ip = address.to_string();
-            let info = BTreeMap::from([("Host IP".to_owned(), ip)]);
+                .or_insert_with(|| network_service(service, view.id));
             entry.tasks.push(NetworkTask {
                 name,
-                endpoint_ip,
-                info,
+                endpoint_ip: address.to_string(),
+                info: BTreeMap::from([("Host IP".to_owned(), host_ip)]),
                 ..NetworkTask::default()
             });
         }
     }
+
     rendered.containers = Some(containers).filter(|containers| !containers.is_empty());
     rendered.peers = peers.into_iter().collect();
     rendered
+}
+
+fn address_in(task: &TaskView, network: ObjectId) -> Option<Ipv4Addr> {
+    task.networks
+        .iter()
+        .find(|(view, _)| view.id == network)
+        .map(|(_, address)| *address)
+}
+
+/// Renders a service's virtual address in a network and its published ports, without its tasks.
+fn network_service(service: &ServiceView, network: ObjectId) -> NetworkService {
+    let id = network.to_string();
+    let vip = service.addresses.iter().find(|vip| vip.network_id == id);
+    let without_prefix = vip.and_then(|vip| vip.addr.split('/').next());
+    let ports = service.object.ports.iter().map(|port| {
+        format!(
+            "Target: {}, Publish: {}",
+            port.target_port, port.published_port
+        )
+    });
+
+    NetworkService {
+        vip: without_prefix.unwrap_or_default().to_owned(),
+        ports: ports.collect(),
+        ..NetworkService::default()
+    }
 }
 
 /// Returns the MAC address that is derived from an IPv4 address.
@@ -198,6 +198,7 @@ pub(crate) fn local_network(
     let blocks = std::slice::from_ref(block);
     let mut ipam = ipam(blocks);
     ipam.config.extend(ipv6(*id, request, blocks));
+
     Network {
         name: request.name.clone(),
         id: id.to_string(),
@@ -219,6 +220,7 @@ pub(crate) fn node_network(network: NodeNetwork) -> Network {
         NodeNetwork::Host => "host",
         NodeNetwork::None => "null",
     };
+
     Network {
         id: network.id(),
         name: network.name().to_owned(),
@@ -234,9 +236,7 @@ pub(crate) fn node_network(network: NodeNetwork) -> Network {
 fn ipam(blocks: &[Block]) -> Ipam {
     let config = blocks.iter().map(|block| IpamConfig {
         subnet: block.subnet.to_string(),
-        ip_range: block
-            .range
-            .map_or_else(String::new, |range| range.to_string()),
+        ip_range: string_or_empty(block.range),
         gateway: block.gateway.to_string(),
         ..IpamConfig::default()
     });
@@ -250,15 +250,16 @@ fn ipam(blocks: &[Block]) -> Ipam {
 /// Renders a network's IPv6 subnet. The gateway is the one that the user gave, or else corresponds to the IPv4 gateway.
 fn ipv6(id: ObjectId, spec: &NetworkRequest, blocks: &[Block]) -> Option<IpamConfig> {
     let ipv6 = spec.ipv6(id)?;
-    let named = spec
+    let requested = spec
         .ipam
         .config
         .iter()
         .find(|config| config.subnet.parse() == Ok(ipv6));
-    let named = named
-        .map(|config| config.gateway.clone())
-        .filter(|gateway| !gateway.is_empty());
-    let gateway = named.or_else(|| Some(ipv6.ipv6_of(blocks.first()?.gateway).to_string()))?;
+    let gateway = match requested {
+        Some(config) if !config.gateway.is_empty() => config.gateway.clone(),
+        Some(_) | None => ipv6.ipv6_of(blocks.first()?.gateway).to_string(),
+    };
+
     Some(IpamConfig {
         subnet: ipv6.to_string(),
         gateway,

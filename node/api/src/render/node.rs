@@ -8,6 +8,7 @@ use shoal_protocol::docker_api::{
 use shoal_protocol::spec::{Platform, Reservations};
 use shoal_protocol::token::Role;
 
+use super::string_or_empty;
 use crate::snapshot::{NodeState, NodeView};
 
 /// The status message of a node with an incompatible version.
@@ -16,15 +17,12 @@ pub(crate) const INCOMPATIBLE: &str = "runs a version that this one cannot talk 
 /// Renders a node; `tls` describes the authority that issued its certificate.
 pub(crate) fn node(view: &NodeView, tls: &TlsInfo) -> Node {
     let status = view.status.clone().unwrap_or_default();
-    let address = status
-        .address
-        .map_or_else(String::new, |address| address.to_string());
     let reachability = match view.state {
         NodeState::Ready | NodeState::Suspect => Reachability::Reachable,
         NodeState::Down | NodeState::Incompatible => Reachability::Unreachable,
         NodeState::Unknown => Reachability::Unknown,
     };
-    let message = message(view);
+
     Node {
         id: view.id.to_string(),
         version: Version {
@@ -56,15 +54,13 @@ pub(crate) fn node(view: &NodeView, tls: &TlsInfo) -> Node {
         },
         status: NodeStatus {
             state: state(view.state),
-            message,
-            addr: status
-                .address
-                .map_or_else(String::new, |address| address.ip().to_string()),
+            message: message(view),
+            addr: string_or_empty(status.address.map(|address| address.ip())),
         },
         manager_status: (view.spec.role == Role::Manager).then_some(ManagerStatus {
             leader: view.leader,
             reachability,
-            addr: address,
+            addr: string_or_empty(status.address),
         }),
     }
 }
@@ -87,6 +83,7 @@ fn message(view: &NodeView) -> String {
     if view.state == NodeState::Incompatible {
         parts.push(INCOMPATIBLE.to_owned());
     }
+
     if let Some(status) = &view.status {
         if status.restarting {
             parts.push("announced a restart".to_owned());
@@ -94,12 +91,10 @@ fn message(view: &NodeView) -> String {
         if let Some(impairment) = &status.impairment {
             parts.push(format!("unfit for tasks: {}", one_line(&impairment.detail)));
         }
-        parts.extend(
-            status
-                .port_errors
-                .iter()
-                .map(|(port, error)| format!("port {port}: {error}")),
-        );
+        for (port, error) in &status.port_errors {
+            parts.push(format!("port {port}: {error}"));
+        }
     }
+
     parts.join("; ")
 }

@@ -14,6 +14,8 @@ pub(crate) fn secret_or_config(kind: Kind, view: &ObjectView) -> File {
         name: view.head.name.clone(),
         ..FileSpec::read(&view.head.spec).unwrap_or_default()
     };
+    let data = (kind == Kind::Config).then(|| STANDARD.encode(&view.data));
+
     File {
         id: view.id.to_string(),
         version: Version {
@@ -21,9 +23,6 @@ pub(crate) fn secret_or_config(kind: Kind, view: &ObjectView) -> File {
         },
         created_at: view.head.created.to_string(),
         updated_at: view.head.updated.to_string(),
-        spec: FileBody::new(
-            spec,
-            (kind == Kind::Config).then(|| STANDARD.encode(&view.data)),
-        ),
+        spec: FileBody::new(spec, data),
     }
 }

@@ -6,15 +6,15 @@ use shoal_protocol::docker_api::{
     Endpoint, JobStatus, ScheduleStatus, Service, ServiceStatus, UpdateStatus, Version,
 };
 use shoal_protocol::spec::{EndpointSpec, ModeKind, ServiceSpec};
-use shoal_protocol::value::{Progress, UpdateState};
+use shoal_protocol::value::{Progress, Runs, UpdateState};
 
-use super::iteration;
+use super::{iteration, string_or_empty};
 use crate::snapshot::ServiceView;
 
 /// Optional parts of a rendered service.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Extras {
-    /// `status=true`: adds the numbers of tasks.
+    /// `status=true`: adds the task counts.
     pub status: bool,
     /// `insertDefaults=true`: adds the settings that the user left out, with their defaults.
     pub defaults: bool,
@@ -25,24 +25,23 @@ pub(crate) struct Extras {
 /// Renders a service with the requested extras.
 pub(crate) fn service(view: &ServiceView, extras: Extras) -> Service {
     let object = &view.object;
-    let is_job = view.spec.mode.is_job();
+    let spec = if extras.defaults {
+        view.spec.with_defaults()
+    } else {
+        shown_spec(&view.spec, extras)
+    };
     let previous = object
         .previous_spec
         .as_deref()
         .and_then(|spec| ServiceSpec::read(spec).ok());
+
     // The state of an earlier spec's update does not apply to the current spec.
     let progress = object.progress_of_update(view.progress.as_ref());
-    let show = |spec: &ServiceSpec| {
-        let mut shown = spec.as_shown();
-        if extras.resolved_images {
-            shown
-                .task_template
-                .container_spec
-                .resolved_images
-                .clone_from(&spec.task_template.container_spec.resolved_images);
-        }
-        shown
+    let update_status = match &view.unreadable {
+        Some(reason) => Some(unreadable(reason)),
+        None => progress.map(update_status),
     };
+
     Service {
         id: view.id.to_string(),
         version: Version {
@@ -50,67 +49,78 @@ pub(crate) fn service(view: &ServiceView, extras: Extras) -> Service {
         },
         created_at: object.created.to_string(),
         updated_at: object.updated.to_string(),
-        spec: if extras.defaults {
-            view.spec.with_defaults()
-        } else {
-            show(&view.spec)
-        },
-        previous_spec: previous.as_ref().map(show),
+        spec,
+        previous_spec: previous.map(|spec| shown_spec(&spec, extras)),
         endpoint: endpoint(view),
-        update_status: view
-            .unreadable
-            .as_deref()
-            .map(unreadable)
-            .or_else(|| progress.map(update_status)),
-        service_status: extras.status.then_some(ServiceStatus {
-            running_tasks: view.counts.running,
-            // For a job, this is the number of tasks that may run at once, regardless of the remaining work.
-            desired_tasks: match view.spec.mode.kind() {
-                ModeKind::ReplicatedJob { .. } if object.is_idle() => 0,
-                ModeKind::ReplicatedJob {
-                    completions,
-                    concurrent,
-                } => concurrent.min(completions),
-                ModeKind::Replicated { .. } | ModeKind::Global | ModeKind::GlobalJob => {
-                    view.counts.desired
-                }
-            },
-            completed_tasks: view.counts.completed,
-        }),
-        job_status: is_job.then(|| job_status(view)),
+        update_status,
+        service_status: extras.status.then(|| service_status(view)),
+        job_status: view.spec.mode.is_job().then(|| job_status(view)),
     }
 }
 
-/// Returns the last run of a job. Unless it has a schedule, that began with its last change.
+/// Returns a spec as clients see it, with its resolved images if they were requested.
+fn shown_spec(spec: &ServiceSpec, extras: Extras) -> ServiceSpec {
+    let mut shown = spec.as_shown();
+    if extras.resolved_images {
+        shown
+            .task_template
+            .container_spec
+            .resolved_images
+            .clone_from(&spec.task_template.container_spec.resolved_images);
+    }
+    shown
+}
+
+fn service_status(view: &ServiceView) -> ServiceStatus {
+    // For a job, this is the number of tasks that may run at once, regardless of the remaining work.
+    let desired_tasks = match view.spec.mode.kind() {
+        ModeKind::ReplicatedJob { .. } if view.object.is_idle() => 0,
+        ModeKind::ReplicatedJob {
+            completions,
+            concurrent,
+        } => concurrent.min(completions),
+        ModeKind::Replicated { .. } | ModeKind::Global | ModeKind::GlobalJob => view.counts.desired,
+    };
+
+    ServiceStatus {
+        running_tasks: view.counts.running,
+        desired_tasks,
+        completed_tasks: view.counts.completed,
+    }
+}
+
+/// Renders the last run of a job. For a job without a schedule, that run started with its last change.
 fn job_status(ServiceView { object, spec, .. }: &ServiceView) -> JobStatus {
-    let last_run = object
-        .runs
-        .as_ref()
-        .and_then(|runs| runs.last)
-        .map(|run| run.time);
-    let show = |time: Option<WallTime>| time.map_or_else(String::new, |time| time.to_string());
-    let schedule = object.runs.as_ref().map(|runs| {
-        let failure = runs.last_failure.as_ref();
-        ScheduleStatus {
-            running: runs.active().is_some(),
-            failing: runs.is_failing,
-            last_run: show(last_run),
-            next_run: show(runs.next.filter(|_| !is_suspended(spec.mode.kind()))),
-            last_success: show(runs.last_success),
-            last_failure: show(failure.map(|failure| failure.time)),
-            error: failure.map_or_else(String::new, |failure| failure.reason.clone()),
-            failed_task: failure
-                .and_then(|failure| failure.task)
-                .map_or_else(String::new, |task| task.to_string()),
-            skipped: runs.skipped,
-        }
-    });
+    let runs = object.runs.as_ref();
+    let last_run = runs.and_then(|runs| runs.last).map(|run| run.time);
+
     JobStatus {
         job_iteration: Version {
             index: iteration(object.run_index()),
         },
         last_execution: last_run.unwrap_or(object.updated).to_string(),
-        schedule,
+        schedule: runs.map(|runs| schedule_status(runs, spec)),
+    }
+}
+
+fn schedule_status(runs: &Runs, spec: &ServiceSpec) -> ScheduleStatus {
+    let next_run = if is_suspended(spec.mode.kind()) {
+        None
+    } else {
+        runs.next
+    };
+    let failure = runs.last_failure.as_ref();
+
+    ScheduleStatus {
+        running: runs.active().is_some(),
+        failing: runs.is_failing,
+        last_run: string_or_empty(runs.last.map(|run| run.time)),
+        next_run: string_or_empty(next_run),
+        last_success: string_or_empty(runs.last_success),
+        last_failure: string_or_empty(failure.map(|failure| failure.time)),
+        error: string_or_empty(failure.map(|failure| &failure.reason)),
+        failed_task: string_or_empty(failure.and_then(|failure| failure.task)),
+        skipped: runs.skipped,
     }
 }
 
@@ -140,7 +150,8 @@ fn unreadable(reason: &str) -> UpdateStatus {
         started_at: WallTime(0).to_string(),
         completed_at: None,
         message: format!(
-            "this node cannot read the service's record: {reason}; its tasks keep running unchanged: update shoald, or remove the service"
+            "this node cannot read the service's record: {reason}; its tasks keep running unchanged: update shoald, or \
+             remove the service"
         ),
     }
 }

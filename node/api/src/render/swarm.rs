@@ -7,19 +7,20 @@ use shoal_protocol::spec::cluster::{ClusterSpec, NAME};
 use shoal_protocol::token::Role;
 use shoal_protocol::value::{ClusterObject, NodeStatus};
 
-use super::tls_info;
+use super::{string_or_empty, tls_info};
 use crate::server::api_version::min_version;
-use crate::snapshot::{NodeState, Snapshot};
+use crate::snapshot::{NodeState, NodeView, Snapshot};
 
 /// Returns the cluster's settings, including those that are only displayed.
 pub(crate) fn swarm_spec(cluster: &ClusterObject) -> ClusterSpec {
     let mut spec = cluster.shown();
     spec.name = NAME.to_owned();
-    spec.data_path_port = 0; // the API has it beside the spec
+    spec.data_path_port = 0; // the API reports it outside the spec
     spec.on_node_loss.clear();
     spec.provisional_tasks = None;
     spec.labels.get_or_insert_default();
     spec.dispatcher.is_chosen = None;
+
     let history = &mut spec.orchestration.task_history_retention_limit;
     history.get_or_insert(i64::try_from(cluster.settings.task_history).unwrap_or(i64::MAX));
     spec.ca_config.node_cert_expiry = cluster.settings.certificate_ns;
@@ -32,6 +33,7 @@ pub(crate) fn swarm(cluster: &ClusterObject, rotating: bool, tokens: Option<Join
     let ClusterSettings {
         pools, pool_prefix, ..
     } = &cluster.settings;
+
     Swarm {
         id: cluster.id.to_string(),
         version: Version {
@@ -50,8 +52,8 @@ pub(crate) fn swarm(cluster: &ClusterObject, rotating: bool, tokens: Option<Join
     }
 }
 
-/// Renders the daemon. `snapshot` contains all nodes; without one, `inactive_state` is the node's state and the reason
-/// for it.
+/// Renders the response to `/info`. `snapshot` must contain all nodes. Without a snapshot, `inactive_state` gives the
+/// node's state and the reason for it.
 pub(crate) fn info(
     node: &NodeStatus,
     snapshot: Option<&Snapshot>,
@@ -62,8 +64,9 @@ pub(crate) fn info(
         .iter()
         .map(|(name, value)| format!("{name}={value}"))
         .collect();
+
     json!({
-        "ID": snapshot.map_or_else(String::new, |snapshot| snapshot.me.to_string()),
+        "ID": string_or_empty(snapshot.map(|snapshot| snapshot.me)),
         "Name": node.hostname,
         "ServerVersion": node.version,
         "Driver": node.engine,
@@ -88,21 +91,20 @@ fn swarm_info(
     snapshot: Option<&Snapshot>,
     inactive_state: (LocalNodeState, String),
 ) -> SwarmInfo {
-    let node_addr = node
-        .address
-        .map_or_else(String::new, |address| address.ip().to_string());
+    let node_addr = string_or_empty(node.address.map(|address| address.ip()));
     let Some(snapshot) = snapshot else {
         let (local_node_state, error) = inactive_state;
-        return match local_node_state {
-            LocalNodeState::Inactive => SwarmInfo::default(),
-            _ => SwarmInfo {
-                node_addr,
-                local_node_state,
-                error,
-                ..SwarmInfo::default()
-            },
+        if local_node_state == LocalNodeState::Inactive {
+            return SwarmInfo::default();
+        }
+        return SwarmInfo {
+            node_addr,
+            local_node_state,
+            error,
+            ..SwarmInfo::default()
         };
     };
+
     let is_manager = snapshot.role == Role::Manager;
     let managers: Vec<_> = snapshot
         .nodes
@@ -112,13 +114,12 @@ fn swarm_info(
     let remote = managers
         .iter()
         .filter(|manager| manager.state != NodeState::Down)
-        .filter_map(|manager| {
-            let addr = manager.status.as_ref()?.address?.to_string();
-            Some(Peer {
-                node_id: manager.id.to_string(),
-                addr,
-            })
-        });
+        .filter_map(|manager| peer(manager));
+    let cluster = match &snapshot.cluster {
+        Some(cluster) if is_manager => Some(swarm(cluster, snapshot.rotating, None)),
+        Some(_) | None => None,
+    };
+
     SwarmInfo {
         node_id: snapshot.me.to_string(),
         node_addr,
@@ -128,40 +129,45 @@ fn swarm_info(
         remote_managers: Some(remote.collect()),
         nodes: snapshot.nodes.len(),
         managers: managers.len(),
-        cluster: snapshot
-            .cluster
-            .as_ref()
-            .filter(|_| is_manager)
-            .map(|cluster| swarm(cluster, snapshot.rotating, None)),
+        cluster,
     }
+}
+
+/// Returns a node's ID and address; `None` if its address is unknown.
+fn peer(node: &NodeView) -> Option<Peer> {
+    let address = node.status.as_ref()?.address?;
+    Some(Peer {
+        node_id: node.id.to_string(),
+        addr: address.to_string(),
+    })
 }
 
 /// Adds the cluster's part of [`info`] to the engine's own response. If the engine gave none, returns `daemon` with a
 /// warning.
 pub(crate) fn info_with_engine(daemon: Value, engine: Result<Value, String>) -> Value {
-    match engine {
-        Ok(mut engine) if engine.is_object() => {
-            let names = |value: &Value| value["Labels"].as_array().cloned().unwrap_or_default();
-            let labels: Vec<Value> = names(&daemon).into_iter().chain(names(&engine)).collect();
-            engine["Swarm"] = daemon["Swarm"].clone();
-            engine["Name"] = daemon["Name"].clone();
-            engine["Labels"] = json!(labels);
-            engine["GenericResources"] = daemon["GenericResources"].clone();
-            engine
-        }
-        failed => {
-            let mut daemon = daemon;
-            let error = failed
-                .err()
-                .unwrap_or_else(|| "the Docker Engine's answer to /info is malformed".to_owned());
-            daemon["Warnings"] = json!([format!("WARNING: {error}")]);
-            daemon
-        }
-    }
+    let mut engine = match engine {
+        Ok(engine) if engine.is_object() => engine,
+        Ok(_) => return with_warning(daemon, "the Docker Engine's answer to /info is malformed"),
+        Err(error) => return with_warning(daemon, &error),
+    };
+
+    let mut labels = daemon["Labels"].as_array().cloned().unwrap_or_default();
+    labels.extend(engine["Labels"].as_array().cloned().unwrap_or_default());
+
+    engine["Swarm"] = daemon["Swarm"].clone();
+    engine["Name"] = daemon["Name"].clone();
+    engine["Labels"] = json!(labels);
+    engine["GenericResources"] = daemon["GenericResources"].clone();
+    engine
 }
 
-/// Renders the versions. `engine` is the engine's own response. Docker's client reads `Components`, not the fields
-/// beside it, and expects the daemon under the name `Engine`.
+fn with_warning(mut info: Value, error: &str) -> Value {
+    info["Warnings"] = json!([format!("WARNING: {error}")]);
+    info
+}
+
+/// Renders the response to `/version`. `engine` is the engine's own response. Docker's client reads `Components`, not
+/// the top-level fields, and expects the daemon under the name `Engine`.
 pub(crate) fn version(node: &NodeStatus, api_version: &str, engine: Option<&Value>) -> Value {
     // Docker's clients compare architectures by Go's names.
     let architecture = match node.architecture.as_str() {
@@ -170,21 +176,32 @@ pub(crate) fn version(node: &NodeStatus, api_version: &str, engine: Option<&Valu
         other => other,
     };
     let oldest = min_version(engine.and_then(|engine| engine["MinAPIVersion"].as_str()));
-    let daemon = json!({"Name": "Engine", "Version": node.version, "Details": {"ApiVersion": api_version,
-        "MinAPIVersion": oldest, "Os": node.os, "Arch": architecture, "Experimental": "false",
-        "GitCommit": "", "GoVersion": "", "KernelVersion": "", "BuildTime": ""}});
-    let engine_components = engine
-        .and_then(|engine| engine["Components"].as_array())
-        .into_iter()
-        .flatten()
-        .cloned();
-    let engine_components = engine_components.map(|mut component| {
-        if component["Name"] == "Engine" {
-            component["Name"] = json!("Docker Engine");
-        }
-        component
+
+    let daemon = json!({
+        "Name": "Engine",
+        "Version": node.version,
+        "Details": {
+            "ApiVersion": api_version,
+            "MinAPIVersion": oldest,
+            "Os": node.os,
+            "Arch": architecture,
+            "Experimental": "false",
+            "GitCommit": "",
+            "GoVersion": "",
+            "KernelVersion": "",
+            "BuildTime": "",
+        },
     });
-    let components: Vec<Value> = std::iter::once(daemon).chain(engine_components).collect();
+    let mut components = vec![daemon];
+    if let Some(engine_components) = engine.and_then(|engine| engine["Components"].as_array()) {
+        for mut component in engine_components.iter().cloned() {
+            if component["Name"] == "Engine" {
+                component["Name"] = json!("Docker Engine");
+            }
+            components.push(component);
+        }
+    }
+
     json!({
         "Platform": {"Name": "shoal"},
         "Components": components,

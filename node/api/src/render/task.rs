@@ -9,10 +9,10 @@ use shoal_protocol::docker_api::{
     TaskStatus, Version,
 };
 use shoal_protocol::record::SlotName;
-use shoal_protocol::spec::{Maybe, PublishMode, TaskTemplate, validate};
-use shoal_protocol::value::TaskReport;
+use shoal_protocol::spec::{Maybe, PortConfig, PublishMode, TaskTemplate, validate};
+use shoal_protocol::value::{SlotTask, TaskReport};
 
-use super::iteration;
+use super::{iteration, string_or_empty};
 use crate::render;
 use crate::snapshot::{ObjectView, TaskView};
 
@@ -24,21 +24,17 @@ pub(crate) fn task(view: &TaskView) -> Task {
 /// Renders tasks as [`task`] does. The tasks of a service share a template, so each template is parsed once.
 pub(crate) fn tasks<'a>(views: impl Iterator<Item = &'a TaskView>) -> Vec<Task> {
     let mut templates = BTreeMap::new();
-    let render = |view: &'a TaskView| {
-        let text = view.task.template.json();
-        with_template(
-            view,
-            templates
-                .entry(text)
-                .or_insert_with(|| template(text))
-                .clone(),
-        )
-    };
-    views.map(render).collect()
+    views
+        .map(|view| {
+            let json = view.task.template.json();
+            let spec = templates.entry(json).or_insert_with(|| template(json));
+            with_template(view, spec.clone())
+        })
+        .collect()
 }
 
-/// Returns the template as a task displays it. It was valid when it was accepted; one that a newer version accepted may
-/// be left out here, as may one that has not arrived yet.
+/// Returns the template as a task displays it. It was valid when it was accepted, but it is empty here if it has not
+/// arrived yet, or if a newer version accepted it and this one cannot read it.
 fn template(json: Option<&str>) -> TaskTemplate {
     let mut template = json
         .and_then(|json| validate::read_template(json).ok())
@@ -56,13 +52,12 @@ fn with_template(view: &TaskView, spec: TaskTemplate) -> Task {
     let report = view.report.as_ref();
     let since = view.since().max(task.created).to_string();
     let (message, error) = message_and_error(view, state);
-    let host_ports = || {
-        task.ports
-            .iter()
-            .filter(|port| port.publish_mode == PublishMode::Host)
-            .cloned()
-            .collect()
+    let ports = if state == TaskState::Running {
+        host_ports(task)
+    } else {
+        Vec::new()
     };
+
     Task {
         id: task.id.to_string(),
         version: Version { index: task.index },
@@ -75,7 +70,7 @@ fn with_template(view: &TaskView, spec: TaskTemplate) -> Task {
             SlotName::Replica(number) => Some(number),
             SlotName::Node(_) => None,
         },
-        node_id: task.node.map_or_else(String::new, |node| node.to_string()),
+        node_id: string_or_empty(task.node),
         node_hostname: view.hostname.clone(),
         status: TaskStatus {
             timestamp: since,
@@ -83,13 +78,7 @@ fn with_template(view: &TaskView, spec: TaskTemplate) -> Task {
             message,
             err: error,
             container_status: report.and_then(container_status),
-            port_status: PortStatus {
-                ports: if state == TaskState::Running {
-                    host_ports()
-                } else {
-                    Vec::new()
-                },
-            },
+            port_status: PortStatus { ports },
         },
         desired_state: view.desired(),
         provisional: view.is_provisional,
@@ -106,6 +95,14 @@ fn with_template(view: &TaskView, spec: TaskTemplate) -> Task {
     }
 }
 
+fn host_ports(task: &SlotTask) -> Vec<PortConfig> {
+    task.ports
+        .iter()
+        .filter(|port| port.publish_mode == PublishMode::Host)
+        .cloned()
+        .collect()
+}
+
 fn network_attachment(view: &ObjectView, address: Ipv4Addr) -> TaskNetworkAttachment {
     let network = render::network(view);
     let mut addresses = vec![render::with_prefix(address, &network)];
@@ -113,6 +110,7 @@ fn network_attachment(view: &ObjectView, address: Ipv4Addr) -> TaskNetworkAttach
     let driver_configuration = Driver {
         name: network.driver,
     };
+
     TaskNetworkAttachment {
         network: TaskNetwork {
             id: network.id,
@@ -135,16 +133,17 @@ fn network_attachment(view: &ObjectView, address: Ipv4Addr) -> TaskNetworkAttach
 /// Returns the container status. From `starting` on it is present even without a container, because clients do not
 /// check for null. Source: SwarmKit, `exec.Do`.
 fn container_status(report: &TaskReport) -> Option<ContainerStatus> {
-    (!report.container_id.is_empty() || report.state >= TaskState::Starting).then(|| {
-        ContainerStatus {
-            container_id: report.container_id.clone(),
-            pid: report.pid,
-            exit_code: report.exit_code.unwrap_or(0),
-        }
+    if report.container_id.is_empty() && report.state < TaskState::Starting {
+        return None;
+    }
+    Some(ContainerStatus {
+        container_id: report.container_id.clone(),
+        pid: report.pid,
+        exit_code: report.exit_code.unwrap_or(0),
     })
 }
 
-/// Returns the message and the error of a task: those of its node or, without any, the note of the scheduler.
+/// Returns a task's message and error as its node reported them, falling back to the scheduler's note.
 pub(crate) fn message_and_error(view: &TaskView, state: TaskState) -> (String, String) {
     let note = &view.task.note;
     match (&view.report, state) {
@@ -156,7 +155,7 @@ pub(crate) fn message_and_error(view: &TaskView, state: TaskState) -> (String, S
             };
             ("node is gone".to_owned(), error)
         }
-        // A node that returns knows only that the container is gone. The manager knows why the task was replaced.
+        // A node that rejoins knows only that the container is gone. The manager knows why the task was replaced.
         (Some(report), _)
             if state.is_terminal()
                 && view.task.desired > TaskState::Running
@@ -167,7 +166,7 @@ pub(crate) fn message_and_error(view: &TaskView, state: TaskState) -> (String, S
         (Some(report), _) if !report.error.is_empty() => {
             (report.message.clone(), report.error.clone())
         }
-        // For a task that is being stopped, the note gives the reason. It is shown only once the task has ended.
+        // For a task that is being stopped, the note gives the reason. It is shown only once the task has terminated.
         (Some(report), _) if state.is_terminal() || view.task.desired <= TaskState::Running => {
             (report.message.clone(), note.clone())
         }

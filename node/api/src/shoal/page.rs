@@ -1,7 +1,7 @@
 //! `GET /`: a read-only web page with the state of the cluster as this node sees it.
 //!
-//! The page is complete without scripts; then the browser reloads it. With scripts, a few lines fetch `/shoal/page`,
-//! which is the same contents without the frame, every two seconds. The page loads nothing from other hosts.
+//! The page works without JavaScript, in which case the browser reloads it. Otherwise a short script fetches
+//! `/shoal/page`, the same contents without the frame, every two seconds. The page loads nothing from other hosts.
 
 use std::fmt::Display;
 use std::sync::LazyLock;
@@ -29,7 +29,7 @@ mod routes;
 mod standby;
 mod usage;
 
-/// Age up to which contents are reused. So the node renders them at most once in this time, however many browsers ask.
+/// How long rendered contents are reused. The node renders them at most once in this time, for any number of browsers.
 const CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// Number of lines that the page shows of a task's output.
@@ -40,15 +40,19 @@ const SCRIPT: &str = include_str!("page/page.js");
 
 /// The content security policy, which allows the page's own style and script and nothing else.
 static CONTENT_SECURITY_POLICY: LazyLock<HeaderValue> = LazyLock::new(|| {
-    let hash = |text: &str| format!("'sha256-{}'", STANDARD.encode(Sha256::digest(text)));
     let policy = format!(
         "default-src 'none'; style-src {}; script-src {}; connect-src 'self'; img-src data:; base-uri 'none'; \
          form-action 'none'; frame-ancestors 'none'",
-        hash(STYLE),
-        hash(SCRIPT)
+        hash_source(STYLE),
+        hash_source(SCRIPT)
     );
     HeaderValue::from_str(&policy).expect("base64 is valid in a header value")
 });
+
+/// Returns the expression by which a content security policy allows this inline style or script.
+fn hash_source(text: &str) -> String {
+    format!("'sha256-{}'", STANDARD.encode(Sha256::digest(text)))
+}
 
 /// The cache that all requests for the page share.
 #[derive(Debug, Default)]
@@ -69,6 +73,7 @@ struct Rendered {
 /// `GET /`.
 pub(crate) async fn show(State(api): State<Api>) -> Response {
     let rendered = render_cached(&api).await;
+
     let mut page = Html::default();
     page.markup("<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">")
         .markup("<meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">")
@@ -80,6 +85,7 @@ pub(crate) async fn show(State(api): State<Api>) -> Response {
         .markup("</style></head><body><header><h1>shoal</h1><span class=\"quiet\">as seen by ")
         .text(&rendered.title)
         .markup("</span><span id=\"lost\" class=\"bad\" role=\"status\"></span></header><main>");
+
     let page = page.into_text()
         + &rendered.contents
         + "</main><footer>Read-only. Use <code>shoal</code> to make changes.</footer><script>"
@@ -105,20 +111,18 @@ pub(crate) async fn show_log(
             .map(|(_, text)| text)
             .unwrap_or_default()
     });
-    Ok((
-        headers("text/plain; charset=utf-8"),
-        Body::from_stream(text),
-    )
-        .into_response())
+
+    let body = Body::from_stream(text);
+    Ok((headers("text/plain; charset=utf-8"), body).into_response())
 }
 
 fn html_response(status: StatusCode, html: String) -> Response {
     (status, headers("text/html; charset=utf-8"), html).into_response()
 }
 
-fn headers(content: &'static str) -> HeaderMap {
+fn headers(content_type: &'static str) -> HeaderMap {
     let mut headers = HeaderMap::new();
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content));
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     headers.insert(
         header::CONTENT_SECURITY_POLICY,
         CONTENT_SECURITY_POLICY.clone(),
@@ -144,6 +148,7 @@ async fn render_cached(api: &Api) -> Rendered {
     {
         return rendered.clone();
     }
+
     let title = api.backend.node_status().hostname;
     let rendered = match read_contents(api).await {
         Ok(contents) => Rendered {
@@ -163,6 +168,7 @@ async fn render_cached(api: &Api) -> Rendered {
             }
         }
     };
+
     *cached = Some((Instant::now(), rendered.clone()));
     rendered
 }
@@ -176,6 +182,7 @@ async fn read_contents(api: &Api) -> Result<Contents, ApiError> {
         states: true,
         ..SnapshotQuery::default()
     };
+
     Ok(Contents {
         snapshot: api.backend.snapshot(selection).await?,
         status: api.backend.status().await?,

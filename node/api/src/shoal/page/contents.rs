@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use shoal_protocol::natural_sort::sort_by_name;
-use shoal_protocol::spec::{Availability, LABEL_STACK, PortConfig, PublishMode};
+use shoal_protocol::spec::{Availability, LABEL_STACK, PortConfig, PortSettings, PublishMode};
 use shoal_protocol::status::StatusReport;
 use shoal_protocol::time::human_duration;
 use shoal_protocol::token::Role;
@@ -37,7 +37,7 @@ const USAGE_HEADINGS: &str =
 /// The data from which the page is rendered.
 #[derive(Debug)]
 pub(super) struct Contents {
-    /// Nodes, services, the most important tasks and the numbers of tasks.
+    /// Nodes, services, the most important tasks and the task counts.
     pub(super) snapshot: Snapshot,
     /// The health of the cluster.
     pub(super) status: StatusReport,
@@ -48,12 +48,22 @@ pub(super) struct Contents {
     pub(super) now: WallTime,
 }
 
+/// The leases of one holder.
+#[derive(Default)]
+struct HeldLeases {
+    has_catalog: bool,
+    shards: usize,
+    /// The highest epoch among the leases.
+    epoch: u64,
+}
+
 impl Contents {
     /// Renders everything between the page's header and footer.
     pub(super) fn render(&self) -> Html {
         let mut html = Html::default();
         self.warnings(&mut html);
         self.summary(&mut html);
+
         html.fragment(&self.services())
             .fragment(&super::routes::render(&self.status.routes));
         html.fragment(&super::standby::render(&self.status.standbys));
@@ -70,15 +80,13 @@ impl Contents {
         if warnings.is_empty() {
             return;
         }
+
         html.markup("<ul class=\"warnings\">");
         for warning in warnings.iter().take(WARNINGS_MAX) {
             html.markup("<li>").text(warning).markup("</li>");
         }
-        if let Some(left) = warnings
-            .len()
-            .checked_sub(WARNINGS_MAX)
-            .filter(|left| *left > 0)
-        {
+        let left = warnings.len().saturating_sub(WARNINGS_MAX);
+        if left > 0 {
             html.markup("<li>and ")
                 .text(left)
                 .markup(" more: shoal status</li>");
@@ -88,8 +96,8 @@ impl Contents {
 
     fn summary(&self, html: &mut Html) {
         let states = &self.snapshot.states;
-        let of = |state: TaskState| states.get(&state).copied().unwrap_or(0);
-        let waiting: u64 = states
+        let running = states.get(&TaskState::Running).copied().unwrap_or(0);
+        let starting: u64 = states
             .iter()
             .filter(|(state, _)| **state < TaskState::Running)
             .map(|(_, count)| count)
@@ -101,22 +109,20 @@ impl Contents {
             .filter(|node| node.state == NodeState::Ready)
             .count();
         let all = self.snapshot.nodes.len();
-        let yes = |yes| if yes { ("yes", "well") } else { ("no", "bad") };
-        let quorum = yes(self.status.quorum);
-        let agree = yes(self.status.agree);
-        let waiting_is = if waiting == 0 { "" } else { "busy" };
+
+        let nodes_class = if ready == all { "well" } else { "bad" };
+        let starting_class = if starting == 0 { "" } else { "busy" };
+        let (quorum, quorum_class) = yes_or_no(self.status.quorum);
+        let (in_sync, in_sync_class) = yes_or_no(self.status.agree);
+
         html.markup("<dl class=\"sums\">");
         for (name, value, class) in [
-            (
-                "Nodes ready",
-                format!("{ready} of {all}"),
-                if ready == all { "well" } else { "bad" },
-            ),
+            ("Nodes ready", format!("{ready} of {all}"), nodes_class),
             ("Services", self.snapshot.services.len().to_string(), ""),
-            ("Tasks running", of(TaskState::Running).to_string(), ""),
-            ("Tasks starting", waiting.to_string(), waiting_is),
-            ("Quorum", quorum.0.to_owned(), quorum.1),
-            ("In sync", agree.0.to_owned(), agree.1),
+            ("Tasks running", running.to_string(), ""),
+            ("Tasks starting", starting.to_string(), starting_class),
+            ("Quorum", quorum.to_owned(), quorum_class),
+            ("In sync", in_sync.to_owned(), in_sync_class),
         ] {
             html.markup("<div><dt>")
                 .text(name)
@@ -128,19 +134,9 @@ impl Contents {
         html.markup("</dl>");
     }
 
-    /// Renders the leases by holder: the catalog lease, which orders writes, and the number of shards, of which each
-    /// schedules a share of the services.
+    /// Renders the leases by holder: the catalog lease, which orders writes, and the number of shards, each of which
+    /// schedules a part of the services.
     fn leases(&self) -> Html {
-        let mut held: BTreeMap<&str, (bool, usize, u64)> = BTreeMap::new();
-        for lease in &self.status.leases {
-            let of = held.entry(&lease.holder).or_default();
-            if lease.lease == "catalog" {
-                of.0 = true
-            } else {
-                of.1 += 1
-            }
-            of.2 = of.2.max(lease.epoch);
-        }
         let mut html = Html::default();
         html.markup("<section><h2>Leases<small>").text(pluralize(
             self.status.voters.len(),
@@ -149,34 +145,54 @@ impl Contents {
         ));
         html.markup("</small></h2><table><thead><tr><th>Holder</th><th>Leases</th>");
         html.markup("<th class=\"number\">Epoch</th></tr></thead><tbody>");
-        let mut held: Vec<_> = held
-            .into_iter()
-            .map(|(id, leases)| (self.node_name(id.parse().ok(), id), leases))
-            .collect();
-        sort_by_name(&mut held, |(holder, _)| holder);
-        for (holder, (catalog, shards, epoch)) in held {
+
+        for (holder, held) in self.leases_by_holder() {
             html.markup("<tr><td>");
             match holder.as_str() {
                 "" => html.markup("<span class=\"bad\">no holder</span>"),
                 holder => html.text(holder),
             };
+
             html.markup("</td><td>");
-            if catalog {
+            if held.has_catalog {
                 html.markup("catalog")
-                    .markup(if shards > 0 { ", " } else { "" });
+                    .markup(if held.shards > 0 { ", " } else { "" });
             }
-            if shards > 0 {
-                html.text(pluralize(shards, "shard", "shards"));
+            if held.shards > 0 {
+                html.text(pluralize(held.shards, "shard", "shards"));
             }
+
             html.markup("</td><td class=\"number\">")
-                .text(epoch)
+                .text(held.epoch)
                 .markup("</td></tr>");
         }
+
         html.markup("</tbody></table></section>");
         html
     }
 
-    fn node_name(&self, node: Option<NodeId>, otherwise: &str) -> String {
+    /// Groups the leases by holder, sorted by the holder's name. The name is empty for leases without a holder.
+    fn leases_by_holder(&self) -> Vec<(String, HeldLeases)> {
+        let mut by_id: BTreeMap<&str, HeldLeases> = BTreeMap::new();
+        for lease in &self.status.leases {
+            let held = by_id.entry(&lease.holder).or_default();
+            if lease.lease == "catalog" {
+                held.has_catalog = true;
+            } else {
+                held.shards += 1;
+            }
+            held.epoch = held.epoch.max(lease.epoch);
+        }
+
+        let mut by_name: Vec<_> = by_id
+            .into_iter()
+            .map(|(id, held)| (self.node_name(id.parse().ok(), id), held))
+            .collect();
+        sort_by_name(&mut by_name, |(holder, _)| holder);
+        by_name
+    }
+
+    fn node_name(&self, node: Option<NodeId>, fallback: &str) -> String {
         let hostname = self
             .snapshot
             .nodes
@@ -185,13 +201,14 @@ impl Contents {
             .map(NodeView::hostname);
         hostname
             .filter(|name| !name.is_empty())
-            .unwrap_or(otherwise)
+            .unwrap_or(fallback)
             .to_owned()
     }
 
     fn nodes(&self) -> Html {
         let mut nodes: Vec<&NodeView> = self.snapshot.nodes.iter().collect();
         sort_by_name(&mut nodes, |node| node.hostname());
+
         let mut html = Html::default();
         html.markup("<section><h2>Nodes<small>")
             .text(nodes.len())
@@ -199,10 +216,12 @@ impl Contents {
         html.markup("<th>Name</th><th>State</th><th>Role</th><th class=\"wide\">Address</th>");
         html.markup("<th class=\"wide\">Resources</th><th class=\"wide\">Engine</th><th class=\"number\">Tasks</th>");
         html.markup("</tr></thead><tbody>");
+
         for node in nodes.iter().take(NODES_MAX) {
             self.node(&mut html, node);
         }
         html.markup("</tbody></table>");
+
         truncation_note(
             &mut html,
             nodes.len().saturating_sub(NODES_MAX),
@@ -213,26 +232,28 @@ impl Contents {
     }
 
     fn node(&self, html: &mut Html, node: &NodeView) {
-        let class = match node.state {
-            NodeState::Ready => "dot well",
-            NodeState::Suspect | NodeState::Unknown | NodeState::Incompatible => "dot busy",
-            NodeState::Down => "dot bad",
-        };
         html.markup("<tr><td title=\"")
             .text(node.id)
             .markup("\">")
             .text(self.node_name(Some(node.id), &node.id.to_string()));
         labels(html, &node.spec.labels);
+
+        let class = match node.state {
+            NodeState::Ready => "dot well",
+            NodeState::Suspect | NodeState::Unknown | NodeState::Incompatible => "dot busy",
+            NodeState::Down => "dot bad",
+        };
         html.markup("</td><td class=\"short\"><span class=\"")
             .text(class)
             .markup("\">")
             .text(node.state.name());
         html.markup("</span>");
-        match node.spec.availability {
-            Availability::Active => {}
-            Availability::Pause => drop(html.markup("<small>paused</small>")),
-            Availability::Drain => drop(html.markup("<small>drained</small>")),
-        }
+        html.markup(match node.spec.availability {
+            Availability::Active => "",
+            Availability::Pause => "<small>paused</small>",
+            Availability::Drain => "<small>drained</small>",
+        });
+
         let role = match (node.spec.role, node.leader) {
             (Role::Manager, true) => "manager, leader",
             (Role::Manager, false) => "manager",
@@ -244,6 +265,7 @@ impl Contents {
         if let Some(address) = node.status.as_ref().and_then(|status| status.address) {
             html.text(address);
         }
+
         html.markup("</td><td class=\"wide short\">");
         if let Some(status) = &node.status {
             let cores = status.nano_cpus / 1_000_000_000;
@@ -255,6 +277,7 @@ impl Contents {
         }
         html.markup("</td><td class=\"wide\">")
             .text(node.status.as_ref().map_or("", |status| &status.engine));
+
         let running = self.snapshot.running.get(&node.id).copied().unwrap_or(0);
         html.markup("</td><td class=\"number\">")
             .text(running)
@@ -265,6 +288,7 @@ impl Contents {
         let mut services: Vec<&ServiceView> = self.snapshot.services.iter().collect();
         sort_by_name(&mut services, |service| &service.spec.name);
         services.sort_by_key(|service| stack_of(service));
+
         let mut html = Html::default();
         html.markup("<section><h2>Services<small>")
             .text(services.len())
@@ -273,6 +297,7 @@ impl Contents {
             html.markup("<p class=\"quiet\">No services yet: shoal service create</p></section>");
             return html;
         }
+
         html.markup("<table><thead><tr><th>Name</th><th>Running</th><th class=\"wide\">Mode</th>");
         html.markup(USAGE_HEADINGS)
             .markup("<th>Image</th><th>Ports</th></tr></thead><tbody>");
@@ -283,11 +308,12 @@ impl Contents {
                     .text(stack)
                     .markup("</th></tr>");
             }
-            group
-                .iter()
-                .for_each(|service| self.service(&mut html, service));
+            for service in group {
+                self.service(&mut html, service);
+            }
         }
         html.markup("</tbody></table>");
+
         truncation_note(
             &mut html,
             services.len().saturating_sub(SERVICES_MAX),
@@ -304,6 +330,7 @@ impl Contents {
             .markup("\">")
             .text(&spec.name);
         labels(html, &spec.labels);
+
         let counts = service.counts;
         let completed = if spec.stays_complete() {
             counts.completed
@@ -325,17 +352,20 @@ impl Contents {
             format!("{} of {}", counts.running, counts.desired)
         };
         html.text(tasks).markup("</span>");
+
         let update = service.object.progress_of_update(service.progress.as_ref());
         if let Some(update) = update.filter(|update| update.completed.is_none()) {
             html.markup("<small>")
                 .text(update.state.name())
                 .markup("</small>");
         }
+
         let mode = spec.mode.kind().name();
         html.markup("</td><td class=\"wide\">")
             .text(mode)
             .markup("</td>");
         usage_cells(html, self.usage.services.get(&spec.name));
+
         html.markup("<td>");
         let image = spec.task_template.container_spec.image.as_str();
         html.text(image.split('@').next().unwrap_or(image))
@@ -353,6 +383,7 @@ impl Contents {
             .collect();
         let tasks = &self.snapshot.tasks;
         let all = tasks.len() + self.snapshot.tasks_omitted;
+
         let mut html = Html::default();
         html.markup("<section><h2>Tasks<small>")
             .text(all)
@@ -361,17 +392,16 @@ impl Contents {
             html.markup("<p class=\"quiet\">No tasks.</p></section>");
             return html;
         }
+
         html.markup("<table><thead><tr><th>Name</th><th>State</th><th class=\"wide\">Since</th><th>Node</th>");
         html.markup(USAGE_HEADINGS)
             .markup("<th class=\"wide\">ID</th></tr></thead><tbody>");
         for task in tasks {
-            self.task(
-                &mut html,
-                task,
-                names.get(&task.service).copied().unwrap_or_default(),
-            );
+            let service = names.get(&task.service).copied().unwrap_or_default();
+            self.task(&mut html, task, service);
         }
         html.markup("</tbody></table>");
+
         truncation_note(
             &mut html,
             self.snapshot.tasks_omitted,
@@ -383,18 +413,7 @@ impl Contents {
 
     fn task(&self, html: &mut Html, view: &TaskView, service: &str) {
         let state = view.state();
-        let class = match state {
-            TaskState::Running | TaskState::Complete => "dot well",
-            TaskState::Failed | TaskState::Rejected | TaskState::Orphaned => "dot bad",
-            TaskState::Shutdown | TaskState::Remove => "dot quiet",
-            TaskState::New
-            | TaskState::Pending
-            | TaskState::Assigned
-            | TaskState::Accepted
-            | TaskState::Preparing
-            | TaskState::Ready
-            | TaskState::Starting => "dot busy",
-        };
+
         html.markup("<tr><td><a title=\"Show its log\" href=\"/shoal/page/log/")
             .text(view.task.id)
             .markup("\">");
@@ -408,19 +427,22 @@ impl Contents {
                 .text(error)
                 .markup("</small>");
         }
+
         html.markup("</td><td class=\"short\"><span class=\"")
-            .text(class)
+            .text(task_class(state))
             .markup("\">")
             .text(state)
             .markup("</span>");
         if view.task.desired > TaskState::Running && !state.is_terminal() {
             html.markup("<small>stopping</small>");
         }
+
         html.markup("</td><td class=\"wide short\">");
         // The time at which a task was lost is not known.
         if state != TaskState::Orphaned {
             html.text(self.ago(view.since().max(view.task.created)));
         }
+
         html.markup("</td><td>");
         if let Some(node) = view.task.node {
             match view.hostname.as_str() {
@@ -429,13 +451,13 @@ impl Contents {
             };
         }
         html.markup("</td>");
-        usage_cells(
-            html,
-            self.usage
-                .tasks
-                .get(&view.task.id.to_string())
-                .filter(|_| state == TaskState::Running),
-        );
+
+        let usage = if state == TaskState::Running {
+            self.usage.tasks.get(&view.task.id.to_string())
+        } else {
+            None
+        };
+        usage_cells(html, usage);
         html.markup("<td class=\"wide short quiet\">")
             .text(view.task.id)
             .markup("</td></tr>");
@@ -448,43 +470,70 @@ impl Contents {
             html.markup("<p class=\"quiet\">No events since this daemon started.</p></section>");
             return html;
         }
+
         html.markup("<table><tbody>");
         for event in self.events.iter().rev().take(EVENTS_MAX) {
-            let name = event
-                .attributes
-                .get("name")
-                .filter(|name| !name.is_empty())
-                .unwrap_or(&event.id);
-            html.markup("<tr><td class=\"short quiet\">")
-                .text(self.ago(event.time))
-                .markup("</td><td>");
-            html.text(event.kind)
-                .markup(" ")
-                .text(event.action)
-                .markup("</td><td>")
-                .text(name)
-                .markup("<small>");
-            for (key, value) in event
-                .attributes
-                .iter()
-                .filter(|(key, _)| key.ends_with(".new"))
-            {
-                html.text(key.trim_end_matches(".new"))
-                    .markup(": ")
-                    .text(value)
-                    .markup(" ");
-            }
-            html.markup("</small></td></tr>");
+            self.event(&mut html, event);
         }
         html.markup("</tbody></table></section>");
         html
     }
 
+    fn event(&self, html: &mut Html, event: &Event) {
+        let name = event
+            .attributes
+            .get("name")
+            .filter(|name| !name.is_empty())
+            .unwrap_or(&event.id);
+        html.markup("<tr><td class=\"short quiet\">")
+            .text(self.ago(event.time))
+            .markup("</td><td>");
+        html.text(event.kind)
+            .markup(" ")
+            .text(event.action)
+            .markup("</td><td>")
+            .text(name)
+            .markup("<small>");
+
+        for (key, value) in &event.attributes {
+            if key.ends_with(".new") {
+                html.text(key.trim_end_matches(".new"))
+                    .markup(": ")
+                    .text(value)
+                    .markup(" ");
+            }
+        }
+        html.markup("</small></td></tr>");
+    }
+
     fn ago(&self, then: WallTime) -> String {
-        format!(
-            "{} ago",
-            human_duration(i128::from(self.now.0) - i128::from(then.0)).to_lowercase()
-        )
+        let elapsed = human_duration(i128::from(self.now.0) - i128::from(then.0));
+        format!("{} ago", elapsed.to_lowercase())
+    }
+}
+
+/// Returns the text and the CSS class of a yes/no indicator in the summary.
+fn yes_or_no(is_healthy: bool) -> (&'static str, &'static str) {
+    if is_healthy {
+        ("yes", "well")
+    } else {
+        ("no", "bad")
+    }
+}
+
+/// Returns the CSS class for a task's state.
+fn task_class(state: TaskState) -> &'static str {
+    match state {
+        TaskState::Running | TaskState::Complete => "dot well",
+        TaskState::Failed | TaskState::Rejected | TaskState::Orphaned => "dot bad",
+        TaskState::Shutdown | TaskState::Remove => "dot quiet",
+        TaskState::New
+        | TaskState::Pending
+        | TaskState::Assigned
+        | TaskState::Accepted
+        | TaskState::Preparing
+        | TaskState::Ready
+        | TaskState::Starting => "dot busy",
     }
 }
 
@@ -497,14 +546,16 @@ fn usage_cells(html: &mut Html, usage: Option<&Usage>) {
     let cpus = usage
         .and_then(|usage| usage.cpus)
         .map(|cpus| format!("{:.1}%", cpus * 100.0));
-    for text in [cpus, usage.map(|usage| bytes_size(usage.memory_bytes))] {
+    let memory = usage.map(|usage| bytes_size(usage.memory_bytes));
+
+    for text in [cpus, memory] {
         html.markup("<td class=\"wide short number\">")
             .text(text.unwrap_or_default())
             .markup("</td>");
     }
 }
 
-/// Renders labels, except those of a stack, which say what the page shows anyway.
+/// Renders labels, except those of a stack, which repeat what the page already shows.
 fn labels(html: &mut Html, labels: &BTreeMap<String, String>) {
     let labels: Vec<_> = labels
         .iter()
@@ -513,6 +564,7 @@ fn labels(html: &mut Html, labels: &BTreeMap<String, String>) {
     if labels.is_empty() {
         return;
     }
+
     html.markup("<small>");
     for (key, value) in labels.iter().take(LABELS_MAX) {
         html.markup("<span class=\"label\">").text(key);
@@ -521,26 +573,19 @@ fn labels(html: &mut Html, labels: &BTreeMap<String, String>) {
         }
         html.markup("</span>");
     }
-    if let Some(left) = labels
-        .len()
-        .checked_sub(LABELS_MAX)
-        .filter(|left| *left > 0)
-    {
+
+    let left = labels.len().saturating_sub(LABELS_MAX);
+    if left > 0 {
         html.text(format_args!("and {left} more"));
     }
     html.markup("</small>");
 }
 
-fn ports(
-    html: &mut Html,
-    ports: &[PortConfig],
-    labels: &std::collections::BTreeMap<String, String>,
-) {
-    let settings = shoal_protocol::spec::PortSettings::from_labels(labels);
+fn ports(html: &mut Html, ports: &[PortConfig], labels: &BTreeMap<String, String>) {
+    let settings = PortSettings::from_labels(labels);
     for port in ports {
-        if let Some(address) = settings
-            .get(&port.published())
-            .and_then(|settings| settings.address)
+        if let Some(settings) = settings.get(&port.published())
+            && let Some(address) = settings.address
         {
             html.text(if address.is_ipv6() {
                 format!("[{address}]:")
@@ -548,6 +593,7 @@ fn ports(
                 format!("{address}:")
             });
         }
+
         let protocol = port.protocol;
         html.text(format_args!(
             "{} → {}/{protocol}",

@@ -1,8 +1,8 @@
-//! Builds HTML safely: markup comes from literals in this program, and all other text is escaped.
+//! Builds HTML safely: markup comes from string literals, and all other text is escaped.
 
 use std::fmt::{Display, Write};
 
-/// Upper bound on the characters of one text; longer ones are cut and end with an ellipsis.
+/// Upper bound on the characters of one text; longer ones are truncated and end with an ellipsis.
 const TEXT_CHARS_MAX: usize = 200;
 
 /// A fragment of a page.
@@ -10,7 +10,7 @@ const TEXT_CHARS_MAX: usize = 200;
 pub(super) struct Html(String);
 
 impl Html {
-    /// Appends markup. Only literals are accepted, so that no foreign text can become markup.
+    /// Appends markup. Only literals are accepted, so that untrusted text cannot become markup.
     pub(super) fn markup(&mut self, markup: &'static str) -> &mut Self {
         self.0.push_str(markup);
         self
@@ -18,14 +18,12 @@ impl Html {
 
     /// Appends a text, escaped so that it is also safe inside a quoted attribute.
     pub(super) fn text(&mut self, text: impl Display) -> &mut Self {
+        let mut writer = Escaped {
+            html: &mut self.0,
+            remaining: TEXT_CHARS_MAX,
+        };
         // Writing to a string cannot fail.
-        let _ = write!(
-            Escaped {
-                html: &mut self.0,
-                remaining: TEXT_CHARS_MAX
-            },
-            "{text}"
-        );
+        let _ = write!(writer, "{text}");
         self
     }
 
@@ -41,7 +39,7 @@ impl Html {
     }
 }
 
-/// A writer that escapes its input and cuts it at a number of characters.
+/// A writer that escapes its input and truncates it after a number of characters.
 struct Escaped<'a> {
     html: &'a mut String,
     remaining: usize,

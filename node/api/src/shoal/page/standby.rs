@@ -10,10 +10,12 @@ pub(super) fn render(copies: &[StandbyStatus]) -> Html {
     if copies.is_empty() {
         return html;
     }
+
     html.markup("<section><h2>Standby copies<small>")
         .text(copies.len())
         .markup("</small></h2><table><thead><tr>");
     html.markup("<th>Volume</th><th>Node</th><th>Standby</th><th>Age</th></tr></thead><tbody>");
+
     for copy in copies {
         let class = match (copy.problem.is_empty(), copy.age_seconds) {
             (false, _) => "dot bad",
@@ -31,6 +33,7 @@ pub(super) fn render(copies: &[StandbyStatus]) -> Html {
             .markup("\">");
         html.text(copy.age()).markup("</span></td></tr>");
     }
+
     html.markup("</tbody></table></section>");
     html
 }

@@ -15,7 +15,7 @@ use crate::shoal::stats;
 const INTERVAL_MIN: Duration = Duration::from_secs(4);
 /// The interval after a slow refresh, as a multiple of its duration. This bounds the load on a large cluster.
 const INTERVAL_FACTOR: u32 = 4;
-/// Age from which a sample is no longer shown.
+/// Age after which a sample is no longer shown.
 const AGE_MAX: Duration = Duration::from_secs(30);
 
 /// The resource usage of a task or a service.
@@ -49,9 +49,13 @@ impl UsageSample {
                 cpus,
                 memory_bytes: task.memory_bytes.unwrap_or(0),
             };
+
             let sum = next.services.entry(task.service.clone()).or_default();
-            sum.cpus = cpus.map(|cpus| cpus + sum.cpus.unwrap_or(0.0)).or(sum.cpus);
+            if let Some(cpus) = cpus {
+                sum.cpus = Some(cpus + sum.cpus.unwrap_or(0.0));
+            }
             sum.memory_bytes = sum.memory_bytes.saturating_add(usage.memory_bytes);
+
             next.tasks.insert(task.id.clone(), usage);
             next.counters.insert(task.id.clone(), task);
         }
@@ -73,8 +77,11 @@ struct CacheState {
 /// Returns the last sample, and starts a refresh if that is due.
 pub(super) fn latest(api: &Api) -> Arc<UsageSample> {
     let mut cache = api.page_cache.usage.0.lock();
-    let last = cache.last.as_ref().filter(|(at, _)| at.elapsed() < AGE_MAX);
-    let last = last.map(|(_, sample)| sample.clone()).unwrap_or_default();
+    let last = match &cache.last {
+        Some((sampled_at, sample)) if sampled_at.elapsed() < AGE_MAX => sample.clone(),
+        Some(_) | None => Arc::default(),
+    };
+
     if !cache.is_refreshing && cache.due.is_none_or(|due| due <= Instant::now()) {
         cache.is_refreshing = true;
         tokio::spawn(refresh(api.clone(), last.clone()));
@@ -86,11 +93,10 @@ async fn refresh(api: Api, before: Arc<UsageSample>) {
     let started = Instant::now();
     let nodes = stats::usage_by_node(&api, false).await;
     let last = nodes.ok().map(|nodes| {
-        (
-            Instant::now(),
-            Arc::new(before.next(nodes.into_iter().flat_map(|node| node.tasks))),
-        )
+        let tasks = nodes.into_iter().flat_map(|node| node.tasks);
+        (Instant::now(), Arc::new(before.next(tasks)))
     });
+
     let due = Some(Instant::now() + INTERVAL_MIN.max(started.elapsed() * INTERVAL_FACTOR));
     *api.page_cache.usage.0.lock() = CacheState {
         last,

@@ -13,7 +13,7 @@ mod move_plan;
 pub(crate) mod peer_routes;
 mod standby_routes;
 
-/// Returns the routes for volumes on any node, and `/shoal/images`, which takes the same `?node=`.
+/// Returns the routes for volumes on any node, and `/shoal/images`, which accepts the same `?node=`.
 pub(super) fn routes(api: &Api) -> Router<Api> {
     let on_named_node = Router::new()
         .route("/shoal/images", get(images::list))
@@ -35,6 +35,7 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
             api.clone(),
             cluster_routes::forward_to_node,
         ));
+
     Router::new()
         .merge(on_named_node)
         .route("/shoal/data", get(cluster_routes::known))

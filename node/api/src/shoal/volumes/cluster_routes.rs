@@ -6,13 +6,13 @@ use std::io;
 
 use axum::body::Body;
 use axum::extract::{Path, Query, Request, State};
-use axum::http::{StatusCode, header};
+use axum::http::{StatusCode, Uri, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::Deserialize;
-use shoal_containers::driver::volumes::{VolumeInfo, VolumeSettings};
+use shoal_containers::driver::volumes::{VolumeInfo, VolumeSettings, VolumeUser};
 use shoal_protocol::NodeId;
 use shoal_protocol::docker_api::{CopySource, KnownVolume, NodeVolume, NodeVolumes};
 use shoal_protocol::spec::mount::COPY_SUFFIX;
@@ -21,6 +21,7 @@ use shoal_volumes::copy_name;
 
 use super::peer_routes::progress_response;
 use crate::local::volumes::remove_local;
+use crate::render::string_or_empty;
 use crate::server::caller::FromPeer;
 use crate::server::fan_out::{CONCURRENT_NODES_MAX, hostname, query_node, target_nodes};
 use crate::server::query::{self, is_true};
@@ -31,20 +32,18 @@ pub(super) struct ListQuery {
     size: Option<String>,
 }
 
-/// `GET /shoal/volumes`: lists the named volumes of all nodes; those of this node only if the request is from another
-/// node. With `size=1` it adds their sizes.
+/// `GET /shoal/volumes`: lists the named volumes of all nodes, or of this node alone if the request is from another
+/// node. `size=1` adds their sizes.
 pub(super) async fn list(
     State(api): State<Api>,
     Query(query): Query<ListQuery>,
     peer: Option<Extension<FromPeer>>,
 ) -> Result<Json<Vec<NodeVolumes>>, ApiError> {
-    Ok(Json(
-        api.volumes_of_nodes(is_true(query.size.as_deref()), peer.is_some())
-            .await?,
-    ))
+    let sizes = is_true(query.size.as_deref());
+    Ok(Json(api.volumes_of_nodes(sizes, peer.is_some()).await?))
 }
 
-/// `GET /shoal/data`: lists the volumes that the cluster knows of without asking their nodes.
+/// `GET /shoal/data`: lists the volumes in the replicated state, without querying their nodes.
 pub(super) async fn known(State(api): State<Api>) -> Result<Json<Vec<KnownVolume>>, ApiError> {
     Ok(Json(api.backend.known_volumes().await?))
 }
@@ -72,15 +71,21 @@ pub(super) async fn forward_to_node(
     if snapshot.role != Role::Manager {
         return Err(ApiError::not_manager());
     }
-    let uri = request.uri();
-    let rest = uri
-        .query()
-        .into_iter()
-        .flat_map(|query| query.split('&'))
-        .filter(|part| !part.starts_with("node="));
-    let uri = format!("{}?{}", uri.path(), rest.collect::<Vec<_>>().join("&"));
-    *request.uri_mut() = uri.parse().map_err(|_| ApiError::invalid("invalid path"))?;
+
+    *request.uri_mut() = without_node(request.uri())?;
     api.backend.forward(node.id, request).await
+}
+
+/// Removes the `node` parameter from a URI's query.
+fn without_node(uri: &Uri) -> Result<Uri, ApiError> {
+    let query = uri.query().unwrap_or_default();
+    let parameters: Vec<&str> = query
+        .split('&')
+        .filter(|parameter| !parameter.starts_with("node="))
+        .collect();
+    format!("{}?{}", uri.path(), parameters.join("&"))
+        .parse()
+        .map_err(|_| ApiError::invalid("invalid path"))
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -98,15 +103,13 @@ pub(super) async fn create(State(api): State<Api>, body: String) -> Result<Statu
         labels: request.labels,
         options: request.options,
     };
-    api.backend
-        .volumes()
-        .await?
-        .create_volume(&request.name, &settings)
-        .await?;
+
+    let volumes = api.backend.volumes().await?;
+    volumes.create_volume(&request.name, &settings).await?;
     Ok(StatusCode::CREATED)
 }
 
-/// `DELETE /shoal/volumes/{name}?node=NODE`. The containers that the history of tasks keeps do not hold a volume.
+/// `DELETE /shoal/volumes/{name}?node=NODE`. Containers that are kept only as task history do not block the removal.
 pub(super) async fn remove(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -124,11 +127,12 @@ pub(super) async fn remove(
             api.backend.remove_container(task).await?;
         }
     }
+
     remove_local(&api, &name, false).await
 }
 
-/// `POST /shoal/volumes/{name}/clone?node=NODE`: creates a volume with a copy of another volume or of a directory of its
-/// node. Responds with the progress as a move does.
+/// `POST /shoal/volumes/{name}/clone?node=NODE`: creates a volume with a copy of another volume or of a directory of
+/// its node. Responds with the progress as a move does.
 pub(super) async fn clone(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -146,9 +150,8 @@ pub(super) async fn copy(
     State(api): State<Api>,
     Path(name): Path<String>,
 ) -> Result<Response, ApiError> {
-    Ok(progress_response(
-        api.backend.volume_moves().await?.copy(&name).await?,
-    ))
+    let progress = api.backend.volume_moves().await?.copy(&name).await?;
+    Ok(progress_response(progress))
 }
 
 /// `GET /shoal/volumes/{name}/archive?node=NODE`: returns the files of a volume as a tar archive. Containers may change
@@ -161,11 +164,9 @@ pub(super) async fn archive(
         Some(original) => api.backend.standby().await?.archive(original).await?,
         None => api.backend.volume_moves().await?.archive(&name).await?,
     };
-    Ok((
-        [(header::CONTENT_TYPE, "application/x-tar")],
-        Body::from_stream(archive),
-    )
-        .into_response())
+
+    let headers = [(header::CONTENT_TYPE, "application/x-tar")];
+    Ok((headers, Body::from_stream(archive)).into_response())
 }
 
 /// `POST /shoal/volumes/{name}/archive?node=NODE`: creates a volume from a tar archive.
@@ -175,17 +176,14 @@ pub(super) async fn restore(
     archive: Body,
 ) -> Result<StatusCode, ApiError> {
     let archive = archive.into_data_stream().map_err(io::Error::other).boxed();
-    api.backend
-        .volume_moves()
-        .await?
-        .restore(&name, archive)
-        .await?;
+    let moves = api.backend.volume_moves().await?;
+    moves.restore(&name, archive).await?;
     Ok(StatusCode::CREATED)
 }
 
 impl Api {
-    /// Returns the volumes of all nodes, or only those of this node. A node that fails to answer has the reason in its
-    /// entry.
+    /// Returns the volumes of all nodes, or only those of this node. The entry of a node that fails to respond contains
+    /// the error.
     pub(crate) async fn volumes_of_nodes(
         &self,
         sizes: bool,
@@ -193,30 +191,29 @@ impl Api {
     ) -> Result<Vec<NodeVolumes>, ApiError> {
         let path = format!("/shoal/volumes?size={}", u8::from(sizes));
         let nodes = target_nodes(self, local_only).await?;
-        let found = stream::iter(nodes).map(async |(node, is_me)| {
-            let found = if is_me {
+
+        let entries = stream::iter(nodes).map(async |(node, is_me)| {
+            let response = if is_me {
                 self.local_volumes(sizes).await
             } else {
                 query_node::<NodeVolumes>(self, &node, &path).await
             };
-            let named = NodeVolumes {
+
+            let mut entry = NodeVolumes {
                 id: node.id.to_string(),
                 hostname: hostname(&node),
                 ..NodeVolumes::default()
             };
-            match found {
-                Ok(NodeVolumes { volumes, error, .. }) => NodeVolumes {
-                    volumes,
-                    error,
-                    ..named
-                },
-                Err(error) => NodeVolumes {
-                    error: error.message,
-                    ..named
-                },
+            match response {
+                Ok(NodeVolumes { volumes, error, .. }) => {
+                    entry.volumes = volumes;
+                    entry.error = error;
+                }
+                Err(error) => entry.error = error.message,
             }
+            entry
         });
-        Ok(found.buffered(CONCURRENT_NODES_MAX).collect().await)
+        Ok(entries.buffered(CONCURRENT_NODES_MAX).collect().await)
     }
 
     async fn local_volumes(&self, sizes: bool) -> Result<NodeVolumes, ApiError> {
@@ -226,34 +223,10 @@ impl Api {
         let names = found.iter().map(|volume| volume.name.clone()).collect();
         let protected = self.protected_volumes(names).await?;
 
-        let stored_name = |name: &str| {
-            name.strip_suffix(COPY_SUFFIX)
-                .map_or_else(|| name.to_owned(), copy_name)
-        };
-        let describe = |volume: VolumeInfo| NodeVolume {
-            users: users
-                .iter()
-                .filter(|user| !user.has_ended && user.volumes.contains(&stored_name(&volume.name)))
-                .map(|user| match (&user.task, user.name.rsplit_once('.')) {
-                    (Some(_), Some((task, _))) => task.to_owned(),
-                    _ => user.name.clone(),
-                })
-                .collect(),
-            is_protected: protected.contains(&volume.name),
-            name: volume.name,
-            labels: volume.settings.labels,
-            options: volume.settings.options,
-            created_at: volume.created.to_string(),
-            mountpoint: volume.path.display().to_string(),
-            size: volume.bytes,
-            written_at: volume
-                .written
-                .map(|time| time.to_string())
-                .unwrap_or_default(),
-            copy_age_seconds: None,
-            is_needed: false,
-        };
-        let mut volumes: Vec<NodeVolume> = found.into_iter().map(describe).collect();
+        let mut volumes: Vec<NodeVolume> = found
+            .into_iter()
+            .map(|volume| describe(volume, &users, &protected))
+            .collect();
         if let Ok(standby) = self.backend.standby().await {
             for volume in &mut volumes {
                 volume.is_needed = standby.moves().is_needed(&volume.name);
@@ -262,11 +235,12 @@ impl Api {
                 let copy_age_seconds = Some(self.backend.now().since(copy.taken).as_secs());
                 volumes.push(NodeVolume {
                     copy_age_seconds,
-                    ..describe(volume)
+                    ..describe(volume, &users, &protected)
                 });
             }
             volumes.sort_by(|one, other| one.name.cmp(&other.name));
         }
+
         Ok(NodeVolumes {
             volumes,
             ..NodeVolumes::default()
@@ -278,7 +252,7 @@ impl Api {
         &self,
         names: Vec<String>,
     ) -> Result<BTreeSet<String>, ApiError> {
-        // A node in no cluster has no services. One that has not heard from its managers may have any.
+        // A node outside a cluster has no services. One that has not reached its managers yet may have any.
         let Ok(moves) = self.backend.volume_moves().await else {
             return Ok(BTreeSet::new());
         };
@@ -307,5 +281,38 @@ impl Api {
         } else {
             Err(ApiError::not_manager())
         }
+    }
+}
+
+/// Returns the entry of a volume in a listing. `users` and `protected` cover all volumes of this node.
+fn describe(volume: VolumeInfo, users: &[VolumeUser], protected: &BTreeSet<String>) -> NodeVolume {
+    let stored_name = match volume.name.strip_suffix(COPY_SUFFIX) {
+        Some(original) => copy_name(original),
+        None => volume.name.clone(),
+    };
+    let users = users
+        .iter()
+        .filter(|user| !user.has_ended && user.volumes.contains(&stored_name));
+
+    NodeVolume {
+        users: users.map(user_name).collect(),
+        is_protected: protected.contains(&volume.name),
+        name: volume.name,
+        labels: volume.settings.labels,
+        options: volume.settings.options,
+        created_at: volume.created.to_string(),
+        mountpoint: volume.path.display().to_string(),
+        size: volume.bytes,
+        written_at: string_or_empty(volume.written),
+        copy_age_seconds: None,
+        is_needed: false,
+    }
+}
+
+/// Returns the name of a container that uses a volume. For a task, the task ID at the end is omitted.
+fn user_name(user: &VolumeUser) -> String {
+    match user.name.rsplit_once('.') {
+        Some((name, _)) if user.task.is_some() => name.to_owned(),
+        Some(_) | None => user.name.clone(),
     }
 }

@@ -1,7 +1,8 @@
 //! Coordinates a volume move: requests an offer from the source and a copy from the destination, and relays the
-//! progress to the client. This node may be either of the two. The data flow directly between them.
+//! progress to the client. This node may be either of the two. The data flows directly between them.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::io;
 
 use axum::body::Body;
@@ -21,8 +22,8 @@ use super::peer_routes::{self, OfferResponse};
 use crate::error::read_error_message;
 use crate::{Api, ApiError};
 
-/// Upper bound on the lines of progress that wait for a client. Further lines are dropped, so that a slow client does
-/// not hold up the move.
+/// Upper bound on the progress lines that are queued for a client. Further lines are dropped, so that a slow client
+/// does not stall the move.
 const LINES_MAX: usize = 64;
 
 /// Volumes that move together because the same tasks use them.
@@ -41,6 +42,7 @@ impl Api {
         let api = self.clone();
         tokio::spawn(async move {
             if let Err(error) = api.run_move(&plan, &lines).await {
+                tracing::debug!(volumes = ?plan.volumes, to = %plan.to, %error, "failed to move volumes");
                 let failed = MoveProgress {
                     stage: MoveStage::Failed,
                     error: error.message,
@@ -49,81 +51,71 @@ impl Api {
                 let _ = lines.send(failed).await;
             }
         });
-        let next = |mut receiver: mpsc::Receiver<MoveProgress>| async move {
-            Some((
-                peer_routes::progress_line(&receiver.recv().await?),
-                receiver,
-            ))
-        };
-        Body::from_stream(stream::unfold(receiver, next).boxed()).into_response()
+
+        let body = stream::unfold(receiver, |mut receiver| async move {
+            let progress = receiver.recv().await?;
+            Some((peer_routes::progress_line(&progress), receiver))
+        });
+        Body::from_stream(body.boxed()).into_response()
     }
 
-    /// Moves the volumes of a plan. All are copied before the first one changes its node, so that tasks stop only for
+    /// Moves the volumes of a plan. All are copied before the first one is handed over, so that tasks stop only for
     /// the short final copies.
     async fn run_move(
         &self,
         plan: &MovePlan,
         lines: &mpsc::Sender<MoveProgress>,
     ) -> Result<(), ApiError> {
-        let tickets = try_join_all(
-            plan.volumes
-                .iter()
-                .map(|volume| self.offer_volume(plan, volume)),
-        )
-        .await?;
-        let take = async |(volume, ticket): (&String, &String)| {
-            let taken = self
-                .start_copy(plan, volume, ticket, &tickets)
-                .await
-                .map_err(|mut error| {
-                    error.message = format!(
-                        "failed to copy volume {volume} to the destination: {}",
-                        error.message
-                    );
-                    error
-                })?;
-            relay_progress(taken, lines, MoveStage::Copied).await
-        };
+        let offers = plan
+            .volumes
+            .iter()
+            .map(|volume| self.offer_volume(plan, volume));
+        let tickets = try_join_all(offers).await?;
+
+        let copies = plan
+            .volumes
+            .iter()
+            .zip(&tickets)
+            .map(async |(volume, ticket)| {
+                let progress = self
+                    .start_copy(plan, volume, ticket, &tickets)
+                    .await
+                    .map_err(|error| copy_failed(volume, error))?;
+                relay_progress(progress, lines, MoveStage::Copied).await
+            });
         // The destination keeps the copies only while these progress streams are open.
-        let _open_streams = try_join_all(plan.volumes.iter().zip(&tickets).map(take)).await?;
-        let finish = async |ticket: &String| {
-            relay_progress(
-                self.finish_move(plan, ticket).await?,
-                lines,
-                MoveStage::Moved,
-            )
-            .await
-            .map(drop)
-        };
-        try_join_all(tickets.iter().map(finish)).await.map(drop)
+        let _open_streams = try_join_all(copies).await?;
+
+        let handovers = tickets.iter().map(async |ticket| {
+            let progress = self.finish_move(plan, ticket).await?;
+            relay_progress(progress, lines, MoveStage::Moved)
+                .await
+                .map(drop)
+        });
+        try_join_all(handovers).await.map(drop)
     }
 
-    /// Has the source offer a volume. Returns the ticket of the offer.
+    /// Asks the source to offer a volume. Returns the ticket of the offer.
     async fn offer_volume(&self, plan: &MovePlan, volume: &str) -> Result<String, ApiError> {
         if plan.from == plan.me {
-            return Ok(self
-                .backend
-                .volume_moves()
-                .await?
-                .offer(volume, plan.to)
-                .await?);
+            let moves = self.backend.volume_moves().await?;
+            return Ok(moves.offer(volume, plan.to).await?);
         }
-        let response = self
-            .post_to_peer(
-                plan.from,
-                format!("/shoal/volumes/{volume}/offer?to={}", plan.to),
-                "",
-            )
-            .await?;
-        let body = axum::body::to_bytes(response.into_body(), 1024).await;
-        let body = body.map_err(|error| ApiError::unavailable(error.to_string()))?;
+
+        let path = format!("/shoal/volumes/{volume}/offer?to={}", plan.to);
+        let response = self.post_to_peer(plan.from, path, "").await?;
+        let body = axum::body::to_bytes(response.into_body(), 1024)
+            .await
+            .map_err(|error| ApiError::unavailable(error.to_string()))?;
+
         let offered: OfferResponse =
             serde_json::from_slice(&body).map_err(|error| ApiError::internal(error.to_string()))?;
         peer_routes::check_ticket(&offered.ticket)?;
         Ok(offered.ticket)
     }
 
-    /// Has the destination copy a volume. It takes the volumes of `all` tickets or none. Returns its progress.
+    /// Asks the destination to copy a volume, and returns the progress. The destination accepts the volumes of `all`
+    /// tickets or none of them.
     async fn start_copy(
         &self,
         plan: &MovePlan,
@@ -133,36 +125,28 @@ impl Api {
     ) -> Result<Response, ApiError> {
         if plan.to == plan.me {
             let tickets = (ticket.to_owned(), all.iter().cloned().collect());
-            return Ok(peer_routes::progress_response(
-                self.backend
-                    .volume_moves()
-                    .await?
-                    .receive_volume(volume, plan.from, tickets)
-                    .await?,
-            ));
+            let moves = self.backend.volume_moves().await?;
+            let progress = moves.receive_volume(volume, plan.from, tickets).await?;
+            return Ok(peer_routes::progress_response(progress));
         }
+
         let from = plan.from;
         let all = all.join(",");
-        self.post_to_peer(
-            plan.to,
-            format!("/shoal/volumes/{volume}/take?from={from}&ticket={ticket}&with={all}"),
-            "",
-        )
-        .await
+        let path = format!("/shoal/volumes/{volume}/take?from={from}&ticket={ticket}&with={all}");
+        self.post_to_peer(plan.to, path, "").await
     }
 
-    /// Has the destination complete the move of a volume. Returns its progress.
+    /// Asks the destination to complete the move of a volume, and returns the progress.
     async fn finish_move(&self, plan: &MovePlan, ticket: &str) -> Result<Response, ApiError> {
         if plan.to == plan.me {
-            return Ok(peer_routes::progress_response(
-                self.backend.volume_moves().await?.finish(ticket)?,
-            ));
+            let progress = self.backend.volume_moves().await?.finish(ticket)?;
+            return Ok(peer_routes::progress_response(progress));
         }
         self.post_to_peer(plan.to, format!("/shoal/moves/{ticket}/finish"), "")
             .await
     }
 
-    /// Creates an empty volume on a node, which may be this one, `me`.
+    /// Creates an empty volume on `node`, which may be this node (`me`).
     pub(super) async fn create_volume_on(
         &self,
         me: NodeId,
@@ -170,13 +154,13 @@ impl Api {
         volume: &str,
     ) -> Result<(), ApiError> {
         if node == me {
-            self.backend
-                .volumes()
-                .await?
+            let volumes = self.backend.volumes().await?;
+            volumes
                 .create_volume(volume, &VolumeSettings::default())
                 .await?;
             return Ok(());
         }
+
         let body = serde_json::json!({"Name": volume}).to_string();
         self.post_to_peer(node, "/shoal/volumes/create".to_owned(), body)
             .await
@@ -194,8 +178,9 @@ impl Api {
             .method(Method::POST)
             .uri(path)
             .header(header::HOST, "shoal")
-            .body(body.into());
-        let request = request.map_err(|error| ApiError::internal(error.to_string()))?;
+            .body(body.into())
+            .map_err(|error| ApiError::internal(error.to_string()))?;
+
         let response = self.backend.forward(node, request).await?;
         match response.status() {
             status if status.is_success() => Ok(response),
@@ -204,7 +189,7 @@ impl Api {
     }
 }
 
-/// Passes the progress that a node reports on to the client, until the move has reached the stage `until`. Fails if the
+/// Relays the progress that a node reports to the client, until the move has reached the stage `until`. Fails if the
 /// move fails. The stream stays open until the result is dropped.
 async fn relay_progress(
     response: Response,
@@ -216,16 +201,8 @@ async fn relay_progress(
         .into_data_stream()
         .map_err(io::Error::other);
     let mut progress_lines = BufReader::new(StreamReader::new(bytes)).lines();
-    let broken = |error: &dyn std::fmt::Display| {
-        ApiError::unavailable(format!(
-            "lost the connection to the destination node: {error}"
-        ))
-    };
-    while let Some(line) = progress_lines
-        .next_line()
-        .await
-        .map_err(|error| broken(&error))?
-    {
+
+    while let Some(line) = progress_lines.next_line().await.map_err(connection_lost)? {
         let progress: MoveProgress =
             serde_json::from_str(&line).map_err(|error| ApiError::internal(error.to_string()))?;
         let stage = progress.stage;
@@ -235,7 +212,8 @@ async fn relay_progress(
                 progress.volume, progress.error
             )));
         }
-        // A slow client may miss steps on the way, but not the end.
+
+        // A slow client may miss intermediate lines, but not the last one.
         if progress.is_finished() {
             let _ = lines.send(progress).await;
         } else {
@@ -245,5 +223,20 @@ async fn relay_progress(
             return Ok(progress_lines);
         }
     }
-    Err(broken(&"its response ended early"))
+
+    Err(connection_lost("its response ended early"))
+}
+
+fn copy_failed(volume: &str, mut error: ApiError) -> ApiError {
+    error.message = format!(
+        "failed to copy volume {volume} to the destination: {}",
+        error.message
+    );
+    error
+}
+
+fn connection_lost(error: impl Display) -> ApiError {
+    ApiError::unavailable(format!(
+        "lost the connection to the destination node: {error}"
+    ))
 }

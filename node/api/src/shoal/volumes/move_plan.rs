@@ -46,15 +46,18 @@ pub(super) async fn move_volume(
     body: String,
 ) -> Result<Response, ApiError> {
     let request: MoveRequest = query::json_body(&body)?;
-    let view = MovePlanner::read(&api, &request.to).await?;
-    let from = view.source_node(&name, &request.from)?;
-    let plan = view.plan(view.with_idle_service_volumes([name].into(), from), from)?;
-    api.check_name_conflicts(&view, &plan).await?;
+    let planner = MovePlanner::read(&api, &request.to).await?;
+
+    let from = planner.source_node(&name, &request.from)?;
+    let volumes = planner.with_idle_service_volumes([name].into(), from);
+    let plan = planner.plan(volumes, from)?;
+    api.check_name_conflicts(&planner, &plan).await?;
+
     Ok(api.start_move(plan))
 }
 
 /// `POST /shoal/services/{name}/move`: moves the volumes of a service's tasks that the destination lacks, and the tasks
-/// with them. Responds with 204 if there are none. Then an update of the service's placement is enough to move its
+/// with them. Responds with 204 if there are none, in which case updating the service's placement is enough to move its
 /// tasks.
 pub(super) async fn move_service(
     State(api): State<Api>,
@@ -63,26 +66,32 @@ pub(super) async fn move_service(
 ) -> Result<Response, ApiError> {
     let request: MoveRequest = query::json_body(&body)?;
     let (_, service) = api.service(&name, false).await?;
-    let view = MovePlanner::read(&api, &request.to).await?;
-    view.check_schedulable(&[&service], Some(service.id))?;
-    let found = view.missing_volumes(service.id);
+    let planner = MovePlanner::read(&api, &request.to).await?;
+    planner.check_schedulable(&[&service], Some(service.id))?;
+    let missing = planner.missing_volumes(service.id);
+
     if request.leave_data && service.spec.standby().is_some() {
-        let text = "a service with a standby never starts without its data: use 'shoal volume promote', or remove its label shoal.standby";
-        return Err(ApiError::invalid(text));
+        return Err(ApiError::invalid(
+            "a service with a standby never starts without its data: use 'shoal volume promote', or remove its label \
+             shoal.standby",
+        ));
     }
-    if request.leave_data || found.is_empty() {
-        let missing = found.into_values().flatten().collect();
-        api.use_volumes_of_destination(&view, service.id, missing, request.leave_data)
+    if request.leave_data || missing.is_empty() {
+        let volumes = missing.into_values().flatten().collect();
+        api.use_volumes_of_destination(&planner, service.id, volumes, request.leave_data)
             .await?;
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
-    let Ok([(from, volumes)]) = <[_; 1]>::try_from(Vec::from_iter(found)) else {
+
+    let mut sources = missing.into_iter();
+    let (Some((from, volumes)), None) = (sources.next(), sources.next()) else {
         return Err(ApiError::invalid(format!(
             "the volumes of {name} are on several nodes: move them one by one, with 'shoal volume move'"
         )));
     };
-    let plan = view.plan(volumes, from)?;
-    api.check_name_conflicts(&view, &plan).await?;
+    let plan = planner.plan(volumes, from)?;
+    api.check_name_conflicts(&planner, &plan).await?;
+
     Ok(api.start_move(plan))
 }
 
@@ -90,7 +99,7 @@ pub(super) async fn move_service(
 struct MovePlanner {
     snapshot: Snapshot,
     to: NodeView,
-    /// Names of the volumes of each node that answered, by the node's identifier.
+    /// Names of the volumes of each node that responded, by the node's identifier.
     volumes: BTreeMap<String, BTreeSet<String>>,
     /// Names of the volumes that the first slot of each service keeps for its image.
     image_volumes: BTreeMap<ServiceId, BTreeSet<String>>,
@@ -106,38 +115,50 @@ impl MovePlanner {
                 to.hostname()
             )));
         }
-        let tasks = TaskSelector::Filtered {
-            services: Vec::new(),
-            nodes: Vec::new(),
-        };
-        let want = SnapshotQuery {
+
+        let nodes = api.volumes_of_nodes(false, false).await?;
+        let volumes = nodes
+            .into_iter()
+            .filter(|node| node.error.is_empty())
+            .map(|node| (node.id, movable_names(node.volumes)))
+            .collect();
+
+        let selection = SnapshotQuery {
             nodes: Selector::All,
             services: Selector::All,
-            tasks,
+            tasks: TaskSelector::Filtered {
+                services: Vec::new(),
+                nodes: Vec::new(),
+            },
             ..SnapshotQuery::default()
         };
-        let volumes = api
-            .volumes_of_nodes(false, false)
-            .await?
-            .into_iter()
-            .filter(|node| node.error.is_empty());
-        // A volume with mount options has its files on a server, so there is nothing to move.
-        let names = |node: NodeVolumes| {
-            let local = node
-                .volumes
-                .into_iter()
-                .filter(|volume| volume.options.is_empty() && volume.copy_age_seconds.is_none());
-            (node.id, local.map(|volume| volume.name).collect())
-        };
         Ok(Self {
-            snapshot: api.backend.snapshot(want).await?,
+            snapshot: api.backend.snapshot(selection).await?,
             to,
-            volumes: volumes.map(names).collect(),
+            volumes,
             image_volumes: api.backend.image_volumes().await?,
         })
     }
 
-    /// Returns whether a node has a volume. For a node that did not answer, its last status decides.
+    fn node(&self, id: NodeId) -> Option<&NodeView> {
+        self.snapshot.nodes.iter().find(|node| node.id == id)
+    }
+
+    fn service(&self, id: ServiceId) -> Option<&ServiceView> {
+        self.snapshot
+            .services
+            .iter()
+            .find(|service| service.id == id)
+    }
+
+    fn tasks_of(&self, service: ServiceId) -> impl Iterator<Item = &TaskView> {
+        self.snapshot
+            .tasks
+            .iter()
+            .filter(move |task| task.service == service)
+    }
+
+    /// Returns whether a node has a volume. For a node that did not respond, its last status is used.
     fn has_volume(&self, node: &NodeView, volume: &str) -> bool {
         match self.volumes.get(&node.id.to_string()) {
             Some(volumes) => volumes.contains(volume),
@@ -150,33 +171,34 @@ impl MovePlanner {
 
     /// Returns true if the destination has nothing that could stand in for a volume of `node`.
     fn lacks(&self, node: &NodeView, volume: &str) -> bool {
-        let has_identity = |node: &NodeView| {
-            node.status
-                .as_ref()
-                .and_then(|status| status.standby.get(volume)?.identity)
-                .is_some()
-        };
+        if !self.has_volume(&self.to, volume) {
+            return true;
+        }
+
         let has_standby = self.snapshot.services.iter().any(|service| {
             let mut mounts = service.spec.common_mounts();
             service.spec.standby().is_some() && mounts.any(|mount| mount.source == volume)
         });
-        !self.has_volume(&self.to, volume)
-            || has_standby && has_identity(node) && !has_identity(&self.to)
+        has_standby && has_identity(node, volume) && !has_identity(&self.to, volume)
     }
 
     /// Returns the node that has a volume. Fails if there is none, if it is the destination, or if there are several
     /// and `from` names none.
     fn source_node(&self, volume: &str, from: &str) -> Result<NodeId, ApiError> {
-        let is_named = |node: &&NodeView| {
-            from.is_empty() || node.hostname() == from || node.id.to_string() == from
-        };
         let holders: Vec<&NodeView> = self
             .snapshot
             .nodes
             .iter()
             .filter(|node| self.has_volume(node, volume))
             .collect();
-        let named: Vec<&NodeView> = holders.iter().copied().filter(is_named).collect();
+        let named: Vec<&NodeView> = holders
+            .iter()
+            .copied()
+            .filter(|node| {
+                from.is_empty() || node.hostname() == from || node.id.to_string() == from
+            })
+            .collect();
+
         match named[..] {
             [node] if node.id == self.to.id => Err(ApiError::invalid(format!(
                 "volume {volume} is on node {} already",
@@ -202,63 +224,65 @@ impl MovePlanner {
     /// waits for its data, as after a drain, has no node: its volumes may be on any. A stopping task without a
     /// successor still identifies their node.
     fn missing_volumes(&self, service: ServiceId) -> BTreeMap<NodeId, BTreeSet<String>> {
-        let mut newest: BTreeMap<&SlotName, &TaskView> = BTreeMap::new();
-        let is_desired =
-            |task: &&TaskView| task.service == service && task.task.desired != TaskState::Remove;
-        for task in self.snapshot.tasks.iter().filter(is_desired) {
-            let current = newest.entry(&task.slot).or_insert(task);
+        let mut missing: BTreeMap<NodeId, BTreeSet<String>> = BTreeMap::new();
+        for task in self.newest_tasks(service).into_values() {
+            let will_continue =
+                task.task.desired == TaskState::Shutdown || !task.state().is_terminal();
+            if !will_continue {
+                continue;
+            }
+
+            for node in &self.snapshot.nodes {
+                let is_source =
+                    node.id != self.to.id && task.task.node.is_none_or(|id| id == node.id);
+                if !is_source {
+                    continue;
+                }
+                for name in self.volumes_on(task, node).unwrap_or_default() {
+                    if self.has_volume(node, &name) && self.lacks(node, &name) {
+                        missing.entry(node.id).or_default().insert(name);
+                    }
+                }
+            }
+        }
+        missing
+    }
+
+    /// Returns the newest task in each slot of a service, ignoring tasks that are being removed.
+    fn newest_tasks(&self, service: ServiceId) -> BTreeMap<SlotName, &TaskView> {
+        let mut newest = BTreeMap::new();
+        for task in self.tasks_of(service) {
+            if task.task.desired == TaskState::Remove {
+                continue;
+            }
+            let current = newest.entry(task.slot).or_insert(task);
             if task.task.created > current.task.created {
                 *current = task;
             }
         }
-        let mut found: BTreeMap<NodeId, BTreeSet<String>> = BTreeMap::new();
-        let will_continue = |task: &&TaskView| {
-            task.task.desired == TaskState::Shutdown || !task.state().is_terminal()
-        };
-        for task in newest.into_values().filter(will_continue) {
-            let is_home = |node: &&NodeView| {
-                node.id != self.to.id && task.task.node.is_none_or(|home| home == node.id)
-            };
-            for node in self.snapshot.nodes.iter().filter(is_home) {
-                let volumes = self.volumes_on(task, node).unwrap_or_default();
-                let missing = volumes
-                    .into_iter()
-                    .filter(|name| self.has_volume(node, name) && self.lacks(node, name));
-                found.entry(node.id).or_default().extend(missing);
-            }
-        }
-        found.retain(|_, volumes| !volumes.is_empty());
-        found
+        newest
     }
 
-    /// Returns the tasks that use named volumes and have not ended, with the names of their volumes.
+    /// Returns the active tasks that use named volumes, with the names of their volumes.
     fn tasks_with_volumes(&self) -> impl Iterator<Item = (&TaskView, BTreeSet<String>)> {
         self.snapshot.tasks.iter().filter_map(|task| {
-            let node = self
-                .snapshot
-                .nodes
-                .iter()
-                .find(|node| Some(node.id) == task.task.node)?;
+            let node = self.node(task.task.node?)?;
             let volumes = self.volumes_on(task, node)?;
-            let is_current = task.task.desired <= TaskState::Running && !task.state().is_terminal();
-            (is_current && !volumes.is_empty()).then_some((task, volumes))
+            (is_active(task) && !volumes.is_empty()).then_some((task, volumes))
         })
     }
 
-    /// Returns the names that a task's volumes have on a node, as they may depend on it; `None` if the task cannot be
-    /// read.
+    /// Returns the names of a task's volumes on a node, since templates can make them depend on the node; `None` if the
+    /// task cannot be read.
     fn volumes_on(&self, task: &TaskView, node: &NodeView) -> Option<BTreeSet<String>> {
-        let service = self
-            .snapshot
-            .services
-            .iter()
-            .find(|service| service.id == task.service)?;
+        let service = self.service(task.service)?;
         let template = read_template(task.task.template.json()?).ok()?;
         let context = TaskContext {
             task_id: task.task.id.to_string(),
             task_name: format!("{}.{}.{}", service.spec.name, task.slot, task.task.id),
             ..template_context(service, task.slot, node)
         };
+
         let mut names = volume_names(&template.container_spec.mounts, &context);
         names.extend(self.image_volumes_of(task.service, task.slot));
         Some(names)
@@ -290,6 +314,7 @@ impl MovePlanner {
                     "node {to} does not take the tasks of service {name}: {reason}"
                 )));
             }
+
             scheduler::assign(&request, self.to.id, &mut cluster);
         }
         Ok(())
@@ -297,29 +322,21 @@ impl MovePlanner {
 
     /// Returns the destination as the scheduler sees it, without the tasks of one service.
     fn destination(&self, without: Option<ServiceId>) -> scheduler::Cluster {
-        let node = scheduler::Node::new(&self.to.spec, self.to.status.as_ref());
-        let mut cluster = scheduler::Cluster::new([(self.to.id, node)].into());
-        let counts =
-            |view: &&TaskView| view.task.node == Some(self.to.id) && Some(view.service) != without;
         let mut slots: BTreeMap<(ServiceId, SlotName), Slot> = BTreeMap::new();
         let mut reports = BTreeMap::new();
-        for view in self.snapshot.tasks.iter().filter(counts) {
-            slots
-                .entry((view.service, view.slot))
-                .or_default()
-                .tasks
-                .push(view.task.clone());
-            reports.extend(view.report.iter().map(|report| (view.task.id, report)));
+        for view in &self.snapshot.tasks {
+            if view.task.node != Some(self.to.id) || Some(view.service) == without {
+                continue;
+            }
+            let slot = slots.entry((view.service, view.slot)).or_default();
+            slot.tasks.push(view.task.clone());
+            if let Some(report) = &view.report {
+                reports.insert(view.task.id, report);
+            }
         }
-        // A task whose template cannot be read reserves nothing that is known.
-        let reservations = |task: &SlotTask| {
-            let template = task
-                .template
-                .json()
-                .and_then(|json| read_template(json).ok())
-                .unwrap_or_default();
-            Reservations::clone(&template.resources.reservations)
-        };
+
+        let node = scheduler::Node::new(&self.to.spec, self.to.status.as_ref());
+        let mut cluster = scheduler::Cluster::new([(self.to.id, node)].into());
         for ((service, _), slot) in &slots {
             orchestrator::occupy(
                 &mut cluster,
@@ -332,68 +349,63 @@ impl MovePlanner {
         cluster
     }
 
-    /// Adds the other volumes of services that have no running task now and use one of `volumes`, as far as the
-    /// destination lacks them. Their next tasks would wait if only a part of their data was moved.
+    /// Adds the other volumes of the idle services that use one of `volumes`, if the destination lacks them. The next
+    /// tasks of such a service would wait if only a part of its data was moved.
     fn with_idle_service_volumes(
         &self,
         mut volumes: BTreeSet<String>,
         from: NodeId,
     ) -> BTreeSet<String> {
-        let Some(node) = self.snapshot.nodes.iter().find(|node| node.id == from) else {
+        let Some(node) = self.node(from) else {
             return volumes;
         };
-        let is_idle = |service: &&ServiceView| {
-            let mut tasks = self
-                .snapshot
-                .tasks
-                .iter()
-                .filter(|task| task.service == service.id && task.task.node.is_some());
-            tasks.all(|task| task.task.desired > TaskState::Running || task.state().is_terminal())
-        };
-        let names = |service: &ServiceView| {
-            let slots = self
-                .snapshot
-                .tasks
-                .iter()
-                .filter(|task| task.service == service.id)
-                .map(|task| task.slot);
-            let mounts = &service.spec.task_template.container_spec.mounts;
-            let names = |slot: SlotName| {
-                let mut names = volume_names(mounts, &template_context(service, slot, node));
-                names.extend(self.image_volumes_of(service.id, slot));
-                names
-            };
-            slots
-                .chain([SlotName::Replica(1)])
-                .collect::<BTreeSet<_>>()
-                .into_iter()
-                .map(names)
-                .collect::<Vec<_>>()
-        };
-        let families: Vec<BTreeSet<String>> = self
+        let groups: Vec<BTreeSet<String>> = self
             .snapshot
             .services
             .iter()
-            .filter(is_idle)
-            .flat_map(names)
+            .filter(|service| self.is_idle(service.id))
+            .flat_map(|service| self.volumes_by_slot(service, node))
             .collect();
+
+        // An added volume may belong to further groups, so repeat until nothing is added.
         loop {
-            let related = families
+            let related = groups
                 .iter()
-                .filter(|family| !family.is_disjoint(&volumes))
+                .filter(|group| !group.is_disjoint(&volumes))
                 .flatten();
-            let moves =
-                |name: &&String| self.has_volume(node, name) && !self.has_volume(&self.to, name);
-            let more: Vec<String> = related
-                .filter(moves)
+            let added: Vec<String> = related
+                .filter(|name| self.has_volume(node, name) && !self.has_volume(&self.to, name))
                 .filter(|name| !volumes.contains(*name))
                 .cloned()
                 .collect();
-            if more.is_empty() {
+            if added.is_empty() {
                 return volumes;
             }
-            volumes.extend(more);
+            volumes.extend(added);
         }
+    }
+
+    /// Returns true if a service has no active task on any node.
+    fn is_idle(&self, service: ServiceId) -> bool {
+        !self
+            .tasks_of(service)
+            .any(|task| task.task.node.is_some() && is_active(task))
+    }
+
+    /// Returns, for each slot of a service, the names of its volumes on a node. The first slot is always included.
+    fn volumes_by_slot(&self, service: &ServiceView, node: &NodeView) -> Vec<BTreeSet<String>> {
+        let mut slots: BTreeSet<SlotName> =
+            self.tasks_of(service.id).map(|task| task.slot).collect();
+        slots.insert(SlotName::Replica(1));
+
+        let mounts = &service.spec.task_template.container_spec.mounts;
+        let mut groups = Vec::new();
+        for slot in slots {
+            let mut names = volume_names(mounts, &template_context(service, slot, node));
+            names.extend(self.image_volumes_of(service.id, slot));
+            groups.push(names);
+        }
+        groups
     }
 
     /// Adds all other volumes of the tasks that use `volumes`, and checks that all of them can be moved with their
@@ -404,13 +416,12 @@ impl MovePlanner {
             .tasks_with_volumes()
             .filter(|(task, _)| task.task.node == Some(from))
             .collect();
-        loop {
-            let found = users
-                .iter()
-                .position(|(_, others)| !others.is_disjoint(&volumes));
-            let Some((task, others)) = found.map(|position| users.swap_remove(position)) else {
-                break;
-            };
+
+        while let Some(position) = users
+            .iter()
+            .position(|(_, others)| !others.is_disjoint(&volumes))
+        {
+            let (task, others) = users.swap_remove(position);
             if self.volumes_on(task, &self.to).as_ref() != Some(&others) {
                 let to = self.to.hostname();
                 let text = format!(
@@ -419,25 +430,22 @@ impl MovePlanner {
                 return Err(ApiError::invalid(text));
             }
             volumes.extend(others);
-            let service = self
-                .snapshot
-                .services
-                .iter()
-                .find(|service| service.id == task.service);
-            moved.extend(service);
-            let is_global = |service: &&ServiceView| {
-                matches!(
-                    service.spec.mode.kind(),
-                    ModeKind::Global | ModeKind::GlobalJob
-                )
+
+            let Some(service) = self.service(task.service) else {
+                continue;
             };
-            if let Some(service) = service.filter(is_global) {
+            if matches!(
+                service.spec.mode.kind(),
+                ModeKind::Global | ModeKind::GlobalJob
+            ) {
                 let name = &service.spec.name;
                 return Err(ApiError::invalid(format!(
                     "service {name} has a task on each node, which cannot be moved"
                 )));
             }
+            moved.push(service);
         }
+
         self.check_schedulable(&moved, None)?;
         Ok(MovePlan {
             volumes,
@@ -448,11 +456,45 @@ impl MovePlanner {
     }
 }
 
-/// Describes a volume of a node so that people can tell it from another one of the same name.
+/// Returns the names of the volumes that can be moved. A volume with mount options has its files on a server, so there
+/// is nothing to move. Standby copies are omitted too.
+fn movable_names(volumes: Vec<NodeVolume>) -> BTreeSet<String> {
+    volumes
+        .into_iter()
+        .filter(|volume| volume.options.is_empty() && volume.copy_age_seconds.is_none())
+        .map(|volume| volume.name)
+        .collect()
+}
+
+/// Returns true if a node's status reports an identity for the volume.
+fn has_identity(node: &NodeView, volume: &str) -> bool {
+    node.status
+        .as_ref()
+        .and_then(|status| status.standby.get(volume)?.identity)
+        .is_some()
+}
+
+/// Returns true if a task should run and has not terminated.
+fn is_active(task: &TaskView) -> bool {
+    task.task.desired <= TaskState::Running && !task.state().is_terminal()
+}
+
+/// Returns the resources that a task reserves; none if its template cannot be read.
+fn reservations(task: &SlotTask) -> Reservations {
+    let template = task
+        .template
+        .json()
+        .and_then(|json| read_template(json).ok())
+        .unwrap_or_default();
+    Reservations::clone(&template.resources.reservations)
+}
+
+/// Describes a volume of a node so that users can tell it from another one of the same name.
 fn describe(node: &NodeVolumes, volume: &NodeVolume) -> String {
-    let size = volume
-        .size
-        .map_or_else(|| "of unknown size".to_owned(), human_size);
+    let size = match volume.size {
+        Some(bytes) => human_size(bytes),
+        None => "of unknown size".to_owned(),
+    };
     let written = match WallTime::parse(&volume.written_at) {
         Some(time) => format!(
             "last written {} UTC",
@@ -465,10 +507,11 @@ fn describe(node: &NodeVolumes, volume: &NodeVolume) -> String {
     } else {
         format!(", used by {}", volume.users.join(", "))
     };
+
     format!("on {} ({size}, {written}{users})", node.hostname)
 }
 
-/// Returns the values for the names of a task's volumes on a node, except those that only the task itself has.
+/// Returns the template context for the names of a task's volumes on a node, without the task's own ID and name.
 fn template_context(service: &ServiceView, slot: SlotName, node: &NodeView) -> TaskContext {
     let status = node.status.clone().unwrap_or_default();
     TaskContext {
@@ -485,28 +528,31 @@ fn template_context(service: &ServiceView, slot: SlotName, node: &NodeView) -> T
 }
 
 impl Api {
-    /// Lets a service go on with the volumes of the destination. With `leave_data`, those that it lacks are created.
+    /// Switches a service to the volumes of the destination. With `leave_data`, those that it lacks are created.
     async fn use_volumes_of_destination(
         &self,
-        view: &MovePlanner,
+        planner: &MovePlanner,
         id: ServiceId,
         mut missing: BTreeSet<String>,
         leave_data: bool,
     ) -> Result<(), ApiError> {
-        let node = view.to.id;
-        let wanted = promotion::Request::Service {
+        let node = planner.to.id;
+        let request = promotion::Request::Service {
             id,
             node,
             leave_data,
         };
-        let (promotion, changes) = self.backend.plan_promotion(wanted.clone()).await?;
-        missing.extend(promotion.volumes);
-        for volume in missing.iter().filter(|_| leave_data) {
-            self.create_volume_on(view.snapshot.me, node, volume)
-                .await?;
+        let (promotion, changes) = self.backend.plan_promotion(request.clone()).await?;
+
+        if leave_data {
+            missing.extend(promotion.volumes);
+            for volume in &missing {
+                self.create_volume_on(planner.snapshot.me, node, volume)
+                    .await?;
+            }
         }
         if !changes.is_empty() {
-            self.write_promotion(wanted).await?;
+            self.write_promotion(request).await?;
         }
         Ok(())
     }
@@ -515,33 +561,33 @@ impl Api {
     /// describes both.
     async fn check_name_conflicts(
         &self,
-        view: &MovePlanner,
+        planner: &MovePlanner,
         plan: &MovePlan,
     ) -> Result<(), ApiError> {
         let Some(name) = plan
             .volumes
             .iter()
-            .find(|volume| view.has_volume(&view.to, volume))
+            .find(|volume| planner.has_volume(&planner.to, volume))
         else {
             return Ok(());
         };
+
         let nodes = self.volumes_of_nodes(true, false).await?;
-        let describe_on = |node: NodeId| {
-            let node = nodes.iter().find(|listed| listed.id == node.to_string())?;
-            Some(describe(
-                node,
-                node.volumes.iter().find(|volume| volume.name == *name)?,
-            ))
-        };
-        let found: Vec<String> = [plan.from, plan.to]
-            .into_iter()
-            .filter_map(describe_on)
-            .collect();
+        let mut descriptions = Vec::new();
+        for id in [plan.from, plan.to] {
+            if let Some(node) = nodes.iter().find(|node| node.id == id.to_string())
+                && let Some(volume) = node.volumes.iter().find(|volume| volume.name == *name)
+            {
+                descriptions.push(describe(node, volume));
+            }
+        }
+
         Err(ApiError::new(
             StatusCode::CONFLICT,
             format!(
-                "nothing was moved: there is a volume {name} {}; each may be the only copy of its data, so keep both until you have compared them",
-                found.join(" and ")
+                "nothing was moved: there is a volume {name} {}; each may be the only copy of its data, so keep both \
+                 until you have compared them",
+                descriptions.join(" and ")
             ),
         ))
     }

@@ -1,6 +1,6 @@
 //! The node-to-node routes of a volume move.
 //!
-//! A manager starts the move: it has the source offer the volume, and brings the ticket of the offer to the
+//! A manager starts the move: it asks the source to offer the volume, and passes the ticket of the offer to the
 //! destination. The destination then requests the files from the source and presents the ticket. See
 //! [`shoal_volumes::moves`] for the steps.
 
@@ -75,12 +75,8 @@ pub(crate) async fn offer(
     Path(name): Path<String>,
     Query(query): Query<OfferQuery>,
 ) -> Result<Json<OfferResponse>, ApiError> {
-    let ticket = api
-        .backend
-        .volume_moves()
-        .await?
-        .offer(&name, query.to)
-        .await?;
+    let moves = api.backend.volume_moves().await?;
+    let ticket = moves.offer(&name, query.to).await?;
     Ok(Json(OfferResponse { ticket }))
 }
 
@@ -88,8 +84,7 @@ pub(crate) async fn offer(
 pub(crate) struct TakeQuery {
     from: NodeId,
     ticket: String,
-    /// The tickets of the volumes that move together with this one, with commas between them. Managers of version 0.1
-    /// send none.
+    /// Comma-separated tickets of the volumes that move together with this one. Managers of version 0.1 send none.
     #[serde(default)]
     with: String,
 }
@@ -107,19 +102,19 @@ pub(crate) async fn receive_volume(
         .filter(|other| !other.is_empty())
         .map(str::to_owned)
         .collect();
-    with.iter()
-        .chain([&query.ticket])
-        .try_for_each(|ticket| check_ticket(ticket))?;
-    Ok(progress_response(
-        api.backend
-            .volume_moves()
-            .await?
-            .receive_volume(&name, query.from, (query.ticket, with))
-            .await?,
-    ))
+    for ticket in &with {
+        check_ticket(ticket)?;
+    }
+    check_ticket(&query.ticket)?;
+
+    let moves = api.backend.volume_moves().await?;
+    let progress = moves
+        .receive_volume(&name, query.from, (query.ticket, with))
+        .await?;
+    Ok(progress_response(progress))
 }
 
-/// Checks a ticket from another node, as tickets name files.
+/// Validates a ticket from another node, since tickets are used in file names.
 pub(crate) fn check_ticket(text: &str) -> Result<(), ApiError> {
     if text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return Ok(());
@@ -135,9 +130,8 @@ pub(crate) async fn finish(
     State(api): State<Api>,
     Path(ticket): Path<String>,
 ) -> Result<Response, ApiError> {
-    Ok(progress_response(
-        api.backend.volume_moves().await?.finish(&ticket)?,
-    ))
+    let progress = api.backend.volume_moves().await?.finish(&ticket)?;
+    Ok(progress_response(progress))
 }
 
 /// Encodes a step of the progress as a line of a response.
@@ -145,26 +139,23 @@ pub(crate) fn progress_line(progress: &MoveProgress) -> io::Result<String> {
     Ok(serde_json::to_string(progress)? + "\n")
 }
 
-/// Returns a response that streams the progress of a volume until it is over.
+/// Returns a response that streams the progress of a volume until it has finished.
 pub(crate) fn progress_response(progress: watch::Receiver<MoveProgress>) -> Response {
-    let next = |state: Option<(watch::Receiver<MoveProgress>, bool)>| async move {
+    let lines = stream::unfold(Some((progress, true)), |state| async move {
         let (mut progress, is_first) = state?;
-        // After the timeout the same line is sent again, as a sign that this node is alive.
-        if !is_first
-            && matches!(
-                tokio::time::timeout(HEARTBEAT_INTERVAL, progress.changed()).await,
-                Ok(Err(_))
-            )
-        {
-            return None; // the job that moves the volume has ended
+        if !is_first {
+            // After a timeout the same line is sent again, as a heartbeat.
+            let changed = tokio::time::timeout(HEARTBEAT_INTERVAL, progress.changed()).await;
+            if let Ok(Err(_)) = changed {
+                return None; // the job that moves the volume has exited
+            }
         }
-        let now = progress.borrow_and_update().clone();
-        Some((
-            progress_line(&now),
-            (!now.is_finished()).then_some((progress, false)),
-        ))
-    };
-    Body::from_stream(stream::unfold(Some((progress, true)), next).boxed()).into_response()
+
+        let current = progress.borrow_and_update().clone();
+        let next_state = (!current.is_finished()).then_some((progress, false));
+        Some((progress_line(&current), next_state))
+    });
+    Body::from_stream(lines.boxed()).into_response()
 }
 
 #[derive(Debug, Deserialize)]
@@ -175,7 +166,7 @@ pub(crate) struct FilesQuery {
 
 /// `POST /shoal/moves/{ticket}/files?have=COPY&last=0`: returns the files that changed since the copy numbered `have`,
 /// as a tar archive. Sent by the node to which the volume was offered. `last=1` asks for the final copy, for which the
-/// volume's containers have to end.
+/// volume's containers have to exit.
 pub(crate) async fn files(
     State(api): State<Api>,
     Path(ticket): Path<String>,
@@ -187,12 +178,10 @@ pub(crate) async fn files(
     } else {
         Pass::Final
     };
-    let (copy, files) = api
-        .backend
-        .volume_moves()
-        .await?
-        .files(&ticket, require_peer(peer)?, query.have, pass)
-        .await?;
+
+    let moves = api.backend.volume_moves().await?;
+    let peer = require_peer(peer)?;
+    let (copy, files) = moves.files(&ticket, peer, query.have, pass).await?;
     Ok(([(COPY_HEADER, copy.to_string())], Body::from_stream(files)).into_response())
 }
 
@@ -203,11 +192,8 @@ pub(crate) async fn hand_over(
     Path(ticket): Path<String>,
     peer: Option<Extension<FromPeer>>,
 ) -> Result<StatusCode, ApiError> {
-    api.backend
-        .volume_moves()
-        .await?
-        .hand_over(&ticket, require_peer(peer)?)
-        .await?;
+    let moves = api.backend.volume_moves().await?;
+    moves.hand_over(&ticket, require_peer(peer)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -218,22 +204,18 @@ pub(crate) async fn confirm(
     Path(ticket): Path<String>,
     peer: Option<Extension<FromPeer>>,
 ) -> Result<StatusCode, ApiError> {
-    api.backend
-        .volume_moves()
-        .await?
-        .handle_confirm(&ticket, require_peer(peer)?)?;
+    let moves = api.backend.volume_moves().await?;
+    moves.handle_confirm(&ticket, require_peer(peer)?)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// `POST /shoal/moves/{ticket}/decline`: reports that the other node does not take the volume, so the offer ends.
+/// `POST /shoal/moves/{ticket}/decline`: reports that the other node declines the volume, which ends the offer.
 pub(crate) async fn decline(
     State(api): State<Api>,
     Path(ticket): Path<String>,
     peer: Option<Extension<FromPeer>>,
 ) -> Result<StatusCode, ApiError> {
-    api.backend
-        .volume_moves()
-        .await?
-        .handle_decline(&ticket, require_peer(peer)?)?;
+    let moves = api.backend.volume_moves().await?;
+    moves.handle_decline(&ticket, require_peer(peer)?)?;
     Ok(StatusCode::NO_CONTENT)
 }

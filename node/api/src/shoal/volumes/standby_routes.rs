@@ -30,15 +30,15 @@ struct PromoteRequest {
     dry_run: bool,
     /// True to promote although the volume is available.
     force: bool,
-    /// Name or identifier of the node whose volume is meant, rather than a copy; empty for none.
+    /// Name or identifier of a node, to promote its volume instead of a copy; empty for none.
     node: String,
     /// Identifier of the node whose copy the user has agreed to; empty for any.
     #[serde(rename = "ToID")]
     to_id: String,
 }
 
-/// `POST /shoal/volumes/{name}/promote`: makes the standby copy of a volume the data, or a volume that was set aside,
-/// or that of a node. Responds once that is decided.
+/// `POST /shoal/volumes/{name}/promote`: promotes the standby copy of a volume, a volume that was set aside, or the
+/// volume of a given node. Responds once the write is decided.
 pub(super) async fn promote(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -67,64 +67,69 @@ pub(super) async fn promote(
         );
         return Err(ApiError::new(StatusCode::CONFLICT, text));
     }
-    if !request.dry_run {
-        if !promotion.empty.is_empty() {
-            let (snapshot, to) = api.node(&promotion.to_id).await?;
-            for volume in &promotion.empty {
-                api.create_volume_on(snapshot.me, to.id, volume).await?;
-            }
-        }
-        api.write_promotion(wanted).await?;
+    if request.dry_run {
+        return Ok(Json(promotion));
     }
+
+    if !promotion.empty.is_empty() {
+        let (snapshot, to) = api.node(&promotion.to_id).await?;
+        for volume in &promotion.empty {
+            api.create_volume_on(snapshot.me, to.id, volume).await?;
+        }
+    }
+    api.write_promotion(wanted).await?;
     Ok(Json(promotion))
 }
 
 impl Api {
-    /// Plans a promotion and writes it. Plans again if the managers have meanwhile noted something in the records, but
-    /// not if the data have changed their place.
+    /// Plans a promotion and writes it. Retries with a new plan if the managers have updated the volumes' records in
+    /// the meantime, but not if the data has moved.
     pub(super) async fn write_promotion(&self, wanted: promotion::Request) -> Result<(), ApiError> {
-        let identities = |changes: &[VolumeChange]| -> Vec<Option<Identity>> {
-            let records = changes.iter().map(|change| change.from.as_ref());
-            records.map(|record| Some(record?.identity)).collect()
-        };
         let (_, mut changes) = self.backend.plan_promotion(wanted.clone()).await?;
-        for _ in 1..PROMOTION_ATTEMPTS {
-            let Err(error) = self
-                .backend
-                .write(Write::update_volumes(changes.clone()))
-                .await
-            else {
+        for attempt in 1..PROMOTION_ATTEMPTS {
+            let write = Write::update_volumes(changes.clone());
+            let Err(error) = self.backend.write(write).await else {
                 return Ok(());
             };
-            let (_, again) = self.backend.plan_promotion(wanted.clone()).await?;
-            let mut pairs = changes.iter().zip(&again);
+
+            let (_, replanned) = self.backend.plan_promotion(wanted.clone()).await?;
+            let mut pairs = changes.iter().zip(&replanned);
             let has_changed = pairs.any(|(before, now)| before.from != now.from);
-            if !has_changed || identities(&changes) != identities(&again) {
+            if !has_changed || identities(&changes) != identities(&replanned) {
                 return Err(error.into());
             }
-            changes = again;
+            tracing::debug!(attempt, %error, "volume records changed during a promotion; retrying");
+            changes = replanned;
         }
+
         self.backend.write(Write::update_volumes(changes)).await?;
         Ok(())
     }
 }
 
-/// `POST /shoal/standby/round`: returns the changes of volumes since the last round. Sent by their standby.
+/// Returns the identities that the volumes have before the changes.
+fn identities(changes: &[VolumeChange]) -> Vec<Option<Identity>> {
+    changes
+        .iter()
+        .map(|change| change.from.as_ref().map(|record| record.identity))
+        .collect()
+}
+
+/// `POST /shoal/standby/round`: returns the changes to volumes since the last replication cycle. Sent by their standby.
 pub(super) async fn round(
     State(api): State<Api>,
     peer: Option<Extension<FromPeer>>,
     request: Body,
 ) -> Result<Body, ApiError> {
-    Ok(Body::from_stream(
-        api.backend
-            .standby()
-            .await?
-            .send_round(require_peer(peer)?, stream(request))
-            .await?,
-    ))
+    let standby = api.backend.standby().await?;
+    let changes = standby
+        .send_round(require_peer(peer)?, stream(request))
+        .await?;
+    Ok(Body::from_stream(changes))
 }
 
-/// `POST /shoal/standby/flush`: fetches a round now, and responds once it is committed. Sent by a primary that shuts down.
+/// `POST /shoal/standby/flush`: runs a replication cycle now, and responds once it is committed. Sent by a primary that
+/// is shutting down.
 pub(super) async fn flush(
     State(api): State<Api>,
     peer: Option<Extension<FromPeer>>,
@@ -134,7 +139,7 @@ pub(super) async fn flush(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// `GET /shoal/volumes/{name}/pause?node=NODE`: estimates the pause of a round.
+/// `GET /shoal/volumes/{name}/pause?node=NODE`: estimates how long a replication cycle pauses the volume's containers.
 pub(super) async fn estimate_pause(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -150,9 +155,8 @@ pub(super) async fn set_base(
     peer: Option<Extension<FromPeer>>,
     snapshot: Body,
 ) -> Result<StatusCode, ApiError> {
-    api.backend
-        .volume_moves()
-        .await?
+    let moves = api.backend.volume_moves().await?;
+    moves
         .set_move_base(&ticket, require_peer(peer)?, stream(snapshot))
         .await?;
     Ok(StatusCode::NO_CONTENT)
@@ -164,13 +168,9 @@ pub(super) async fn identity(
     Path(ticket): Path<String>,
     peer: Option<Extension<FromPeer>>,
 ) -> Result<Json<Option<Identity>>, ApiError> {
-    Ok(Json(
-        api.backend
-            .volume_moves()
-            .await?
-            .offered_identity(&ticket, require_peer(peer)?)
-            .await?,
-    ))
+    let moves = api.backend.volume_moves().await?;
+    let identity = moves.offered_identity(&ticket, require_peer(peer)?).await?;
+    Ok(Json(identity))
 }
 
 fn stream(body: Body) -> TarStream {

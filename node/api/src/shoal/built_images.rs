@@ -19,7 +19,7 @@ use crate::server::fan_out::{CONCURRENT_NODES_MAX, query_node};
 use crate::snapshot::{NodeState, NodeView, Selector, SnapshotQuery};
 use crate::{Api, ApiError, read_error_message};
 
-/// Images that this node sends for tasks at once, and to one node. Further requests wait.
+/// Limits on concurrent image transfers for tasks: in total and per node. Further requests wait.
 pub(crate) const TRANSFER_LIMITS: Limits = Limits {
     total: 8,
     per_source: 1,
@@ -38,15 +38,14 @@ pub(super) async fn distribute(
     Query(query): Query<DistributeQuery>,
 ) -> Result<Json<Vec<String>>, ApiError> {
     let image = parse_built(&query.image)?;
-    let snapshot = api
-        .backend
-        .snapshot(SnapshotQuery {
-            nodes: Selector::All,
-            ..SnapshotQuery::default()
-        })
-        .await?;
+    let selection = SnapshotQuery {
+        nodes: Selector::All,
+        ..SnapshotQuery::default()
+    };
+    let snapshot = api.backend.snapshot(selection).await?;
     let mut nodes = snapshot.nodes;
     nodes.retain(|node| node.id != snapshot.me && node.state == NodeState::Ready);
+
     let probes = stream::iter(nodes)
         .map(|node| async { (!has_image(&api, &node, &image).await).then_some(node) });
     let lacking: Vec<NodeView> = probes
@@ -57,38 +56,43 @@ pub(super) async fn distribute(
     if lacking.is_empty() {
         return Ok(Json(Vec::new()));
     }
+
     let archive = save(&api, &image)
         .await?
         .into_data_stream()
         .map_err(io::Error::other)
         .boxed();
     let results = api.load_on_nodes(snapshot.me, &lacking, archive).await;
-    let warnings = lacking.iter().zip(results).filter_map(|(node, result)| {
-        Some(format!(
-            "failed to copy image {image} to {}: {}; a task there tries again",
-            node.hostname(),
-            result.err()?
-        ))
-    });
-    Ok(Json(warnings.collect()))
+
+    let mut warnings = Vec::new();
+    for (node, result) in lacking.iter().zip(results) {
+        if let Err(error) = result {
+            warnings.push(format!(
+                "failed to copy image {image} to {}: {error}; a task there tries again",
+                node.hostname()
+            ));
+        }
+    }
+    Ok(Json(warnings))
 }
 
-/// `GET /tasks/{id}/image`: the archive of a task's built image. Only the task's node gets it.
+/// `GET /tasks/{id}/image`: returns the archive of a task's built image. Only the task's node may fetch it.
 pub(super) async fn of_task(
     State(api): State<Api>,
     Path(name): Path<String>,
     peer: Option<Extension<FromPeer>>,
 ) -> Result<Body, ApiError> {
     let (_, view) = api.task(&name).await?;
-    let Some(peer) = peer
-        .map(|Extension(FromPeer(node, _))| node)
-        .filter(|peer| view.task.node == Some(*peer))
-    else {
-        return Err(ApiError::new(
-            StatusCode::FORBIDDEN,
-            "only a task's node gets its image; use 'shoal image save'",
-        ));
+    let peer = match peer {
+        Some(Extension(FromPeer(node, _))) if view.task.node == Some(node) => node,
+        Some(_) | None => {
+            return Err(ApiError::new(
+                StatusCode::FORBIDDEN,
+                "only a task's node gets its image; use 'shoal image save'",
+            ));
+        }
     };
+
     let template = view
         .task
         .template
@@ -96,23 +100,23 @@ pub(super) async fn of_task(
         .and_then(|json| read_template(json).ok());
     let template = template.ok_or_else(|| ApiError::not_found("template of task", &name))?;
     let image = parse_built(&template.container_spec.image)?;
+
     let permit = api.image_transfer_permits.acquire(peer).await;
     let archive = save(&api, &image).await?.into_data_stream();
+    // The stream owns the permit, so it is released only when the transfer ends.
     Ok(Body::from_stream(archive.inspect(move |_| {
         let _held = &permit;
     })))
 }
 
-/// References consist of characters that need no escaping in a URL.
+/// Parses the reference of a built image. A reference consists of characters that need no escaping in a URL.
 fn parse_built(image: &str) -> Result<Reference, ApiError> {
-    let invalid = || {
-        ApiError::invalid(format!(
+    match Reference::parse(image) {
+        Some(reference) if is_built(image) => Ok(reference),
+        Some(_) | None => Err(ApiError::invalid(format!(
             "{image} was not built by 'shoal stack deploy'; use 'shoal image load --all'"
-        ))
-    };
-    Reference::parse(image)
-        .filter(|_| is_built(image))
-        .ok_or_else(invalid)
+        ))),
+    }
 }
 
 async fn has_image(api: &Api, node: &NodeView, image: &Reference) -> bool {
@@ -124,21 +128,17 @@ async fn has_image(api: &Api, node: &NodeView, image: &Reference) -> bool {
 
 async fn save(api: &Api, image: &Reference) -> Result<Body, ApiError> {
     let Some(engine) = api.backend.engine() else {
-        return Ok(Body::from_stream(
-            api.backend
-                .inventory()
-                .await?
-                .save(vec![image.to_string()])
-                .await?,
-        ));
+        let inventory = api.backend.inventory().await?;
+        let archive = inventory.save(vec![image.to_string()]).await?;
+        return Ok(Body::from_stream(archive));
     };
+
     // The engine writes the whole archive before it responds, so only the caller's own timeout applies.
     let request = Request::get(format!("/images/get?names={image}"))
         .header(header::HOST, "docker")
-        .body(Body::empty());
-    let response = engine
-        .forward(request.map_err(|error| ApiError::internal(error.to_string()))?)
-        .await?;
+        .body(Body::empty())
+        .map_err(|error| ApiError::internal(error.to_string()))?;
+    let response = engine.forward(request).await?;
     match response.status() {
         StatusCode::OK => Ok(response.into_body()),
         status => Err(ApiError::new(status, read_error_message(response).await)),

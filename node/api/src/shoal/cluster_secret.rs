@@ -9,19 +9,18 @@ use shoal_protocol::token::Role;
 use crate::snapshot::SnapshotQuery;
 use crate::{Api, ApiError, ClusterUpdate};
 
-/// `GET /shoal/cluster-secret`. It is empty if the cluster has none.
+/// `GET /shoal/cluster-secret`: returns the secret, or an empty string if the cluster has none.
 pub(super) async fn show(State(api): State<Api>) -> Result<Json<Value>, ApiError> {
     let secret = api.backend.cluster_secret().await?;
-    Ok(Json(
-        json!({"Secret": secret.as_ref().map_or("", |secret| secret.as_str())}),
-    ))
+    let secret = secret.as_ref().map_or("", |secret| secret.as_str());
+    Ok(Json(json!({"Secret": secret})))
 }
 
-/// `POST /shoal/cluster-secret`: gives the cluster a new one. The former one could be traded for the managers' join
-/// token, so that is replaced too.
+/// `POST /shoal/cluster-secret`: rotates the secret. The old one could be exchanged for the managers' join token, so
+/// that token is rotated too.
 pub(super) async fn rotate(State(api): State<Api>) -> Result<Json<Value>, ApiError> {
     let snapshot = api.backend.snapshot(SnapshotQuery::default()).await?;
-    let Some(cluster) = snapshot.cluster.filter(|_| snapshot.role == Role::Manager) else {
+    let (Role::Manager, Some(cluster)) = (snapshot.role, snapshot.cluster) else {
         return Err(ApiError::not_manager());
     };
     snapshot.level.require(Level::PEERS, "a cluster secret")?;

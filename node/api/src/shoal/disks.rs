@@ -12,12 +12,12 @@ use crate::server::caller::FromPeer;
 use crate::server::fan_out::{CONCURRENT_NODES_MAX, hostname, query_node, target_nodes};
 use crate::{Api, ApiError};
 
-/// Timeout for all nodes together. It is short, as `shoal status` is needed most while some are silent.
+/// Timeout for all nodes together. It is short, as `shoal status` is needed most while some are unresponsive.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Answers for all nodes, or for this node alone if another node asks.
+/// Responds for all nodes, or for this node alone if the request is from another node.
 ///
-/// Only neighbours are asked. Otherwise each status would link a worker of a large cluster to all others.
+/// Only neighbours are queried. Otherwise each status request would link a worker of a large cluster to all others.
 pub(super) async fn list(
     State(api): State<Api>,
     peer: Option<Extension<FromPeer>>,
@@ -43,6 +43,7 @@ pub(super) async fn list(
             disk,
         }
     });
+
     let mut disks: Vec<NodeDisk> = disks.buffer_unordered(CONCURRENT_NODES_MAX).collect().await;
     disks.sort_by(|a, b| a.hostname.cmp(&b.hostname));
     Ok(Json(disks))

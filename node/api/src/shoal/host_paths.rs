@@ -1,4 +1,4 @@
-//! `GET /shoal/paths`: tells which nodes have the sources of bind mounts, for the plan of a deployment.
+//! `GET /shoal/paths`: reports which nodes have the sources of bind mounts, for the plan of a deployment.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -31,7 +31,7 @@ pub(super) struct PathsQuery {
     paths: String,
 }
 
-/// Responds for all nodes, or for this node alone if another node asks.
+/// Responds for all nodes, or for this node alone if the request is from another node.
 pub(super) async fn list(
     State(api): State<Api>,
     Query(query): Query<PathsQuery>,
@@ -40,55 +40,46 @@ pub(super) async fn list(
 ) -> Result<Json<Vec<NodePaths>>, ApiError> {
     let paths = parse(&query.paths)?;
     let request = format!("/shoal/paths?{}", uri.query().unwrap_or_default());
-    let nodes =
-        stream::iter(target_nodes(&api, peer.is_some()).await?).map(async |(node, is_me)| {
-            let found = if is_me {
-                look_up(paths.clone()).await
-            } else {
-                query_node(&api, &node, &request).await
-            };
-            let found = found.unwrap_or_else(|error| NodePaths {
-                error: error.message,
-                ..NodePaths::default()
-            });
-            NodePaths {
-                id: node.id.to_string(),
-                ..found
-            }
+    let nodes = target_nodes(&api, peer.is_some()).await?;
+
+    let entries = stream::iter(nodes).map(async |(node, is_me)| {
+        let response = if is_me {
+            look_up(paths.clone()).await
+        } else {
+            query_node(&api, &node, &request).await
+        };
+        let entry = response.unwrap_or_else(|error| NodePaths {
+            error: error.message,
+            ..NodePaths::default()
         });
-    Ok(Json(nodes.buffered(CONCURRENT_NODES_MAX).collect().await))
+        NodePaths {
+            id: node.id.to_string(),
+            ..entry
+        }
+    });
+    Ok(Json(entries.buffered(CONCURRENT_NODES_MAX).collect().await))
 }
 
 fn parse(json: &str) -> Result<Vec<String>, ApiError> {
-    let is_valid = |path: &String| {
-        path.starts_with('/') && path.len() <= PATH_BYTES_MAX && !path.contains('\0')
-    };
-    let paths = serde_json::from_str::<Vec<String>>(json).ok();
-    paths
-        .filter(|paths| paths.len() <= NodePaths::PATHS_MAX && paths.iter().all(is_valid))
-        .ok_or_else(|| {
-            ApiError::invalid(format!(
-                "paths must be a JSON list of at most {} absolute paths",
-                NodePaths::PATHS_MAX
-            ))
-        })
+    if let Ok(paths) = serde_json::from_str::<Vec<String>>(json)
+        && paths.len() <= NodePaths::PATHS_MAX
+        && paths.iter().all(|path| is_valid(path))
+    {
+        return Ok(paths);
+    }
+    Err(ApiError::invalid(format!(
+        "paths must be a JSON list of at most {} absolute paths",
+        NodePaths::PATHS_MAX
+    )))
 }
 
+fn is_valid(path: &str) -> bool {
+    path.starts_with('/') && path.len() <= PATH_BYTES_MAX && !path.contains('\0')
+}
+
+/// Returns the status of these paths on this node.
 pub(super) async fn look_up(paths: Vec<String>) -> Result<NodePaths, ApiError> {
-    let lookup = async {
-        let permit = LOOKUPS.acquire().await;
-        let statuses = move || -> BTreeMap<_, _> {
-            let _permit = permit;
-            paths
-                .iter()
-                .map(|path| (path.clone(), status(Path::new(path))))
-                .collect()
-        };
-        tokio::task::spawn_blocking(statuses)
-            .await
-            .map_err(|error| ApiError::internal(error.to_string()))
-    };
-    let paths = timeout(LOOKUP_TIMEOUT, lookup)
+    let paths = timeout(LOOKUP_TIMEOUT, statuses(paths))
         .await
         .map_err(|_| ApiError::unavailable("a file system timed out"))??;
     Ok(NodePaths {
@@ -97,19 +88,37 @@ pub(super) async fn look_up(paths: Vec<String>) -> Result<NodePaths, ApiError> {
     })
 }
 
-/// A path that cannot be examined counts as present, so that nothing is created in its place.
+async fn statuses(paths: Vec<String>) -> Result<BTreeMap<String, PathStatus>, ApiError> {
+    let permit = LOOKUPS.acquire().await;
+    let lookup = tokio::task::spawn_blocking(move || {
+        // The thread owns the permit, as it may remain blocked after the timeout.
+        let _permit = permit;
+        paths
+            .iter()
+            .map(|path| (path.clone(), status(Path::new(path))))
+            .collect()
+    });
+    lookup
+        .await
+        .map_err(|error| ApiError::internal(error.to_string()))
+}
+
 fn status(path: &Path) -> PathStatus {
-    let is_missing = |path: &&Path| {
-        fs::symlink_metadata(path).is_err_and(|error| {
-            matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
-        })
-    };
-    let is_hidden = |entry: fs::DirEntry| entry.file_name().as_encoded_bytes().starts_with(b".");
     PathStatus {
-        missing_components: path.ancestors().take_while(is_missing).count(),
+        missing_components: path.ancestors().take_while(|path| is_missing(path)).count(),
         is_empty_directory: fs::read_dir(path)
             .is_ok_and(|mut entries| entries.all(|entry| entry.is_ok_and(is_hidden))),
     }
+}
+
+/// A path that cannot be examined counts as present, so that nothing is created in its place.
+fn is_missing(path: &Path) -> bool {
+    fs::symlink_metadata(path)
+        .is_err_and(|error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory))
+}
+
+fn is_hidden(entry: fs::DirEntry) -> bool {
+    entry.file_name().as_encoded_bytes().starts_with(b".")
 }
 
 #[cfg(test)]

@@ -48,17 +48,19 @@ pub(super) async fn renew(State(api): State<Api>, body: String) -> Result<Status
 }
 
 impl Api {
-    /// Checks what the holder of the catalog lease cannot: it may run an earlier version, and it opens no secrets.
+    /// Validates the routes of a spec if they have changed. The holder of the catalog lease cannot do this: it may run
+    /// an earlier version, and it does not decrypt secrets.
     pub(crate) async fn check_routes(
         &self,
         spec: &ServiceSpec,
         before: Option<&ServiceSpec>,
     ) -> Result<(), ApiError> {
-        if before.is_some_and(|before| {
-            labels::of_routes(&before.labels).eq(labels::of_routes(&spec.labels))
-        }) {
+        if let Some(before) = before
+            && labels::of_routes(&before.labels).eq(labels::of_routes(&spec.labels))
+        {
             return Ok(());
         }
+
         let routes =
             labels::parse(&spec.labels).map_err(|error| ApiError::invalid(error.to_string()))?;
         if routes.is_empty() {

@@ -14,36 +14,36 @@ pub(super) async fn layer(
     Path(digest): Path<String>,
     peer: Option<Extension<FromPeer>>,
 ) -> Result<Body, ApiError> {
-    let missing = || ApiError::not_found("layer", &digest);
-    // The storage of a node with an engine is not even opened.
-    api.backend.engine().map_or(Ok(()), |_| Err(missing()))?;
+    // A node with an engine does not even open its own image store.
+    if api.backend.engine().is_some() {
+        return Err(ApiError::not_found("layer", &digest));
+    }
+
     let to = peer.map_or(NodeId(0), |Extension(FromPeer(node, _))| node);
-    api.backend
-        .inventory()
-        .await?
-        .layer(&digest, to)
-        .await
+    let layer = api.backend.inventory().await?.layer(&digest, to).await;
+    layer
         .map(Body::from_stream)
-        .ok_or_else(missing)
+        .ok_or_else(|| ApiError::not_found("layer", &digest))
 }
 
-/// `GET /shoal/manifests/{digest}`: the manifests and the configuration of an image. Every node knows the digests of
-/// all services, so it gets these only if it has a task with the image, or keeps it as a spare.
+/// `GET /shoal/manifests/{digest}`: returns the manifests and the configuration of an image. Every node knows the
+/// digests of all services, so a node may fetch these only if it has a task with the image, or keeps it as a spare.
 pub(super) async fn manifests(
     State(api): State<Api>,
     Path(digest): Path<String>,
     peer: Option<Extension<FromPeer>>,
 ) -> Result<Json<Vec<String>>, ApiError> {
-    let missing = || ApiError::not_found("manifest", &digest);
     if api.backend.engine().is_some() {
-        return Err(missing());
+        return Err(ApiError::not_found("manifest", &digest));
     }
     if let Some(Extension(FromPeer(node, _))) = peer
         && !api.backend.may_fetch_image(node, digest.clone()).await?
     {
-        return Err(missing());
+        return Err(ApiError::not_found("manifest", &digest));
     }
 
     let documents = api.backend.inventory().await?.documents(&digest).await;
-    documents.map(Json).ok_or_else(missing)
+    documents
+        .map(Json)
+        .ok_or_else(|| ApiError::not_found("manifest", &digest))
 }

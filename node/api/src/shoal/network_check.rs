@@ -5,10 +5,11 @@ use axum::{Extension, Json};
 use futures::{StreamExt, stream};
 use serde::Deserialize;
 use shoal_control::quota::Limits;
-use shoal_protocol::docker_api::NodeReachability;
+use shoal_protocol::docker_api::{NodeReachability, TaskReachability};
 
 use crate::server::caller::{Caller, FromPeer};
 use crate::server::fan_out::{CONCURRENT_NODES_MAX, hostname, query_node, target_nodes};
+use crate::snapshot::NodeView;
 use crate::{Api, ApiError};
 
 /// Limits on concurrent checks on this node. Further checks wait.
@@ -23,7 +24,7 @@ pub(crate) struct CheckQuery {
     service: Option<String>,
 }
 
-/// Answers for all nodes, or for this node alone if another node asks.
+/// Responds for all nodes, or for this node alone if the request is from another node.
 pub(crate) async fn check(
     State(api): State<Api>,
     Query(CheckQuery { service }): Query<CheckQuery>,
@@ -32,42 +33,52 @@ pub(crate) async fn check(
 ) -> Result<Json<Vec<NodeReachability>>, ApiError> {
     let service = service.filter(|service| !service.is_empty());
     let service = match service {
-        Some(service) if peer.is_none() => {
-            Some(api.service(&service, false).await?.1.spec.name.clone())
+        Some(name) if peer.is_none() => {
+            let (_, service) = api.service(&name, false).await?;
+            Some(service.spec.name)
         }
         service => service,
     };
+
     // Service names consist of letters, digits, dots and dashes, so they need no escaping.
-    let query = service
-        .as_ref()
-        .map_or_else(String::new, |service| format!("?service={service}"));
+    let query = match &service {
+        Some(service) => format!("?service={service}"),
+        None => String::new(),
+    };
     let path = format!("{}{query}", request.uri().path());
     let quota_key = Caller::from_extensions(request.extensions()).quota_key();
     let nodes = target_nodes(&api, peer.is_some()).await?;
-    let found = stream::iter(nodes).map(async |(node, is_me)| {
-        let reach = NodeReachability {
+
+    let entries = stream::iter(nodes).map(async |(node, is_me)| {
+        let response = if is_me {
+            let _permit = api.network_check_permits.acquire(quota_key).await;
+            api.backend.check_networks(service.clone()).await
+        } else {
+            check_on_peer(&api, &node, &path).await
+        };
+
+        let mut entry = NodeReachability {
             id: node.id.to_string(),
             hostname: hostname(&node),
             ..NodeReachability::default()
         };
-        let found = if is_me {
-            let _permit = api.network_check_permits.acquire(quota_key).await;
-            api.backend.check_networks(service.clone()).await
-        } else {
-            query_node::<NodeReachability>(&api, &node, &path)
-                .await
-                .and_then(|found| match &*found.error {
-                    "" => Ok(found.tasks),
-                    error => Err(ApiError::unavailable(error)),
-                })
-        };
-        match found {
-            Ok(tasks) => NodeReachability { tasks, ..reach },
-            Err(error) => NodeReachability {
-                error: error.message,
-                ..reach
-            },
+        match response {
+            Ok(tasks) => entry.tasks = tasks,
+            Err(error) => entry.error = error.message,
         }
+        entry
     });
-    Ok(Json(found.buffered(CONCURRENT_NODES_MAX).collect().await))
+    Ok(Json(entries.buffered(CONCURRENT_NODES_MAX).collect().await))
+}
+
+async fn check_on_peer(
+    api: &Api,
+    node: &NodeView,
+    path: &str,
+) -> Result<Vec<TaskReachability>, ApiError> {
+    let response: NodeReachability = query_node(api, node, path).await?;
+    if !response.error.is_empty() {
+        return Err(ApiError::unavailable(response.error));
+    }
+    Ok(response.tasks)
 }

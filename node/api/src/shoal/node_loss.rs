@@ -1,5 +1,5 @@
-//! `GET /shoal/status/if-lost`: what the loss of a node would do. It collects what only the nodes themselves know, and
-//! leaves the rest to [`shoal_control::forecast`].
+//! `GET /shoal/status/if-lost`: forecasts the effects of losing a node. This module collects what only the nodes
+//! themselves know, and leaves the rest to [`shoal_control::forecast`].
 
 use std::collections::BTreeSet;
 
@@ -38,27 +38,10 @@ pub(super) async fn if_lost(
         None => ready.iter().map(|(node, _)| node.id).collect(),
     };
 
-    let ask = |(node, is_me): (NodeView, bool)| {
-        let api = api.clone();
-        async move {
-            let inventory = if is_me {
-                take_inventory(&api).await
-            } else {
-                query_node(&api, &node, "/shoal/inventory").await
-            };
-            match inventory {
-                Ok(inventory) => Some((node.id, inventory)),
-                Err(error) => {
-                    tracing::info!(node = %node.id, ?error, "a node sent no inventory; assuming it lacks nothing");
-                    None
-                }
-            }
-        }
-    };
-    let answers = stream::iter(ready)
-        .map(ask)
+    let responses = stream::iter(ready)
+        .map(|(node, is_me)| inventory_of(&api, node, is_me))
         .buffer_unordered(CONCURRENT_NODES_MAX);
-    let inventories = answers.filter_map(std::future::ready).collect().await;
+    let inventories = responses.filter_map(std::future::ready).collect().await;
 
     let permit = FORECASTS.acquire().await;
     let mut scene = api.backend.scene().await?;
@@ -73,8 +56,25 @@ pub(super) async fn if_lost(
         .map_err(|error| ApiError::internal(error.to_string()))
 }
 
-/// `GET /shoal/inventory`: this node's images, and the sources of the services' bind mounts that it lacks. It
-/// is a list of one, as [`query_node`] expects.
+/// Returns the inventory of one node; `None` if the node fails to report it.
+async fn inventory_of(api: &Api, node: NodeView, is_me: bool) -> Option<(NodeId, Inventory)> {
+    let inventory = if is_me {
+        take_inventory(api).await
+    } else {
+        query_node(api, &node, "/shoal/inventory").await
+    };
+
+    match inventory {
+        Ok(inventory) => Some((node.id, inventory)),
+        Err(error) => {
+            tracing::info!(node = %node.id, ?error, "a node sent no inventory; assuming it lacks nothing");
+            None
+        }
+    }
+}
+
+/// `GET /shoal/inventory`: returns this node's images, and the sources of the services' bind mounts that it lacks. The
+/// response is a list with one entry, as [`query_node`] expects.
 pub(super) async fn inventory(State(api): State<Api>) -> Result<Json<[Inventory; 1]>, ApiError> {
     Ok(Json([take_inventory(&api).await?]))
 }
@@ -83,21 +83,21 @@ async fn take_inventory(api: &Api) -> Result<Inventory, ApiError> {
     let mut images = BTreeSet::new();
     for image in api.backend.images().await? {
         images.extend(image.digests.iter().map(|name| digest_of(name).to_owned()));
-        images.extend(image.tags.into_iter().chain([image.id]));
+        images.extend(image.tags);
+        images.insert(image.id);
     }
 
-    let snapshot = api
-        .backend
-        .snapshot(SnapshotQuery {
-            services: Selector::All,
-            ..SnapshotQuery::default()
-        })
-        .await?;
+    let selection = SnapshotQuery {
+        services: Selector::All,
+        ..SnapshotQuery::default()
+    };
+    let snapshot = api.backend.snapshot(selection).await?;
     let containers = snapshot
         .services
         .iter()
         .map(|service| &service.spec.task_template.container_spec);
     let sources: BTreeSet<String> = containers.flat_map(bind_sources).cloned().collect();
+
     let found = host_paths::look_up(sources.into_iter().collect()).await?;
     let missing = found
         .paths

@@ -1,4 +1,4 @@
-//! The routes below `/shoal/plan`, which tell a client what a deployment would meet. They change nothing.
+//! The routes below `/shoal/plan`, which give a client a dry run of a deployment. They change nothing.
 
 use axum::Json;
 use axum::extract::State;
@@ -9,14 +9,14 @@ use tokio::sync::Semaphore;
 use crate::server::query;
 use crate::{Api, ApiError};
 
-/// Upper bound on the size of a request, which has all changed specs of a stack.
+/// Upper bound on the size of a request, which contains all changed specs of a stack.
 pub(super) const BODY_BYTES_MAX: usize = 32 << 20;
 
 /// Upper bound on the writes or the groups of services in a request.
 const ITEMS_MAX: usize = 4096;
 
-/// Limits the answers that are computed at once, as each has copies of the replicated state. Further ones wait.
-static REHEARSALS: Semaphore = Semaphore::const_new(2);
+/// Limits concurrent dry runs, as each holds copies of the replicated state. Further ones wait.
+static DRY_RUNS: Semaphore = Semaphore::const_new(2);
 
 /// `POST /shoal/plan`: checks the writes of a deployment as the real ones would be checked.
 pub(super) async fn review(
@@ -49,20 +49,21 @@ fn check_count(items: usize) -> Result<(), ApiError> {
     )))
 }
 
+/// Runs `decide` on a blocking thread, with a copy of this manager's control state.
 async fn with_scene<T: Send + 'static>(
     api: &Api,
     decide: impl FnOnce(&Scene) -> T + Send + 'static,
 ) -> Result<Json<T>, ApiError> {
     api.require_manager().await?;
-    let permit = REHEARSALS.acquire().await;
+    let permit = DRY_RUNS.acquire().await;
     let scene = api.backend.scene().await?;
 
-    let answer = tokio::task::spawn_blocking(move || {
+    let dry_run = tokio::task::spawn_blocking(move || {
         let _permit = permit;
         decide(&scene)
     });
-    match answer.await {
-        Ok(answer) => Ok(Json(answer)),
+    match dry_run.await {
+        Ok(response) => Ok(Json(response)),
         Err(error) => Err(ApiError::internal(error.to_string())),
     }
 }

@@ -3,7 +3,7 @@
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Query, State};
-use axum::http::{StatusCode, header};
+use axum::http::header;
 use axum::response::IntoResponse;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -15,7 +15,7 @@ use crate::snapshot::SnapshotQuery;
 use crate::swarm::cluster;
 use crate::{Api, ApiError};
 
-/// `POST /shoal/recover`: the cluster continues from this manager's state alone.
+/// `POST /shoal/recover`: recovers the cluster from this manager's state alone.
 pub(super) async fn recover(State(api): State<Api>) -> Result<Json<Value>, ApiError> {
     let unsure = api.backend.recover().await?;
     let node = api.backend.snapshot(SnapshotQuery::default()).await?.me;
@@ -38,6 +38,7 @@ pub(super) async fn backup(
     let request: BackupRequest =
         serde_json::from_str(&body).map_err(|_| ApiError::invalid("invalid JSON"))?;
     let passphrase = Zeroizing::new(request.passphrase);
+
     let backup = api.backend.backup().await?;
     let sealed = run_blocking(move || backup.seal(passphrase.as_bytes())).await?;
     Ok(([(header::CONTENT_TYPE, "application/octet-stream")], sealed))
@@ -57,28 +58,27 @@ pub(super) async fn restore(
     body: Bytes,
 ) -> Result<Json<String>, ApiError> {
     let availability = cluster::availability(query.availability.as_deref().unwrap_or_default())?;
-    let end = body.iter().position(|byte| *byte == b'\n');
-    let end =
-        end.ok_or_else(|| ApiError::invalid("expected a passphrase, a line feed and a backup"))?;
+    let Some(end) = body.iter().position(|byte| *byte == b'\n') else {
+        return Err(ApiError::invalid(
+            "expected a passphrase, a line feed and a backup",
+        ));
+    };
     let backup = run_blocking(move || Backup::open(&body[end + 1..], &body[..end])).await?;
+
     let created = backup.created;
-    api.backend
-        .restore(backup, availability, query::is_true(query.force.as_deref()))
-        .await?;
+    let force = query::is_true(query.force.as_deref());
+    api.backend.restore(backup, availability, force).await?;
     Ok(Json(created.to_string()))
 }
 
-/// Runs work that needs much processor time on a blocking thread, so that it does not delay other requests.
+/// Runs CPU-intensive work on a blocking thread, so that it does not delay other requests.
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, BackupError> + Send + 'static,
 ) -> Result<T, ApiError> {
     match tokio::task::spawn_blocking(work).await {
-        Ok(Ok(done)) => Ok(done),
+        Ok(Ok(value)) => Ok(value),
         Ok(Err(error @ BackupError::Failed)) => Err(ApiError::internal(error.to_string())),
         Ok(Err(error)) => Err(ApiError::invalid(error.to_string())),
-        Err(error) => Err(ApiError::new(
-            StatusCode::INTERNAL_SERVER_ERROR,
-            error.to_string(),
-        )),
+        Err(error) => Err(ApiError::internal(error.to_string())),
     }
 }

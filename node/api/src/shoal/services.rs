@@ -1,4 +1,4 @@
-//! `/shoal/services/{name}/run` and `/rebalance`: starts a scheduled job now, and spreads a service's tasks again.
+//! `/shoal/services/{name}/run` and `/rebalance`: starts a scheduled job now, and rebalances a service's tasks.
 
 use axum::Json;
 use axum::extract::{Path, State};
@@ -18,9 +18,11 @@ pub(super) async fn run(
 ) -> Result<Json<Service>, ApiError> {
     let (snapshot, service) = api.service(&name, false).await?;
     snapshot.level.require(Level::SCHEDULES, "a schedule")?;
+
     let written = api.backend.write(Write::RunJob { id: service.id }).await?;
     api.wait_until_service(service.id, |object| object.covers(written.index))
         .await;
+
     let (_, service) = api.service(&service.id.to_string(), false).await?;
     if !service.object.covers(written.index) {
         return Err(ApiError::unavailable(
@@ -39,7 +41,7 @@ pub(super) async fn rebalance_status(
     Ok(Json(api.backend.rebalance_status(service.id).await?))
 }
 
-/// `POST /shoal/services/{name}/rebalance`: begins a rebalancing, or takes over the one that the label has begun.
+/// `POST /shoal/services/{name}/rebalance`: starts a rebalancing, or takes over the one that the label has started.
 pub(super) async fn rebalance(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -54,26 +56,26 @@ pub(super) async fn rebalance(
             format!("{} is not rebalanced: {refusal}", service.spec.name),
         ));
     }
+
     let before = service.object.rebalance;
-    let active = before.clone().filter(Rebalance::is_active);
-    let after = active.map_or_else(
-        || Rebalance::new(true),
-        |active| Rebalance {
+    let after = match before.clone() {
+        Some(active) if active.is_active() => Rebalance {
             is_requested: true,
             ..active
         },
-    );
+        Some(_) | None => Rebalance::new(true),
+    };
     if before.as_ref() != Some(&after) {
-        api.backend
-            .write(Write::Rebalance {
-                id,
-                version: service.object.index,
-                before: before.clone(),
-                after: after.into(),
-            })
-            .await?;
+        let write = Write::Rebalance {
+            id,
+            version: service.object.index,
+            before: before.clone(),
+            after: after.into(),
+        };
+        api.backend.write(write).await?;
         api.wait_until_service(id, |object| object.rebalance != before)
             .await;
     }
+
     Ok(Json(api.backend.rebalance_status(id).await?))
 }

@@ -11,19 +11,19 @@ use tokio::time::timeout;
 
 use crate::server::caller::FromPeer;
 use crate::server::fan_out::{CONCURRENT_NODES_MAX, hostname, query_node, target_nodes};
-use crate::snapshot::{SnapshotQuery, TaskSelector, TaskView};
+use crate::snapshot::{NodeView, SnapshotQuery, TaskSelector, TaskView};
 use crate::{Api, ApiError, Snapshot};
 
 /// Timeout for a node to return the usage of its tasks.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Timeout for the driver to return the usage of one task. Then the task is left out.
+/// Timeout for the driver to return the usage of one task. A task that exceeds it is omitted.
 const TASK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Upper bound on tasks that are measured at once.
 const CONCURRENT_TASKS_MAX: usize = 16;
 
-/// `GET /shoal/stats`: answers for all nodes, or for this node alone if another node asks.
+/// `GET /shoal/stats`: responds for all nodes, or for this node alone if the request is from another node.
 pub(crate) async fn list(
     State(api): State<Api>,
     peer: Option<Extension<FromPeer>>,
@@ -34,56 +34,57 @@ pub(crate) async fn list(
 /// Returns the usage of the tasks of all nodes, or of this node alone.
 pub(crate) async fn usage_by_node(api: &Api, local_only: bool) -> Result<Vec<NodeUsage>, ApiError> {
     let nodes = target_nodes(api, local_only).await?;
-    let found = stream::iter(nodes).map(async |(node, is_me)| {
-        let response = async {
-            if is_me {
-                let tasks = local_task_usage(api, node.id).await?;
-                return Ok(NodeUsage {
-                    tasks,
-                    ..NodeUsage::default()
-                });
-            }
-            query_node::<NodeUsage>(api, &node, "/shoal/stats").await
-        };
-        let timed_out = |_| Err(ApiError::unavailable("timed out waiting for a response"));
-        let usage = timeout(NODE_TIMEOUT, response)
-            .await
-            .unwrap_or_else(timed_out);
-        let usage = usage.unwrap_or_else(|error| NodeUsage {
-            error: error.message,
-            ..NodeUsage::default()
-        });
-        NodeUsage {
-            id: node.id.to_string(),
-            hostname: hostname(&node),
-            ..usage
-        }
+    let entries = stream::iter(nodes).map(|(node, is_me)| usage_of(api, node, is_me));
+    Ok(entries.buffered(CONCURRENT_NODES_MAX).collect().await)
+}
+
+/// Returns the usage of one node's tasks, or the reason why it is unknown.
+async fn usage_of(api: &Api, node: NodeView, is_me: bool) -> NodeUsage {
+    let response = timeout(NODE_TIMEOUT, query_usage(api, &node, is_me))
+        .await
+        .unwrap_or_else(|_| Err(ApiError::unavailable("timed out waiting for a response")));
+
+    let usage = response.unwrap_or_else(|error| NodeUsage {
+        error: error.message,
+        ..NodeUsage::default()
     });
-    Ok(found.buffered(CONCURRENT_NODES_MAX).collect().await)
+    NodeUsage {
+        id: node.id.to_string(),
+        hostname: hostname(&node),
+        ..usage
+    }
+}
+
+async fn query_usage(api: &Api, node: &NodeView, is_me: bool) -> Result<NodeUsage, ApiError> {
+    if !is_me {
+        return query_node(api, node, "/shoal/stats").await;
+    }
+    Ok(NodeUsage {
+        tasks: local_task_usage(api, node.id).await?,
+        ..NodeUsage::default()
+    })
 }
 
 /// Returns the usage of the running tasks of this node, sorted by service and slot.
 pub(crate) async fn local_task_usage(api: &Api, me: NodeId) -> Result<Vec<TaskUsage>, ApiError> {
-    let tasks = TaskSelector::Filtered {
-        services: Vec::new(),
-        nodes: vec![me.to_string()],
+    let selection = SnapshotQuery {
+        tasks: TaskSelector::Filtered {
+            services: Vec::new(),
+            nodes: vec![me.to_string()],
+        },
+        ..SnapshotQuery::default()
     };
-    let mut snapshot = api
-        .backend
-        .snapshot(SnapshotQuery {
-            tasks,
-            ..SnapshotQuery::default()
-        })
-        .await?;
+    let mut snapshot = api.backend.snapshot(selection).await?;
     let tasks = std::mem::take(&mut snapshot.tasks)
         .into_iter()
         .filter(|task| task.state() == TaskState::Running);
+
     let snapshot = &snapshot;
     let queries = tasks.map(|task| async move {
         let stats = timeout(TASK_TIMEOUT, api.backend.stats(task.task.id)).await;
         match stats {
             Ok(Ok(stats)) => usage(snapshot, &task, &stats),
-            // The task has ended meanwhile, or its engine is too busy.
+            // The task has exited in the meantime, or its engine is too busy.
             Ok(Err(_)) | Err(_) => None,
         }
     });
@@ -94,34 +95,32 @@ pub(crate) async fn local_task_usage(api: &Api, me: NodeId) -> Result<Vec<TaskUs
         .await)
 }
 
-/// Selects from a container's statistics what is reported for a task; `None` if they were not measured or the service
-/// is gone.
+/// Extracts a task's usage from its container's statistics; `None` if they were not measured or the service is gone.
 fn usage(snapshot: &Snapshot, task: &TaskView, stats: &ContainerStats) -> Option<TaskUsage> {
-    let traffic = |direction: fn(&InterfaceStats) -> u64| {
-        stats
-            .networks
-            .as_ref()
-            .map(|interfaces| interfaces.values().map(direction).sum())
-    };
+    let service = snapshot
+        .services
+        .iter()
+        .find(|service| service.id == task.service)?;
+
     Some(TaskUsage {
         id: task.task.id.to_string(),
-        service: snapshot
-            .services
-            .iter()
-            .find(|service| service.id == task.service)?
-            .spec
-            .name
-            .clone(),
+        service: service.spec.name.clone(),
         name: snapshot.task_name(task),
         container_id: stats.id.clone(),
         time_ns: WallTime::parse(&stats.read)?.0,
         processor_ns: stats.cpu_stats.cpu_usage.total_usage,
         memory_bytes: stats.memory_stats.used(),
         memory_limit_bytes: stats.memory_stats.limit,
-        received_bytes: traffic(|interface| interface.rx_bytes),
-        sent_bytes: traffic(|interface| interface.tx_bytes),
+        received_bytes: traffic(stats, |interface| interface.rx_bytes),
+        sent_bytes: traffic(stats, |interface| interface.tx_bytes),
         read_bytes: stats.blkio_stats.bytes("read"),
         written_bytes: stats.blkio_stats.bytes("write"),
         processes: stats.pids_stats.current,
     })
+}
+
+/// Sums a counter over a container's network interfaces; `None` if they were not measured.
+fn traffic(stats: &ContainerStats, counter: fn(&InterfaceStats) -> u64) -> Option<u64> {
+    let interfaces = stats.networks.as_ref()?;
+    Some(interfaces.values().map(counter).sum())
 }

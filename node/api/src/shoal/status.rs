@@ -13,42 +13,33 @@ use crate::{Api, ApiError};
 /// `GET /shoal/status`.
 pub(super) async fn status(State(api): State<Api>) -> Result<Json<StatusReport>, ApiError> {
     let mut report = api.backend.status().await?;
+
     // Early builds of version 0.1 called the catalog lease `registry`, and clients may still look for that name.
-    let catalog = report
-        .leases
-        .iter()
-        .find(|lease| lease.lease == "catalog")
-        .cloned();
-    report.leases.extend(catalog.map(|lease| LeaseReport {
-        lease: "registry".to_owned(),
-        ..lease
-    }));
+    if let Some(catalog) = report.leases.iter().find(|lease| lease.lease == "catalog") {
+        report.leases.push(LeaseReport {
+            lease: "registry".to_owned(),
+            ..catalog.clone()
+        });
+    }
+
     let selection = SnapshotQuery {
         under_replicated_at: Some(api.backend.now()),
         services: Selector::All,
         ..SnapshotQuery::default()
     };
     let snapshot = api.backend.snapshot(selection).await?;
-    report.notes.extend(
-        snapshot
-            .services
-            .iter()
-            .filter_map(paused_update_note)
-            .chain(snapshot.notes),
-    );
+    let paused_updates = snapshot.services.iter().filter_map(paused_update_note);
+    report.notes.extend(paused_updates);
+    report.notes.extend(snapshot.notes);
     report.services = Some(snapshot.under_replicated);
     Ok(Json(report))
 }
 
 /// `GET /shoal/problems`: the problems that only this node knows of, for the manager that sends alerts.
 pub(super) async fn local_problems(State(api): State<Api>) -> Result<Json<Vec<Problem>>, ApiError> {
-    let problems = api.backend.status().await?.problems;
-    Ok(Json(
-        problems
-            .into_iter()
-            .filter(|problem| problem.key.starts_with(LOCAL))
-            .collect(),
-    ))
+    let mut problems = api.backend.status().await?.problems;
+    problems.retain(|problem| problem.key.starts_with(LOCAL));
+    Ok(Json(problems))
 }
 
 /// `POST /shoal/alerts/test`: responds once the webhook has accepted a test message.

@@ -7,37 +7,39 @@ use shoal_protocol::Level;
 use shoal_protocol::docker_api::{NodeVersion, Upgrade};
 use shoal_protocol::write::Write;
 
+use crate::render::string_or_empty;
 use crate::snapshot::status::is_behind;
 use crate::snapshot::{NodeView, Selector, SnapshotQuery};
 use crate::{Api, ApiError};
 
 /// `GET /shoal/upgrade`.
 pub(super) async fn show(State(api): State<Api>) -> Result<Json<Upgrade>, ApiError> {
-    let snapshot = api
-        .backend
-        .snapshot(SnapshotQuery {
-            nodes: Selector::All,
-            ..SnapshotQuery::default()
-        })
-        .await?;
-    let version = |node: &NodeView| NodeVersion {
-        id: node.id.to_string(),
-        hostname: node.hostname().to_owned(),
-        version: node
-            .status
-            .as_ref()
-            .map_or_else(String::new, |status| status.version.clone()),
-        is_behind: is_behind(node.status.as_ref()),
+    let selection = SnapshotQuery {
+        nodes: Selector::All,
+        ..SnapshotQuery::default()
+    };
+    let snapshot = api.backend.snapshot(selection).await?;
+
+    let next = if snapshot.level < Level::CURRENT {
+        Level::CURRENT.to_string()
+    } else {
+        String::new()
     };
     Ok(Json(Upgrade {
         level: snapshot.level.to_string(),
-        next: if snapshot.level < Level::CURRENT {
-            Level::CURRENT.to_string()
-        } else {
-            String::new()
-        },
-        nodes: snapshot.nodes.iter().map(version).collect(),
+        next,
+        nodes: snapshot.nodes.iter().map(node_version).collect(),
     }))
+}
+
+fn node_version(node: &NodeView) -> NodeVersion {
+    let status = node.status.as_ref();
+    NodeVersion {
+        id: node.id.to_string(),
+        hostname: node.hostname().to_owned(),
+        version: string_or_empty(status.map(|status| &status.version)),
+        is_behind: is_behind(status),
+    }
 }
 
 /// `POST /shoal/upgrade`: finishes the upgrade to the version of this node.

@@ -28,7 +28,7 @@ pub enum Selector {
     None,
     /// Selects all objects.
     All,
-    /// Selects the objects that these names mean: full identifiers, full names or prefixes of identifiers.
+    /// Selects the objects that match these names: full identifiers, full names or prefixes of identifiers.
     Named(Vec<String>),
 }
 
@@ -45,9 +45,9 @@ pub enum TaskSelector {
         /// Names as in [`Selector::Named`].
         nodes: Vec<String>,
     },
-    /// Selects the tasks that a user may mean by a task ID or its prefix, `SERVICE.SLOT`, `SERVICE` or a container ID.
+    /// Selects the tasks that match a task ID or its prefix, `SERVICE.SLOT`, `SERVICE` or a container ID.
     Named(String),
-    /// Selects the most important tasks, at most this many: first desired ones that do not run, then running ones, then
+    /// Selects at most this many tasks, by importance: first those that should run but do not, then running ones, then
     /// failed ones.
     Top(usize),
 }
@@ -71,12 +71,12 @@ pub struct SnapshotQuery {
     pub objects: Option<(Kind, Selector)>,
 }
 
-/// The data that were requested with a [`SnapshotQuery`].
+/// The data that was requested with a [`SnapshotQuery`].
 #[derive(Debug, Clone)]
 pub struct Snapshot {
     /// The ID of this node.
     pub me: NodeId,
-    /// The role in which this node acts at present.
+    /// The current role of this node.
     pub role: Role,
     /// The cluster object with its settings; `None` until it has arrived on this node.
     pub cluster: Option<ClusterObject>,
@@ -97,7 +97,7 @@ pub struct Snapshot {
     pub states: BTreeMap<TaskState, u64>,
     /// Number of running tasks on each node; empty unless requested.
     pub running: BTreeMap<NodeId, u64>,
-    /// What metrics tell of each service; requested together with `states`.
+    /// The health of each service, for metrics; requested together with `states`.
     pub service_health: Vec<ServiceHealth>,
     /// The under-replicated services; empty unless requested.
     pub under_replicated: Vec<UnderReplicatedService>,
@@ -111,15 +111,15 @@ pub struct Snapshot {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeState {
-    /// The node answers.
+    /// The node responds.
     Ready,
-    /// The node does not answer, and no other node has confirmed its failure yet.
+    /// The node does not respond, and no other node has confirmed its failure yet.
     Suspect,
     /// The node has failed.
     Down,
-    /// This node has not heard of it since its own start.
+    /// This node has received nothing about it since the daemon started.
     Unknown,
-    /// The node answers, but its version and this node's cannot talk to each other.
+    /// The node responds, but its version is incompatible with this node's.
     Incompatible,
 }
 
@@ -184,7 +184,7 @@ pub struct ServiceView {
     pub addresses: Vec<VirtualIp>,
     /// The progress of the latest update; `None` if there was none.
     pub progress: Option<Progress>,
-    /// The numbers of the service's tasks; zero unless requested.
+    /// The service's task counts; zero unless requested.
     pub counts: TaskCounts,
 }
 
@@ -207,18 +207,18 @@ impl ObjectView {
     }
 }
 
-/// The numbers of a service's tasks.
+/// The task counts of a service.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TaskCounts {
-    /// Number of desired tasks that run.
+    /// Number of desired tasks that are running.
     pub running: u64,
     /// Number of desired tasks.
     pub desired: u64,
-    /// For a job, the completed parts of its current run; for other services, the tasks that ended without an error.
+    /// For a job, the completed parts of its current run; for other services, the tasks that exited without an error.
     pub completed: u64,
 }
 
-/// A service, as metrics see it.
+/// The health of a service, for metrics.
 #[derive(Debug, Clone, Default)]
 pub struct ServiceHealth {
     /// The service's name.
@@ -242,7 +242,7 @@ pub struct TaskView {
     pub task: SlotTask,
     /// The task's status, as its node reported it; `None` if there is no report.
     pub report: Option<TaskReport>,
-    /// Host name of the task's node, also after the node was removed; empty if it is unknown or there is no node.
+    /// Host name of the task's node, even after the node was removed; empty if it is unknown or there is no node.
     pub hostname: String,
     /// True if the task's node has failed.
     pub node_down: bool,
@@ -292,7 +292,7 @@ pub fn effective_state(task: &SlotTask, report: Option<&TaskReport>, node_down: 
     }
 }
 
-/// Finds the objects that a name means: by full identifier, else by full name, else by a prefix of the identifier.
+/// Finds the objects that match a name: by full identifier, else by full name, else by a prefix of the identifier.
 ///
 /// Returns all matches of the first kind that has any, so that the caller can tell a missing object from an ambiguous
 /// name.
@@ -303,25 +303,27 @@ where
     if let Some(id) = parsed.filter(|id| all.iter().any(|(other, _)| other == id)) {
         return vec![id];
     }
+
     let named: Vec<I> = all
         .iter()
         .filter(|(_, name)| *name == wanted)
         .map(|(id, _)| *id)
         .collect();
-    let could_begin_an_id = !wanted.is_empty()
+    let could_be_id_prefix = !wanted.is_empty()
         && wanted
             .bytes()
             .all(|byte| byte.is_ascii_digit() || byte.is_ascii_lowercase());
-    if !named.is_empty() || !could_begin_an_id {
+    if !named.is_empty() || !could_be_id_prefix {
         return named;
     }
+
     all.iter()
         .filter(|(id, _)| id.to_string().starts_with(wanted))
         .map(|(id, _)| *id)
         .collect()
 }
 
-/// Finds all objects that any of the names means.
+/// Finds all objects that match any of the names.
 pub fn find_all<I>(wanted: &[String], all: &[(I, &str)]) -> BTreeSet<I>
 where
     I: Copy + Ord + std::fmt::Display + std::str::FromStr,

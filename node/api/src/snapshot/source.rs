@@ -11,7 +11,7 @@ use shoal_protocol::object::{Kind, ObjectHead, network};
 use shoal_protocol::record::{Key, SlotName};
 use shoal_protocol::spec::{ModeKind, ServiceSpec};
 use shoal_protocol::token::Role;
-use shoal_protocol::value::{ServiceObject, Slot, SlotTask};
+use shoal_protocol::value::{ServiceObject, Slot, SlotTask, TaskReport};
 use shoal_protocol::{NodeId, ObjectId, ServiceId, TaskState, codec};
 
 use super::{
@@ -33,7 +33,7 @@ pub struct Source<'a> {
     pub store: &'a Store,
     /// The ID of this node.
     pub me: NodeId,
-    /// The role in which this node acts at present.
+    /// The current role of this node.
     pub role: Role,
     /// The holder of the catalog lease; `None` if this node knows of none.
     pub leader: Option<NodeId>,
@@ -46,51 +46,36 @@ pub struct Source<'a> {
 impl Source<'_> {
     /// Copies the parts of the replicated state that `query` asks for.
     pub fn snapshot(&self, query: &SnapshotQuery) -> Snapshot {
-        let (tasks, tasks_left_out) = match query.tasks {
+        let (tasks, tasks_omitted) = match query.tasks {
             TaskSelector::Top(limit) => self.top_tasks(limit),
             ref selector => (self.tasks(selector), 0),
         };
-        let mut services = self.select_services(&query.services);
-        services.extend(tasks.iter().map(|task| task.service));
-        let up = if query.counts {
-            self.live_nodes()
-        } else {
-            BTreeSet::new()
-        };
-        let services = services.into_iter().filter_map(|id| {
-            let (object, spec, unreadable) =
-                match (self.store.service(id), self.store.service_spec(id)) {
-                    (Some(object), Some(spec)) => (object.clone(), spec.clone(), None),
-                    _ => self
-                        .unreadable_service(id)
-                        .map(|(object, spec, reason)| (object, spec, Some(reason)))?,
-                };
-            let progress = self.store.progress(id).cloned();
-            let counts = if query.counts {
-                self.counts(id, &object, &spec, &up)
-            } else {
-                TaskCounts::default()
-            };
-            let addresses = self.virtual_addresses(id);
-            Some(ServiceView {
-                id,
-                object,
-                spec,
-                unreadable,
-                addresses,
-                progress,
-                counts,
-            })
-        });
+
+        let mut service_ids = self.select_services(&query.services);
+        service_ids.extend(tasks.iter().map(|task| task.service));
+        let up = query.counts.then(|| self.live_nodes());
+        let services = service_ids
+            .into_iter()
+            .filter_map(|id| self.service(id, up.as_ref()));
         let nodes = self
             .select_nodes(&query.nodes)
             .into_iter()
             .filter_map(|id| self.node(id));
-        let (states, running) = if query.states {
-            self.states()
+
+        let ((states, running), service_health) = if query.states {
+            (self.states(), self.service_health())
         } else {
             Default::default()
         };
+        let (under_replicated, notes) = match query.under_replicated_at {
+            Some(now) => (self.under_replicated(now), self.data_notes()),
+            None => Default::default(),
+        };
+        let objects = match &query.objects {
+            Some((kind, selector)) => self.objects(*kind, selector),
+            None => Vec::new(),
+        };
+
         Snapshot {
             me: self.me,
             role: self.role,
@@ -100,29 +85,43 @@ impl Source<'_> {
             nodes: nodes.collect(),
             services: services.collect(),
             tasks,
-            tasks_omitted: tasks_left_out,
+            tasks_omitted,
             states,
             running,
-            service_health: if query.states {
-                self.service_health()
-            } else {
-                Vec::new()
-            },
-            under_replicated: query
-                .under_replicated_at
-                .map(|now| self.under_replicated(now))
-                .unwrap_or_default(),
-            notes: query
-                .under_replicated_at
-                .map(|_| self.data_notes())
-                .unwrap_or_default(),
-            objects: query
-                .objects
-                .as_ref()
-                .map_or_else(Vec::new, |(kind, selector)| self.objects(*kind, selector)),
+            service_health,
+            under_replicated,
+            notes,
+            objects,
         }
     }
 
+    /// Copies a service. Its tasks are counted only if the live nodes are given in `up`.
+    fn service(&self, id: ServiceId, up: Option<&BTreeSet<NodeId>>) -> Option<ServiceView> {
+        let (object, spec, unreadable) = match (self.store.service(id), self.store.service_spec(id))
+        {
+            (Some(object), Some(spec)) => (object.clone(), spec.clone(), None),
+            _ => {
+                let (object, spec, reason) = self.unreadable_service(id)?;
+                (object, spec, Some(reason))
+            }
+        };
+        let counts = match up {
+            Some(up) => self.counts(id, &object, &spec, up),
+            None => TaskCounts::default(),
+        };
+
+        Some(ServiceView {
+            id,
+            object,
+            spec,
+            unreadable,
+            addresses: self.virtual_addresses(id),
+            progress: self.store.progress(id).cloned(),
+            counts,
+        })
+    }
+
+    /// Counts all tasks by state, and the running ones by node.
     fn states(&self) -> (BTreeMap<TaskState, u64>, BTreeMap<NodeId, u64>) {
         let up = self.live_nodes();
         let mut states = BTreeMap::new();
@@ -138,9 +137,13 @@ impl Source<'_> {
     }
 
     fn state_of(&self, task: &SlotTask, up: &BTreeSet<NodeId>) -> TaskState {
-        let report = task.node.and_then(|node| self.store.report(node, task.id));
         let node_down = task.node.is_some_and(|node| !up.contains(&node));
-        effective_state(task, report, node_down)
+        effective_state(task, self.report_of(task), node_down)
+    }
+
+    /// Returns the status that a task's node has reported for it.
+    fn report_of(&self, task: &SlotTask) -> Option<&TaskReport> {
+        self.store.report(task.node?, task.id)
     }
 
     /// Returns at most `limit` tasks, the most important first, and the number of those left out. Copies only the
@@ -148,21 +151,26 @@ impl Source<'_> {
     fn top_tasks(&self, limit: usize) -> (Vec<TaskView>, usize) {
         let up = self.live_nodes();
         let mut ranked: [Vec<TaskRef<'_>>; 3] = Default::default();
-        for found in self.all_tasks() {
-            if let Some(rank) = rank(found.2, self.state_of(found.2, &up)) {
-                ranked[rank].push(found);
+        for (service, slot, task) in self.all_tasks() {
+            if let Some(rank) = rank(task, self.state_of(task, &up)) {
+                ranked[rank].push((service, slot, task));
             }
         }
+
         let matching = ranked.iter().map(Vec::len).sum::<usize>();
-        let mut down = BTreeMap::new();
-        let chosen = ranked.into_iter().flatten().take(limit);
-        let tasks = chosen
-            .map(|found| self.task_view(found, &mut down))
-            .collect();
+        let tasks = self.task_views(ranked.into_iter().flatten().take(limit));
         (tasks, matching.saturating_sub(limit))
     }
 
-    /// Copies a task. `down` caches for each node if it has failed.
+    fn task_views<'t>(&self, tasks: impl IntoIterator<Item = TaskRef<'t>>) -> Vec<TaskView> {
+        let mut down = BTreeMap::new();
+        tasks
+            .into_iter()
+            .map(|task| self.task_view(task, &mut down))
+            .collect()
+    }
+
+    /// Copies a task. `down` caches whether each node has failed.
     fn task_view(
         &self,
         (service, slot, task): TaskRef<'_>,
@@ -176,13 +184,8 @@ impl Source<'_> {
                 .is_some_and(|spec| spec.mode.is_job()),
             service,
             slot,
-            report: task
-                .node
-                .and_then(|node| self.store.report(node, task.id))
-                .cloned(),
-            hostname: task
-                .node
-                .map_or_else(String::new, |node| self.hostname(node).to_owned()),
+            report: self.report_of(task).cloned(),
+            hostname: task.node.map_or("", |node| self.hostname(node)).to_owned(),
             node_removed: task.node.is_some_and(|node| !self.store.is_listed(node)),
             node_down: task
                 .node
@@ -193,55 +196,58 @@ impl Source<'_> {
     }
 
     fn networks_of(&self, task: &SlotTask) -> Vec<(ObjectView, Ipv4Addr)> {
-        let report = task.node.and_then(|node| self.store.report(node, task.id));
-        let attachments = report.into_iter().flat_map(|report| &report.networks);
-        let network = |id| {
-            let object = self.store.object_with_data(Kind::Network, id)?;
-            Some(ObjectView {
-                id,
-                head: object.head,
-                data: object.data,
-            })
+        let Some(report) = self.report_of(task) else {
+            return Vec::new();
         };
-        attachments
-            .filter_map(|(id, address)| Some((network(*id)?, *address)))
+        report
+            .networks
+            .iter()
+            .filter_map(|(id, address)| {
+                Some((self.object_with_data(Kind::Network, *id)?, *address))
+            })
             .collect()
     }
 
     fn virtual_addresses(&self, service: ServiceId) -> Vec<VirtualIp> {
         let mut virtual_ips = Vec::new();
         for (id, address) in virtual_addresses(self.store, service) {
-            let blocks = self
-                .store
-                .network(id)
-                .map_or_else(Vec::new, |state| state.blocks);
-            let Some(block) = blocks.iter().find(|block| block.subnet.contains(address)) else {
+            let Some(network) = self.store.network(id) else {
                 continue;
             };
-            let ipv6 = self
-                .store
-                .ipv6(id)
-                .map(|ipv6| format!("{}/{}", ipv6.ipv6_of(address), ipv6.prefix()));
-            let addresses = [format!("{address}/{}", block.subnet.prefix())]
-                .into_iter()
-                .chain(ipv6);
-            virtual_ips.extend(addresses.map(|addr| VirtualIp {
+            let Some(block) = network
+                .blocks
+                .iter()
+                .find(|block| block.subnet.contains(address))
+            else {
+                continue;
+            };
+
+            virtual_ips.push(VirtualIp {
                 network_id: id.to_string(),
-                addr,
-            }));
+                addr: format!("{address}/{}", block.subnet.prefix()),
+            });
+            if let Some(ipv6) = self.store.ipv6(id) {
+                virtual_ips.push(VirtualIp {
+                    network_id: id.to_string(),
+                    addr: format!("{}/{}", ipv6.ipv6_of(address), ipv6.prefix()),
+                });
+            }
         }
         virtual_ips
     }
 
     fn select_nodes(&self, selector: &Selector) -> BTreeSet<NodeId> {
-        let ids = || self.store.listed();
         match selector {
             Selector::None => BTreeSet::new(),
-            Selector::All => ids().collect(),
-            Selector::Named(names) => find_all(
-                names,
-                &ids().map(|id| (id, self.hostname(id))).collect::<Vec<_>>(),
-            ),
+            Selector::All => self.store.listed().collect(),
+            Selector::Named(names) => {
+                let all: Vec<_> = self
+                    .store
+                    .listed()
+                    .map(|id| (id, self.hostname(id)))
+                    .collect();
+                find_all(names, &all)
+            }
         }
     }
 
@@ -266,52 +272,73 @@ impl Source<'_> {
     }
 
     fn objects(&self, kind: Kind, selector: &Selector) -> Vec<ObjectView> {
-        let ingress = self.ingress().filter(|_| kind == Kind::Network);
-        let unreadable = self.store.quarantined().filter_map(|(key, _)| match key {
-            Key::Object(of, id) if of == kind => Some((id, "")),
-            _ => None,
-        });
-        let all = self
+        let ingress = if kind == Kind::Network {
+            self.ingress()
+        } else {
+            None
+        };
+        let mut all: Vec<(ObjectId, &str)> = self
             .store
             .objects(kind)
             .map(|(id, head, _)| (id, head.name.as_str()))
-            .chain(unreadable);
-        let all: Vec<(ObjectId, &str)> = all
-            .chain(ingress.as_ref().map(|view| (view.id, network::INGRESS)))
             .collect();
-        let picked: BTreeSet<ObjectId> = match selector {
+        for (key, _) in self.store.quarantined() {
+            if let Key::Object(other, id) = key
+                && other == kind
+            {
+                all.push((id, ""));
+            }
+        }
+        if let Some(ingress) = &ingress {
+            all.push((ingress.id, network::INGRESS));
+        }
+
+        let selected: BTreeSet<ObjectId> = match selector {
             Selector::None => BTreeSet::new(),
             Selector::All => all.into_iter().map(|(id, _)| id).collect(),
             Selector::Named(names) => find_all(names, &all),
         };
-        let view = |id| match kind {
-            _ if self.store.unreadable(&Key::Object(kind, id)).is_some() => Some(ObjectView {
+        selected
+            .into_iter()
+            .filter_map(|id| self.object(kind, id, ingress.as_ref()))
+            .collect()
+    }
+
+    /// Copies a secret without its data, a config or a network.
+    fn object(&self, kind: Kind, id: ObjectId, ingress: Option<&ObjectView>) -> Option<ObjectView> {
+        if self.store.unreadable(&Key::Object(kind, id)).is_some() {
+            return Some(ObjectView {
                 id,
                 head: self.unreadable_object(kind, id)?,
                 data: Vec::new(),
-            }),
-            Kind::Network if ingress.as_ref().is_some_and(|view| view.id == id) => ingress.clone(),
+            });
+        }
+
+        match kind {
+            Kind::Network if ingress.is_some_and(|view| view.id == id) => ingress.cloned(),
             Kind::Secret => Some(ObjectView {
                 id,
                 head: self.store.object(kind, id)?.clone(),
                 data: Vec::new(),
             }),
-            Kind::Config | Kind::Network => {
-                let object = self.store.object_with_data(kind, id)?;
-                Some(ObjectView {
-                    id,
-                    head: object.head,
-                    data: object.data,
-                })
-            }
-        };
-        picked.into_iter().filter_map(view).collect()
+            Kind::Config | Kind::Network => self.object_with_data(kind, id),
+        }
+    }
+
+    fn object_with_data(&self, kind: Kind, id: ObjectId) -> Option<ObjectView> {
+        let object = self.store.object_with_data(kind, id)?;
+        Some(ObjectView {
+            id,
+            head: object.head,
+            data: object.data,
+        })
     }
 
     /// Returns the ingress network, which every cluster has without a user having created it.
     fn ingress(&self) -> Option<ObjectView> {
         let cluster = self.store.cluster()?;
         let id = self.store.ingress()?;
+
         let head = ObjectHead {
             index: 1,
             created: cluster.created,
@@ -332,6 +359,7 @@ impl Source<'_> {
             (Some(object), Some(spec)) => (object.clone(), spec.clone()),
             _ => self.unreadable_node(id)?,
         };
+
         Some(NodeView {
             id,
             object,
@@ -372,11 +400,9 @@ impl Source<'_> {
         for (_, slot) in self.store.slots(service) {
             let mut is_done = false;
             for (age, task) in slot.tasks.iter().enumerate() {
-                let report = task.node.and_then(|node| self.store.report(node, task.id));
                 let state = self.state_of(task, up);
-                let wanted = task.desired <= TaskState::Running;
                 if mode.is_job() {
-                    is_done |= is_complete(task, report, object.run_index());
+                    is_done |= is_complete(task, self.report_of(task), object.run_index());
                 } else if spec.stays_complete() {
                     // An earlier success must not hide that the last run failed.
                     is_done |= age == 0
@@ -385,12 +411,15 @@ impl Source<'_> {
                 } else {
                     counts.completed += u64::from(state == TaskState::Complete);
                 }
+
+                let is_desired = task.desired <= TaskState::Running;
                 counts.desired +=
-                    u64::from(wanted && !(mode.is_job() && state == TaskState::Complete));
-                counts.running += u64::from(wanted && state == TaskState::Running);
+                    u64::from(is_desired && !(mode.is_job() && state == TaskState::Complete));
+                counts.running += u64::from(is_desired && state == TaskState::Running);
             }
             counts.completed += u64::from(is_done);
         }
+
         counts.desired = match mode.kind() {
             ModeKind::Replicated { replicas } => replicas,
             ModeKind::ReplicatedJob { .. } if object.is_idle() => 0,
@@ -404,52 +433,50 @@ impl Source<'_> {
     }
 
     fn tasks(&self, selector: &TaskSelector) -> Vec<TaskView> {
-        let mut down: BTreeMap<NodeId, bool> = BTreeMap::new();
         match selector {
             TaskSelector::None => Vec::new(),
             TaskSelector::Top(limit) => self.top_tasks(*limit).0,
             TaskSelector::Named(wanted) => self.named_tasks(wanted),
-            TaskSelector::Filtered { services, nodes } => {
-                let nodes =
-                    (!nodes.is_empty()).then(|| self.select_nodes(&Selector::Named(nodes.clone())));
-                let is_selected = |task: &SlotTask| {
-                    nodes
-                        .as_ref()
-                        .is_none_or(|nodes| task.node.is_some_and(|node| nodes.contains(&node)))
-                };
-                let chosen: Vec<_> = if services.is_empty() {
-                    self.all_tasks()
-                        .filter(|(_, _, task)| is_selected(task))
-                        .collect()
-                } else {
-                    self.select_services(&Selector::Named(services.clone()))
-                        .into_iter()
-                        .flat_map(|service| {
-                            self.store
-                                .slots(service)
-                                .flat_map(move |slot| tasks_of(service, slot))
-                        })
-                        .filter(|(_, _, task)| is_selected(task))
-                        .collect()
-                };
-                chosen
-                    .into_iter()
-                    .map(|found| self.task_view(found, &mut down))
-                    .collect()
+            TaskSelector::Filtered { services, nodes } => self.filtered_tasks(services, nodes),
+        }
+    }
+
+    /// Returns the tasks of the named services on the named nodes. An empty list allows all.
+    fn filtered_tasks(&self, services: &[String], nodes: &[String]) -> Vec<TaskView> {
+        let nodes = if nodes.is_empty() {
+            None
+        } else {
+            Some(self.select_nodes(&Selector::Named(nodes.to_vec())))
+        };
+        let is_selected = |(_, _, task): &TaskRef<'_>| match &nodes {
+            Some(nodes) => task.node.is_some_and(|node| nodes.contains(&node)),
+            None => true,
+        };
+
+        let mut tasks = Vec::new();
+        if services.is_empty() {
+            tasks.extend(self.all_tasks().filter(is_selected));
+        } else {
+            for service in self.select_services(&Selector::Named(services.to_vec())) {
+                for slot in self.store.slots(service) {
+                    tasks.extend(tasks_of(service, slot).filter(is_selected));
+                }
             }
         }
+        self.task_views(tasks)
     }
 
     /// Returns all tasks, except those of services that are being removed.
     fn all_tasks(&self) -> impl Iterator<Item = TaskRef<'_>> {
-        let is_there = |service| {
-            self.store.service(service).is_some()
-                || self.store.unreadable(&Key::Service(service)).is_some()
-        };
         self.store
             .all_slots()
-            .filter(move |(service, ..)| is_there(*service))
+            .filter(|(service, ..)| self.has_service(*service))
             .flat_map(|(service, name, slot)| tasks_of(service, (name, slot)))
+    }
+
+    /// Returns true if a service has a record, even one that cannot be read.
+    fn has_service(&self, id: ServiceId) -> bool {
+        self.store.service(id).is_some() || self.store.unreadable(&Key::Service(id)).is_some()
     }
 }
 
@@ -460,7 +487,7 @@ fn tasks_of(
     slot.tasks.iter().map(move |task| (service, name, task))
 }
 
-/// Returns the importance of a task for users, 0 being the highest; `None` for a task that ended as intended.
+/// Returns the importance of a task for users, 0 being the highest; `None` for a task that terminated as intended.
 fn rank(task: &SlotTask, state: TaskState) -> Option<usize> {
     match state {
         TaskState::Running => Some(1),

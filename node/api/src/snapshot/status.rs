@@ -11,9 +11,9 @@ use shoal_protocol::value::{ImpairmentKind, NodeStatus};
 use shoal_protocol::{ClusterId, Level, NodeId, WallTime};
 
 use super::NodeState;
-use crate::render::INCOMPATIBLE;
+use crate::render::{INCOMPATIBLE, string_or_empty};
 
-/// Key of the problem that a majority of the voters does not answer.
+/// Key of the problem that a majority of the voters does not respond.
 pub const QUORUM: &str = "quorum";
 
 /// The facts from which a node judges the health of its cluster.
@@ -23,7 +23,7 @@ pub struct StatusFacts {
     pub cluster: Option<ClusterId>,
     /// The ID of this node.
     pub me: NodeId,
-    /// True if a majority of the voters answers.
+    /// True if a majority of the voters responds.
     pub quorum: bool,
     /// The managers whose grants count for leases.
     pub voters: VoterSet,
@@ -35,7 +35,7 @@ pub struct StatusFacts {
     pub level: Level,
     /// Number of records that this node cannot read.
     pub quarantined: usize,
-    /// Present failures of this node.
+    /// Current failures of this node.
     pub failures: Vec<Problem>,
     /// Features that this node's setup lacks, as texts for users.
     pub notes: Vec<String>,
@@ -45,8 +45,8 @@ pub struct StatusFacts {
     pub now: WallTime,
 }
 
-/// Upper bound on the remaining time at which there is a warning about the certificate. For short-lived ones it is a
-/// twelfth of their life. By then a certificate should have been renewed long ago.
+/// How long before its expiry a certificate causes a warning. For a short-lived one, a twelfth of its lifetime is used
+/// instead. By then it should have been renewed long ago.
 const CERTIFICATE_WARNING: Duration = Duration::from_secs(7 * 86_400);
 
 /// The state of a lease, as far as this node knows it.
@@ -80,43 +80,30 @@ pub struct NodeFacts {
 pub struct LinkFacts {
     /// Address at the other end.
     pub address: SocketAddr,
-    /// Time in which the last ping was answered; `None` if none was yet.
+    /// Round-trip time of the last ping; `None` until one has completed.
     pub round_trip: Option<Duration>,
-    /// Time for which the node may be silent before unanswered probes make it fail.
+    /// Grace period for which the node may be unresponsive before failed probes mark it as down.
     pub patience: Duration,
 }
 
 impl StatusFacts {
     /// Derives the report, with its warnings, from the facts. It has no services yet.
     pub fn report(&self) -> StatusReport {
-        // Only nodes that answer are compared, because the state of the others is unknown.
-        let answering = || {
-            self.nodes
-                .iter()
-                .filter(|node| node.state == NodeState::Ready)
-        };
-        let mut digests = answering().filter_map(|node| node.digest);
-        let first = digests.next();
-        let agree = digests.all(|digest| Some(digest) == first);
+        let mut notes = self.notes.clone();
+        notes.extend(unfinished_upgrade(self));
+
         let report = StatusReport {
-            cluster: self
-                .cluster
-                .map_or_else(String::new, |cluster| cluster.to_string()),
+            cluster: string_or_empty(self.cluster),
             node: self.me.to_string(),
             quorum: self.quorum,
             voters: self.voters.members.iter().map(NodeId::to_string).collect(),
             losses_tolerated: losses_tolerated(self),
             leases: self.leases.iter().map(lease).collect(),
             nodes: self.nodes.iter().map(node).collect(),
-            agree,
+            agree: digests_agree(self),
             warnings: Vec::new(),
             problems: Vec::new(),
-            notes: self
-                .notes
-                .iter()
-                .cloned()
-                .chain(unfinished_upgrade(self))
-                .collect(),
+            notes,
             services: Some(Vec::new()),
             routes: Vec::new(),
             standbys: Vec::new(),
@@ -137,12 +124,21 @@ pub fn with_findings(mut report: StatusReport, findings: Findings) -> StatusRepo
     report
 }
 
+/// Returns true if the ready nodes have the same replicated state. That of the other nodes is unknown.
+fn digests_agree(facts: &StatusFacts) -> bool {
+    let mut digests = facts
+        .nodes
+        .iter()
+        .filter(|node| node.state == NodeState::Ready)
+        .filter_map(|node| node.digest);
+    let first = digests.next();
+    digests.all(|digest| Some(digest) == first)
+}
+
 fn lease(facts: &LeaseFacts) -> LeaseReport {
     LeaseReport {
         lease: facts.lease.to_string(),
-        holder: facts
-            .holder
-            .map_or_else(String::new, |(node, _)| node.to_string()),
+        holder: string_or_empty(facts.holder.map(|(node, _)| node)),
         epoch: facts.holder.map_or(0, |(_, epoch)| epoch),
         expires_in_ms: facts.expires_in.map_or(0, |left| {
             u64::try_from(left.as_millis()).unwrap_or(u64::MAX)
@@ -157,7 +153,8 @@ fn node(facts: &NodeFacts) -> NodeReport {
         state: facts.state.name().to_owned(),
         digest: facts
             .digest
-            .map_or_else(String::new, |digest| format!("{digest:032x}")),
+            .map(|digest| format!("{digest:032x}"))
+            .unwrap_or_default(),
         link: facts.link.map(|link| LinkReport {
             address: link.address.to_string(),
             round_trip_ms: link
@@ -170,10 +167,7 @@ fn node(facts: &NodeFacts) -> NodeReport {
 }
 
 fn hostname(facts: &NodeFacts) -> String {
-    facts
-        .status
-        .as_ref()
-        .map_or_else(String::new, |status| status.hostname.clone())
+    string_or_empty(facts.status.as_ref().map(|status| &status.hostname))
 }
 
 /// Returns the node's host name or, if that is unknown, its ID.
@@ -184,68 +178,65 @@ fn name(facts: &NodeFacts) -> String {
     }
 }
 
-/// Returns the names of the voters that do not answer, or whose disks have failed.
+/// Returns the names of the voters that do not respond, or whose disks have failed.
 fn unreachable_voters(facts: &StatusFacts) -> Vec<String> {
-    let silent = |voter: &&NodeId| {
-        !facts
-            .nodes
-            .iter()
-            .any(|node| node.id == **voter && can_vote(node))
-    };
-    let name = |voter: &NodeId| {
-        let node = facts.nodes.iter().find(|node| node.id == *voter);
-        node.map_or_else(|| voter.to_string(), name)
-    };
-    facts
-        .voters
-        .members
-        .iter()
-        .filter(silent)
-        .map(name)
-        .collect()
+    let mut names = Vec::new();
+    for voter in &facts.voters.members {
+        match facts.nodes.iter().find(|node| node.id == *voter) {
+            Some(node) if can_vote(node) => {}
+            Some(node) => names.push(name(node)),
+            None => names.push(voter.to_string()),
+        }
+    }
+    names
 }
 
 /// Returns how many of the responding voters may fail before writes are refused.
 fn losses_tolerated(facts: &StatusFacts) -> u64 {
-    let answering = facts.voters.members.len() - unreachable_voters(facts).len();
-    answering.saturating_sub(new_voters(facts).len() + facts.voters.majority()) as u64
+    let responding = facts.voters.members.len() - unreachable_voters(facts).len();
+    responding.saturating_sub(new_voters(facts).len() + facts.voters.majority()) as u64
 }
 
 /// Returns the names of the responding voters that have not caught up with the previous voters yet.
 fn new_voters(facts: &StatusFacts) -> Vec<String> {
-    let is_new = |node: &&NodeFacts| {
-        let votes = node
+    let mut names = Vec::new();
+    for node in &facts.nodes {
+        let has_caught_up = node
             .status
             .as_ref()
             .is_some_and(|status| status.votes >= facts.voters.version);
-        node.state == NodeState::Ready && facts.voters.contains(node.id) && !votes
-    };
-    facts.nodes.iter().filter(is_new).map(name).collect()
+        if node.state == NodeState::Ready && facts.voters.contains(node.id) && !has_caught_up {
+            names.push(name(node));
+        }
+    }
+    names
 }
 
-/// Returns a reminder if all nodes were upgraded and the cluster still works as the version before.
+/// Returns a reminder if all nodes were upgraded but the cluster is still at an earlier level.
 fn unfinished_upgrade(facts: &StatusFacts) -> Option<String> {
-    let is_due = facts.level < Level::CURRENT
-        && !facts
+    let (old, new) = (facts.level, Level::CURRENT);
+    if old >= new
+        || facts
             .nodes
             .iter()
-            .any(|node| is_behind(node.status.as_ref()));
-    let new = Level::CURRENT;
-    let old = facts.level;
-    is_due.then(|| {
-        format!(
-            "all nodes run {new}: 'shoal upgrade finish' turns on what is new, and then no node can go back to {old}"
-        )
-    })
+            .any(|node| is_behind(node.status.as_ref()))
+    {
+        return None;
+    }
+    Some(format!(
+        "all nodes run {new}: 'shoal upgrade finish' turns on what is new, and then no node can go back to {old}"
+    ))
 }
 
 fn certificate_warning(facts: &StatusFacts) -> Option<String> {
     let Validity { expires, lifetime } = facts.certificate;
     let now = facts.now;
     let soon = CERTIFICATE_WARNING.min(lifetime / 12);
+
     if expires <= now {
         Some(format!(
-            "this node's certificate expired at {expires} and no manager has renewed it: compare the clocks; if none of the managers that this node knew is left, start it with shoald --join ADDRESS --token TOKEN"
+            "this node's certificate expired at {expires} and no manager has renewed it: compare the clocks; if none \
+             of the managers that this node knew is left, start it with shoald --join ADDRESS --token TOKEN"
         ))
     } else if Duration::from_nanos(expires.0 - now.0) < soon {
         Some(format!(
@@ -260,11 +251,14 @@ fn certificate_warning(facts: &StatusFacts) -> Option<String> {
 fn absence_warning(facts: &StatusFacts, node: &NodeFacts) -> String {
     let own_name = name(node);
     let warning = format!("node {own_name} is {}", node.state.name());
-    let is_successor =
-        |other: &NodeFacts| other.state == NodeState::Ready && name(other) == own_name;
-    if node.state != NodeState::Down || !facts.nodes.iter().any(is_successor) {
+    let has_successor = facts
+        .nodes
+        .iter()
+        .any(|other| other.state == NodeState::Ready && name(other) == own_name);
+    if node.state != NodeState::Down || !has_successor {
         return warning;
     }
+
     format!(
         "{warning}, and another node has its name; if the machine was reinstalled, run 'shoal node rm {}'",
         node.id
@@ -292,35 +286,19 @@ fn unfit_warning(node: &NodeFacts) -> Option<String> {
 
 /// Returns whether a node responds, and has a disk on which it can store its votes.
 fn can_vote(node: &NodeFacts) -> bool {
-    let impairment = node.status.as_ref().and_then(|it| it.impairment.as_ref());
-    node.state == NodeState::Ready && !impairment.is_some_and(|it| it.blocks_store)
+    let impairment = node
+        .status
+        .as_ref()
+        .and_then(|status| status.impairment.as_ref());
+    node.state == NodeState::Ready && !impairment.is_some_and(|impairment| impairment.blocks_store)
 }
 
 fn check(facts: &StatusFacts) -> Findings {
     let mut findings = Findings::default();
     if !facts.quorum {
-        let silent = unreachable_voters(facts);
-        let names = if silent.is_empty() {
-            String::new()
-        } else {
-            format!(" ({})", silent.join(", "))
-        };
-        // Voters of another version are not lost: they have writes that this node lacks.
-        let is_lost = !facts
-            .nodes
-            .iter()
-            .any(|node| node.state == NodeState::Incompatible && facts.voters.contains(node.id));
-        let remedy =
-            "; if they are lost for good, log in to a remaining manager and run 'shoal recover'";
-        let missing = match facts.voters.members.len() {
-            1 => "the only voter".to_owned(),
-            voters => format!("a majority of the {voters} voters"),
-        };
-        findings.problem(QUORUM, format!(
-            "no quorum: {missing} does not answer{names}; reads work and tasks go on, writes are refused{}",
-            if is_lost { remedy } else { "" }
-        ));
+        findings.problem(QUORUM, quorum_warning(facts));
     }
+
     let new = new_voters(facts);
     if !new.is_empty() {
         findings.problem(
@@ -331,38 +309,24 @@ fn check(facts: &StatusFacts) -> Findings {
             ),
         );
     }
-    let free: Vec<String> = facts
+
+    let unheld: Vec<String> = facts
         .leases
         .iter()
         .filter(|lease| lease.holder.is_none())
         .map(|lease| lease.lease.to_string())
         .collect();
-    if !free.is_empty() && facts.quorum {
+    if !unheld.is_empty() && facts.quorum {
         findings.problem(
             "leases",
-            format!("leases without a holder: {}", free.join(", ")),
+            format!("leases without a holder: {}", unheld.join(", ")),
         );
     }
+
     for node in &facts.nodes {
-        let name = name(node);
-        if node.state == NodeState::Incompatible {
-            findings.problem(
-                format!("node/{}", node.id),
-                format!("{name} {INCOMPATIBLE}"),
-            );
-        } else if node.state != NodeState::Ready {
-            findings.problem(format!("node/{}", node.id), absence_warning(facts, node));
-        }
-        if let Some(warning) = unfit_warning(node) {
-            findings.problem(format!("unfit/{}", node.id), warning);
-        }
-        for (port, error) in node.status.iter().flat_map(|status| &status.port_errors) {
-            findings.problem(
-                format!("port/{}/{port}", node.id),
-                format!("node {name} cannot publish port {port}: {error}"),
-            );
-        }
+        check_node(facts, node, &mut findings);
     }
+
     if facts.quarantined > 0 {
         findings.problem(
             "records",
@@ -375,6 +339,56 @@ fn check(facts: &StatusFacts) -> Findings {
     findings.problems.extend(facts.failures.iter().cloned());
     findings.local("certificate", certificate_warning(facts));
     findings
+}
+
+fn quorum_warning(facts: &StatusFacts) -> String {
+    let missing = match facts.voters.members.len() {
+        1 => "the only voter".to_owned(),
+        voters => format!("a majority of the {voters} voters"),
+    };
+    let unreachable = unreachable_voters(facts);
+    let names = if unreachable.is_empty() {
+        String::new()
+    } else {
+        format!(" ({})", unreachable.join(", "))
+    };
+
+    // Voters of another version are not lost: they have writes that this node lacks.
+    let has_incompatible_voter = facts
+        .nodes
+        .iter()
+        .any(|node| node.state == NodeState::Incompatible && facts.voters.contains(node.id));
+    let remedy = if has_incompatible_voter {
+        ""
+    } else {
+        "; if they are lost for good, log in to a remaining manager and run 'shoal recover'"
+    };
+
+    format!(
+        "no quorum: {missing} does not answer{names}; reads work and tasks go on, writes are refused{remedy}"
+    )
+}
+
+fn check_node(facts: &StatusFacts, node: &NodeFacts, findings: &mut Findings) {
+    let name = name(node);
+    if node.state == NodeState::Incompatible {
+        findings.problem(
+            format!("node/{}", node.id),
+            format!("{name} {INCOMPATIBLE}"),
+        );
+    } else if node.state != NodeState::Ready {
+        findings.problem(format!("node/{}", node.id), absence_warning(facts, node));
+    }
+
+    if let Some(warning) = unfit_warning(node) {
+        findings.problem(format!("unfit/{}", node.id), warning);
+    }
+    for (port, error) in node.status.iter().flat_map(|status| &status.port_errors) {
+        findings.problem(
+            format!("port/{}/{port}", node.id),
+            format!("node {name} cannot publish port {port}: {error}"),
+        );
+    }
 }
 
 /// Returns true if a node with this status runs an older version than this one, or one that is not known.

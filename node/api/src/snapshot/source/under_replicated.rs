@@ -13,7 +13,7 @@ use shoal_protocol::value::{ServiceObject, Slot, SlotTask};
 use shoal_protocol::{NodeId, ServiceId, TaskState, WallTime};
 
 use super::Source;
-use crate::snapshot::{ServiceHealth, TaskCounts};
+use crate::snapshot::ServiceHealth;
 
 /// How long a task may take to start, without an error, before it counts as missing.
 const START_GRACE: Duration = Duration::from_secs(30);
@@ -23,48 +23,54 @@ const CREATION_GRACE: Duration = Duration::from_secs(5);
 
 impl Source<'_> {
     /// Returns the services that have fewer running tasks than they should, or may lack their data, by identifier.
-    /// `now` is the time of day.
+    /// `now` is the wall-clock time.
     pub(super) fn under_replicated(&self, now: WallTime) -> Vec<UnderReplicatedService> {
         let up = self.live_nodes();
         let copies = self.copies();
-        let shortfall = |(id, object, spec): (ServiceId, &ServiceObject, &ServiceSpec)| {
+
+        let mut services = Vec::new();
+        for (id, object, spec) in self.store.services() {
             let reason = self
                 .service_reason(id, object, spec, &up, now)
-                .or_else(|| self.unused_copy(spec, &copies))?;
-            let TaskCounts {
-                running, desired, ..
-            } = self.counts(id, object, spec, &up);
-            Some(UnderReplicatedService {
+                .or_else(|| self.unused_copy(spec, &copies));
+            let Some(reason) = reason else {
+                continue;
+            };
+
+            let counts = self.counts(id, object, spec, &up);
+            services.push(UnderReplicatedService {
                 id: id.to_string(),
                 name: spec.name.clone(),
-                running,
-                desired,
+                running: counts.running,
+                desired: counts.desired,
                 reason,
-            })
-        };
-        self.store.services().filter_map(shortfall).collect()
+            });
+        }
+        services
     }
 
-    /// Returns what metrics tell of each service.
+    /// Returns the health of each service, for metrics.
     pub(super) fn service_health(&self) -> Vec<ServiceHealth> {
         let up = self.live_nodes();
-        let health = |(id, object, spec): (ServiceId, &ServiceObject, &ServiceSpec)| {
-            let TaskCounts {
-                running,
-                desired,
-                completed,
-            } = self.counts(id, object, spec, &up);
-            let done = if spec.stays_complete() { completed } else { 0 };
-            let missing_tasks = desired.saturating_sub(running + done);
-            ServiceHealth {
+
+        let mut services = Vec::new();
+        for (id, object, spec) in self.store.services() {
+            let counts = self.counts(id, object, spec, &up);
+            let done = if spec.stays_complete() {
+                counts.completed
+            } else {
+                0
+            };
+            services.push(ServiceHealth {
                 name: spec.name.clone(),
-                missing_tasks,
+                missing_tasks: counts.desired.saturating_sub(counts.running + done),
                 runs: object.runs.clone(),
-            }
-        };
-        self.store.services().map(health).collect()
+            });
+        }
+        services
     }
 
+    /// Returns the reason why a service has too few running tasks; `None` if it has enough, or they are still starting.
     fn service_reason(
         &self,
         id: ServiceId,
@@ -73,32 +79,40 @@ impl Source<'_> {
         up: &BTreeSet<NodeId>,
         now: WallTime,
     ) -> Option<String> {
-        let slots = || {
-            self.store.slots(id).filter(|(_, slot)| {
-                slot.tasks
-                    .iter()
-                    .any(|task| task.desired != TaskState::Remove)
-            })
-        };
-        let shortfall =
-            slots().find_map(|(name, slot)| Some((name, self.slot_reason(slot, spec, up, now)?)));
-        let reason = match shortfall {
-            Some((SlotName::Replica(number), reason)) => {
-                format!("{}.{number}: {reason}", spec.name)
+        let mut slots_in_use = 0;
+        for (name, slot) in self.store.slots(id) {
+            if slot
+                .tasks
+                .iter()
+                .all(|task| task.desired == TaskState::Remove)
+            {
+                continue;
             }
-            Some((SlotName::Node(node), reason)) => format!("on {}: {reason}", self.hostname(node)),
-            None if age(object.updated, now) < CREATION_GRACE => return None,
-            None => match spec.mode.kind() {
-                ModeKind::Replicated { replicas } if (slots().count() as u64) < replicas => {
-                    self.missing_slots_reason(id, spec, up)
-                }
-                ModeKind::Global if slots().next().is_none() => {
-                    "no node is eligible for its tasks".to_owned()
-                }
-                _ => return None,
-            },
-        };
-        Some(reason)
+            slots_in_use += 1;
+
+            if let Some(reason) = self.slot_reason(slot, spec, up, now) {
+                return Some(match name {
+                    SlotName::Replica(number) => format!("{}.{number}: {reason}", spec.name),
+                    SlotName::Node(node) => format!("on {}: {reason}", self.hostname(node)),
+                });
+            }
+        }
+
+        if age(object.updated, now) < CREATION_GRACE {
+            return None;
+        }
+        match spec.mode.kind() {
+            ModeKind::Replicated { replicas } if slots_in_use < replicas => {
+                Some(self.missing_slots_reason(id, spec, up))
+            }
+            ModeKind::Global if slots_in_use == 0 => {
+                Some("no node is eligible for its tasks".to_owned())
+            }
+            ModeKind::Replicated { .. }
+            | ModeKind::Global
+            | ModeKind::ReplicatedJob { .. }
+            | ModeKind::GlobalJob => None,
+        }
     }
 
     /// Returns the reason why a service has fewer slots in use than replicas.
@@ -108,22 +122,22 @@ impl Source<'_> {
         spec: &ServiceSpec,
         up: &BTreeSet<NodeId>,
     ) -> String {
-        let removed = self
-            .store
-            .slots(id)
-            .flat_map(|(name, slot)| slot.tasks.iter().map(move |task| (name, task)));
-        let removed = removed.filter(|(_, task)| task.desired == TaskState::Remove);
-        match removed.filter_map(|(name, task)| Some((name, task.node?))).find(|(_, node)| !up.contains(node)) {
-            Some((name, node)) => {
-                format!(
-                    "{}.{name}: waiting for node {}, on which its last task may still run",
-                    spec.name,
-                    self.hostname(node)
-                )
+        for (name, slot) in self.store.slots(id) {
+            for task in &slot.tasks {
+                if task.desired == TaskState::Remove
+                    && let Some(node) = task.node
+                    && !up.contains(&node)
+                {
+                    return format!(
+                        "{}.{name}: waiting for node {}, on which its last task may still run",
+                        spec.name,
+                        self.hostname(node)
+                    );
+                }
             }
-            None => "the managers have not created all of its tasks; see 'shoal status' for leases without a holder"
-                .to_owned(),
         }
+
+        "the managers have not created all of its tasks; see 'shoal status' for leases without a holder".to_owned()
     }
 
     /// Returns the reason why no task of a slot runs; `None` if one does, has completed, or is still starting.
@@ -134,48 +148,71 @@ impl Source<'_> {
         up: &BTreeSet<NodeId>,
         now: WallTime,
     ) -> Option<String> {
-        let state = |task: &SlotTask| self.state_of(task, up);
-        let is_healthy =
-            |task: &SlotTask| matches!(state(task), TaskState::Running | TaskState::Complete);
         let newest = slot.tasks.first()?;
         let is_desired = newest.desired <= TaskState::Running;
-        if slot.current().chain([newest]).any(is_healthy) || !is_desired && spec.mode.is_job() {
+        let has_healthy_task = slot.current().chain([newest]).any(|task| {
+            matches!(
+                self.state_of(task, up),
+                TaskState::Running | TaskState::Complete
+            )
+        });
+        if has_healthy_task || (!is_desired && spec.mode.is_job()) {
             return None;
         }
-        let report = |task: &SlotTask| task.node.and_then(|node| self.store.report(node, task.id));
-        let has_failed =
-            |task: &&SlotTask| matches!(state(task), TaskState::Failed | TaskState::Rejected);
-        let reason_of = |task: &SlotTask| {
-            let error = report(task).map_or("", |report| &*report.error);
-            [&*task.note, error]
-                .into_iter()
-                .find(|text| !text.is_empty())
-                .map(str::to_owned)
-        };
+
+        let state = self.state_of(newest, up);
+        if (is_desired || is_failure(state))
+            && let Some(reason) = self.note_or_error(newest)
+        {
+            return Some(reason);
+        }
+
         // A task that restarts after a failure is likely to fail for the same reason.
-        let before = slot
-            .tasks
-            .get(1)
-            .filter(|task| is_desired && has_failed(task));
-        let reason = Some(newest)
-            .filter(|task| is_desired || has_failed(task))
-            .and_then(reason_of);
-        let on = newest
-            .node
-            .map_or_else(String::new, |node| format!(" on {}", self.hostname(node)));
-        let elapsed = age(
-            report(newest).map_or(newest.created, |report| report.since),
-            now,
-        );
-        reason
-            .or_else(|| before.and_then(reason_of))
-            .or_else(|| match state(newest) {
-                TaskState::Orphaned => Some(format!("it ran{on}, which is down")),
-                TaskState::Failed | TaskState::Rejected => Some(format!("it has failed{on}")),
-                state => (elapsed >= START_GRACE)
-                    .then(|| format!("{}{on} for {} s", state.name(), elapsed.as_secs())),
-            })
+        if is_desired
+            && let Some(previous) = slot.tasks.get(1)
+            && is_failure(self.state_of(previous, up))
+            && let Some(reason) = self.note_or_error(previous)
+        {
+            return Some(reason);
+        }
+
+        self.state_reason(newest, state, now)
     }
+
+    /// Returns the scheduler's note on a task or, if there is none, the error that its node reported.
+    fn note_or_error(&self, task: &SlotTask) -> Option<String> {
+        if !task.note.is_empty() {
+            return Some(task.note.clone());
+        }
+        let error = &self.report_of(task)?.error;
+        (!error.is_empty()).then(|| error.clone())
+    }
+
+    /// Describes a task that is not running by its state alone; `None` while it is within [`START_GRACE`].
+    fn state_reason(&self, task: &SlotTask, state: TaskState, now: WallTime) -> Option<String> {
+        let on = match task.node {
+            Some(node) => format!(" on {}", self.hostname(node)),
+            None => String::new(),
+        };
+        let since = self
+            .report_of(task)
+            .map_or(task.created, |report| report.since);
+        let elapsed = age(since, now);
+
+        if state == TaskState::Orphaned {
+            Some(format!("it ran{on}, which is down"))
+        } else if is_failure(state) {
+            Some(format!("it has failed{on}"))
+        } else if elapsed >= START_GRACE {
+            Some(format!("{}{on} for {} s", state.name(), elapsed.as_secs()))
+        } else {
+            None
+        }
+    }
+}
+
+fn is_failure(state: TaskState) -> bool {
+    matches!(state, TaskState::Failed | TaskState::Rejected)
 }
 
 fn age(since: WallTime, now: WallTime) -> Duration {

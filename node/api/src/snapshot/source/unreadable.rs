@@ -12,7 +12,7 @@ use shoal_protocol::{NodeId, ObjectId, ServiceId, WallTime};
 use super::Source;
 
 impl Source<'_> {
-    /// Returns a service as far as it follows from its tasks, and the reason why its record cannot be read.
+    /// Reconstructs what it can of a service from its tasks. Also returns the reason why its record cannot be read.
     pub(super) fn unreadable_service(
         &self,
         id: ServiceId,
@@ -23,6 +23,7 @@ impl Source<'_> {
             .slots(id)
             .filter(|(_, slot)| slot.current().next().is_some())
             .collect();
+
         let is_global = live
             .iter()
             .any(|(name, _)| matches!(name, SlotName::Node(_)));
@@ -39,6 +40,7 @@ impl Source<'_> {
                 ..Mode::default()
             }
         };
+
         let task = live.iter().find_map(|(_, slot)| slot.current().next());
         let template =
             task.and_then(|task| validate::read_template(self.store.template(id, task)?).ok());
@@ -48,6 +50,7 @@ impl Source<'_> {
             task_template: template.unwrap_or_default(),
             ..Default::default()
         };
+
         let object = ServiceObject {
             index: 0,
             created: WallTime(0),
@@ -66,9 +69,10 @@ impl Source<'_> {
         Some((object, spec, reason))
     }
 
-    /// Returns a node as far as it follows from its own status.
+    /// Reconstructs what it can of a node from the node's own status.
     pub(super) fn unreadable_node(&self, id: NodeId) -> Option<(NodeObject, NodeSpec)> {
         self.store.unreadable(&Key::Node(id))?;
+
         let role = self
             .store
             .node_status(id)
@@ -79,6 +83,7 @@ impl Source<'_> {
             availability: Availability::Pause,
             ..NodeSpec::default()
         };
+
         let object = NodeObject {
             index: 0,
             created: WallTime(0),

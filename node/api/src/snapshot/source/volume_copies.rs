@@ -21,9 +21,6 @@ pub(super) type Copies<'a> = BTreeMap<NodeId, BTreeSet<&'a str>>;
 impl Source<'_> {
     /// Returns the volumes that exist on several nodes, although a service writes to them as one shared volume.
     pub(super) fn copies(&self) -> BTreeMap<&str, Copies<'_>> {
-        let is_cache = |spec: &ServiceSpec| {
-            OnNodeLoss::effective(&spec.labels, true).timeout(true) == Some(Duration::ZERO)
-        };
         let specs = self
             .store
             .services()
@@ -35,36 +32,41 @@ impl Source<'_> {
         let mut copies: BTreeMap<&str, Copies<'_>> = written
             .map(|mount| (&*mount.source, Copies::new()))
             .collect();
+
         for (id, _, _) in self.store.nodes() {
-            let volumes = self
-                .store
-                .node_status(id)
-                .into_iter()
-                .flat_map(|status| &status.volumes);
-            // Skip a volume that is moving away, as it is briefly on two nodes.
-            for (name, _) in volumes.filter(|(_, goes_to)| goes_to.is_none_or(|to| to == id)) {
-                copies
-                    .get_mut(name.as_str())
-                    .map(|nodes| nodes.insert(id, BTreeSet::new()));
+            let Some(status) = self.store.node_status(id) else {
+                continue;
+            };
+            for (name, destination) in &status.volumes {
+                // Skip a volume that is moving away, as it is briefly on two nodes.
+                let is_moving_away = destination.is_some_and(|to| to != id);
+                if !is_moving_away && let Some(nodes) = copies.get_mut(name.as_str()) {
+                    nodes.insert(id, BTreeSet::new());
+                }
             }
         }
-        // The primary and the standby of a volume may both have one for a while, and one of them sets it aside.
-        let has_standby = |name: &str| {
-            let record = self.store.volume(name);
-            record.is_some_and(|record| record.standby.is_some())
-        };
-        copies.retain(|name, nodes| nodes.len() > 1 && !has_standby(name));
+
+        // The primary and the standby of a volume may both have it for a while, until one of them sets it aside.
+        copies.retain(|name, nodes| nodes.len() > 1 && !self.has_standby(name));
+
         for (id, _, spec) in self.store.services() {
             for mount in spec.common_mounts() {
                 let Some(nodes) = copies.get_mut(&*mount.source) else {
                     continue;
                 };
                 for node in self.desired_tasks(id).filter_map(|task| task.node) {
-                    nodes.get_mut(&node).map(|users| users.insert(&spec.name));
+                    if let Some(users) = nodes.get_mut(&node) {
+                        users.insert(&spec.name);
+                    }
                 }
             }
         }
         copies
+    }
+
+    fn has_standby(&self, volume: &str) -> bool {
+        let record = self.store.volume(volume);
+        record.is_some_and(|record| record.standby.is_some())
     }
 
     /// Returns the reason why a service may not have the data that its user expects: it runs on one copy of a volume,
@@ -74,10 +76,18 @@ impl Source<'_> {
         spec: &ServiceSpec,
         copies: &BTreeMap<&str, Copies<'_>>,
     ) -> Option<String> {
-        spec.common_mounts().filter(|mount| spec.shares_volumes() && !mount.read_only).find_map(|mount| {
+        if !spec.shares_volumes() {
+            return None;
+        }
+
+        let mut written = spec.common_mounts().filter(|mount| !mount.read_only);
+        written.find_map(|mount| {
             let (name, nodes) = copies.get_key_value(&*mount.source)?;
-            let used = self.hostname(*nodes.iter().find(|(_, users)| users.contains(&*spec.name))?.0);
-            let unused = self.hostname(*nodes.iter().find(|(_, users)| users.is_empty())?.0);
+            let (used, _) = nodes
+                .iter()
+                .find(|(_, users)| users.contains(&*spec.name))?;
+            let (unused, _) = nodes.iter().find(|(_, users)| users.is_empty())?;
+            let (used, unused) = (self.hostname(*used), self.hostname(*unused));
             Some(format!(
                 "it has the volume {name} of {used}, and that of {unused} may differ: remove it with 'shoal volume rm \
                  --node {unused} {name}', or change to it with 'shoal service move'"
@@ -85,32 +95,37 @@ impl Source<'_> {
         })
     }
 
-    /// Returns the notes of `status` about data.
+    /// Returns the notes about data for `shoal status`.
     pub(super) fn data_notes(&self) -> Vec<String> {
-        let note = |(name, nodes): (&str, Copies<'_>)| {
-            let location = |(id, users): (NodeId, BTreeSet<&str>)| {
-                let users = if users.is_empty() {
-                    "unused".to_owned()
-                } else {
-                    Vec::from_iter(users).join(", ")
-                };
-                format!("{} ({users})", self.hostname(id))
-            };
-            let locations: Vec<String> = nodes.into_iter().map(location).collect();
-            format!(
-                "several nodes have a volume {name}, each with files of its own: {}",
-                locations.join(", ")
-            )
-        };
-        self.copies()
+        let mut notes: Vec<String> = self
+            .copies()
             .into_iter()
-            .map(note)
-            .chain(self.data_loss_note())
-            .chain(self.image_volumes_note())
-            .collect()
+            .map(|(name, nodes)| self.copies_note(name, nodes))
+            .collect();
+        notes.extend(self.data_loss_note());
+        notes.extend(self.image_volumes_note());
+        notes
     }
 
-    /// Names the volumes that services keep for their image, and would leave behind with their node.
+    /// Lists the nodes that have a volume, each with the services that use it there.
+    fn copies_note(&self, name: &str, nodes: Copies<'_>) -> String {
+        let mut locations = Vec::new();
+        for (id, users) in nodes {
+            let users = if users.is_empty() {
+                "unused".to_owned()
+            } else {
+                Vec::from_iter(users).join(", ")
+            };
+            locations.push(format!("{} ({users})", self.hostname(id)));
+        }
+
+        format!(
+            "several nodes have a volume {name}, each with files of its own: {}",
+            locations.join(", ")
+        )
+    }
+
+    /// Lists the volumes that services keep for their image, and would leave behind with their node.
     fn image_volumes_note(&self) -> Option<String> {
         let usage = Usage::new(self.store);
         let mut kept = Vec::new();
@@ -125,64 +140,80 @@ impl Source<'_> {
                 }
             }
         }
+        if kept.is_empty() {
+            return None;
+        }
 
         kept.sort();
-        let more = match kept.len().saturating_sub(LISTED_MAX) {
-            0 => String::new(),
-            more => format!(" and {more} more"),
-        };
+        let more = and_more(kept.len());
         kept.truncate(LISTED_MAX);
-        (!kept.is_empty()).then(|| {
-            format!(
-                "only their images declare these volumes, so their services start without them on another node: \
-                 {}{more}; if one holds data, mount a named volume there and deploy with --migrate-data",
-                kept.join(", ")
-            )
-        })
+        Some(format!(
+            "only their images declare these volumes, so their services start without them on another node: \
+             {}{more}; if one holds data, mount a named volume there and deploy with --migrate-data",
+            kept.join(", ")
+        ))
     }
 
-    /// Names the services that would start without their data, in a cluster whose operator has chosen no rule yet.
+    /// Lists the services that would start without their data, in a cluster whose operator has chosen no rule yet.
     fn data_loss_note(&self) -> Option<String> {
-        self.store
-            .cluster()
-            .filter(|cluster| cluster.shown().on_node_loss.is_empty())?;
-        let has_data = |task: &SlotTask| {
-            task.node
-                .and_then(|node| self.store.report(node, task.id))
-                .is_some_and(|report| report.keeps_data)
-        };
-        let moves = |spec: &ServiceSpec| {
-            matches!(spec.mode.kind(), ModeKind::Replicated { .. })
-                && !has_policy(&spec.labels)
-                && spec.standby().is_none()
-        };
-        let services = self
+        if !self.store.cluster()?.shown().on_node_loss.is_empty() {
+            return None;
+        }
+
+        let names: BTreeSet<&str> = self
             .store
             .services()
-            .filter(|(id, _, spec)| moves(spec) && self.desired_tasks(*id).any(has_data));
-        let names: BTreeSet<&str> = services.map(|(_, _, spec)| spec.name.as_str()).collect();
-        let more = names
-            .len()
-            .checked_sub(LISTED_MAX + 1)
-            .map_or_else(String::new, |more| format!(" and {} more", more + 1));
+            .filter(|(id, _, spec)| moves_without_data(spec) && self.keeps_data(*id))
+            .map(|(_, _, spec)| spec.name.as_str())
+            .collect();
+        if names.is_empty() {
+            return None;
+        }
+
+        let more = and_more(names.len());
         let names = Vec::from_iter(names.into_iter().take(LISTED_MAX)).join(", ");
         let when = if self.store.level() < Level::DATA_RULES {
             "after 'shoal upgrade finish', "
         } else {
             ""
         };
-        (!names.is_empty()).then(|| {
-            format!(
-                "these services start without their data if their node is away for {} s: {names}{more}; {when}'shoal \
-                 swarm update --on-node-loss wait' makes them wait",
-                TIMEOUT_WITH_DATA.as_secs()
-            )
-        })
+        Some(format!(
+            "these services start without their data if their node is away for {} s: {names}{more}; {when}'shoal \
+             swarm update --on-node-loss wait' makes them wait",
+            TIMEOUT_WITH_DATA.as_secs()
+        ))
+    }
+
+    /// Returns true if a desired task of the service is reported to keep data on its node.
+    fn keeps_data(&self, service: ServiceId) -> bool {
+        self.desired_tasks(service)
+            .filter_map(|task| self.report_of(task))
+            .any(|report| report.keeps_data)
     }
 
     fn desired_tasks(&self, service: ServiceId) -> impl Iterator<Item = &SlotTask> {
         self.store
             .slots(service)
             .flat_map(|(_, slot)| slot.current())
+    }
+}
+
+/// Returns true if a service's own policy is to be rescheduled at once, without its data, when its node is lost.
+fn is_cache(spec: &ServiceSpec) -> bool {
+    OnNodeLoss::effective(&spec.labels, true).timeout(true) == Some(Duration::ZERO)
+}
+
+/// Returns true for a replicated service that has neither a policy for lost nodes nor a standby.
+fn moves_without_data(spec: &ServiceSpec) -> bool {
+    matches!(spec.mode.kind(), ModeKind::Replicated { .. })
+        && !has_policy(&spec.labels)
+        && spec.standby().is_none()
+}
+
+/// Returns the suffix for a list of `count` names that is truncated to [`LISTED_MAX`].
+fn and_more(count: usize) -> String {
+    match count.saturating_sub(LISTED_MAX) {
+        0 => String::new(),
+        more => format!(" and {more} more"),
     }
 }

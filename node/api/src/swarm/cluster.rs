@@ -12,7 +12,7 @@ use shoal_protocol::spec::cluster::{ClusterSpec, InitRequest, JoinRequest};
 use shoal_protocol::subnet::InvalidSubnet;
 use shoal_protocol::token::{JoinToken, Role};
 use shoal_protocol::value::ClusterObject;
-use shoal_protocol::{ClusterId, Level, NodeId, WallTime};
+use shoal_protocol::{ClusterId, Level, LevelTooLow, NodeId, WallTime};
 use zeroize::Zeroizing;
 
 use self::settings::SettingsUpdate;
@@ -50,11 +50,12 @@ fn init_options(request: InitRequest) -> Result<InitOptions, ApiError> {
     } = settings::apply(&request.spec, &defaults)?;
     // Docker's client sends this setting in two places.
     settings.auto_lock |= request.auto_lock_managers;
+
     for pool in &request.default_addr_pool {
-        settings.pools.push(
-            pool.parse()
-                .map_err(|error: InvalidSubnet| ApiError::invalid(error.to_string()))?,
-        );
+        let subnet = pool
+            .parse()
+            .map_err(|error: InvalidSubnet| ApiError::invalid(error.to_string()))?;
+        settings.pools.push(subnet);
     }
     match request.subnet_size {
         // Docker stores its default address pool if the client gives neither pools nor a size. If the client gives a
@@ -63,6 +64,7 @@ fn init_options(request: InitRequest) -> Result<InitOptions, ApiError> {
         0 => {}
         size => settings.pool_prefix = u8::try_from(size).unwrap_or(u8::MAX),
     }
+
     match request.data_path_port {
         0 => {}
         port if DATA_PATH_PORTS.contains(&port) => shown.data_path_port = port,
@@ -71,21 +73,22 @@ fn init_options(request: InitRequest) -> Result<InitOptions, ApiError> {
             return Err(ApiError::invalid(text));
         }
     }
-    let addresses = AddressOptions {
-        listen: request.listen_addr,
-        advertise: request.advertise_addr,
-    };
+
     let cluster = ClusterObject {
         settings,
         shown: settings::to_json(&shown),
         ..defaults
     };
     cluster.check().map_err(settings::invalid)?;
+
     Ok(InitOptions {
         settings: cluster.settings,
         shown: cluster.shown,
         availability: availability(&request.availability)?,
-        addresses,
+        addresses: AddressOptions {
+            listen: request.listen_addr,
+            advertise: request.advertise_addr,
+        },
     })
 }
 
@@ -110,6 +113,7 @@ pub(crate) async fn inspect(
     if snapshot.role != Role::Manager {
         return Err(ApiError::not_manager());
     }
+
     let tokens = if Caller::from_extensions(&extensions).read_only {
         None
     } else {
@@ -133,6 +137,7 @@ pub(crate) async fn init(State(api): State<Api>, body: String) -> Result<Json<No
         api.require_no_cluster().await?;
         api.backend.init(init_options(request)?).await?;
     }
+
     let snapshot = api.backend.snapshot(SnapshotQuery::default()).await?;
     Ok(Json(snapshot.me))
 }
@@ -141,6 +146,7 @@ pub(crate) async fn init(State(api): State<Api>, body: String) -> Result<Json<No
 pub(crate) async fn join(State(api): State<Api>, body: String) -> Result<StatusCode, ApiError> {
     let request: JoinRequest = query::json_body(&body)?;
     api.require_no_cluster().await?;
+
     let availability = availability(&request.availability)?;
     let seeds = request.remote_addrs;
     if seeds.is_empty() || seeds.len() > SEEDS_MAX {
@@ -153,19 +159,17 @@ pub(crate) async fn join(State(api): State<Api>, body: String) -> Result<StatusC
             "rpc error: code = InvalidArgument desc = A valid join token is necessary to join this cluster",
         ));
     }
-    let addresses = AddressOptions {
-        listen: request.listen_addr,
-        advertise: request.advertise_addr,
+
+    let options = JoinOptions {
+        seeds,
+        token: request.join_token.trim().to_owned(),
+        availability,
+        addresses: AddressOptions {
+            listen: request.listen_addr,
+            advertise: request.advertise_addr,
+        },
     };
-    let token = request.join_token.trim().to_owned();
-    api.backend
-        .join(JoinOptions {
-            seeds,
-            token,
-            availability,
-            addresses,
-        })
-        .await?;
+    api.backend.join(options).await?;
     Ok(StatusCode::OK)
 }
 
@@ -223,24 +227,8 @@ pub(crate) async fn update(
     if snapshot.role != Role::Manager {
         return Err(ApiError::not_manager());
     }
-    if spec.dispatcher.is_chosen == Some(true) {
-        snapshot
-            .level
-            .require(Level::CHOSEN_HEARTBEAT, "a heartbeat of 5s on every link")?;
-    }
-    if !spec.on_node_loss.is_empty() {
-        snapshot
-            .level
-            .require(Level::DATA_RULES, "the cluster's rule for lost nodes")?;
-    }
-    if spec.provisional_tasks.is_some() {
-        snapshot
-            .level
-            .require(Level::PEERS, "running provisional tasks")?;
-    }
-    if spec.alert_webhook.is_some() || spec.alert_heartbeat.is_some() || spec.alert_delay != 0 {
-        snapshot.level.require(Level::ALERTS, "sending alerts")?;
-    }
+
+    check_level(&spec, snapshot.level)?;
     let cluster = snapshot.cluster.ok_or_else(settings_missing)?;
     if spec.http.is_some() {
         snapshot
@@ -248,25 +236,43 @@ pub(crate) async fn update(
             .require(Level::HTTP_ROUTES, "a setting of routes")?;
     }
     let requested = settings::apply(&spec, &cluster)?;
-    let tokens = [
-        (Role::Worker, query.rotate_worker_token),
-        (Role::Manager, query.rotate_manager_token),
-    ];
+
+    let mut tokens = Vec::new();
+    if query::is_true(query.rotate_worker_token.as_deref()) {
+        tokens.push(Role::Worker);
+    }
+    if query::is_true(query.rotate_manager_token.as_deref()) {
+        tokens.push(Role::Manager);
+    }
     let change = ClusterUpdate {
-        tokens: tokens
-            .into_iter()
-            .filter(|(_, on)| query::is_true(on.as_deref()))
-            .map(|(role, _)| role)
-            .collect(),
+        tokens,
         keys: requested.rotates_root,
         cluster_secret: false,
         unlock_key: query::is_true(query.rotate_manager_unlock_key.as_deref()),
         settings: (requested.settings != cluster.settings).then_some(requested.settings),
         shown: (requested.shown != cluster.shown()).then(|| settings::to_json(&requested.shown)),
     };
+
     // The write is made even if it changes nothing, because clients wait for the next index.
     api.backend.rotate(change, version).await?;
     Ok(StatusCode::OK)
+}
+
+/// Fails if a spec has settings for heartbeats, lost nodes or alerts that need a higher cluster level.
+fn check_level(spec: &ClusterSpec, level: Level) -> Result<(), LevelTooLow> {
+    if spec.dispatcher.is_chosen == Some(true) {
+        level.require(Level::CHOSEN_HEARTBEAT, "a heartbeat of 5s on every link")?;
+    }
+    if !spec.on_node_loss.is_empty() {
+        level.require(Level::DATA_RULES, "the cluster's rule for lost nodes")?;
+    }
+    if spec.provisional_tasks.is_some() {
+        level.require(Level::PEERS, "running provisional tasks")?;
+    }
+    if spec.alert_webhook.is_some() || spec.alert_heartbeat.is_some() || spec.alert_delay != 0 {
+        level.require(Level::ALERTS, "sending alerts")?;
+    }
+    Ok(())
 }
 
 #[derive(Default, Deserialize)]
@@ -282,6 +288,7 @@ pub(crate) async fn unlock(State(api): State<Api>, body: String) -> Result<Statu
     let mut request: UnlockRequest =
         serde_json::from_str(&body).map_err(|_| ApiError::invalid("invalid JSON"))?;
     let text = Zeroizing::new(request.unlock_key.take().unwrap_or_default());
+
     // As with Docker, a node that is not locked reports that before it looks at the key.
     if !api.backend.is_locked() {
         let snapshot = api.backend.snapshot(SnapshotQuery::default()).await?;
@@ -290,6 +297,7 @@ pub(crate) async fn unlock(State(api): State<Api>, body: String) -> Result<Statu
             Role::Worker => ApiError::not_manager(),
         });
     }
+
     let key = UnlockKey::from_text(&text).map_err(|error| ApiError::invalid(error.to_string()))?;
     api.backend.unlock(key).await?;
     Ok(StatusCode::OK)
@@ -301,8 +309,8 @@ pub(crate) async fn unlock_key(State(api): State<Api>) -> Result<Json<Value>, Ap
     if snapshot.role != Role::Manager {
         return Err(ApiError::not_manager());
     }
+
     let key = api.backend.unlock_key().await?;
-    Ok(Json(
-        json!({"UnlockKey": key.as_ref().map_or("", |key| key.as_str())}),
-    ))
+    let key = key.as_ref().map_or("", |key| key.as_str());
+    Ok(Json(json!({"UnlockKey": key})))
 }

@@ -12,8 +12,7 @@ use crate::{Api, ApiError, Snapshot};
 const MATCHES_LISTED_MAX: usize = 20;
 
 impl Api {
-    /// Returns the one service that `name` means, and the snapshot that contained it. `counts` adds the numbers of its
-    /// tasks.
+    /// Returns the one service that matches `name`, and the snapshot that contained it. `counts` adds its task counts.
     pub(crate) async fn service(
         &self,
         name: &str,
@@ -29,7 +28,7 @@ impl Api {
         exactly_one("service", name, found).map(|service| (snapshot, service))
     }
 
-    /// Returns the one node that `name` means, and the snapshot that contained it.
+    /// Returns the one node that matches `name`, and the snapshot that contained it.
     pub(crate) async fn node(&self, name: &str) -> Result<(Snapshot, NodeView), ApiError> {
         let selection = SnapshotQuery {
             nodes: Selector::Named(vec![name.to_owned()]),
@@ -37,39 +36,25 @@ impl Api {
         };
         let mut snapshot = self.backend.snapshot(selection).await?;
         let found = std::mem::take(&mut snapshot.nodes);
+
         // A machine that was reinstalled has the name of its former node.
         if found.len() > 1 && found.iter().all(|node| node.hostname() == name) {
-            let describe = |node: &NodeView| format!("{} ({})", node.id, node.state.name());
-            let nodes: Vec<String> = found
-                .iter()
-                .take(MATCHES_LISTED_MAX)
-                .map(describe)
-                .collect();
-            let ApiError {
-                status, message, ..
-            } = ApiError::ambiguous("node", name, found.len());
-            return Err(ApiError::new(
-                status,
-                format!("{message}: use one of {}", nodes.join(", ")),
-            ));
+            return Err(ambiguous_node(name, &found));
         }
         exactly_one("node", name, found).map(|node| (snapshot, node))
     }
 
-    /// Returns the one object of a kind that `name` means.
+    /// Returns the one object of a kind that matches `name`.
     pub(crate) async fn object(&self, kind: Kind, name: &str) -> Result<ObjectView, ApiError> {
         let selection = SnapshotQuery {
             objects: Some((kind, Selector::Named(vec![name.to_owned()]))),
             ..SnapshotQuery::default()
         };
-        exactly_one(
-            kind.name(),
-            name,
-            self.backend.snapshot(selection).await?.objects,
-        )
+        let found = self.backend.snapshot(selection).await?.objects;
+        exactly_one(kind.name(), name, found)
     }
 
-    /// Returns the one task that `name` means, and the snapshot that contains its service.
+    /// Returns the one task that matches `name`, and the snapshot that contains its service.
     pub(crate) async fn task(&self, name: &str) -> Result<(Snapshot, TaskView), ApiError> {
         let selection = SnapshotQuery {
             tasks: TaskSelector::Named(name.to_owned()),
@@ -77,6 +62,7 @@ impl Api {
         };
         let mut snapshot = self.backend.snapshot(selection).await?;
         let found = std::mem::take(&mut snapshot.tasks);
+
         if found.len() > 1 {
             return Err(ambiguous_task(name, &snapshot, &found));
         }
@@ -92,10 +78,11 @@ impl Snapshot {
             .services
             .iter()
             .find(|service| service.id == task.service);
-        let service = service.map_or_else(
-            || task.service.to_string(),
-            |service| service.spec.name.clone(),
-        );
+        let service = match service {
+            Some(service) => service.spec.name.clone(),
+            None => task.service.to_string(),
+        };
+
         match task.slot {
             SlotName::Node(_) if !task.hostname.is_empty() => {
                 format!("{service}.{}", task.hostname)
@@ -103,6 +90,23 @@ impl Snapshot {
             slot => format!("{service}.{slot}"),
         }
     }
+}
+
+/// Returns the error for a host name that several nodes have, which lists their IDs.
+fn ambiguous_node(name: &str, found: &[NodeView]) -> ApiError {
+    let nodes: Vec<String> = found
+        .iter()
+        .take(MATCHES_LISTED_MAX)
+        .map(|node| format!("{} ({})", node.id, node.state.name()))
+        .collect();
+
+    let ApiError {
+        status, message, ..
+    } = ApiError::ambiguous("node", name, found.len());
+    ApiError::new(
+        status,
+        format!("{message}: use one of {}", nodes.join(", ")),
+    )
 }
 
 /// Returns the error for a name that matches several tasks, which lists them.
@@ -115,6 +119,7 @@ fn ambiguous_task(name: &str, snapshot: &Snapshot, found: &[TaskView]) -> ApiErr
     if found.len() > names.len() {
         names.push("…".to_owned());
     }
+
     let ApiError {
         status, message, ..
     } = ApiError::ambiguous("task", name, found.len());

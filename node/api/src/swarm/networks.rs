@@ -61,51 +61,34 @@ pub(super) async fn list(
         .iter()
         .map(|network| json!(render::network(network)))
         .collect();
+
     match engine {
         Some(engine) => {
             let path = request
                 .uri()
                 .path_and_query()
                 .map_or("/networks", |path| path.as_str());
-            let engine_networks = engine
-                .get_json(path)
-                .await?
-                .as_array()
-                .cloned()
-                .unwrap_or_default();
-            // Omit the engine's bridges for overlay networks, which are listed already. Also omit swarm networks, which
-            // the engine keeps for some seconds after leaving a swarm.
-            let is_local = |network: &Value| {
-                network["Labels"].get(LABEL_CLUSTER).is_none() && network["Scope"] != "swarm"
-            };
-            list.extend(engine_networks.into_iter().filter(is_local));
+            list.extend(engine_networks(&engine, path).await?);
         }
-        None => {
-            let filters = Filters::parse(
-                query.filters.as_deref(),
-                &[&FILTERS[..], &LOCAL_FILTERS].concat(),
-            )?;
-            let unused = if filters.values("dangling").is_empty() {
-                Vec::new()
-            } else {
-                api.unused_local_networks().await?
-            };
-            let is_match = |network: &Network| {
-                let is_unused = unused
-                    .iter()
-                    .any(|unused| unused.id.to_string() == network.id);
-                render::network_matches(network, &filters)
-                    && filters.any("dangling", |value| query::is_true(Some(value)) == is_unused)
-            };
-            let local = api.local_networks().await;
-            let node_local = NodeNetwork::ALL
-                .map(render::node_network)
-                .into_iter()
-                .chain(local.iter().map(render::local_network));
-            list.extend(node_local.filter(is_match).map(|network| json!(network)));
-        }
+        None => list.extend(
+            api.matching_local_networks(query.filters.as_deref())
+                .await?,
+        ),
     }
     Ok(Json(list))
+}
+
+/// Returns the engine's own networks from its listing at `path`.
+async fn engine_networks(engine: &DockerProxy, path: &str) -> Result<Vec<Value>, ApiError> {
+    let response = engine.get_json(path).await?;
+    let mut networks = response.as_array().cloned().unwrap_or_default();
+
+    // Omit the engine's bridges for overlay networks, which are listed already. Also omit swarm networks, which the
+    // engine keeps for some seconds after leaving a swarm.
+    networks.retain(|network| {
+        network["Labels"].get(LABEL_CLUSTER).is_none() && network["Scope"] != "swarm"
+    });
+    Ok(networks)
 }
 
 /// `GET /networks/{id}`.
@@ -115,47 +98,46 @@ pub(super) async fn inspect(
     Query(query): Query<InspectQuery>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    if let Some(local) = api
-        .local_network(&name)
-        .await
-        .filter(|_| query.scope.as_deref() != Some("swarm"))
+    let is_swarm_scope = query.scope.as_deref() == Some("swarm");
+    if let Some(local) = api.local_network(&name).await
+        && !is_swarm_scope
     {
         let mut rendered = render::local_network(&local);
         api.add_standalone_containers(&mut rendered).await?;
         return Ok(Json(rendered).into_response());
     }
+
     let found = match query.scope.as_deref() {
         None | Some("" | "swarm") => api.object(Kind::Network, &name).await,
         Some(_) => Err(ApiError::not_found("network", &name)),
     };
     // Docker's client asks for a predefined network with `scope=swarm` before it attaches a service to it.
-    let node_local = NodeNetwork::named(&name).filter(|_| found.is_err());
-    if let Some(node_local) = node_local
-        .filter(|_| query.scope.as_deref() == Some("swarm") || api.engine_for(&request).is_none())
+    if found.is_err()
+        && let Some(predefined) = NodeNetwork::named(&name)
+        && (is_swarm_scope || api.engine_for(&request).is_none())
     {
-        let mut rendered = render::node_network(node_local);
+        let mut rendered = render::node_network(predefined);
         api.add_standalone_containers(&mut rendered).await?;
         return Ok(Json(rendered).into_response());
     }
-    match found {
-        Ok(network) => {
-            let mut rendered = api
-                .network_with_endpoints(&network, query::is_true(query.verbose.as_deref()))
-                .await?;
-            if let Some(engine) = api.engine_for(&request) {
-                let standalone = api.engine_containers_in(&engine, &network).await;
-                if !standalone.is_empty() {
-                    rendered
-                        .containers
-                        .get_or_insert_default()
-                        .extend(standalone);
-                }
-            }
-            api.add_standalone_containers(&mut rendered).await?;
-            Ok(Json(rendered).into_response())
+    let network = match found {
+        Ok(network) => network,
+        Err(error) => return api.fall_back_to_engine(error, request).await,
+    };
+
+    let is_verbose = query::is_true(query.verbose.as_deref());
+    let mut rendered = api.network_with_endpoints(&network, is_verbose).await?;
+    if let Some(engine) = api.engine_for(&request) {
+        let standalone = api.engine_containers_in(&engine, &network).await;
+        if !standalone.is_empty() {
+            rendered
+                .containers
+                .get_or_insert_default()
+                .extend(standalone);
         }
-        Err(error) => api.fall_back_to_engine(error, request).await,
     }
+    api.add_standalone_containers(&mut rendered).await?;
+    Ok(Json(rendered).into_response())
 }
 
 /// `POST /networks/create`.
@@ -165,50 +147,42 @@ pub(super) async fn create(State(api): State<Api>, request: Request) -> Result<R
     let body = String::from_request(Request::from_parts(parts.clone(), body), &()).await;
     let body = body.map_err(|error| ApiError::new(error.status(), error.body_text()))?;
     let spec: NetworkRequest = query::json_body(&body)?;
-    if let Some(engine) = engine.filter(|_| spec.is_local()) {
+
+    if let Some(engine) = engine
+        && spec.is_local()
+    {
         return engine
             .forward(Request::from_parts(parts, Body::from(body)))
             .await;
     }
     if spec.is_local() && api.backend.engine().is_none() {
-        let id = api.create_local_network(spec).await?.to_string();
-        return Ok((
-            StatusCode::CREATED,
-            Json(NetworkCreated {
-                id,
-                warning: String::new(),
-            }),
-        )
-            .into_response());
+        let id = api.create_local_network(spec).await?;
+        return Ok(created(id, String::new()));
     }
+
     NetworkSpec::parse(&body)?;
     let id = ObjectId(rand::random());
-    let spec = spec.to_json();
     let write = Write::CreateObject {
         kind: Kind::Network,
         id,
-        spec,
+        spec: spec.to_json(),
         data: Vec::new(),
         key_generation: 0,
     };
-    let written = api
-        .backend
-        .write(write)
-        .await
-        .map_err(|error| match error {
-            // In Docker the engine refuses this, so the message lacks the prefix of Swarm's errors.
-            WriteError::Conflict(text) => ApiError::new(StatusCode::CONFLICT, text),
-            error => error.into(),
-        })?;
+    let written = match api.backend.write(write).await {
+        Ok(written) => written,
+        // In Docker the engine refuses this, so the message lacks the prefix of Swarm's errors.
+        Err(WriteError::Conflict(text)) => return Err(ApiError::new(StatusCode::CONFLICT, text)),
+        Err(error) => return Err(error.into()),
+    };
+
     api.wait_for_object(Kind::Network, id, written.index).await;
-    Ok((
-        StatusCode::CREATED,
-        Json(NetworkCreated {
-            id: id.to_string(),
-            warning: written.warnings.join("; "),
-        }),
-    )
-        .into_response())
+    Ok(created(id, written.warnings.join("; ")))
+}
+
+fn created(id: ObjectId, warning: String) -> Response {
+    let id = id.to_string();
+    (StatusCode::CREATED, Json(NetworkCreated { id, warning })).into_response()
 }
 
 /// `DELETE /networks/{id}`.
@@ -218,11 +192,10 @@ pub(super) async fn remove(
     request: Request,
 ) -> Result<Response, ApiError> {
     if let Some(local) = api.local_network(&name).await {
-        return api
-            .remove_local_network(local.id)
-            .await
-            .map(|()| StatusCode::NO_CONTENT.into_response());
+        api.remove_local_network(local.id).await?;
+        return Ok(StatusCode::NO_CONTENT.into_response());
     }
+
     let network = match api.object(Kind::Network, &name).await {
         Ok(network) => network,
         Err(error) => return api.fall_back_to_engine(error, request).await,
@@ -230,13 +203,8 @@ pub(super) async fn remove(
     if network.is_ingress() {
         return Err(ApiError::unsupported("removing the ingress network"));
     }
-    api.backend
-        .write(Write::RemoveObject {
-            kind: Kind::Network,
-            id: network.id,
-        })
-        .await?;
-    api.wait_for_object(Kind::Network, network.id, 0).await;
+
+    api.remove_overlay_network(network.id).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
@@ -272,7 +240,7 @@ pub(super) async fn disconnect(
 enum ConnectTarget {
     /// The network belongs to the cluster. Holds the container's engine, the network and the request's body.
     Overlay(Arc<DockerProxy>, Box<ObjectView>, Bytes),
-    /// The engine has answered for a network of its own, or there is no engine.
+    /// The engine has responded for a network of its own, or there is no engine.
     Handled(Response),
 }
 
@@ -287,29 +255,21 @@ pub(super) async fn prune(
     let networks = api
         .matching_networks(filters, &PRUNE_FILTERS, &LOCAL_PRUNE_FILTERS)
         .await?;
+
     let mut deleted = Vec::new();
     for network in networks.into_iter().filter(|network| !network.is_ingress()) {
-        match api
-            .backend
-            .write(Write::RemoveObject {
-                kind: Kind::Network,
-                id: network.id,
-            })
-            .await
-        {
-            Ok(_) => {
-                api.wait_for_object(Kind::Network, network.id, 0).await;
-                deleted.push(network.head.name);
-            }
+        match api.remove_overlay_network(network.id).await {
+            Ok(()) => deleted.push(network.head.name),
             // The network is in use, or was removed meanwhile.
             Err(WriteError::Precondition(_) | WriteError::NotFound(_)) => {}
             Err(error) => return Err(error.into()),
         }
     }
-    let choices = Filters::parse(filters, &prune::FILTERS)?;
-    let is_chosen = prune::predicate(&choices, api.backend.now())?;
+
+    let local_filters = Filters::parse(filters, &prune::FILTERS)?;
+    let is_selected = prune::predicate(&local_filters, api.backend.now())?;
     for network in api.unused_local_networks().await? {
-        if !is_chosen(network.created, &network.request.labels) {
+        if !is_selected(network.created, &network.request.labels) {
             continue;
         }
         match api.remove_local_network(network.id).await {
@@ -320,6 +280,7 @@ pub(super) async fn prune(
             Err(error) => return Err(error),
         }
     }
+
     if let Some(engine) = engine {
         // The bridges of the cluster's networks are kept: stopped containers may be connected to them.
         *request.uri_mut() = with_filter(request.uri(), "label!", |labels| {
@@ -329,36 +290,43 @@ pub(super) async fn prune(
         let names = pruned["NetworksDeleted"].as_array().into_iter().flatten();
         deleted.extend(names.filter_map(|name| name.as_str().map(str::to_owned)));
     }
+
     Ok(Json(json!({"NetworksDeleted": deleted})))
 }
 
 impl Api {
+    /// Removes a network of the cluster, and waits until the removal has reached this node.
+    async fn remove_overlay_network(&self, id: ObjectId) -> Result<(), WriteError> {
+        let kind = Kind::Network;
+        self.backend.write(Write::RemoveObject { kind, id }).await?;
+        self.wait_for_object(kind, id, 0).await;
+        Ok(())
+    }
+
     /// Returns a network with this node's containers in it and, if `is_verbose`, with all its services and their tasks.
     async fn network_with_endpoints(
         &self,
         view: &ObjectView,
         is_verbose: bool,
     ) -> Result<Network, ApiError> {
-        let tasks = TaskSelector::Filtered {
-            services: Vec::new(),
-            nodes: Vec::new(),
+        let selection = SnapshotQuery {
+            nodes: Selector::All,
+            tasks: TaskSelector::Filtered {
+                services: Vec::new(),
+                nodes: Vec::new(),
+            },
+            ..SnapshotQuery::default()
         };
-        let snapshot = self
-            .backend
-            .snapshot(SnapshotQuery {
-                nodes: Selector::All,
-                tasks,
-                ..SnapshotQuery::default()
-            })
-            .await?;
+        let snapshot = self.backend.snapshot(selection).await?;
         Ok(render::network_with_endpoints(view, &snapshot, is_verbose))
     }
 
     /// Returns the Docker Engine, unless the request came from a peer.
     fn engine_for(&self, request: &Request) -> Option<Arc<DockerProxy>> {
-        self.backend
-            .engine()
-            .filter(|_| request.extensions().get::<FromPeer>().is_none())
+        if request.extensions().get::<FromPeer>().is_some() {
+            return None;
+        }
+        self.backend.engine()
     }
 
     async fn connect_target(
@@ -369,17 +337,14 @@ impl Api {
     ) -> Result<ConnectTarget, ApiError> {
         let Some(engine) = self.engine_for(&request) else {
             let body = String::from_request(request, &()).await;
-            self.set_connected(
-                name,
-                &body.map_err(|error| ApiError::new(error.status(), error.body_text()))?,
-                connect,
-            )
-            .await?;
+            let body = body.map_err(|error| ApiError::new(error.status(), error.body_text()))?;
+            self.set_connected(name, &body, connect).await?;
             return Ok(ConnectTarget::Handled(StatusCode::OK.into_response()));
         };
         let Some(network) = self.find_overlay_network(&engine, name).await else {
             return engine.forward(request).await.map(ConnectTarget::Handled);
         };
+
         let body = Bytes::from_request(request, &()).await;
         let body = body.map_err(|error| ApiError::new(error.status(), error.body_text()))?;
         Ok(ConnectTarget::Overlay(engine, Box::new(network), body))
@@ -392,9 +357,9 @@ impl Api {
         request: Request,
     ) -> Result<Response, ApiError> {
         let is_elsewhere = error.status == StatusCode::NOT_FOUND || error.is_not_in_cluster();
-        match self.engine_for(&request).filter(|_| is_elsewhere) {
-            Some(engine) => engine.forward(request).await,
-            None => Err(error),
+        match self.engine_for(&request) {
+            Some(engine) if is_elsewhere => engine.forward(request).await,
+            Some(_) | None => Err(error),
         }
     }
 
@@ -410,6 +375,7 @@ impl Api {
         if local_keys.iter().any(|key| !filters.values(key).is_empty()) {
             return Ok(Vec::new());
         }
+
         let selection = SnapshotQuery {
             objects: Some((Kind::Network, Selector::All)),
             ..SnapshotQuery::default()
@@ -418,8 +384,32 @@ impl Api {
             Err(error) if error.is_not_in_cluster() => Vec::new(),
             snapshot => snapshot?.objects,
         };
+
         networks.retain(|network| render::network_matches(&render::network(network), &filters));
         Ok(networks)
+    }
+
+    /// Returns the predefined and local networks of this node that match the filters.
+    async fn matching_local_networks(&self, filters: Option<&str>) -> Result<Vec<Value>, ApiError> {
+        let filters = Filters::parse(filters, &[&FILTERS[..], &LOCAL_FILTERS].concat())?;
+        let unused = if filters.values("dangling").is_empty() {
+            Vec::new()
+        } else {
+            self.unused_local_networks().await?
+        };
+
+        let local = self.local_networks().await;
+        let mut networks = Vec::from(NodeNetwork::ALL.map(render::node_network));
+        networks.extend(local.iter().map(render::local_network));
+
+        networks.retain(|network| {
+            let is_unused = unused
+                .iter()
+                .any(|unused| unused.id.to_string() == network.id);
+            render::network_matches(network, &filters)
+                && filters.any("dangling", |value| query::is_true(Some(value)) == is_unused)
+        });
+        Ok(networks.iter().map(|network| json!(network)).collect())
     }
 
     /// Replaces the names of networks in a service's spec by their identifiers.
@@ -441,28 +431,31 @@ impl Api {
             if target.parse::<ObjectId>().is_ok() {
                 continue;
             }
-            if let Some(node_local) = NodeNetwork::named(target) {
-                node_local.name().clone_into(target);
+            if let Some(predefined) = NodeNetwork::named(target) {
+                predefined.name().clone_into(target);
                 continue;
             }
+
             *target = match self.object(Kind::Network, target).await {
                 Ok(network) => network.id.to_string(),
-                Err(error) => self
-                    .node_network(target)
-                    .await
-                    .ok_or(error)?
-                    .name()
-                    .to_owned(),
+                Err(error) => match self.node_network(target).await {
+                    Some(predefined) => predefined.name().to_owned(),
+                    None => return Err(error),
+                },
             };
         }
         Ok(spec)
     }
 
-    /// Returns the predefined network (`bridge`, `host` or `none`) that `target` means to the engine, which has its own
-    /// identifiers for them.
+    /// Asks the engine whether `target` refers to a predefined network (`bridge`, `host` or `none`), since it has its
+    /// own identifiers for them.
     async fn node_network(&self, target: &str) -> Option<NodeNetwork> {
-        let is_plain = target.bytes().all(|byte| byte.is_ascii_alphanumeric());
-        let engine = self.backend.engine().filter(|_| is_plain)?;
+        // The target becomes a part of the URL path.
+        if !target.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
+            return None;
+        }
+
+        let engine = self.backend.engine()?;
         let found = engine.get_json(&format!("/networks/{target}")).await.ok()?;
         NodeNetwork::named(found["Name"].as_str()?)
     }

@@ -1,5 +1,7 @@
 //! `/nodes`: lists, inspects, updates and removes the nodes of the cluster.
 
+use std::collections::BTreeMap;
+
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -39,29 +41,27 @@ pub(crate) async fn list(
     Query(query): Query<ListQuery>,
 ) -> Result<Response, ApiError> {
     let filters = Filters::parse(query.filters.as_deref(), &FILTERS)?;
-    let snapshot = api
-        .backend
-        .snapshot(SnapshotQuery {
-            nodes: Selector::All,
-            ..SnapshotQuery::default()
-        })
-        .await?;
-    let matching = snapshot
+    let selection = SnapshotQuery {
+        nodes: Selector::All,
+        ..SnapshotQuery::default()
+    };
+    let snapshot = api.backend.snapshot(selection).await?;
+
+    let nodes: Vec<_> = snapshot
         .nodes
         .iter()
-        .filter(|node| matches_filters(node, &filters));
-    render::listing(
-        &matching
-            .map(|node| render::node(node, &tls_info(&snapshot, node)))
-            .collect::<Vec<_>>(),
-    )
+        .filter(|node| matches_filters(node, &filters))
+        .map(|node| render::node(node, &tls_info(&snapshot, node)))
+        .collect();
+    render::listing(&nodes)
 }
 
-/// Returns the root certificate under which a node's certificate was issued, as far as the node's status tells.
+/// Returns the root certificate under which a node's certificate was issued, according to the node's status.
 fn tls_info(snapshot: &Snapshot, node: &NodeView) -> TlsInfo {
     let Some(cluster) = &snapshot.cluster else {
         return TlsInfo::default();
     };
+
     let age = node.status.as_ref().map_or(0, |status| {
         cluster
             .key_generation
@@ -74,14 +74,19 @@ fn tls_info(snapshot: &Snapshot, node: &NodeView) -> TlsInfo {
 }
 
 fn matches_filters(node: &NodeView, filters: &Filters) -> bool {
-    let engine_labels = node.status.as_ref().map(|status| &status.engine_labels);
+    let no_labels = BTreeMap::new();
+    let engine_labels = node
+        .status
+        .as_ref()
+        .map_or(&no_labels, |status| &status.engine_labels);
+
     filters.any("id", |id| node.id.to_string().starts_with(id))
         && filters.any("name", |name| node.hostname().starts_with(name))
         && filters.any("role", |role| node.spec.role.to_string() == role)
         // A node is listed only once it was admitted, so there is no other membership.
         && filters.any("membership", |membership| membership == "accepted")
         && filters.labels("node.label", &node.spec.labels)
-        && engine_labels.map_or_else(|| filters.labels("label", &Default::default()), |labels| filters.labels("label", labels))
+        && filters.labels("label", engine_labels)
 }
 
 /// `GET /nodes/{id}`.
@@ -106,14 +111,13 @@ pub(crate) async fn update(
         .map_err(|error| ApiError::invalid(error.to_string()))?
         .to_json();
     let (_, node) = api.node(&name).await?;
-    let written = api
-        .backend
-        .write(Write::UpdateNode {
-            id: node.id,
-            version,
-            spec,
-        })
-        .await?;
+
+    let write = Write::UpdateNode {
+        id: node.id,
+        version,
+        spec,
+    };
+    let written = api.backend.write(write).await?;
     api.wait_for_node(node.id, written.index).await;
     Ok(StatusCode::OK)
 }
@@ -122,17 +126,18 @@ pub(crate) async fn update(
 /// another node.
 pub(crate) async fn drain_or_resume_peer(
     State(api): State<Api>,
-    Path(what): Path<String>,
+    Path(action): Path<String>,
     peer: Option<Extension<FromPeer>>,
 ) -> Result<StatusCode, ApiError> {
-    let is_back = match what.as_str() {
+    let is_back = match action.as_str() {
         "drain" => false,
         "resume" => true,
-        _ => return Err(ApiError::not_found("page", &what)),
+        _ => return Err(ApiError::not_found("page", &action)),
     };
     let Some(Extension(FromPeer(id, _))) = peer else {
-        return Err(ApiError::not_found("page", &what));
+        return Err(ApiError::not_found("page", &action));
     };
+
     api.backend
         .write(Write::DrainForShutdown { id, is_back })
         .await?;

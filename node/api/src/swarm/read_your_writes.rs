@@ -16,7 +16,7 @@ impl Api {
     /// Waits until this node's own state contains a write, so that the client can read it here. Index 0 waits for a
     /// removal.
     ///
-    /// The write is already durable. So the response is sent even if it does not arrive in time.
+    /// The write is already durable, so this returns after a timeout even if the write has not arrived.
     pub(crate) async fn wait_for_service(&self, id: ServiceId, index: u64) {
         let selection = SnapshotQuery {
             services: Selector::Named(vec![id.to_string()]),
@@ -31,7 +31,7 @@ impl Api {
         .await;
     }
 
-    /// Waits likewise for a write that leaves the index of a service as it is.
+    /// Waits as [`Self::wait_for_service`] does, for a write that does not change the service's index.
     pub(crate) async fn wait_until_service(
         &self,
         id: ServiceId,
@@ -80,17 +80,18 @@ impl Api {
         index: u64,
         index_of: impl Fn(&Snapshot) -> Option<u64>,
     ) {
-        let has_arrived = move |snapshot: &Snapshot| match index_of(snapshot) {
+        self.wait_until(selection, move |snapshot| match index_of(snapshot) {
             Some(stored) => index > 0 && stored >= index,
             None => index == 0,
-        };
-        self.wait_until(selection, has_arrived).await;
+        })
+        .await;
     }
 
     async fn wait_until(&self, selection: SnapshotQuery, has_arrived: impl Fn(&Snapshot) -> bool) {
         let Ok(mut changes) = self.backend.watch_changes().await else {
             return;
         };
+
         let arrives = async {
             while let Ok(snapshot) = self.backend.snapshot(selection.clone()).await {
                 if has_arrived(&snapshot) || changes.changed().await.is_err() {
@@ -98,6 +99,8 @@ impl Api {
                 }
             }
         };
-        let _ = timeout(REPLICATION_TIMEOUT, arrives).await;
+        if timeout(REPLICATION_TIMEOUT, arrives).await.is_err() {
+            tracing::debug!("timed out waiting for a write to reach this node; responding anyway");
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! Secrets and configs. Source: Docker Engine API v1.50. The main difference is that the data of a secret are never
+//! Secrets and configs. Source: Docker Engine API v1.50. The main difference is that the data of a secret is never
 //! returned.
 
 use axum::extract::{Path, Query, State};
@@ -60,30 +60,29 @@ async fn list(
     Query(query): Query<ListQuery>,
 ) -> Result<Json<Vec<impl serde::Serialize>>, ApiError> {
     let filters = Filters::parse(query.filters.as_deref(), &FILTERS)?;
-    let snapshot = api
-        .backend
-        .snapshot(SnapshotQuery {
-            objects: Some((kind, Selector::All)),
-            ..SnapshotQuery::default()
-        })
-        .await?;
+    let selection = SnapshotQuery {
+        objects: Some((kind, Selector::All)),
+        ..SnapshotQuery::default()
+    };
+    let snapshot = api.backend.snapshot(selection).await?;
+
     let files = snapshot
         .objects
         .iter()
-        .filter(|object| matches_filters(object, &filters));
-    Ok(Json(
-        files
-            .map(|object| render::secret_or_config(kind, object))
-            .collect(),
-    ))
+        .filter(|object| matches_filters(object, &filters))
+        .map(|object| render::secret_or_config(kind, object))
+        .collect();
+    Ok(Json(files))
 }
 
 fn matches_filters(object: &ObjectView, filters: &Filters) -> bool {
-    let labels = || FileSpec::read(&object.head.spec).unwrap_or_default().labels;
     filters.any("id", |id| object.id.to_string().starts_with(id))
         && filters.any("name", |name| object.head.name.starts_with(name))
         && filters.any("names", |name| object.head.name == name)
-        && filters.labels("label", &labels())
+        && filters.labels(
+            "label",
+            &FileSpec::read(&object.head.spec).unwrap_or_default().labels,
+        )
 }
 
 async fn inspect(
@@ -91,10 +90,8 @@ async fn inspect(
     State(api): State<Api>,
     Path(name): Path<String>,
 ) -> Result<Json<impl serde::Serialize>, ApiError> {
-    Ok(Json(render::secret_or_config(
-        kind,
-        &api.object(kind, &name).await?,
-    )))
+    let object = api.object(kind, &name).await?;
+    Ok(Json(render::secret_or_config(kind, &object)))
 }
 
 async fn create(
@@ -105,12 +102,14 @@ async fn create(
     let (spec, data) = split_data(&body)?;
     let id = ObjectId(rand::random());
     let data = data.unwrap_or_default();
-    // The spec is checked before the data are encrypted, so that a request that fails anyway goes no further.
+
+    // Validate before encrypting the data, so that an invalid request goes no further.
     let file = FileSpec::parse(kind, &spec)?;
     object::check_data(kind, data.len())?;
     if file.is_template() {
         templates::check_payload(&data)?;
     }
+
     let spec = file.to_json();
     let (key_generation, data) = match kind {
         Kind::Secret => {
@@ -119,24 +118,21 @@ async fn create(
         }
         Kind::Config | Kind::Network => (0, data.to_vec()),
     };
-    let written = api
-        .backend
-        .write(Write::CreateObject {
-            kind,
-            id,
-            spec,
-            data,
-            key_generation,
-        })
-        .await?;
+    let write = Write::CreateObject {
+        kind,
+        id,
+        spec,
+        data,
+        key_generation,
+    };
+    let written = api.backend.write(write).await?;
     api.wait_for_object(kind, id, written.index).await;
-    Ok((
-        StatusCode::CREATED,
-        Json(Created {
-            id: id.to_string(),
-            warnings: Vec::new(),
-        }),
-    ))
+
+    let created = Created {
+        id: id.to_string(),
+        warnings: Vec::new(),
+    };
+    Ok((StatusCode::CREATED, Json(created)))
 }
 
 async fn update(
@@ -149,6 +145,7 @@ async fn update(
     let version = query::version(kind.name(), query.version.as_deref())?;
     let (spec, data) = split_data(&body)?;
     let object = api.object(kind, &name).await?;
+
     let is_same = FileSpec::read(&spec)?.name == object.head.name
         && match (data, kind) {
             (None, _) => true,
@@ -158,16 +155,14 @@ async fn update(
     if !is_same {
         return Err(WriteError::Invalid(KnownError::ImmutableData.to_string()).into());
     }
-    let spec = FileSpec::parse(kind, &spec)?.to_json();
-    let written = api
-        .backend
-        .write(Write::UpdateObject {
-            kind,
-            id: object.id,
-            version,
-            spec,
-        })
-        .await?;
+
+    let write = Write::UpdateObject {
+        kind,
+        id: object.id,
+        version,
+        spec: FileSpec::parse(kind, &spec)?.to_json(),
+    };
+    let written = api.backend.write(write).await?;
     api.wait_for_object(kind, object.id, written.index).await;
     Ok(StatusCode::OK)
 }
@@ -193,11 +188,11 @@ type Data = Zeroizing<Vec<u8>>;
 
 /// Separates the data from a spec. Errors never contain any of the data, because errors are displayed and logged.
 fn split_data(body: &str) -> Result<(String, Option<Data>), ApiError> {
-    let malformed = |reason: &str| ApiError::invalid(format!("invalid JSON: {reason}"));
     let spec: Value = serde_json::from_str(body).map_err(|error| malformed(&error.to_string()))?;
     let Value::Object(mut members) = spec else {
         return Err(malformed("expected an object"));
     };
+
     let data = match json::take(&mut members, "Data") {
         None => None,
         Some(Value::String(text)) => Some(decode(&Zeroizing::new(text))?),
@@ -206,24 +201,27 @@ fn split_data(body: &str) -> Result<(String, Option<Data>), ApiError> {
     Ok((Value::Object(members).to_string(), data))
 }
 
-/// Decodes base64. An error gives the position of the first invalid byte, in Go's words. Source: Go, `encoding/base64`,
-/// which skips line breaks.
+fn malformed(reason: &str) -> ApiError {
+    ApiError::invalid(format!("invalid JSON: {reason}"))
+}
+
+/// Decodes base64. An error gives the position of the first invalid byte, with Go's message. Source: Go,
+/// `encoding/base64`, which skips line breaks.
 fn decode(text: &str) -> Result<Data, ApiError> {
     let text = Zeroizing::new(
         text.bytes()
             .filter(|byte| !b"\r\n".contains(byte))
             .collect::<Vec<u8>>(),
     );
-    STANDARD
-        .decode(&*text)
-        .map(Zeroizing::new)
-        .map_err(|error| {
-            let byte = match error {
-                DecodeError::InvalidByte(byte, _) | DecodeError::InvalidLastSymbol(byte, _) => byte,
-                DecodeError::InvalidLength(_) | DecodeError::InvalidPadding => {
-                    text.len() - text.len() % 4
-                }
-            };
-            ApiError::invalid(format!("illegal base64 data at input byte {byte}"))
-        })
+
+    let byte = match STANDARD.decode(&*text) {
+        Ok(data) => return Ok(Zeroizing::new(data)),
+        Err(DecodeError::InvalidByte(byte, _) | DecodeError::InvalidLastSymbol(byte, _)) => byte,
+        Err(DecodeError::InvalidLength(_) | DecodeError::InvalidPadding) => {
+            text.len() - text.len() % 4
+        }
+    };
+    Err(ApiError::invalid(format!(
+        "illegal base64 data at input byte {byte}"
+    )))
 }

@@ -90,20 +90,19 @@ pub(crate) async fn list(
         ..SnapshotQuery::default()
     };
     let snapshot = api.backend.snapshot(selection).await?;
+
     let extras = Extras {
         status,
         defaults: false,
         resolved_images: query::is_true(query.resolved_images.as_deref()),
     };
-    let services = snapshot
+    let services: Vec<_> = snapshot
         .services
         .iter()
-        .filter(|service| matches_filters(service, &filters));
-    render::listing(
-        &services
-            .map(|service| render::service(service, extras))
-            .collect::<Vec<_>>(),
-    )
+        .filter(|service| matches_filters(service, &filters))
+        .map(|service| render::service(service, extras))
+        .collect();
+    render::listing(&services)
 }
 
 fn matches_filters(service: &ServiceView, filters: &Filters) -> bool {
@@ -145,12 +144,10 @@ pub(crate) async fn create(
     if spec.name.is_empty() {
         spec.name = name_generator::generate(id.0);
     }
+
     let mut spec = api.validate_spec(spec, None).await?;
     let label_warnings = labels::warnings(&spec, None);
-    let requested = query
-        .resolve_image
-        .as_deref()
-        .map(|text| query::is_true(Some(text)));
+    let requested = optional_flag(query.resolve_image.as_deref());
     let image_warning = api
         .resolve_image(id, &mut spec, None, requested, login.auth.as_ref())
         .await?;
@@ -167,14 +164,12 @@ pub(crate) async fn create(
         Some(auth) => api.seal_credentials(id, &auth).await?,
         None => None,
     };
-    let written = api
-        .backend
-        .write(Write::CreateService {
-            id,
-            spec: spec.to_json(),
-            credentials,
-        })
-        .await?;
+    let write = Write::CreateService {
+        id,
+        spec: spec.to_json(),
+        credentials,
+    };
+    let written = api.backend.write(write).await?;
     api.wait_for_service(id, written.index).await;
     api.confirm_sharing(&session, &spec).await?;
 
@@ -186,13 +181,11 @@ pub(crate) async fn create(
         .chain(data_warnings)
         .chain(written.warnings)
         .collect();
-    Ok((
-        StatusCode::CREATED,
-        Json(Created {
-            id: id.to_string(),
-            warnings,
-        }),
-    ))
+    let created = Created {
+        id: id.to_string(),
+        warnings,
+    };
+    Ok((StatusCode::CREATED, Json(created)))
 }
 
 /// `POST /services/{id}/update`.
@@ -206,34 +199,24 @@ pub(crate) async fn update(
 ) -> Result<Json<Updated>, ApiError> {
     let login = registry::auth_header(&headers)?;
     let version = query::version("service", query.version.as_deref())?;
-    let rollback = match query.rollback.as_deref().unwrap_or_default() {
-        "" | "none" => false, // Docker's client sends "none" with each update since version 29
-        "previous" => true,
-        other => {
-            return Err(ApiError::invalid(format!(
-                "unrecognized rollback option {other}"
-            )));
-        }
-    };
+    let rollback = is_rollback(query.rollback.as_deref())?;
     let mut spec: ServiceSpec = query::json_body(&body)?;
+
     let (_, service) = api.service(&name, false).await?;
-    let kept =
-        extensions::keep_omitted(&mut spec, &service.spec, &headers, &body).filter(|_| !rollback);
+    let kept_warning = extensions::keep_omitted(&mut spec, &service.spec, &headers, &body);
+    let kept_warning = if rollback { None } else { kept_warning };
     let label_warnings = labels::warnings(&spec, Some(&service.spec));
 
     let session = session
         .map(|Extension(session)| session)
         .unwrap_or_default();
     let (spec, image_warning) = if rollback {
-        // The lease holder uses its own previous spec, or says that there is none.
+        // The lease holder uses its own previous spec, or reports that there is none.
         let previous = service.object.previous_spec.as_deref();
         (previous.and_then(|json| ServiceSpec::read(json).ok()), None)
     } else {
         let mut spec = api.validate_spec(spec, Some(&service.spec)).await?;
-        let requested = query
-            .resolve_image
-            .as_deref()
-            .map(|text| query::is_true(Some(text)));
+        let requested = optional_flag(query.resolve_image.as_deref());
         let image_warning = api
             .resolve_image(
                 service.id,
@@ -254,10 +237,8 @@ pub(crate) async fn update(
         None => Vec::new(),
     };
 
-    let credentials = match (
-        login.auth,
-        query.registry_auth_from.as_deref().unwrap_or_default(),
-    ) {
+    let auth_from = query.registry_auth_from.as_deref().unwrap_or_default();
+    let credentials = match (login.auth, auth_from) {
         (Some(auth), _) => CredentialsChange::Set(api.seal_credentials(service.id, &auth).await?),
         (None, "" | "spec") => CredentialsChange::Keep,
         (None, "previous-spec") => CredentialsChange::Previous,
@@ -282,7 +263,7 @@ pub(crate) async fn update(
     let warnings: Vec<_> = login
         .warning
         .into_iter()
-        .chain(kept)
+        .chain(kept_warning)
         .chain(label_warnings)
         .chain(image_warning)
         .chain(data_warnings)
@@ -291,6 +272,22 @@ pub(crate) async fn update(
     Ok(Json(Updated {
         warnings: Some(warnings).filter(|warnings| !warnings.is_empty()),
     }))
+}
+
+/// Parses the `rollback` parameter of an update.
+fn is_rollback(value: Option<&str>) -> Result<bool, ApiError> {
+    match value.unwrap_or_default() {
+        "" | "none" => Ok(false), // Docker's client sends "none" with each update since version 29
+        "previous" => Ok(true),
+        other => Err(ApiError::invalid(format!(
+            "unrecognized rollback option {other}"
+        ))),
+    }
+}
+
+/// Parses a boolean parameter whose absence differs from `false`.
+fn optional_flag(value: Option<&str>) -> Option<bool> {
+    value.map(|text| query::is_true(Some(text)))
 }
 
 /// `DELETE /services/{id}`.
@@ -307,7 +304,7 @@ pub(crate) async fn remove(
 }
 
 impl Api {
-    /// Returns the warnings about a service's data, unless its client has had them with a plan.
+    /// Returns the warnings about a service's data, unless the client has already received them with a plan.
     async fn data_warnings(
         &self,
         id: ServiceId,
@@ -337,6 +334,7 @@ impl Api {
             let level = self.backend.snapshot(SnapshotQuery::default()).await?.level;
             level.require(Level::EXTENDED_SETTINGS, setting)?;
         }
+
         self.check_routes(&spec, before).await?;
         self.with_network_ids(spec.checked()?).await
     }

@@ -63,51 +63,59 @@ pub(super) async fn list(
     Query(query): Query<ListQuery>,
 ) -> Result<Response, ApiError> {
     let filters = Filters::parse(query.filters.as_deref(), &FILTERS)?;
-    let states = filters.values("desired-state");
-    if let Some(state) = states
-        .iter()
-        .find(|state| !matches!(state.as_str(), "running" | "shutdown" | "accepted"))
-    {
-        return Err(ApiError::invalid(format!(
-            "invalid filter 'desired-state={state}'"
-        )));
-    }
-    let tasks = TaskSelector::Filtered {
-        services: filters.values("service"),
-        nodes: filters.values("node"),
+    check_desired_states(&filters)?;
+
+    let selection = SnapshotQuery {
+        tasks: TaskSelector::Filtered {
+            services: filters.values("service"),
+            nodes: filters.values("node"),
+        },
+        ..SnapshotQuery::default()
     };
-    let snapshot = api
-        .backend
-        .snapshot(SnapshotQuery {
-            tasks,
-            ..SnapshotQuery::default()
-        })
-        .await?;
+    let snapshot = api.backend.snapshot(selection).await?;
     let services: BTreeMap<ServiceId, &ServiceView> = snapshot
         .services
         .iter()
         .map(|service| (service.id, service))
         .collect();
+
     let wants_current = filters.any("_up-to-date", |value| is_true(Some(value)));
     let checks_current = !filters.values("_up-to-date").is_empty();
-    // The planner replaces the tasks that do not match.
-    let desired = services.values().filter(|_| checks_current);
-    let desired: BTreeMap<ServiceId, Desired> = desired
-        .filter_map(|service| Some((service.id, Desired::parse(&service.object, None).ok()?)))
-        .collect();
-    let is_current = |task: &TaskView| {
-        desired
-            .get(&task.service)
-            .is_some_and(|desired| desired.matches(&task.task))
+    let desired: BTreeMap<ServiceId, Desired> = if checks_current {
+        services
+            .values()
+            .filter_map(|service| Some((service.id, Desired::parse(&service.object, None).ok()?)))
+            .collect()
+    } else {
+        BTreeMap::new()
     };
+
     let matching = snapshot.tasks.iter().filter(|task| {
         let Some(service) = services.get(&task.service) else {
             return false;
         };
         matches_filters(task, service, &filters)
-            && (!checks_current || is_current(task) == wants_current)
+            && (!checks_current || is_current(task, &desired) == wants_current)
     });
     render::listing(&render::tasks(matching))
+}
+
+fn check_desired_states(filters: &Filters) -> Result<(), ApiError> {
+    for state in filters.values("desired-state") {
+        if !matches!(state.as_str(), "running" | "shutdown" | "accepted") {
+            return Err(ApiError::invalid(format!(
+                "invalid filter 'desired-state={state}'"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Returns true if a task matches the desired state of its service. The planner replaces the tasks that do not.
+fn is_current(task: &TaskView, desired: &BTreeMap<ServiceId, Desired>) -> bool {
+    desired
+        .get(&task.service)
+        .is_some_and(|desired| desired.matches(&task.task))
 }
 
 fn matches_filters(task: &TaskView, service: &ServiceView, filters: &Filters) -> bool {

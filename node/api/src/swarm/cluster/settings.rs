@@ -26,8 +26,8 @@ pub(super) fn apply(
     cluster: &ClusterObject,
 ) -> Result<SettingsUpdate, ApiError> {
     sent.check()?;
+
     let mut settings = cluster.settings.clone();
-    let mut shown = cluster.shown();
     if let Some(history) = sent.orchestration.task_history_retention_limit {
         // A negative number means that all tasks are kept.
         settings.task_history = u64::try_from(history)
@@ -40,6 +40,8 @@ pub(super) fn apply(
         settings.auto_lock = lock;
     }
     settings.check().map_err(invalid)?;
+
+    let mut shown = cluster.shown();
     let rotation = sent.ca_config.force_rotate;
     let rotates_root = rotation != 0 && rotation != shown.ca_config.force_rotate;
     shown.merge(sent);
@@ -48,6 +50,7 @@ pub(super) fn apply(
         .orchestration
         .task_history_retention_limit
         .take_if(|limit| u64::try_from(*limit) == Ok(settings.task_history));
+
     Ok(SettingsUpdate {
         settings,
         shown,

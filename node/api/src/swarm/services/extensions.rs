@@ -23,6 +23,7 @@ pub(super) fn keep_omitted(
     if version.and_then(Level::from_version) >= Some(Level::EXTENDED_SETTINGS) {
         return None;
     }
+
     let container = &mut spec.task_template.container_spec;
     let current = &current.task_template.container_spec;
     let mut kept = Vec::new();
@@ -34,19 +35,23 @@ pub(super) fn keep_omitted(
         container.devices.clone_from(&current.devices);
         kept.push("keeps its devices");
     }
-    (!kept.is_empty()).then(|| {
-        format!(
-            "the service {}; 'shoal service update' can change that",
-            kept.join(" and ")
-        )
-    })
+
+    if kept.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "the service {}; 'shoal service update' can change that",
+        kept.join(" and ")
+    ))
 }
 
+/// Returns a field of `TaskTemplate.ContainerSpec` in a request's body.
 fn container_field(body: &str, name: &str) -> Option<Value> {
-    let field = |mut parent: Value, name| json::take(parent.as_object_mut()?, name);
-    ["TaskTemplate", "ContainerSpec", name]
-        .into_iter()
-        .try_fold(serde_json::from_str(body).ok()?, field)
+    let mut value: Value = serde_json::from_str(body).ok()?;
+    for field in ["TaskTemplate", "ContainerSpec", name] {
+        value = json::take(value.as_object_mut()?, field)?;
+    }
+    Some(value)
 }
 
 #[cfg(test)]

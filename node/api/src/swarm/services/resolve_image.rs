@@ -34,7 +34,7 @@ mod decision;
 /// takes seconds.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout for a query of a registry that nobody waits for any more.
+/// Timeout for a registry query that keeps running after its caller has stopped waiting.
 const ABANDONED_QUERY_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Deserialize)]
@@ -55,7 +55,7 @@ pub(crate) async fn tagged(
     Ok(Json([api.local_tagged_image(&query.tag, service).await?]))
 }
 
-/// `GET /shoal/services/{name}/image`: tells whether a deployment would find a new image.
+/// `GET /shoal/services/{name}/image`: reports whether a deployment would find a new image.
 pub(crate) async fn changed(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -66,9 +66,9 @@ pub(crate) async fn changed(
     let warning = api
         .resolve_image(service.id, &mut spec, Some(&service.spec), Some(true), None)
         .await?;
-    Ok(Json(
-        json!({"Changed": !spec.has_same_tasks(&service.spec), "Warning": warning}),
-    ))
+
+    let is_changed = !spec.has_same_tasks(&service.spec);
+    Ok(Json(json!({"Changed": is_changed, "Warning": warning})))
 }
 
 impl Api {
@@ -87,12 +87,14 @@ impl Api {
         if is_supported && decision::is_restored(spec) {
             return Ok(None);
         }
-        let Some(lookup) = decision::prepare(spec, previous, requested).filter(|_| is_supported)
-        else {
-            return Ok(None);
+
+        // `prepare` also resets the spec's resolved images, so it runs even if the cluster does not support them.
+        let lookup = match decision::prepare(spec, previous, requested) {
+            Some(lookup) if is_supported => lookup,
+            Some(_) | None => return Ok(None),
         };
 
-        let (mut nodes, silent) = self.node_images(&lookup.tag, id).await?;
+        let (mut nodes, unresponsive) = self.node_images(&lookup.tag, id).await?;
         self.determine_origins(&lookup, &mut nodes, auth).await;
 
         let resolution = match lookup.on_node_images(&nodes) {
@@ -102,13 +104,12 @@ impl Api {
             }
         };
 
-        let silence = lookup.silence_warning(&resolution, &silent);
+        let silence_warning = lookup.silence_warning(&resolution, &unresponsive);
         spec.task_template.container_spec.resolved_images = resolution.images;
-        Ok(resolution
-            .warning
-            .into_iter()
-            .chain(silence)
-            .reduce(|first, second| format!("{first}\n{second}")))
+        Ok(match (resolution.warning, silence_warning) {
+            (Some(first), Some(second)) => Some(format!("{first}\n{second}")),
+            (first, second) => first.or(second),
+        })
     }
 
     /// Asks the registry about the images whose nodes cannot tell whether they were loaded or pulled.
@@ -123,11 +124,10 @@ impl Api {
             .filter(|node| node.tagged.is_origin_unknown)
             .map(|node| node.tagged.id.clone())
             .collect();
-        let responses = join_all(
-            ids.iter()
-                .map(|id| self.is_in_registry(&lookup.tag, id, auth)),
-        )
-        .await;
+        let queries = ids
+            .iter()
+            .map(|id| self.is_in_registry(&lookup.tag, id, auth));
+        let responses = join_all(queries).await;
 
         for (id, in_registry) in ids.iter().zip(responses) {
             let is_loaded = lookup.is_loaded(in_registry);
@@ -169,7 +169,7 @@ impl Api {
             .map(|(node, is_me)| self.query_tagged(node, *is_me, tag, service));
         let responses = join_all(queries).await;
 
-        let (mut images, mut silent) = (Vec::new(), Vec::new());
+        let (mut images, mut unresponsive) = (Vec::new(), Vec::new());
         for ((node, _), response) in nodes.into_iter().zip(responses) {
             let Some(status) = node.status else {
                 continue;
@@ -189,11 +189,11 @@ impl Api {
                 }
                 Err(error) => {
                     tracing::info!(node = status.hostname, tag, %error, "a node did not report its image");
-                    silent.push(status.hostname);
+                    unresponsive.push(status.hostname);
                 }
             }
         }
-        Ok((images, silent))
+        Ok((images, unresponsive))
     }
 
     async fn query_tagged(
@@ -273,6 +273,7 @@ impl Api {
                 .filter_map(|container| container["ImageID"].as_str());
             return Ok(ids.map(str::to_owned).collect());
         }
+
         let mut containers = self.backend.inventory().await?.containers(false).await?;
         containers.retain(|container| {
             container.plan.service == service
@@ -284,8 +285,8 @@ impl Api {
             .collect())
     }
 
-    /// Waits briefly for the digest of a tag. A slow query runs on, so that its failure opens the registry client's
-    /// circuit breaker. Otherwise every write in a cluster without internet would wait for the timeout.
+    /// Waits briefly for the digest of a tag. A slow query keeps running, so that its failure opens the registry
+    /// client's circuit breaker. Otherwise every write in a cluster without internet access would wait for the timeout.
     async fn query_registry(
         &self,
         tag: &str,
@@ -295,12 +296,9 @@ impl Api {
         let tag = tag.to_owned();
         let auth = auth.cloned();
         let query = async move { api.registry_digest(&tag, auth.as_ref()).await };
-        match timeout(
-            REGISTRY_TIMEOUT,
-            tokio::spawn(timeout(ABANDONED_QUERY_TIMEOUT, query)),
-        )
-        .await
-        {
+        let task = tokio::spawn(timeout(ABANDONED_QUERY_TIMEOUT, query));
+
+        match timeout(REGISTRY_TIMEOUT, task).await {
             Ok(Ok(Ok(digest))) => digest,
             _ => Err(ApiError::unavailable("timed out waiting for a response")),
         }
@@ -312,15 +310,11 @@ impl Api {
         auth: Option<&RegistryAuth>,
     ) -> Result<String, ApiError> {
         let Some(engine) = self.backend.engine() else {
-            return Ok(self
-                .backend
-                .inventory()
-                .await?
-                .resolve(tag, auth)
-                .await?
-                .descriptor
-                .digest);
+            let inventory = self.backend.inventory().await?;
+            let resolved = inventory.resolve(tag, auth).await?;
+            return Ok(resolved.descriptor.digest);
         };
+
         let response = engine
             .forward_for_json(distribution_request(tag, auth)?)
             .await?;
@@ -331,7 +325,7 @@ impl Api {
     }
 }
 
-/// Inspects one image. Listing all takes long with containerd's store, which adds up their sizes.
+/// Inspects one image. Listing all images is slow with containerd's store, which adds up their sizes.
 async fn inspect_in_engine(
     engine: &DockerProxy,
     tag: &str,

@@ -1,4 +1,5 @@
-//! Finds out which services `docker stack deploy` has in its file, so that a renamed one does not become a second writer.
+//! Infers which services are in the file of `docker stack deploy`, so that a renamed one does not become a second
+//! writer.
 //!
 //! Docker's client never sends the file. It lists the services of the stack, and then writes each service of the file,
 //! changed or not, on the same connection and in any order. So a service that begins to write to the data of another
@@ -19,7 +20,7 @@ use crate::server::filters::Filters;
 use crate::snapshot::{Selector, ServiceView, SnapshotQuery};
 use crate::{Api, ApiError};
 
-/// The deployment that Docker's client has begun on a connection. The listener adds it to each request.
+/// The deployment that Docker's client has started on a connection. The listener adds it to each request.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct StackSession(Arc<Mutex<Option<Deployment>>>);
 
@@ -31,9 +32,11 @@ struct Deployment {
 }
 
 impl StackSession {
-    /// Begins a deployment if Docker's client lists the services of one stack.
+    /// Starts a deployment if Docker's client lists the services of one stack.
     pub(super) fn handle_listing(&self, headers: &HeaderMap, filters: &Filters) {
-        let agent = headers.get(USER_AGENT).and_then(|it| it.to_str().ok());
+        let agent = headers
+            .get(USER_AGENT)
+            .and_then(|agent| agent.to_str().ok());
         if !agent.is_some_and(|agent| agent.starts_with("Docker-Client/")) {
             return;
         }
@@ -55,7 +58,7 @@ impl StackSession {
 }
 
 impl Api {
-    /// Labels a service that is about to be written with those whose data it takes over, as far as is known so far.
+    /// Labels a service that is about to be written with the services whose data it takes over, as known so far.
     pub(super) async fn label_takeovers(
         &self,
         session: &StackSession,
@@ -89,7 +92,7 @@ impl Api {
         Ok(())
     }
 
-    /// Notes that a service is in the file, and lets the services that were written before it share its data.
+    /// Records that a service is in the file, and lets the services that were written before it share its data.
     pub(super) async fn confirm_sharing(
         &self,
         session: &StackSession,
@@ -150,11 +153,13 @@ fn find_takeovers(
 ) -> BTreeSet<String> {
     let mut current = deployed.iter().map(|(current, _)| current);
     let before = current.find(|other| other.name == spec.name);
-    let labelled = before.map_or_else(BTreeSet::new, |before| replaced(&before.labels));
+    let labelled = before
+        .map(|before| replaced(&before.labels))
+        .unwrap_or_default();
 
     let mut names = BTreeSet::new();
-    for (other, previous) in deployed.iter().filter(|(it, _)| it.name != spec.name) {
-        // A service of the file shares the data, unless it has just given them up and its old task may still run.
+    for (other, previous) in deployed.iter().filter(|(other, _)| other.name != spec.name) {
+        // A service in the file shares the data, unless it has just stopped using it and its old task may still run.
         let writer = if !written.contains(&other.name) {
             Some(other)
         } else if spec.data_mounts().any(|mount| other.writes_to(&mount)) {
@@ -163,7 +168,11 @@ fn find_takeovers(
             previous.as_ref()
         };
 
-        let before = before.filter(|_| !labelled.contains(&other.name));
+        let before = if labelled.contains(&other.name) {
+            None
+        } else {
+            before
+        };
         if let Some(writer) = writer
             && spec
                 .new_data(before)

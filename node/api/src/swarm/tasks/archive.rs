@@ -29,12 +29,8 @@ async fn handle_locally(
     let container = proxy::container_id(&task).ok_or_else(|| proxy::not_running(&name, &task))?;
     match api.backend.engine() {
         Some(engine) => {
-            engine
-                .forward(proxy::with_path(
-                    request,
-                    &format!("/containers/{container}/archive"),
-                )?)
-                .await
+            let path = format!("/containers/{container}/archive");
+            engine.forward(proxy::with_path(request, &path)?).await
         }
         None => archive(State(api), Path(container), request).await,
     }

@@ -1,6 +1,6 @@
 //! `shoal attach` and `shoal run -it`: attaches to the container of a task on any node.
 //!
-//! The `shoal` client detects its detach keys itself, so these routes take none.
+//! The `shoal` client detects its detach keys itself, so these routes accept none.
 
 use axum::extract::{Path, Request, State};
 use axum::response::Response;
@@ -44,20 +44,21 @@ async fn handle_locally(
             .extensions_mut()
             .insert(WriteTimeout(OBSERVER_WRITE_TIMEOUT));
     }
+
     // With Docker Engine, a container that awaits its client starts only after the attach. Exited containers are
     // excluded, as the engine would wait for their next start.
-    let is_due =
+    let is_waiting =
         is_awaited && task.state() == TaskState::Starting && api.backend.engine().is_some();
-    let container =
-        proxy::container_id(&task).filter(|_| is_due || task.state() == TaskState::Running);
-    let container = container.ok_or_else(|| proxy::not_running(&name, &task))?;
+    let container = match proxy::container_id(&task) {
+        Some(container) if is_waiting || task.state() == TaskState::Running => container,
+        Some(_) | None => return Err(proxy::not_running(&name, &task)),
+    };
+
     let is_resize = request.uri().path().ends_with("/resize");
     match api.backend.engine() {
         Some(engine) => {
-            let path = format!(
-                "/containers/{container}/{}",
-                if is_resize { "resize" } else { "attach" }
-            );
+            let action = if is_resize { "resize" } else { "attach" };
+            let path = format!("/containers/{container}/{action}");
             engine.forward(proxy::with_path(request, &path)?).await
         }
         None if is_resize => resize(State(api), Path(container), request).await,

@@ -1,7 +1,7 @@
 //! `docker exec` in the container of a task on any node: `/tasks/{id}/exec` and the calls below it.
 //!
-//! These calls equal Docker's calls for containers (`/containers/{id}/exec`, `/exec/{id}/…`). The task's node answers
-//! them, or its Docker Engine.
+//! These calls mirror Docker's calls for containers (`/containers/{id}/exec`, `/exec/{id}/…`). The task's node or its
+//! Docker Engine serves them.
 
 use axum::Extension;
 use axum::extract::{FromRequest, Path, Query, Request, State};
@@ -74,7 +74,7 @@ async fn dispatch(
     .await
 }
 
-/// Answers for a task of this node, as for its container.
+/// Serves a call for a task of this node, in the same way as for its container.
 async fn handle_locally(
     api: Api,
     name: String,
@@ -92,11 +92,12 @@ async fn handle_locally(
         // An exec instance is retained for a while after its container is gone.
         _ => String::new(),
     };
+
     if let Some(engine) = api.backend.engine() {
-        return engine
-            .forward(proxy::with_path(request, &call.engine_path(&container)?)?)
-            .await;
+        let path = call.engine_path(&container)?;
+        return engine.forward(proxy::with_path(request, &path)?).await;
     }
+
     let client = request
         .extensions_mut()
         .remove::<OnUpgrade>()
@@ -105,6 +106,7 @@ async fn handle_locally(
     let headers = request.headers().clone();
     let body = String::from_request(request, &api).await;
     let body = body.map_err(|error| ApiError::new(error.status(), error.body_text()))?;
+
     let api = State(api);
     match call {
         Call::Create => exec::create_in(&api, &container, &body, false)
@@ -127,18 +129,17 @@ async fn handle_locally(
 impl Call {
     /// Returns the engine's path for the call. Refuses identifiers that could span several segments of a path.
     fn engine_path(&self, container: &str) -> Result<String, ApiError> {
-        let path = |before: &str, id: &str, what: &str| {
-            let is_id = !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_alphanumeric());
-            is_id
-                .then(|| format!("{before}/{id}/{what}"))
-                .ok_or_else(|| exec::instances::not_found(id))
+        let (prefix, id, action) = match self {
+            Self::Create => ("/containers", container, "exec"),
+            Self::Start(exec) => ("/exec", exec.as_str(), "start"),
+            Self::Resize(exec) => ("/exec", exec.as_str(), "resize"),
+            Self::Inspect(exec) => ("/exec", exec.as_str(), "json"),
         };
-        match self {
-            Self::Create => path("/containers", container, "exec"),
-            Self::Start(exec) => path("/exec", exec, "start"),
-            Self::Resize(exec) => path("/exec", exec, "resize"),
-            Self::Inspect(exec) => path("/exec", exec, "json"),
+
+        if id.is_empty() || !id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
+            return Err(exec::instances::not_found(id));
         }
+        Ok(format!("{prefix}/{id}/{action}"))
     }
 }
 

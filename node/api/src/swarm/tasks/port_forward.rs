@@ -1,4 +1,4 @@
-//! `shoal port-forward`: connects a client to a TCP port of a task on any node, with the rights that `exec` needs.
+//! `shoal port-forward`: connects a client to a TCP port of a task on any node. It needs the same rights as `exec`.
 //!
 //! The connection goes to the task's address, not to its loopback, which many databases trust without a password.
 
@@ -71,8 +71,8 @@ async fn connect_locally(
 
 /// Connects from inside a task to the first of its addresses at which it listens.
 ///
-/// Its addresses in networks come first. A task that has some usually lacks the address by which its node reaches it,
-/// because the router translates that one.
+/// Its addresses in networks are tried first. A task that has such addresses usually does not itself have the address
+/// by which its node reaches it, because the router translates that address.
 async fn connect_to_task(report: &TaskReport, port: u16) -> io::Result<TcpStream> {
     let in_networks = report.networks.values().copied().map(IpAddr::V4);
     let mut first_error = None;

@@ -33,13 +33,15 @@ where
     if node == snapshot.me {
         return local(name, task, request).await;
     }
+
     if request.extensions().get::<FromPeer>().is_some() {
         return Err(ApiError::not_found("task", name_or_id));
     }
     if snapshot.role != Role::Manager {
         let hostname = &task.hostname;
         let text = format!(
-            "task {name} is on node {hostname}, and this node is a worker, which reaches only its own tasks: run this on {hostname} or on a manager"
+            "task {name} is on node {hostname}, and this node is a worker, which reaches only its own tasks: run this \
+             on {hostname} or on a manager"
         );
         return Err(ApiError::new(StatusCode::FORBIDDEN, text));
     }
@@ -48,11 +50,9 @@ where
 
 /// Returns the ID of a task's container, if it has one that is safe in a URL path.
 pub(super) fn container_id(task: &TaskView) -> Option<String> {
-    let container = task
-        .report
-        .as_ref()
-        .map(|report| report.container_id.clone());
-    container.filter(|id| !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_alphanumeric()))
+    let id = &task.report.as_ref()?.container_id;
+    let is_safe = !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_alphanumeric());
+    is_safe.then(|| id.clone())
 }
 
 pub(super) fn not_running(name: &str, task: &TaskView) -> ApiError {
@@ -64,10 +64,10 @@ pub(super) fn not_running(name: &str, task: &TaskView) -> ApiError {
 
 /// Replaces the path of a request, and keeps its query.
 pub(super) fn with_path(mut request: Request, path: &str) -> Result<Request, ApiError> {
-    let query = request
-        .uri()
-        .query()
-        .map_or_else(String::new, |query| format!("?{query}"));
+    let query = match request.uri().query() {
+        Some(query) => format!("?{query}"),
+        None => String::new(),
+    };
     *request.uri_mut() = format!("{path}{query}")
         .parse()
         .map_err(|_| ApiError::invalid("the path is malformed"))?;
@@ -85,12 +85,13 @@ async fn forward(api: &Api, node: NodeId, mut request: Request) -> Result<Respon
         remove_hop_by_hop(response.headers_mut());
         return Ok(response);
     }
-    let client = client.ok_or_else(|| {
-        ApiError::new(
+
+    let Some(client) = client else {
+        return Err(ApiError::new(
             StatusCode::BAD_GATEWAY,
             "the node switched protocols without an upgrade request",
-        )
-    })?;
+        ));
+    };
     client.splice(&mut response, ());
     Ok(response.map(|_| Body::empty()))
 }

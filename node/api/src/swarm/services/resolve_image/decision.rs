@@ -20,8 +20,8 @@ pub(crate) struct TaggedImage {
     pub(super) is_loaded: bool,
     /// True if the node cannot tell whether the image came from a registry.
     pub(super) is_origin_unknown: bool,
-    /// A digest of the configuration and the layers; empty if the ID is one. With containerd's image store, the ID also
-    /// depends on how the layers are compressed.
+    /// A digest of the configuration and the layers; empty if the ID already is such a digest. With containerd's image
+    /// store, the ID also depends on how the layers are compressed.
     pub(super) content: String,
     /// A digest of the layers alone, which is the same with every engine; empty from version 0.4.
     pub(super) layers: String,
@@ -97,12 +97,13 @@ pub(super) struct Resolution {
     pub(super) warning: Option<String>,
 }
 
-/// Returns true if a spec brings valid resolved images of its own, as one does that a client restores.
+/// Returns true if a spec already has valid resolved images, which is the case when a client restores it.
 pub(super) fn is_restored(spec: &ServiceSpec) -> bool {
     let container = &spec.task_template.container_spec;
     let Some(tag) = Reference::parse(&container.image).map(Reference::with_default_tag) else {
         return false;
     };
+
     let prefix = format!("{tag}@");
     let images = &container.resolved_images;
     !images.is_empty()
@@ -114,7 +115,7 @@ pub(super) fn is_restored(spec: &ServiceSpec) -> bool {
 /// Replaces the resolved images in `spec` by those of the `previous` spec, or clears them if the image name changed.
 /// Returns the lookup that the write needs, if any.
 ///
-/// `requested` tells whether the client wants a new image even if nothing else replaces tasks. It defaults to true for
+/// `requested` is whether the client wants a new image even if nothing else replaces tasks. It defaults to true for
 /// a write that changes nothing. A new service is left unpinned if the client declines.
 pub(super) fn prepare(
     spec: &mut ServiceSpec,
@@ -129,13 +130,16 @@ pub(super) fn prepare(
         .map(|old| old.resolved_images.clone())
         .unwrap_or_default();
     container.resolved_images.clone_from(&pinned);
+
     let reference = Reference::parse(&container.image)?;
     if reference.digest.is_some() || is_digest(&container.image) {
         return None;
     }
-    let trigger = match previous.filter(|old| old.has_same_tasks(spec)) {
-        None if previous.is_none() && requested == Some(false) => return None,
+
+    let trigger = match previous {
+        None if requested == Some(false) => return None,
         None => Trigger::NewTasks,
+        Some(old) if !old.has_same_tasks(spec) => Trigger::NewTasks,
         Some(old) if requested.unwrap_or_else(|| old.as_shown() == spec.as_shown()) => {
             Trigger::Redeploy
         }
@@ -164,6 +168,7 @@ impl Lookup {
         // Pinning a service for the first time replaces its tasks, so a redeploy does that only for a different image.
         let is_unpinned_redeploy = self.trigger == Trigger::Redeploy && self.pinned.is_empty();
         let all_run_it = nodes.iter().all(|node| node.tagged.is_running);
+
         match newest_loaded(nodes) {
             Some((images, outdated)) if !outdated.is_empty() => {
                 let remedy =
@@ -213,18 +218,18 @@ impl Lookup {
     pub(super) fn silence_warning(
         &self,
         resolution: &Resolution,
-        silent: &[String],
+        unresponsive: &[String],
     ) -> Option<String> {
         let is_from_registry = resolution.images.iter().any(|image| !is_digest(image));
-        if silent.is_empty() || is_from_registry || is_built(&self.tag) {
+        if unresponsive.is_empty() || is_from_registry || is_built(&self.tag) {
             return None;
         }
 
         Some(format!(
-            "these nodes did not report their image {}: {}; they may reject the service's tasks, and a newer image there \
-             is ignored; deploy again when they respond",
+            "these nodes did not report their image {}: {}; they may reject the service's tasks, and a newer image \
+             there is ignored; deploy again when they respond",
             self.tag,
-            silent.join(", ")
+            unresponsive.join(", ")
         ))
     }
 
@@ -239,9 +244,39 @@ impl Lookup {
 /// Returns the IDs of the newest image for each platform, and the host names of the nodes that have a different image.
 /// Ties go to the first node. Returns `None` if no node has the tag, or if all newest images came from a registry.
 fn newest_loaded(nodes: &[NodeImage]) -> Option<(Vec<String>, Vec<&str>)> {
-    let with_image = || nodes.iter().filter(|node| !node.tagged.id.is_empty());
+    let with_image: Vec<&NodeImage> = nodes
+        .iter()
+        .filter(|node| !node.tagged.id.is_empty())
+        .collect();
+    let newest = newest_by_platform(&with_image);
+    if !newest.values().any(|image| image.is_loaded) {
+        return None;
+    }
+
+    let mut ids = BTreeSet::new();
+    for node in &with_image {
+        if let Some(image) = newest.get(&node.platform)
+            && image.is_same_image(&node.tagged)
+        {
+            ids.insert(node.tagged.id.clone());
+        }
+    }
+
+    let outdated = with_image
+        .into_iter()
+        .filter(|node| !ids.contains(&node.tagged.id))
+        .map(|node| &*node.hostname)
+        .collect();
+    Some((ids.into_iter().collect(), outdated))
+}
+
+/// Returns the newest image of each platform. A platform is omitted if its image has different layers than the newest
+/// image of its architecture.
+fn newest_by_platform<'a>(
+    nodes: &[&'a NodeImage],
+) -> BTreeMap<&'a (String, String), &'a TaggedImage> {
     let mut newest: BTreeMap<&(String, String), &TaggedImage> = BTreeMap::new();
-    for node in with_image() {
+    for node in nodes {
         let best = newest.entry(&node.platform).or_insert(&node.tagged);
         if node.tagged.created > best.created {
             *best = &node.tagged;
@@ -250,7 +285,7 @@ fn newest_loaded(nodes: &[NodeImage]) -> Option<(Vec<String>, Vec<&str>)> {
 
     // All nodes with one engine may have missed an image that those with another have.
     let mut newest_of_architecture: BTreeMap<&str, &TaggedImage> = BTreeMap::new();
-    for node in with_image() {
+    for node in nodes {
         let image = newest[&node.platform];
         let best = newest_of_architecture
             .entry(&node.platform.0)
@@ -259,26 +294,11 @@ fn newest_loaded(nodes: &[NodeImage]) -> Option<(Vec<String>, Vec<&str>)> {
             *best = image;
         }
     }
+
     newest.retain(|(architecture, _), image| {
         !image.has_other_layers(newest_of_architecture[&**architecture])
     });
-
-    let ids: BTreeSet<String> = with_image()
-        .filter(|node| {
-            newest
-                .get(&node.platform)
-                .is_some_and(|it| it.is_same_image(&node.tagged))
-        })
-        .map(|node| node.tagged.id.clone())
-        .collect();
-    let outdated = with_image()
-        .filter(|node| !ids.contains(&node.tagged.id))
-        .map(|node| &*node.hostname)
-        .collect();
     newest
-        .values()
-        .any(|tagged| tagged.is_loaded)
-        .then(|| (ids.into_iter().collect(), outdated))
 }
 
 #[cfg(test)]

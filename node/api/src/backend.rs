@@ -74,10 +74,10 @@ pub trait SystemBackend {
     /// Returns this node's status, in a cluster or not.
     fn node_status(&self) -> NodeStatus;
 
-    /// Returns true while this node's keys are sealed on its disk and were not unlocked since its start.
+    /// Returns true if this node's keys are encrypted on disk and have not been unlocked since the daemon started.
     fn is_locked(&self) -> bool;
 
-    /// Returns what this node waits for before it takes part in its cluster; `None` if it waits for nothing.
+    /// Returns what this node is waiting for before it can take part in its cluster, if anything.
     fn waiting_for(&self) -> Option<String>;
 
     /// Returns the space on the disk of this node's data directory; `None` if it is unknown.
@@ -140,7 +140,7 @@ pub trait SwarmBackend {
     /// Leaves the cluster and stops this node's tasks.
     async fn leave(&self, force: bool) -> Result<(), ApiError>;
 
-    /// Unlocks this node's keys, which are sealed on its disk.
+    /// Unlocks this node's keys, which are encrypted on disk.
     async fn unlock(&self, key: UnlockKey) -> Result<(), ApiError>;
 
     /// Returns the unlock key; `None` if autolock is off. Fails on workers.
@@ -183,7 +183,7 @@ pub trait LocalBackend {
         archive: Box<dyn AsyncRead + Send + Unpin>,
     ) -> Result<Vec<String>, DriverError>;
 
-    /// Removes an image from this node; with `force` also if containers that have stopped use it.
+    /// Removes an image from this node. With `force`, it is removed even if stopped containers use it.
     async fn remove_image(&self, image: &str, force: bool) -> Result<RemovedImage, DriverError>;
 
     /// Returns the named volumes of this node. Fails if the driver keeps no volumes.
@@ -196,7 +196,7 @@ pub trait LocalBackend {
         networks: BTreeSet<ObjectId>,
     ) -> Result<AddressReservation, ApiError>;
 
-    /// Releases the addresses that were reserved for a container that was not connected after all.
+    /// Releases the addresses that were reserved for a container that was never connected.
     async fn release_addresses(&self, id: TaskId);
 }
 
@@ -206,7 +206,7 @@ pub trait LogsBackend {
     /// Returns the output of a task of this node.
     async fn logs(&self, task: TaskId, query: LogQuery) -> Result<LogLines, DriverError>;
 
-    /// Returns the output of this node's tasks whose containers are removed.
+    /// Returns the archived output of this node's tasks whose containers have been removed.
     fn log_archive(&self) -> Arc<LogArchive>;
 
     /// Returns true if the operator lets every worker read the output of this node's tasks.
@@ -225,10 +225,10 @@ pub trait ShoalBackend {
     /// Requests the root of a route from one of its tasks. Returns `None` if there is no such route.
     async fn check_route(&self, request: &CheckRequest) -> Result<Option<CheckResult>, ApiError>;
 
-    /// Makes keys for HTTPS due for their replacement.
+    /// Marks HTTPS keys as due for replacement.
     async fn renew_certificates(&self, request: RenewRequest) -> Result<(), ApiError>;
 
-    /// Lets the cluster continue from this manager's state alone. Fails while a majority of the voters answers. Returns
+    /// Recovers the cluster from this manager's state alone. Fails while a majority of the voters responds. Returns
     /// the changes in that state that may never have been acknowledged.
     async fn recover(&self) -> Result<Vec<String>, ApiError>;
 
@@ -239,7 +239,7 @@ pub trait ShoalBackend {
     async fn backup(&self) -> Result<Backup, ApiError>;
 
     /// Restores a cluster from a backup, with this node as its only manager. Fails while managers of that cluster
-    /// answer, unless `force` is set.
+    /// respond, unless `force` is set.
     async fn restore(
         &self,
         backup: Backup,
@@ -259,13 +259,13 @@ pub trait ShoalBackend {
     /// Returns the links that this node has or should have.
     async fn links(&self) -> Result<Vec<PeerLink>, ApiError>;
 
-    /// Plans the changes by which the copy or volume that a user asks for becomes the data.
+    /// Plans the changes that make the requested copy or volume the primary.
     async fn plan_promotion(
         &self,
         request: promotion::Request,
     ) -> Result<PlannedPromotion, ApiError>;
 
-    /// Returns what a user should know about the data of a service before it gets this spec.
+    /// Returns the warnings about a service's data that a user should see before this spec is applied.
     async fn data_warnings(
         &self,
         id: ServiceId,
@@ -275,19 +275,19 @@ pub trait ShoalBackend {
     /// Returns the names of the volumes that services keep for their images.
     async fn image_volumes(&self) -> Result<BTreeMap<ServiceId, BTreeSet<String>>, ApiError>;
 
-    /// Returns the volumes that the replicated state knows of, also those of nodes that are down or removed.
+    /// Returns the volumes in the replicated state, including those of nodes that are down or removed.
     async fn known_volumes(&self) -> Result<Vec<KnownVolume>, ApiError>;
 
     /// Returns those of this node's volumes that `prune` has to keep.
     async fn protected_volumes(&self, names: Vec<String>) -> Result<BTreeSet<String>, ApiError>;
 
-    /// Returns a copy of all that a forecast needs from this node's decisions.
+    /// Returns a copy of the control state from which a forecast is computed.
     async fn scene(&self) -> Result<Scene, ApiError>;
 
-    /// Returns the nodes with which this one keeps a link although nothing uses it.
+    /// Returns the nodes to which this node keeps a link even while it is idle.
     async fn neighbours(&self) -> Result<Vec<NodeId>, ApiError>;
 
-    /// Returns whether a node may have the image with this digest or ID.
+    /// Returns whether a node is allowed to fetch the image with this digest or ID.
     async fn may_fetch_image(&self, node: NodeId, digest: String) -> Result<bool, ApiError>;
 
     /// Returns the secret by which peers join; `None` if the cluster has none.
@@ -348,7 +348,7 @@ pub struct InitOptions {
 /// The parameters with which this node joins a cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct JoinOptions {
-    /// Addresses of members, as `HOST:PORT`; one that answers is enough.
+    /// Addresses of members, as `HOST:PORT`. It is enough if one of them responds.
     pub seeds: Vec<String>,
     /// The join token.
     pub token: String,

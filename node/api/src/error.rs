@@ -12,17 +12,17 @@ use shoal_protocol::write::WriteError;
 
 use crate::BODY_BYTES_MAX;
 
-/// The error of a worker for requests that only managers answer. Source: Docker Engine 20.10, as captured.
-const NOT_MANAGER: &str = "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. \
-                             Please run this command on a manager node or promote the current node to a manager.";
+/// A worker's error for requests that only managers serve. Source: Docker Engine 20.10, as captured.
+const NOT_MANAGER: &str = "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster \
+                           state. Please run this command on a manager node or promote the current node to a manager.";
 
-/// The error for creating or joining a cluster on a node that already is a member. Source: Docker Engine, the same
-/// words.
-pub const ALREADY_IN_CLUSTER: &str = "This node is already part of a swarm. Use \"docker swarm leave\" to leave this swarm and join another one.";
+/// The error for creating or joining a cluster on a node that is already a member. Source: Docker Engine, verbatim.
+pub const ALREADY_IN_CLUSTER: &str = "This node is already part of a swarm. Use \"docker swarm leave\" to leave this \
+                                      swarm and join another one.";
 
 /// The error of a manager whose keys are locked. Source: Docker Engine 20.10, as captured.
-pub(super) const LOCKED: &str = "Swarm is encrypted and needs to be unlocked before it can be used. Please use \"docker swarm unlock\" \
-                      to unlock it.";
+pub(super) const LOCKED: &str = "Swarm is encrypted and needs to be unlocked before it can be used. Please use \
+                                 \"docker swarm unlock\" to unlock it.";
 
 /// The error response to a request. Nothing was changed unless the message says otherwise.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -30,7 +30,7 @@ pub(super) const LOCKED: &str = "Swarm is encrypted and needs to be unlocked bef
 pub struct ApiError {
     /// The HTTP status code.
     pub status: StatusCode,
-    /// The text for users; Docker's own words where Docker has them.
+    /// The message for users. It is Docker's message if Docker has one for this error.
     pub message: String,
     /// The cause, if handlers react to it. It is not sent.
     pub(crate) cause: Option<KnownError>,
@@ -92,7 +92,7 @@ impl ApiError {
         self.cause == Some(KnownError::NotInCluster)
     }
 
-    /// Returns the error for a node whose keys are sealed on its disk (503).
+    /// Returns the error for a node whose keys are locked (503).
     pub fn locked() -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, LOCKED)
     }
@@ -109,7 +109,7 @@ impl ApiError {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, NOT_MANAGER)
     }
 
-    /// Returns the error for a node that cannot answer now, because it shuts down or is overloaded (503).
+    /// Returns the error for a node that cannot serve the request now, because it is shutting down or overloaded (503).
     pub fn unavailable(message: impl Into<String>) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, message)
     }
@@ -127,7 +127,7 @@ impl IntoResponse for ApiError {
 }
 
 impl From<SpecError> for ApiError {
-    /// Gives the same response as if the holder of the lease had refused the object.
+    /// Returns the same error as if the lease holder had refused the object.
     fn from(error: SpecError) -> Self {
         WriteError::Invalid(error.to_string()).into()
     }
@@ -140,7 +140,7 @@ impl From<LevelTooLow> for ApiError {
 }
 
 impl From<WriteError> for ApiError {
-    /// Uses the status that Docker gives, and the prefix that Swarm puts before such messages.
+    /// Uses Docker's status code, and the prefix that Swarm puts before such messages.
     fn from(error: WriteError) -> Self {
         let text = error.to_string();
         let (status, code) = match error {
@@ -160,6 +160,7 @@ impl From<WriteError> for ApiError {
             WriteError::Storage(_) => return Self::new(StatusCode::INSUFFICIENT_STORAGE, text),
             WriteError::Busy => return Self::new(StatusCode::TOO_MANY_REQUESTS, text),
         };
+
         Self::new(status, format!("rpc error: code = {code} desc = {text}"))
     }
 }
@@ -185,10 +186,12 @@ pub async fn read_error_message(response: Response) -> String {
     let body = axum::body::to_bytes(response.into_body(), BODY_BYTES_MAX)
         .await
         .unwrap_or_default();
+
     let value = serde_json::from_slice::<serde_json::Value>(&body).unwrap_or_default();
-    value["message"]
-        .as_str()
-        .map_or_else(|| status.to_string(), str::to_owned)
+    match value["message"].as_str() {
+        Some(message) => message.to_owned(),
+        None => status.to_string(),
+    }
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! The HTTP API: the part of Docker's Engine API that clients need to drive a cluster, and a few calls of shoal's own.
 //!
-//! A handler gets a [`Snapshot`] from the [`Backend`] and renders it; it does not know how the cluster decides. Every
-//! node serves reads from its own replica. Writes go to [`SwarmBackend::write`].
+//! A handler gets a [`Snapshot`] from the [`Backend`] and renders it; it does not know how the cluster makes decisions.
+//! Every node serves reads from its own replica. Writes go to [`SwarmBackend::write`].
 //!
 //! Every request passes the middleware in [`server`], which sends it to [`docker_proxy`] or to a handler. The routes
 //! are defined beside their handlers: in `swarm` for the cluster, `local` for this node's containers, images and
@@ -68,7 +68,7 @@ struct Api {
     request_permits: FairSemaphore<QuotaKey>,
     /// Limits concurrent network checks.
     network_check_permits: FairSemaphore<QuotaKey>,
-    /// Limits the built images that are sent to other nodes at once.
+    /// Limits concurrent transfers of built images to other nodes.
     image_transfer_permits: FairSemaphore<NodeId>,
     /// Number of requests so far; each request is logged with its number.
     request_count: Arc<AtomicU64>,
@@ -88,6 +88,7 @@ pub fn router(backend: Arc<dyn Backend>, metrics: Arc<Metrics>) -> Router {
         page_cache: Arc::default(),
         execs: local::exec::Execs::default(),
     };
+
     let routes = system::routes()
         .merge(swarm::routes())
         .merge(local::routes())
@@ -96,6 +97,7 @@ pub fn router(backend: Arc<dyn Backend>, metrics: Arc<Metrics>) -> Router {
         .method_not_allowed_fallback(server::unsupported::fallback)
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .with_state(api.clone());
+
     // The middleware removes the version from the path, which has to happen before routing. So it wraps the whole
     // router.
     Router::new()

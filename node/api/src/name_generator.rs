@@ -12,11 +12,8 @@ pub(crate) fn generate(id: u128) -> String {
         "anchovy", "bream", "cod", "dace", "eel", "flounder", "gar", "herring", "ide", "jack",
         "koi", "ling", "mullet", "perch", "roach", "smelt",
     ];
-    let pick = |shift: u32| ((id >> shift) % 16) as usize;
-    format!(
-        "{}-{}-{}",
-        FIRST[pick(0)],
-        SECOND[pick(4)],
-        &ServiceId(id).short()[6..]
-    )
+
+    let first = FIRST[(id % 16) as usize];
+    let second = SECOND[((id >> 4) % 16) as usize];
+    format!("{first}-{second}-{}", &ServiceId(id).short()[6..])
 }

@@ -22,23 +22,22 @@ pub(super) async fn ping(State(api): State<Api>) -> (HeaderMap, &'static str) {
         Err(_) if api.backend.waiting_for().is_some() => "pending",
         Err(_) => "inactive",
     };
+
     let mut headers = HeaderMap::new();
     headers.insert("swarm", HeaderValue::from_static(swarm));
     headers.insert(
         "cache-control",
         HeaderValue::from_static("no-cache, no-store, must-revalidate"),
     );
-    // The engine is asked here, so that the middleware can announce the right version from the client's first request
-    // on.
-    let engine_version = match api.backend.engine() {
-        Some(engine) => engine.version().await,
-        None => None,
-    };
-    if let Some(builder) = engine_version
-        .and_then(|engine_version| HeaderValue::from_str(&engine_version.builder).ok())
+
+    // Querying the engine here lets the middleware announce the right API version from the client's first request on.
+    if let Some(engine) = api.backend.engine()
+        && let Some(engine_version) = engine.version().await
+        && let Ok(builder) = HeaderValue::from_str(&engine_version.builder)
     {
         headers.insert("builder-version", builder);
     }
+
     (headers, "OK")
 }
 
@@ -48,6 +47,7 @@ pub(super) async fn version(State(api): State<Api>) -> Json<Value> {
     let Some(engine) = api.backend.engine() else {
         return Json(render::version(&node, max_version(None), None));
     };
+
     let engine_version = engine.version().await;
     let from_engine = engine.get_json("/version").await.ok();
     let version = max_version(
@@ -60,14 +60,12 @@ pub(super) async fn version(State(api): State<Api>) -> Json<Value> {
 
 /// `GET /info`.
 pub(crate) async fn info(State(api): State<Api>) -> Json<Value> {
-    let snapshot = api
-        .backend
-        .snapshot(SnapshotQuery {
-            nodes: Selector::All,
-            ..SnapshotQuery::default()
-        })
-        .await
-        .ok();
+    let selection = SnapshotQuery {
+        nodes: Selector::All,
+        ..SnapshotQuery::default()
+    };
+    let snapshot = api.backend.snapshot(selection).await.ok();
+
     // In a cluster, the node's status contains measured values.
     let measured = snapshot.as_ref().and_then(|snapshot| {
         snapshot
@@ -81,21 +79,17 @@ pub(crate) async fn info(State(api): State<Api>) -> Json<Value> {
         (false, Some(missing)) => (LocalNodeState::Pending, missing),
         (false, None) => (LocalNodeState::Inactive, String::new()),
     };
-    let daemon = render::info(
-        &measured.unwrap_or_else(|| api.backend.node_status()),
-        snapshot.as_ref(),
-        inactive_state,
-    );
-    Json(match api.backend.engine() {
-        Some(engine) => render::info_with_engine(
-            daemon,
-            engine
-                .get_json("/info")
-                .await
-                .map_err(|error| error.message),
-        ),
-        None => with_inventory(&api, daemon).await,
-    })
+    let status = measured.unwrap_or_else(|| api.backend.node_status());
+    let daemon = render::info(&status, snapshot.as_ref(), inactive_state);
+
+    let Some(engine) = api.backend.engine() else {
+        return Json(with_inventory(&api, daemon).await);
+    };
+    let from_engine = engine
+        .get_json("/info")
+        .await
+        .map_err(|error| error.message);
+    Json(render::info_with_engine(daemon, from_engine))
 }
 
 /// Adds the fields that a Docker Engine would report: counts of containers and images, kernel and plugins.
@@ -103,12 +97,16 @@ async fn with_inventory(api: &Api, mut info: Value) -> Value {
     let Ok(inventory) = api.backend.inventory().await else {
         return info;
     };
-    let containers = inventory.containers(false).await.unwrap_or_else(|error| {
-        let mut warnings = info["Warnings"].as_array().cloned().unwrap_or_default();
-        warnings.push(format!("WARNING: containers are not counted: {error}").into());
-        info["Warnings"] = warnings.into();
-        Vec::new()
-    });
+    let containers = match inventory.containers(false).await {
+        Ok(containers) => containers,
+        Err(error) => {
+            let mut warnings = info["Warnings"].as_array().cloned().unwrap_or_default();
+            warnings.push(format!("WARNING: containers are not counted: {error}").into());
+            info["Warnings"] = warnings.into();
+            Vec::new()
+        }
+    };
+
     let paused = containers
         .iter()
         .filter(|container| container.is_paused)
@@ -117,23 +115,15 @@ async fn with_inventory(api: &Api, mut info: Value) -> Value {
         .iter()
         .filter(|container| matches!(container.state, ContainerState::Running { .. }))
         .count();
-    for (name, value) in [
-        ("Containers", json!(containers.len())),
-        ("ContainersRunning", json!(running - paused)),
-        ("ContainersPaused", json!(paused)),
-        ("ContainersStopped", json!(containers.len() - running)),
-        (
-            "Images",
-            json!(api.backend.images().await.map_or(0, |images| images.len())),
-        ),
-        (
-            "KernelVersion",
-            json!(rustix::system::uname().release().to_string_lossy()),
-        ),
-        ("LoggingDriver", json!("json-file")),
-    ] {
-        info[name] = value;
-    }
+    let images = api.backend.images().await.map_or(0, |images| images.len());
+
+    info["Containers"] = json!(containers.len());
+    info["ContainersRunning"] = json!(running - paused);
+    info["ContainersPaused"] = json!(paused);
+    info["ContainersStopped"] = json!(containers.len() - running);
+    info["Images"] = json!(images);
+    info["KernelVersion"] = json!(rustix::system::uname().release().to_string_lossy());
+    info["LoggingDriver"] = json!("json-file");
     info["Plugins"]["Log"] = json!(["json-file"]);
     info["Plugins"]["Volume"] = json!(["local"]);
     info["Plugins"]["Network"] = json!(["bridge", "host", "null", "overlay"]);

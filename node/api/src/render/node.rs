@@ -78,7 +78,7 @@ fn state(state: NodeState) -> docker_api::NodeState {
 fn message(view: &NodeView) -> String {
     let mut parts = Vec::new();
     if view.state == NodeState::Suspect {
-        parts.push("does not answer; being probed".to_owned());
+        parts.push("not responding; being probed".to_owned());
     }
     if view.state == NodeState::Incompatible {
         parts.push(INCOMPATIBLE.to_owned());

@@ -150,8 +150,8 @@ fn unreadable(reason: &str) -> UpdateStatus {
         started_at: WallTime(0).to_string(),
         completed_at: None,
         message: format!(
-            "this node cannot read the service's record: {reason}; its tasks keep running unchanged: update shoald, or \
-             remove the service"
+            "this node cannot read the service's record: {reason}; its tasks keep running unchanged; upgrade shoald \
+             or remove the service"
         ),
     }
 }

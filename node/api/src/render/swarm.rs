@@ -147,7 +147,7 @@ fn peer(node: &NodeView) -> Option<Peer> {
 pub(crate) fn info_with_engine(daemon: Value, engine: Result<Value, String>) -> Value {
     let mut engine = match engine {
         Ok(engine) if engine.is_object() => engine,
-        Ok(_) => return with_warning(daemon, "the Docker Engine's answer to /info is malformed"),
+        Ok(_) => return with_warning(daemon, "the Docker Engine's response to /info is malformed"),
         Err(error) => return with_warning(daemon, &error),
     };
 

@@ -68,7 +68,7 @@ pub(super) async fn distribute(
     for (node, result) in lacking.iter().zip(results) {
         if let Err(error) = result {
             warnings.push(format!(
-                "failed to copy image {image} to {}: {error}; a task there tries again",
+                "failed to copy image {image} to {}: {error}; a task on that node will retry",
                 node.hostname()
             ));
         }
@@ -88,7 +88,7 @@ pub(super) async fn of_task(
         Some(_) | None => {
             return Err(ApiError::new(
                 StatusCode::FORBIDDEN,
-                "only a task's node gets its image; use 'shoal image save'",
+                "only a task's node may fetch its image; use 'shoal image save'",
             ));
         }
     };

@@ -158,7 +158,7 @@ async fn render_cached(api: &Api) -> Rendered {
         },
         Err(error) => {
             let mut html = Html::default();
-            html.markup("<section><h2>The cluster cannot be shown</h2><p>")
+            html.markup("<section><h2>Failed to load the cluster state</h2><p>")
                 .text(&error.message)
                 .markup("</p></section>");
             Rendered {

@@ -26,7 +26,7 @@ pub(super) async fn run(
     let (_, service) = api.service(&service.id.to_string(), false).await?;
     if !service.object.covers(written.index) {
         return Err(ApiError::unavailable(
-            "the run was started, but this node has not heard of it yet",
+            "the run was started, but it has not been replicated to this node yet",
         ));
     }
     Ok(Json(render::service(&service, Extras::default())))

@@ -224,7 +224,8 @@ fn unfinished_upgrade(facts: &StatusFacts) -> Option<String> {
         return None;
     }
     Some(format!(
-        "all nodes run {new}: 'shoal upgrade finish' turns on what is new, and then no node can go back to {old}"
+        "all nodes run {new}; run 'shoal upgrade finish' to enable the new features, after which no node can be \
+         downgraded to {old}"
     ))
 }
 
@@ -235,8 +236,8 @@ fn certificate_warning(facts: &StatusFacts) -> Option<String> {
 
     if expires <= now {
         Some(format!(
-            "this node's certificate expired at {expires} and no manager has renewed it: compare the clocks; if none \
-             of the managers that this node knew is left, start it with shoald --join ADDRESS --token TOKEN"
+            "this node's certificate expired at {expires} and no manager has renewed it; check the clocks; if none \
+             of this node's former managers is left, start it with 'shoald --join ADDRESS --token TOKEN'"
         ))
     } else if Duration::from_nanos(expires.0 - now.0) < soon {
         Some(format!(
@@ -304,7 +305,7 @@ fn check(facts: &StatusFacts) -> Findings {
         findings.problem(
             "voters",
             format!(
-                "not in place yet as voters: {}; until then no other voter should be lost",
+                "new voters have not caught up yet: {}; keep all other voters running until they have",
                 new.join(", ")
             ),
         );
@@ -361,11 +362,12 @@ fn quorum_warning(facts: &StatusFacts) -> String {
     let remedy = if has_incompatible_voter {
         ""
     } else {
-        "; if they are lost for good, log in to a remaining manager and run 'shoal recover'"
+        "; if they are permanently lost, run 'shoal recover' on a remaining manager"
     };
 
     format!(
-        "no quorum: {missing} does not answer{names}; reads work and tasks go on, writes are refused{remedy}"
+        "no quorum: {missing} is not responding{names}; reads work and tasks keep running, but writes are \
+         refused{remedy}"
     )
 }
 
@@ -492,7 +494,7 @@ mod tests {
         let report = facts.report();
         assert!(
             report.warnings[0]
-                .starts_with("no quorum: a majority of the 2 voters does not answer (n2); ")
+                .starts_with("no quorum: a majority of the 2 voters is not responding (n2); ")
         );
     }
 
@@ -504,7 +506,8 @@ mod tests {
         let warnings = facts.report().warnings;
         assert_eq!(warnings.len(), 2, "{warnings:?}");
         assert!(
-            warnings[0].ends_with("(n2); reads work and tasks go on, writes are refused"),
+            warnings[0]
+                .ends_with("(n2); reads work and tasks keep running, but writes are refused"),
             "{warnings:?}"
         );
         assert_eq!(
@@ -539,7 +542,9 @@ mod tests {
         let mut facts = facts();
         facts.voters = facts.voters.successor([NodeId(1), NodeId(2), NodeId(3)]);
         facts.nodes[0].status.as_mut().unwrap().votes = 2;
-        let want = ["not in place yet as voters: n2; until then no other voter should be lost"];
+        let want = [
+            "new voters have not caught up yet: n2; keep all other voters running until they have",
+        ];
         assert_eq!(facts.report().warnings, want);
         facts.nodes[1].status.as_mut().unwrap().votes = 2;
         assert!(facts.report().warnings.is_empty());

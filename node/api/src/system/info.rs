@@ -101,7 +101,7 @@ async fn with_inventory(api: &Api, mut info: Value) -> Value {
         Ok(containers) => containers,
         Err(error) => {
             let mut warnings = info["Warnings"].as_array().cloned().unwrap_or_default();
-            warnings.push(format!("WARNING: containers are not counted: {error}").into());
+            warnings.push(format!("WARNING: failed to count containers: {error}").into());
             info["Warnings"] = warnings.into();
             Vec::new()
         }

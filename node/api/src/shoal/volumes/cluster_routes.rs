@@ -123,7 +123,7 @@ pub(super) async fn remove(
         .all(|user| user.has_ended && user.task.is_some());
     if !users.is_empty() && is_history && !api.is_mounted(&name).await? {
         for task in users.iter().filter_map(|user| user.task) {
-            tracing::info!(volume = name, %task, "removing the container of an ended task to free its volume");
+            tracing::info!(volume = name, %task, "removing the container of a terminated task to free its volume");
             api.backend.remove_container(task).await?;
         }
     }

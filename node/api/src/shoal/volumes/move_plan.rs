@@ -72,8 +72,8 @@ pub(super) async fn move_service(
 
     if request.leave_data && service.spec.standby().is_some() {
         return Err(ApiError::invalid(
-            "a service with a standby never starts without its data: use 'shoal volume promote', or remove its label \
-             shoal.standby",
+            "a service with a standby never starts without its data; run 'shoal volume promote' to fail over to the \
+             standby, or remove the service's label shoal.standby",
         ));
     }
     if request.leave_data || missing.is_empty() {
@@ -86,7 +86,7 @@ pub(super) async fn move_service(
     let mut sources = missing.into_iter();
     let (Some((from, volumes)), None) = (sources.next(), sources.next()) else {
         return Err(ApiError::invalid(format!(
-            "the volumes of {name} are on several nodes: move them one by one, with 'shoal volume move'"
+            "the volumes of {name} are on several nodes; run 'shoal volume move' to move them one by one"
         )));
     };
     let plan = planner.plan(volumes, from)?;
@@ -111,7 +111,7 @@ impl MovePlanner {
         let (_, to) = api.node(to).await?;
         if to.state != NodeState::Ready {
             return Err(ApiError::unavailable(format!(
-                "node {} does not answer",
+                "node {} is not responding",
                 to.hostname()
             )));
         }
@@ -201,7 +201,7 @@ impl MovePlanner {
 
         match named[..] {
             [node] if node.id == self.to.id => Err(ApiError::invalid(format!(
-                "volume {volume} is on node {} already",
+                "volume {volume} is already on node {}",
                 self.to.hostname()
             ))),
             [node] => Ok(node.id),
@@ -311,7 +311,7 @@ impl MovePlanner {
                 let to = self.to.hostname();
                 let reason = scheduler::Refusals::from(refusal);
                 return Err(ApiError::invalid(format!(
-                    "node {to} does not take the tasks of service {name}: {reason}"
+                    "node {to} cannot accept the tasks of service {name}: {reason}"
                 )));
             }
 
@@ -440,7 +440,7 @@ impl MovePlanner {
             ) {
                 let name = &service.spec.name;
                 return Err(ApiError::invalid(format!(
-                    "service {name} has a task on each node, which cannot be moved"
+                    "service {name} is global, so its tasks cannot be moved to another node"
                 )));
             }
             moved.push(service);

@@ -89,8 +89,8 @@ impl Source<'_> {
             let (unused, _) = nodes.iter().find(|(_, users)| users.is_empty())?;
             let (used, unused) = (self.hostname(*used), self.hostname(*unused));
             Some(format!(
-                "it has the volume {name} of {used}, and that of {unused} may differ: remove it with 'shoal volume rm \
-                 --node {unused} {name}', or change to it with 'shoal service move'"
+                "it uses volume {name} on {used}, and the copy on {unused} may differ; run 'shoal volume rm --node \
+                 {unused} {name}' to remove that copy, or 'shoal service move' to switch to it"
             ))
         })
     }
@@ -178,8 +178,8 @@ impl Source<'_> {
             ""
         };
         Some(format!(
-            "these services start without their data if their node is away for {} s: {names}{more}; {when}'shoal \
-             swarm update --on-node-loss wait' makes them wait",
+            "these services start without their data if their node is down for {} s: {names}{more}; {when}run 'shoal \
+             swarm update --on-node-loss wait' to make them wait",
             TIMEOUT_WITH_DATA.as_secs()
         ))
     }

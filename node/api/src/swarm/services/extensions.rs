@@ -40,7 +40,7 @@ pub(super) fn keep_omitted(
         return None;
     }
     Some(format!(
-        "the service {}; 'shoal service update' can change that",
+        "the service {}; run 'shoal service update' to change that",
         kept.join(" and ")
     ))
 }

@@ -63,7 +63,8 @@ async fn connect_locally(
         Err(error) => Err(ApiError::new(
             StatusCode::CONFLICT,
             format!(
-                "failed to connect to port {port} of task {name}: {error}; does it listen there, on 0.0.0.0?"
+                "failed to connect to port {port} of task {name}: {error}; check that it listens on that port, on \
+                 0.0.0.0"
             ),
         )),
     }

@@ -40,8 +40,8 @@ where
     if snapshot.role != Role::Manager {
         let hostname = &task.hostname;
         let text = format!(
-            "task {name} is on node {hostname}, and this node is a worker, which reaches only its own tasks: run this \
-             on {hostname} or on a manager"
+            "task {name} is on node {hostname}, and this node is a worker, which can reach only its own tasks; run the \
+             command on {hostname} or on a manager"
         );
         return Err(ApiError::new(StatusCode::FORBIDDEN, text));
     }

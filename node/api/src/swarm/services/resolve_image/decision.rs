@@ -171,10 +171,9 @@ impl Lookup {
 
         match newest_loaded(nodes) {
             Some((images, outdated)) if !outdated.is_empty() => {
-                let remedy =
-                    "so they get no new tasks of the service; use 'shoal image load --all'";
+                let remedy = "they get no new tasks of the service; run 'shoal image load --all' to update them";
                 let warning = format!(
-                    "these nodes have another image {}: {}; {remedy}",
+                    "these nodes have a different image {}: {}; {remedy}",
                     self.tag,
                     outdated.join(", ")
                 );

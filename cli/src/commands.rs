@@ -131,7 +131,7 @@ pub(crate) enum Command {
     Man(man::ManArgs),
 }
 
-/// The commands for the cluster under Docker's names.
+/// The subcommands of `shoal swarm`, which has Docker's names for the cluster commands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum SwarmCommand {
     #[command(flatten)]
@@ -140,7 +140,7 @@ pub(crate) enum SwarmCommand {
     Update(swarm_update::UpdateArgs),
 }
 
-/// The commands that work with and without `swarm` before them.
+/// The commands that work both with and without the `swarm` prefix.
 #[derive(Debug, Subcommand)]
 pub(crate) enum MembershipCommand {
     /// Initialize a swarm
@@ -192,12 +192,14 @@ impl Command {
         }
     }
 
-    /// Returns true if the command changes the answering node's membership or clears its disk, so the node matters.
+    /// Returns true if the command changes the membership or prunes the disk of the node that receives it, so the
+    /// choice of node matters.
     pub(crate) fn needs_named_node(&self) -> bool {
         use MembershipCommand::{Init, Join, Leave, Unlock};
         if let Self::Membership(command) | Self::Swarm(SwarmCommand::Membership(command)) = self {
             return matches!(command, Init(_) | Join(_) | Leave(_) | Unlock(_));
         }
+
         matches!(
             self,
             Self::Recover(_) | Self::System(system::SystemCommand::Prune(_))
@@ -269,7 +271,13 @@ where
             }
         }
     }
+
     failed.map_or(Ok(()), Err)
+}
+
+/// Returns the error for a response of the daemon that is not the expected JSON.
+fn decode_error(error: serde_json::Error) -> CliError {
+    CliError::Failed(format!("failed to decode the daemon's answer: {error}"))
 }
 
 #[cfg(test)]

@@ -29,14 +29,13 @@ pub(crate) async fn run(client: &Client, args: BackupArgs) -> Result<(), CliErro
                 .to_owned(),
         ));
     }
+
     let passphrase = args.passphrase.for_sealing()?;
+    let request = json!({"Passphrase": passphrase});
     let bytes = client
-        .post_to(
-            "/shoal/backup",
-            &json!({"Passphrase": passphrase}),
-            &mut stdout(),
-        )
+        .post_to("/shoal/backup", &request, &mut stdout())
         .await?;
+
     eprintln!(
         "{} KiB written, without volumes and images",
         bytes.div_ceil(1024)

@@ -7,10 +7,12 @@ use serde_json::{Value, json};
 use shoal_template::Template;
 
 use crate::client::Client;
+use crate::commands::decode_error;
 use crate::error::CliError;
 use crate::filter::{Filter, query};
 use crate::lines::Lines;
 use crate::output::print;
+use crate::table::printable;
 use crate::time;
 
 /// Flags of `events`.
@@ -47,9 +49,7 @@ impl Format {
     }
 
     fn write(&self, line: &[u8]) -> Result<String, CliError> {
-        let event: Value = serde_json::from_slice(line).map_err(|error| {
-            CliError::Failed(format!("failed to decode the daemon's answer: {error}"))
-        })?;
+        let event: Value = serde_json::from_slice(line).map_err(decode_error)?;
         match self {
             Self::Text => Ok(text(&event)),
             Self::Json => Ok(format!("{event}\n")),
@@ -61,26 +61,23 @@ impl Format {
 /// Prints events as they arrive.
 pub(crate) async fn run(client: &Client, args: EventsArgs) -> Result<(), CliError> {
     let format = Format::parse(args.format.as_deref())?;
-    let moment = |name: &str, moment: &Option<String>| {
-        moment
-            .as_ref()
-            .map_or_else(String::new, |moment| format!("{name}={moment}&"))
-    };
     let path = format!(
         "/events?{}{}{}",
-        moment("since", &args.since),
-        moment("until", &args.until),
+        time_parameter("since", args.since.as_deref()),
+        time_parameter("until", args.until.as_deref()),
         query(&args.filter)
     );
+
     let mut lines = Lines::new(client.stream(&path).await?);
     while let Some(line) = lines.next().await? {
         let text = format.write(&line)?;
-        // A program that names a format gets the values as they are.
-        print(&if args.format.is_some() && !io::stdout().is_terminal() {
-            text
+        // A script that asks for a format gets the values unmodified.
+        if args.format.is_some() && !io::stdout().is_terminal() {
+            print(&text)?;
         } else {
-            crate::table::printable(&text)
-        })?;
+            print(&printable(&text))?;
+        }
+
         if let Some(error) = overflow(&line) {
             return Err(CliError::Failed(error));
         }
@@ -88,40 +85,50 @@ pub(crate) async fn run(client: &Client, args: EventsArgs) -> Result<(), CliErro
     Ok(())
 }
 
+/// Returns `NAME=TIME&` for a query string, or an empty string if no time is given.
+fn time_parameter(name: &str, time: Option<&str>) -> String {
+    match time {
+        Some(time) => format!("{name}={time}&"),
+        None => String::new(),
+    }
+}
+
 /// Returns the error of an overflow event, which the daemon sends before it drops a slow reader.
 fn overflow(line: &[u8]) -> Option<String> {
     let event: Value = serde_json::from_slice(line).ok()?;
-    let is_overflow = event["Type"] == "daemon" && event["Action"] == "overflow";
-    is_overflow.then(|| {
-        event["Actor"]["Attributes"]["error"]
-            .as_str()
-            .unwrap_or_default()
-            .to_owned()
-    })
+    if event["Type"] != "daemon" || event["Action"] != "overflow" {
+        return None;
+    }
+    Some(str_or_empty(&event["Actor"]["Attributes"]["error"]).to_owned())
 }
 
 /// Formats an event as Docker's client does, in UTC.
 fn text(event: &Value) -> String {
-    let or_empty = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let actor = &event["Actor"];
     let nanos = event["timeNano"].as_u64().unwrap_or_default();
     let mut line = format!(
         "{} {} {} {}",
         shoal_protocol::WallTime(nanos),
-        or_empty(&event["Type"]),
-        or_empty(&event["Action"]),
-        or_empty(&actor["ID"])
+        str_or_empty(&event["Type"]),
+        str_or_empty(&event["Action"]),
+        str_or_empty(&actor["ID"])
     );
+
     let attributes = actor["Attributes"].as_object().into_iter().flatten();
     let attributes: Vec<String> = attributes
-        .map(|(name, value)| format!("{name}={}", or_empty(value)))
+        .map(|(name, value)| format!("{name}={}", str_or_empty(value)))
         .collect();
     if !attributes.is_empty() {
         // Writing to a String cannot fail.
         let _ = write!(line, " ({})", attributes.join(", "));
     }
+
     line.push('\n');
     line
+}
+
+fn str_or_empty(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
 }
 
 /// Returns the event with the field names that templates of Docker's client use.
@@ -139,6 +146,7 @@ fn fields(event: &Value) -> Value {
     })
 }
 
+/// Lets a template name an attribute that the event does not have.
 fn absent(parent: &str, _: &str) -> Option<Value> {
     (parent == "Attributes").then_some(Value::Null)
 }

@@ -1,4 +1,4 @@
-//! `shoal status --if-lost`, and the line in which other commands warn of a single point of failure.
+//! `shoal status --if-lost`, and the one-line summary with which other commands warn of a single point of failure.
 
 use std::time::Duration;
 
@@ -6,6 +6,7 @@ use serde_json::Value;
 use shoal_protocol::docker_api::{Info, NodeLoss};
 
 use crate::client::{Client, escape};
+use crate::commands::decode_error;
 use crate::error::CliError;
 use crate::inspect;
 use crate::output::{TABLE, print};
@@ -16,13 +17,13 @@ const PATH: &str = "/shoal/status/if-lost";
 /// Exit status if a loss would leave a service without a task.
 const EXIT_WOULD_STOP: u8 = 3;
 
-/// Upper bound on the nodes of a cluster for which the line is made, as the forecast asks every node.
+/// Maximum cluster size for which the summary is printed, because the forecast queries every node.
 const SUMMARY_NODES_MAX: usize = 64;
 
-/// Time after which a command does without the line.
+/// Timeout after which a command omits the summary.
 const SUMMARY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Upper bound on the services that the line names.
+/// Maximum number of services that the summary names.
 const NAMED_MAX: usize = 3;
 
 /// Prints what the loss of a node would do, or of each node if `node` is empty.
@@ -38,18 +39,17 @@ pub(crate) async fn run(client: &Client, node: &str, format: &str) -> Result<(),
                 "the daemon makes no forecasts: upgrade it".to_owned(),
             ));
         }
-        answer => answer?,
+        response => response?,
     };
     let losses: Vec<NodeLoss> =
-        serde_json::from_value(Value::from(values.clone())).map_err(|error| {
-            CliError::Failed(format!("failed to decode the daemon's answer: {error}"))
-        })?;
+        serde_json::from_value(Value::from(values.clone())).map_err(decode_error)?;
 
     if format == TABLE {
         print(&losses.iter().map(render).collect::<Vec<_>>().join("\n"))?;
     } else {
         print(&inspect::render::<NodeLoss>(&values, Some(format))?)?;
     }
+
     if losses.iter().any(|loss| loss.stopped().next().is_some()) {
         Err(CliError::Exited(EXIT_WOULD_STOP))
     } else {
@@ -57,45 +57,54 @@ pub(crate) async fn run(client: &Client, node: &str, format: &str) -> Result<(),
     }
 }
 
-/// Prints one line if the loss of one machine would stop a service for which `is_meant` holds. It prints nothing for a
-/// single machine, where that is plain, nor if the daemon cannot tell.
+/// Prints one line if the loss of one machine would stop a service for which `is_relevant` holds. Prints nothing for a
+/// single machine, where that is obvious, or if the daemon provides no forecast.
 pub(crate) async fn mention(
     client: &Client,
-    is_meant: impl Fn(&str) -> bool,
+    is_relevant: impl Fn(&str) -> bool,
 ) -> Result<(), CliError> {
-    let forecast = async {
-        let nodes = client.get::<Info>("/info").await.ok()?.swarm.nodes;
-        (2..=SUMMARY_NODES_MAX).contains(&nodes).then_some(())?;
-        client.get::<Vec<NodeLoss>>(PATH).await.ok()
+    let Ok(Some(losses)) = tokio::time::timeout(SUMMARY_TIMEOUT, forecast(client)).await else {
+        return Ok(());
     };
-    let losses = tokio::time::timeout(SUMMARY_TIMEOUT, forecast)
-        .await
-        .ok()
-        .flatten();
-    summary(&losses.unwrap_or_default(), is_meant).map_or(Ok(()), |line| print(&printable(&line)))
+    match summary(&losses, is_relevant) {
+        Some(line) => print(&printable(&line)),
+        None => Ok(()),
+    }
 }
 
-fn summary(losses: &[NodeLoss], is_meant: impl Fn(&str) -> bool) -> Option<String> {
-    let stopped = losses.iter().flat_map(|loss| {
-        loss.stopped()
-            .map(move |service| (&service.service, &loss.node))
-    });
-    let mut named: Vec<String> = stopped
-        .filter(|(service, _)| is_meant(service))
-        .map(|(service, node)| format!("{service} (on {node})"))
-        .collect();
+/// Fetches the forecast for every node. Returns `None` if a request fails or the cluster's size rules out a summary.
+async fn forecast(client: &Client) -> Option<Vec<NodeLoss>> {
+    let nodes = client.get::<Info>("/info").await.ok()?.swarm.nodes;
+    if !(2..=SUMMARY_NODES_MAX).contains(&nodes) {
+        return None;
+    }
+    client.get(PATH).await.ok()
+}
+
+fn summary(losses: &[NodeLoss], is_relevant: impl Fn(&str) -> bool) -> Option<String> {
+    let mut named = Vec::new();
+    for loss in losses {
+        for stopped in loss.stopped() {
+            if is_relevant(&stopped.service) {
+                named.push(format!("{} (on {})", stopped.service, loss.node));
+            }
+        }
+    }
+    if named.is_empty() {
+        return None;
+    }
+
     named.sort();
     if named.len() > NAMED_MAX {
         let more = named.len() - NAMED_MAX;
         named.truncate(NAMED_MAX);
         named.push(format!("{more} more"));
     }
-    (!named.is_empty()).then(|| {
-        format!(
-            "The loss of one machine would stop {}; 'shoal status --if-lost' says why.\n",
-            named.join(", ")
-        )
-    })
+
+    Some(format!(
+        "The loss of one machine would stop {}; 'shoal status --if-lost' says why.\n",
+        named.join(", ")
+    ))
 }
 
 fn render(loss: &NodeLoss) -> String {
@@ -121,12 +130,11 @@ fn render(loss: &NodeLoss) -> String {
         })
         .collect();
     text += &table::render(["SERVICE", "TASKS LEFT", "OUTCOME"], &rows);
-    for service in loss
-        .services
-        .iter()
-        .filter(|service| !service.remedy.is_empty())
-    {
-        text += &format!("For {}: {}.\n", service.service, service.remedy);
+
+    for service in &loss.services {
+        if !service.remedy.is_empty() {
+            text += &format!("For {}: {}.\n", service.service, service.remedy);
+        }
     }
     printable(&text)
 }

@@ -30,32 +30,35 @@ struct Recovered {
     unsure: Vec<String>,
 }
 
-/// Recovers the cluster from the state of the manager that is asked.
+/// Recovers the cluster from the state of the manager that the client is connected to.
 pub(crate) async fn run(client: &Client, args: RecoverArgs) -> Result<(), CliError> {
     let status: StatusReport = client.get("/shoal/status").await?;
     if status.quorum {
         let text = "a majority of the managers that vote answers: there is nothing to recover";
         return Err(CliError::Failed(text.to_owned()));
     }
-    let silent = status.unreachable_voters();
+
+    let unreachable = status.unreachable_voters();
     if !args.yes {
         eprint!(
             "A majority of the voters does not answer: {}.\n\
              The cluster will continue from the state of this manager alone.\n\
              Writes that these voters acknowledged and this manager has not received are lost. A voter that returns lists them.\n\
              If these voters still run and are only disconnected, repair the network instead.\n",
-            silent.join(", ")
+            unreachable.join(", ")
         );
         if !confirm("Recover the cluster?")? {
             return Err(CliError::Failed("nothing was changed".to_owned()));
         }
     }
-    let answer: Recovered = client.post("/shoal/recover", &json!(null)).await?;
+
+    let recovered: Recovered = client.post("/shoal/recover", &json!(null)).await?;
+
     let mut text = format!(
         "Cluster recovered from the state of this manager ({}).\n",
-        answer.node
+        recovered.node
     );
-    for write in answer.unsure {
+    for write in recovered.unsure {
         text.push_str(&format!(
             "Kept, although its client may not have received an answer: {write}\n"
         ));

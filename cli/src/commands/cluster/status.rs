@@ -10,15 +10,16 @@ use shoal_protocol::units::human_size;
 
 use super::node_loss;
 use crate::client::Client;
+use crate::commands::{decode_error, route, volume};
 use crate::error::CliError;
 use crate::inspect;
 use crate::output::{TABLE, print, short_id};
 use crate::table;
 
-/// Exit status if the cluster is well, but a service is not.
+/// Exit status if the cluster is healthy, but a service is not.
 const EXIT_UNDER_REPLICATED: u8 = 3;
 
-/// Time that nodes get to reach the same state, and the interval at which that is checked.
+/// Timeout for the nodes to converge on the same state, and the polling interval.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 const SYNC_POLL: Duration = Duration::from_millis(100);
 
@@ -47,58 +48,57 @@ pub(crate) async fn run(client: &Client, args: StatusArgs) -> Result<(), CliErro
     if let Some(node) = &args.if_lost {
         return node_loss::run(client, node, &args.format).await;
     }
+
     let mut value = settled_status(client).await?;
     add_disks(&mut value, &read_disks(client).await?);
     let text = match args.format.as_str() {
         TABLE => String::new(),
         format => inspect::render::<StatusReport>(std::slice::from_ref(&value), Some(format))?,
     };
-    let status: StatusReport = serde_json::from_value(value).map_err(|error| {
-        CliError::Failed(format!("failed to decode the daemon's answer: {error}"))
-    })?;
+    let status: StatusReport = serde_json::from_value(value).map_err(decode_error)?;
+
     if text.is_empty() {
         print(&render(&status))?;
-        node_loss::mention(client, |_| true).await?
+        node_loss::mention(client, |_| true).await?;
     } else {
-        print(&text)?
+        print(&text)?;
     }
+
     // The problems were printed; the exit status only reports that there are some.
     match (status.is_healthy(), &status.services) {
         (false, _) => Err(CliError::Failed(String::new())),
         (true, None) if args.services => Err(CliError::Failed(
             "the daemon does not tell about services: upgrade it".to_owned(),
         )),
-        (true, Some(lacking)) if args.services && !lacking.is_empty() => {
+        (true, Some(under_replicated)) if args.services && !under_replicated.is_empty() => {
             Err(CliError::Exited(EXIT_UNDER_REPLICATED))
         }
         (true, _) => Ok(()),
     }
 }
 
-/// Asks for the status. Nodes differ for a moment after each change, which is no problem, so that is waited out.
+/// Fetches the status. Nodes differ briefly after each change, which is normal, so this waits for them to converge.
 async fn settled_status(client: &Client) -> Result<Value, CliError> {
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
         let value: Value = client.get("/shoal/status").await?;
-        if value["Agree"] != false
-            || value["Warnings"] != json!([])
-            || began.elapsed() >= SYNC_TIMEOUT
-        {
+        let is_converging = value["Agree"] == false && value["Warnings"] == json!([]);
+        if !is_converging || started.elapsed() >= SYNC_TIMEOUT {
             return Ok(value);
         }
         tokio::time::sleep(SYNC_POLL).await;
     }
 }
 
-/// Asks for the disks of all nodes. A daemon before version 0.4 knows of none.
+/// Fetches the disk usage of all nodes. A daemon before version 0.4 reports none.
 pub(crate) async fn read_disks(client: &Client) -> Result<Vec<NodeDisk>, CliError> {
     match client.get("/shoal/disks").await {
         Err(error) if error.is_unknown_route() => Ok(Vec::new()),
-        answer => answer,
+        response => response,
     }
 }
 
-/// Adds the disks to a status, with the warnings of the other nodes. The daemon has given that of its own.
+/// Adds the disks to a status, with warnings for the other nodes. The daemon already warns about its own disk.
 fn add_disks(status: &mut Value, disks: &[NodeDisk]) {
     for NodeDisk { id, hostname, disk } in disks {
         let mut nodes = status["Nodes"].as_array_mut().into_iter().flatten();
@@ -106,8 +106,10 @@ fn add_disks(status: &mut Value, disks: &[NodeDisk]) {
             node["Disk"] = json!(disk);
         }
 
-        let warning = disk.and_then(|disk| disk.warning(&format!("node {hostname}")));
-        let Some(warning) = warning.filter(|_| status["Node"] != *id) else {
+        if status["Node"] == *id {
+            continue;
+        }
+        let Some(warning) = disk.and_then(|disk| disk.warning(&format!("node {hostname}"))) else {
             continue;
         };
         let problem = json!({"Key": format!("local/{id}/disk-space"), "Message": warning});
@@ -116,7 +118,7 @@ fn add_disks(status: &mut Value, disks: &[NodeDisk]) {
     }
 }
 
-/// Appends to a list, which the daemon leaves out if it is empty.
+/// Appends to a JSON list, which the daemon omits if it is empty.
 fn push(list: &mut Value, item: Value) {
     match list.as_array_mut() {
         Some(items) => items.push(item),
@@ -125,62 +127,110 @@ fn push(list: &mut Value, item: Value) {
 }
 
 fn render(status: &StatusReport) -> String {
-    let hostname = |id: &str| {
-        let node = status.nodes.iter().find(|node| node.id == id);
-        node.map_or_else(|| id.to_owned(), |node| node.hostname.clone())
-    };
-    let mut voters: Vec<String> = status.voters.iter().map(|id| hostname(id)).collect();
+    let mut text = overview(status);
+    text.push_str(&node_table(status));
+    text.push_str(&lease_summary(status));
+    text.push_str(&route::ls::summary(&status.routes));
+    text.push_str(&service_table(status));
+    text.push_str(&volume::standby_table(&status.standbys));
+
+    for warning in &status.warnings {
+        text.push_str(&format!("WARNING: {warning}\n"));
+    }
+    for note in &status.notes {
+        text.push_str(&format!("Note: {note}\n"));
+    }
+    table::printable(&text)
+}
+
+fn overview(status: &StatusReport) -> String {
+    let mut voters: Vec<String> = status
+        .voters
+        .iter()
+        .map(|id| hostname(status, id))
+        .collect();
     sort_by_name(&mut voters, |voter| voter);
-    let yes_no = |yes| if yes { "yes" } else { "no" };
     let losses = match status.losses_tolerated {
         0 => "no loss of a voter".to_owned(),
         1 => "the loss of 1 voter".to_owned(),
         more => format!("the loss of {more} voters"),
     };
-    let mut text = format!(
+
+    format!(
         "Cluster:   {}\nNode:      {}\nQuorum:    {}\nVoters:    {}\nSurvives:  {losses}\nIn sync:   {}\n\n",
         status.cluster,
-        hostname(&status.node),
+        hostname(status, &status.node),
         yes_no(status.quorum),
         voters.join(", "),
         yes_no(status.agree)
-    );
+    )
+}
+
+/// Returns the hostname of a node, or its ID if the status does not list it.
+fn hostname(status: &StatusReport, id: &str) -> String {
+    match status.nodes.iter().find(|node| node.id == id) {
+        Some(node) => node.hostname.clone(),
+        None => id.to_owned(),
+    }
+}
+
+fn yes_no(value: bool) -> &'static str {
+    if value { "yes" } else { "no" }
+}
+
+fn node_table(status: &StatusReport) -> String {
     let mut nodes: Vec<_> = status.nodes.iter().collect();
     sort_by_name(&mut nodes, |node| &node.hostname);
-    let rows: Vec<[String; 8]> = nodes
-        .iter()
-        .map(|node| {
-            let (link, round_trip) = link(node, &status.node);
-            let digest = short_id(&node.digest).to_owned();
-            let held = status.held_by(&node.id);
-            [
-                node.id.clone(),
-                node.hostname.clone(),
-                node.state.clone(),
-                link,
-                round_trip,
-                digest,
-                held,
-                node.disk
-                    .map_or_else(String::new, |disk| human_size(disk.free_bytes)),
-            ]
-        })
-        .collect();
-    text.push_str(&table::render(
-        [
-            "ID",
-            "HOSTNAME",
-            "STATE",
-            "LINK",
-            "ROUND TRIP",
-            "DIGEST",
-            "LEASES",
-            "DISK FREE",
-        ],
-        &rows,
-    ));
-    let free = status
-        .leases
+    let rows: Vec<_> = nodes.iter().map(|node| node_row(status, node)).collect();
+
+    let headings = [
+        "ID",
+        "HOSTNAME",
+        "STATE",
+        "LINK",
+        "ROUND TRIP",
+        "DIGEST",
+        "LEASES",
+        "DISK FREE",
+    ];
+    table::render(headings, &rows)
+}
+
+fn node_row(status: &StatusReport, node: &NodeReport) -> [String; 8] {
+    let (link, round_trip) = link(node, &status.node);
+    let disk_free = node.disk.map(|disk| human_size(disk.free_bytes));
+
+    [
+        node.id.clone(),
+        node.hostname.clone(),
+        node.state.clone(),
+        link,
+        round_trip,
+        short_id(&node.digest).to_owned(),
+        status.held_by(&node.id),
+        disk_free.unwrap_or_default(),
+    ]
+}
+
+/// Describes the link from the node `queried` to `node`: the remote address, and the round-trip time of the last ping.
+fn link(node: &NodeReport, queried: &str) -> (String, String) {
+    match &node.link {
+        Some(link) => {
+            let round_trip = link
+                .round_trip_ms
+                .map(|round_trip| format!("{round_trip:.1} ms"));
+            (link.address.clone(), round_trip.unwrap_or_default())
+        }
+        None if node.id == queried => Default::default(),
+        None => ("none".to_owned(), String::new()),
+    }
+}
+
+fn lease_summary(status: &StatusReport) -> String {
+    let leases = &status.leases;
+    let mut text = String::new();
+
+    let free = leases
         .iter()
         .filter(|lease| lease.holder.is_empty())
         .count();
@@ -192,46 +242,31 @@ fn render(status: &StatusReport) -> String {
         };
         text.push_str(&format!("\n{free} {have} no holder.\n"));
     }
-    if let Some(epoch) = status.leases.iter().map(|lease| lease.epoch).max() {
+
+    if let Some(epoch) = leases.iter().map(|lease| lease.epoch).max() {
         text.push_str(&format!("\nHighest epoch: {epoch}\n"));
     }
-    text.push_str(&crate::commands::route::ls::summary(&status.routes));
-    let mut lacking: Vec<_> = status.services.iter().flatten().collect();
-    if !lacking.is_empty() {
-        sort_by_name(&mut lacking, |service| &service.name);
-        let tasks =
-            |service: &UnderReplicatedService| format!("{}/{}", service.running, service.desired);
-        let row = |service: &UnderReplicatedService| {
-            [service.name.clone(), tasks(service), service.reason.clone()]
-        };
-        let rows: Vec<[String; 3]> = lacking.into_iter().map(row).collect();
-        text.push_str(&format!(
-            "\n{}\n",
-            table::render(["SERVICE", "RUNNING", "REASON"], &rows)
-        ));
-    }
-    text.push_str(&crate::commands::volume::standby_table(&status.standbys));
-    for warning in &status.warnings {
-        text.push_str(&format!("WARNING: {warning}\n"));
-    }
-    for note in &status.notes {
-        text.push_str(&format!("Note: {note}\n"));
-    }
-    table::printable(&text)
+    text
 }
 
-/// Describes the link from the node `asked` to another one: the address at its other end, and the time in which the
-/// last ping was answered.
-fn link(node: &NodeReport, asked: &str) -> (String, String) {
-    match &node.link {
-        Some(link) => (
-            link.address.clone(),
-            link.round_trip_ms
-                .map_or_else(String::new, |round_trip| format!("{round_trip:.1} ms")),
-        ),
-        None if node.id == asked => Default::default(),
-        None => ("none".to_owned(), String::new()),
+/// Lists the under-replicated services. Returns an empty string if there are none.
+fn service_table(status: &StatusReport) -> String {
+    let mut services: Vec<_> = status.services.iter().flatten().collect();
+    if services.is_empty() {
+        return String::new();
     }
+
+    sort_by_name(&mut services, |service| &service.name);
+    let rows: Vec<_> = services.into_iter().map(service_row).collect();
+    format!(
+        "\n{}\n",
+        table::render(["SERVICE", "RUNNING", "REASON"], &rows)
+    )
+}
+
+fn service_row(service: &UnderReplicatedService) -> [String; 3] {
+    let tasks = format!("{}/{}", service.running, service.desired);
+    [service.name.clone(), tasks, service.reason.clone()]
 }
 
 #[cfg(test)]

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use tokio::signal::unix::{SignalKind, signal};
+use shoal_protocol::units::Nanos;
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc::{self, Receiver};
 use tokio::sync::watch::Sender;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
@@ -13,12 +14,11 @@ use crate::time::now_nanos;
 use crate::top::poll::{self, Update};
 use crate::top::screen::{Input, Screen, check_terminal, inputs};
 use crate::top::state::{Next, State};
-use shoal_protocol::units::Nanos;
 
 /// The allowed intervals between two requests.
 const INTERVALS: std::ops::RangeInclusive<Duration> =
     Duration::from_millis(200)..=Duration::from_secs(3600);
-/// Upper bound on the updates that wait to be drawn. While the queue is full, no further answers are read.
+/// Maximum number of updates that wait to be drawn. While the queue is full, no further responses are read.
 const QUEUED_UPDATES_MAX: usize = 256;
 /// Time between two redraws if nothing but the time has changed.
 const TICK: Duration = Duration::from_secs(1);
@@ -43,6 +43,7 @@ fn read_interval(text: &str) -> Result<Duration, String> {
     let nanos = format!("{text}{unit}")
         .parse::<Nanos>()
         .map_err(|error| error.to_string())?;
+
     let interval = Duration::from_nanos(nanos.0);
     if INTERVALS.contains(&interval) {
         Ok(interval)
@@ -54,39 +55,42 @@ fn read_interval(text: &str) -> Result<Duration, String> {
 /// Shows the cluster until the user quits.
 pub(crate) async fn run(client: &Client, args: TopArgs) -> Result<(), CliError> {
     check_terminal()?;
-    // The first answer is awaited before the screen opens, so that an error is printed like that of any other command.
+
+    // Wait for the first response before opening the screen, so that an error is printed as by any other command.
     let snapshot = poll::read_cluster(client).await?;
     let (sender, updates) = mpsc::channel(QUEUED_UPDATES_MAX);
     let state = State::new(snapshot, now_nanos());
-    let (logged, wanted) = tokio::sync::watch::channel(None);
+    let (logged_task, logged_task_changes) = tokio::sync::watch::channel(None);
+
     tokio::select! {
-        result = show(state, updates, &logged) => result,
-        () = poll::logs(client, args.interval, wanted, &sender) => Ok(()),
+        result = show(state, updates, &logged_task) => result,
+        () = poll::logs(client, args.interval, logged_task_changes, &sender) => Ok(()),
         () = poll::snapshots(client, args.interval, &sender) => Ok(()),
         () = poll::usages(client, args.interval, &sender) => Ok(()),
         () = poll::events(client, &sender) => Ok(()),
     }
 }
 
-/// Draws the state after each change, and tells `logged` whose output it shows.
+/// Redraws after each change, and publishes in `logged_task` the task whose logs are shown.
 async fn show(
     mut state: State,
     mut updates: Receiver<Update>,
-    logged: &Sender<Option<String>>,
+    logged_task: &Sender<Option<String>>,
 ) -> Result<(), CliError> {
-    let failed = |error| CliError::Failed(format!("failed to listen for signals: {error}"));
-    let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
-    let mut hangup = signal(SignalKind::hangup()).map_err(failed)?;
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
+    let mut terminate = listen_for(SignalKind::terminate())?;
+    let mut hangup = listen_for(SignalKind::hangup())?;
+    let mut interrupt = listen_for(SignalKind::interrupt())?;
     let mut tick = interval(TICK);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut screen = Screen::open()?;
     let mut inputs = inputs();
+
     loop {
         screen.show(&mut state)?;
-        if logged.borrow().as_deref() != state.logged_task() {
-            logged.send_replace(state.logged_task().map(str::to_owned));
+        if logged_task.borrow().as_deref() != state.logged_task() {
+            logged_task.send_replace(state.logged_task().map(str::to_owned));
         }
+
         tokio::select! {
             input = inputs.recv() => match input {
                 Some(Input::Key(key)) => {
@@ -95,11 +99,13 @@ async fn show(
                     }
                 }
                 Some(Input::Other) => {}
-                Some(Input::Lost(error)) => return Err(CliError::Failed(format!("failed to read from the terminal: {error}"))),
+                Some(Input::Lost(error)) => {
+                    return Err(CliError::Failed(format!("failed to read from the terminal: {error}")));
+                }
                 None => return Err(CliError::Failed("failed to read from the terminal".to_owned())),
             },
-            Some(item) = updates.recv() => {
-                apply_update(&mut state, item);
+            Some(update) = updates.recv() => {
+                apply_update(&mut state, update);
                 apply_until(&mut state, &mut updates, Instant::now() + REDRAW_DELAY).await;
             }
             _ = tick.tick() => state.tick(now_nanos()),
@@ -110,18 +116,22 @@ async fn show(
     }
 }
 
+fn listen_for(kind: SignalKind) -> Result<Signal, CliError> {
+    signal(kind).map_err(|error| CliError::Failed(format!("failed to listen for signals: {error}")))
+}
+
 /// Applies the updates that arrive before a deadline. The connection yields the events of a burst one at a time, so
-/// taking only those that already wait would redraw the screen for each.
+/// draining only those already queued would redraw the screen for each.
 async fn apply_until(state: &mut State, updates: &mut Receiver<Update>, deadline: Instant) {
     while Instant::now() < deadline
-        && let Ok(Some(item)) = timeout_at(deadline, updates.recv()).await
+        && let Ok(Some(update)) = timeout_at(deadline, updates.recv()).await
     {
-        apply_update(state, item);
+        apply_update(state, update);
     }
 }
 
-fn apply_update(state: &mut State, item: Update) {
-    match item {
+fn apply_update(state: &mut State, update: Update) {
+    match update {
         Update::Snapshot(snapshot) => state.apply_snapshot(*snapshot, now_nanos()),
         Update::Failed(failure) => state.apply_failure(&failure, now_nanos()),
         Update::Usages(usages) => state.apply_usages(usages, now_nanos()),

@@ -7,6 +7,7 @@ use shoal_protocol::docker_api::{NodeVersion, Upgrade};
 use shoal_protocol::natural_sort::sort_by_name;
 
 use crate::client::Client;
+use crate::commands::decode_error;
 use crate::error::CliError;
 use crate::inspect;
 use crate::output::{TABLE, print};
@@ -54,53 +55,41 @@ pub(crate) async fn require_level(
 /// Prints the versions of the nodes, or finishes the upgrade.
 pub(crate) async fn run(client: &Client, args: UpgradeArgs) -> Result<(), CliError> {
     if let Some(UpgradeCommand::Finish) = args.command {
-        let upgrade: Upgrade = client.get("/shoal/upgrade").await?;
-        client
-            .post::<_, Value>("/shoal/upgrade", &json!(null))
-            .await?;
-        let version = if upgrade.next.is_empty() {
-            upgrade.level
-        } else {
-            upgrade.next
-        };
-        return print(&format!("The upgrade to {version} is finished.\n"));
+        return finish(client).await;
     }
+
     let value: Value = client.get("/shoal/upgrade").await?;
     if args.format != TABLE {
-        return print(&inspect::render::<Upgrade>(
-            std::slice::from_ref(&value),
-            Some(&args.format),
-        )?);
+        return print(&inspect::render::<Upgrade>(&[value], Some(&args.format))?);
     }
-    let upgrade = serde_json::from_value(value).map_err(|error| {
-        CliError::Failed(format!("failed to decode the daemon's answer: {error}"))
-    })?;
+
+    let upgrade = serde_json::from_value(value).map_err(decode_error)?;
     print(&render(upgrade))
+}
+
+async fn finish(client: &Client) -> Result<(), CliError> {
+    let upgrade: Upgrade = client.get("/shoal/upgrade").await?;
+    client
+        .post::<_, Value>("/shoal/upgrade", &json!(null))
+        .await?;
+
+    let version = if upgrade.next.is_empty() {
+        upgrade.level
+    } else {
+        upgrade.next
+    };
+    print(&format!("The upgrade to {version} is finished.\n"))
 }
 
 fn render(mut upgrade: Upgrade) -> String {
     sort_by_name(&mut upgrade.nodes, |node| &node.hostname);
-    let version = |node: &NodeVersion| {
-        if node.version.is_empty() {
-            "unknown".to_owned()
-        } else {
-            node.version.clone()
-        }
-    };
-    let rows: Vec<[String; 3]> = upgrade
+    let rows: Vec<_> = upgrade.nodes.iter().map(row).collect();
+
+    let behind: Vec<&str> = upgrade
         .nodes
         .iter()
-        .map(|node| [node.id.clone(), node.hostname.clone(), version(node)])
-        .collect();
-    let behind = upgrade.nodes.iter().filter(|node| node.is_behind);
-    let behind: Vec<&str> = behind
-        .map(|node| {
-            if node.hostname.is_empty() {
-                &*node.id
-            } else {
-                &*node.hostname
-            }
-        })
+        .filter(|node| node.is_behind)
+        .map(hostname_or_id)
         .collect();
     let Upgrade { level, next, .. } = &upgrade;
     let progress = match (next.as_str(), behind.as_slice()) {
@@ -116,10 +105,28 @@ fn render(mut upgrade: Upgrade) -> String {
             behind.join(", ")
         ),
     };
+
     format!(
         "{}\n{progress}\n",
         table::render(["ID", "HOSTNAME", "VERSION"], &rows)
     )
+}
+
+fn row(node: &NodeVersion) -> [String; 3] {
+    let version = if node.version.is_empty() {
+        "unknown"
+    } else {
+        &node.version
+    };
+    [node.id.clone(), node.hostname.clone(), version.to_owned()]
+}
+
+fn hostname_or_id(node: &NodeVersion) -> &str {
+    if node.hostname.is_empty() {
+        &node.id
+    } else {
+        &node.hostname
+    }
 }
 
 #[cfg(test)]

@@ -30,6 +30,7 @@ use self::swarm::{
 };
 use crate::client::Client;
 use crate::error::CliError;
+use crate::output::short_id;
 
 /// The commands of `shoal`.
 #[derive(Debug, Subcommand)]
@@ -278,6 +279,15 @@ where
 /// Returns the error for a response of the daemon that is not the expected JSON.
 fn decode_error(error: serde_json::Error) -> CliError {
     CliError::Failed(format!("failed to decode the daemon's answer: {error}"))
+}
+
+/// Returns an ID as listings show it: shortened, unless `--no-trunc` is given.
+fn listed_id(id: &str, no_trunc: bool) -> String {
+    if no_trunc {
+        id.to_owned()
+    } else {
+        short_id(id).to_owned()
+    }
 }
 
 #[cfg(test)]

@@ -22,22 +22,19 @@ pub(crate) struct AttachArgs {
     task: String,
 }
 
-/// Connects the user with a task's own program, and ends with its exit status if it ends.
+/// Attaches to a task's main process. If that process exits, so does this command, with the same status.
 pub(crate) async fn run(client: &Client, args: AttachArgs) -> Result<(), CliError> {
     let task = short_names::task(client, &args.task).await?;
     let container = &task.spec.container_spec;
-    let is_typed = container.open_stdin && !args.no_stdin;
-    session::check_input(is_typed, container.tty)?;
-    let attached = AttachedTask::new(
-        client,
-        &task,
-        container.tty,
-        is_typed.then(|| args.detach_keys.unwrap_or_default()),
-    );
+    let forwards_input = container.open_stdin && !args.no_stdin;
+    session::check_input(forwards_input, container.tty)?;
+
+    let detach_keys = forwards_input.then(|| args.detach_keys.unwrap_or_default());
+    let attached = AttachedTask::new(client, &task, container.tty, detach_keys);
     match attached.attach(false).await? {
         Some(outcome) => outcome.report(),
-        // As with Docker, the connection ends with the input from a pipe.
-        None if is_typed && !container.tty => Ok(()),
+        // As with Docker, the connection closes when piped input ends.
+        None if forwards_input && !container.tty => Ok(()),
         None => Err(attached.connection_lost()),
     }
 }

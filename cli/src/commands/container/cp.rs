@@ -50,16 +50,13 @@ pub(crate) struct CpArgs {
 
 /// Copies files out of a task's container or into it.
 pub(crate) async fn run(client: &Client, args: CpArgs) -> Result<(), CliError> {
-    let misused = |text: &str| Err(CliError::Misused(text.to_owned()));
     let summary = match (
         split_task_path(&args.source),
         split_task_path(&args.destination),
     ) {
         (Some((task, path)), None) => {
-            let bytes = ContainerFiles::for_task(client, task)
-                .await?
-                .fetch(path, &args)
-                .await?;
+            let files = ContainerFiles::for_task(client, task).await?;
+            let bytes = files.fetch(path, &args).await?;
             format!(
                 "Successfully copied {} to {}",
                 human_size(bytes),
@@ -67,19 +64,23 @@ pub(crate) async fn run(client: &Client, args: CpArgs) -> Result<(), CliError> {
             )
         }
         (None, Some((task, path))) => {
-            ContainerFiles::for_task(client, task)
-                .await?
-                .send(path, &args)
-                .await?;
+            let files = ContainerFiles::for_task(client, task).await?;
+            files.send(path, &args).await?;
             format!("Successfully copied to {}", args.destination)
         }
         (Some(_), Some(_)) => {
-            return misused(
-                "copying between tasks is not supported: pipe 'cp A:PATH -' to 'cp - B:DIR'",
-            );
+            return Err(CliError::Misused(
+                "copying between tasks is not supported: pipe 'cp A:PATH -' to 'cp - B:DIR'"
+                    .to_owned(),
+            ));
         }
-        (None, None) => return misused("either the source or the destination must be TASK:PATH"),
+        (None, None) => {
+            return Err(CliError::Misused(
+                "either the source or the destination must be TASK:PATH".to_owned(),
+            ));
+        }
     };
+
     if !args.quiet && io::stderr().is_terminal() {
         eprintln!("{summary}");
     }
@@ -88,9 +89,10 @@ pub(crate) async fn run(client: &Client, args: CpArgs) -> Result<(), CliError> {
 
 /// Splits `TASK:PATH`. A local path with a colon has to begin with `/` or `.`.
 fn split_task_path(argument: &str) -> Option<(&str, &str)> {
-    argument
-        .split_once(':')
-        .filter(|_| !argument.starts_with(['/', '.', ':']))
+    if argument.starts_with(['/', '.', ':']) {
+        return None;
+    }
+    argument.split_once(':')
 }
 
 /// A path of a container, as the daemon describes it.
@@ -134,75 +136,79 @@ impl<'a> ContainerFiles<'a> {
         )
     }
 
-    async fn status(&self, path: &str) -> Result<PathStat, CliError> {
-        let header = match self.client.header(&self.route(path), STATUS_HEADER).await {
-            // An answer to HEAD has no message, so the same is asked for in full.
-            Err(bare @ CliError::Daemon { .. }) => Err(self
-                .client
-                .stream(&self.route(path))
-                .await
-                .err()
-                .unwrap_or(bare)),
-            header => header,
+    async fn stat(&self, path: &str) -> Result<PathStat, CliError> {
+        let route = self.route(path);
+        let header = match self.client.header(&route, STATUS_HEADER).await {
+            // A response to HEAD has no error message, so repeat the request with GET.
+            Err(bare @ CliError::Daemon { .. }) => {
+                let detailed = self.client.stream(&route).await.err();
+                return Err(detailed.unwrap_or(bare));
+            }
+            header => header?,
         };
-        let status = STANDARD
-            .decode(header?)
+
+        let stat = STANDARD
+            .decode(header)
             .ok()
-            .and_then(|status| serde_json::from_slice(&status).ok());
-        status.ok_or_else(|| {
+            .and_then(|json| serde_json::from_slice(&json).ok());
+        stat.ok_or_else(|| {
             CliError::Failed(format!(
                 "failed to decode what the daemon says about {path}"
             ))
         })
     }
 
-    /// Returns the path to which a link leads, or the path itself, and what is there.
-    async fn resolve_link(&self, path: &str) -> Result<(String, Option<Kind>), CliError> {
-        let found = async |path: &str| match self.status(path).await {
+    async fn stat_if_exists(&self, path: &str) -> Result<Option<PathStat>, CliError> {
+        match self.stat(path).await {
             Err(CliError::Daemon { status: 404, .. }) => Ok(None),
-            status => status.map(Some),
-        };
-        let (path, status) = match found(path).await? {
+            stat => stat.map(Some),
+        }
+    }
+
+    /// Returns the target of a symbolic link, or else the path itself, and the type of the file there if it exists.
+    async fn resolve_link(&self, path: &str) -> Result<(String, Option<Kind>), CliError> {
+        let (path, stat) = match self.stat_if_exists(path).await? {
             Some(PathStat { link_target, .. }) if !link_target.is_empty() => {
-                (link_target.clone(), found(&link_target).await?)
+                let stat = self.stat_if_exists(&link_target).await?;
+                (link_target, stat)
             }
-            status => (path.to_owned(), status),
+            stat => (path.to_owned(), stat),
         };
-        Ok((path, status.as_ref().map(PathStat::kind)))
+        Ok((path, stat.as_ref().map(PathStat::kind)))
     }
 
     /// Copies a path out of the container. Returns the size of its archive.
     async fn fetch(&self, given: &str, args: &CpArgs) -> Result<u64, CliError> {
         let mut path = given.to_owned();
-        let mut status = self.status(given).await?;
-        if args.follow_link && !status.link_target.is_empty() {
-            let target = status.link_target;
-            status = self.status(&target).await?;
-            path = if status.kind() == Kind::Directory {
+        let mut stat = self.stat(given).await?;
+        if args.follow_link && !stat.link_target.is_empty() {
+            let target = stat.link_target;
+            stat = self.stat(&target).await?;
+            path = if stat.kind() == Kind::Directory {
                 format!("{given}/")
             } else {
                 target
             };
         }
+
+        let route = self.route(&path);
         if args.destination == "-" {
-            return self
-                .client
-                .get_to(&self.route(&path), &mut io::stdout())
-                .await;
+            return self.client.get_to(&route, &mut io::stdout()).await;
         }
-        let (destination, there) = local::resolve_link(&args.destination)?;
-        let destination = Destination::choose((given, status.kind()), (&destination, there))?;
-        let (archive, mut arriving) = io::pipe().map_err(failed("make a pipe"))?;
+        let (destination, existing) = local::resolve_link(&args.destination)?;
+        let destination = Destination::choose((given, stat.kind()), (&destination, existing))?;
+
+        let (reader, mut writer) = io::pipe().map_err(failed("make a pipe"))?;
         let name = base_name(&path).to_owned();
         let keeps_owners = args.archive;
         let unpacking = tokio::task::spawn_blocking(move || {
-            local::unpack(archive, &name, &destination, keeps_owners)
+            local::unpack(reader, &name, &destination, keeps_owners)
         });
-        let fetched = self.client.get_to(&self.route(&path), &mut arriving).await;
-        drop(arriving);
-        let unpacked = unpacking.await.map_err(io::Error::other).flatten();
-        match unpacked {
-            // Otherwise the archive has ended early, and the transfer knows why.
+        let fetched = self.client.get_to(&route, &mut writer).await;
+        drop(writer);
+
+        match unpacking.await.map_err(io::Error::other).flatten() {
+            // If a failed transfer truncated the archive, the transfer's error is the one to report.
             Err(error) if error.kind() != io::ErrorKind::UnexpectedEof || fetched.is_ok() => {
                 Err(failed(&format!("write {}", args.destination))(error))
             }
@@ -212,7 +218,7 @@ impl<'a> ContainerFiles<'a> {
 
     /// Copies a local path into the container, or the archive on standard input.
     async fn send(&self, given: &str, args: &CpArgs) -> Result<(), CliError> {
-        let (destination, there) = self.resolve_link(given).await?;
+        let (destination, existing) = self.resolve_link(given).await?;
         if args.source == "-" {
             let input = io::stdin()
                 .as_fd()
@@ -220,61 +226,58 @@ impl<'a> ContainerFiles<'a> {
                 .map_err(failed("read standard input"))?;
             return self.put(&destination, input, args).await;
         }
-        let unread = format!("read {}", args.source);
+
+        let read_source = format!("read {}", args.source);
         let source = if args.follow_link {
             fs::canonicalize(&args.source)
         } else {
             Ok(PathBuf::from(&args.source))
         };
-        let source = source.map_err(failed(&unread))?;
-        let is_directory = source.symlink_metadata().map_err(failed(&unread))?.is_dir();
-        let kind = if is_directory {
+        let source = source.map_err(failed(&read_source))?;
+        let metadata = source.symlink_metadata().map_err(failed(&read_source))?;
+        let kind = if metadata.is_dir() {
             Kind::Directory
         } else {
             Kind::Other
         };
         let Destination { directory, name } =
-            Destination::choose((&args.source, kind), (&destination, there))?;
-        let (archive, leaving) = io::pipe().map_err(failed("make a pipe"))?;
-        let packing = tokio::task::spawn_blocking(move || local::pack(&source, &name, leaving));
-        let sent = self.put(&directory, archive.into(), args).await;
+            Destination::choose((&args.source, kind), (&destination, existing))?;
+
+        let (reader, writer) = io::pipe().map_err(failed("make a pipe"))?;
+        let packing = tokio::task::spawn_blocking(move || local::pack(&source, &name, writer));
+        let sent = self.put(&directory, reader.into(), args).await;
+
         match packing.await.map_err(io::Error::other).flatten() {
-            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(failed(&unread)(error)),
+            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+                Err(failed(&read_source)(error))
+            }
             Ok(()) | Err(_) => sent,
         }
     }
 
     async fn put(&self, directory: &str, archive: OwnedFd, args: &CpArgs) -> Result<(), CliError> {
-        // A daemon that refuses at once closes the connection while the archive is sent, and its reason would be lost.
-        self.status(directory).await?;
+        // Check first: a daemon that refuses the upload closes the connection midway, and its error would be lost.
+        self.stat(directory).await?;
+
         let route = format!(
             "{}&noOverwriteDirNonDir=1&copyUIDGID={}",
             self.route(directory),
             u8::from(args.archive)
         );
-        self.client
-            .upload(
-                Method::PUT,
-                &route,
-                tokio::fs::File::from_std(File::from(archive)),
-            )
-            .await
-            .map(drop)
+        let archive = tokio::fs::File::from_std(File::from(archive));
+        self.client.upload(Method::PUT, &route, archive).await?;
+        Ok(())
     }
 }
 
+/// Returns a function that turns an I/O error into "failed to WHAT", followed by the chain of its causes.
 fn failed(what: &str) -> impl FnOnce(io::Error) -> CliError {
     move |error| {
         let causes = std::iter::successors(Some::<&dyn std::error::Error>(&error), |error| {
             error.source()
         });
-        CliError::Failed(format!(
-            "failed to {what}: {}",
-            causes
-                .map(ToString::to_string)
-                .collect::<Vec<_>>()
-                .join(": ")
-        ))
+        let causes: Vec<String> = causes.map(ToString::to_string).collect();
+        CliError::Failed(format!("failed to {what}: {}", causes.join(": ")))
     }
 }
 

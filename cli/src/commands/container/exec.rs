@@ -49,21 +49,22 @@ pub(crate) struct ExecArgs {
 }
 
 impl ExecArgs {
-    /// Returns true if the program gets this command's input. Compose forwards it without `-i`.
+    /// Returns true if standard input is forwarded to the process. Compose forwards it without `-i`.
     fn forwards_input(&self) -> bool {
         (self.interactive || self.no_tty) && !self.detach
     }
 }
 
-/// Runs a program in a task's container and ends with its exit status.
+/// Runs a process in a task's container and exits with its status.
 pub(crate) async fn run(client: &Client, args: ExecArgs) -> Result<(), CliError> {
     let env = args.env.read()?;
     let task = short_names::any_replica(client, &args.task).await?;
-    let typed = args.forwards_input();
-    session::check_input(typed, args.tty)?;
+    let forwards_input = args.forwards_input();
+    session::check_input(forwards_input, args.tty)?;
+
     let size = if args.tty { terminal::size() } else { None };
-    let program = json!({
-        "AttachStdin": typed,
+    let config = json!({
+        "AttachStdin": forwards_input,
         "AttachStdout": !args.detach,
         "AttachStderr": !args.detach,
         "Tty": args.tty,
@@ -75,10 +76,11 @@ pub(crate) async fn run(client: &Client, args: ExecArgs) -> Result<(), CliError>
         "Cmd": args.command,
     });
     let path = format!("/tasks/{}/exec", escape(&task.id));
-    let created: Value = client.post(&path, &program).await?;
+    let created: Value = client.post(&path, &config).await?;
     let id = created["Id"]
         .as_str()
         .ok_or_else(|| CliError::Failed("the daemon's answer has no ID".to_owned()))?;
+
     let path = format!("{path}/{}", escape(id));
     let start = json!({"Detach": args.detach, "Tty": args.tty, "ConsoleSize": size});
     if args.detach {
@@ -87,22 +89,20 @@ pub(crate) async fn run(client: &Client, args: ExecArgs) -> Result<(), CliError>
             .await
             .map(drop);
     }
+
     let session = Session {
         client,
         path,
         tty: args.tty,
-        keys: typed.then(|| args.detach_keys.unwrap_or_default()),
+        keys: forwards_input.then(|| args.detach_keys.unwrap_or_default()),
     };
-    session
-        .relay(
-            client
-                .upgrade(&format!("{}/start", session.path), &start)
-                .await?,
-            || (),
-        )
+    let upgraded = client
+        .upgrade(&format!("{}/start", session.path), &start)
         .await?;
-    let program: Value = client.get(&format!("{}/json", session.path)).await?;
-    match program["ExitCode"].as_i64() {
+    session.relay(upgraded, || ()).await?;
+
+    let inspected: Value = client.get(&format!("{}/json", session.path)).await?;
+    match inspected["ExitCode"].as_i64() {
         Some(0) => Ok(()),
         // An exit status has only eight bits.
         Some(code) => Err(CliError::Exited((code & 0xff) as u8)),

@@ -1,4 +1,4 @@
-//! The command `shoal port-forward`. Each connection looks for a task again, so the command outlasts updates and moves.
+//! The command `shoal port-forward`. Each connection looks up a task again, so the command survives updates and moves.
 
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU16;
@@ -15,7 +15,7 @@ use crate::output::print;
 use crate::short_names;
 use crate::table::printable;
 
-/// Upper bound on the open connections of one port. Further ones wait until one ends.
+/// Maximum number of open connections per port. Further connections wait until one closes.
 const CONNECTIONS_MAX: usize = 64;
 
 /// Flags of `port-forward`.
@@ -50,7 +50,7 @@ impl FromStr for Ports {
     }
 }
 
-/// Forwards connections until the user ends the command.
+/// Forwards connections until the user interrupts the command.
 pub(crate) async fn run(client: &Client, args: PortForwardArgs) -> Result<(), CliError> {
     let name = short_names::resolve(client, &args.name).await?;
     short_names::any_replica(client, &name).await?;
@@ -58,19 +58,25 @@ pub(crate) async fn run(client: &Client, args: PortForwardArgs) -> Result<(), Cl
     let mut servers = Vec::new();
     for Ports { local, remote } in args.ports {
         let address = SocketAddr::new(args.address, local);
-        let failed = |error| {
+        let (listener, address) = listen(address).await.map_err(|error| {
             CliError::Failed(format!(
                 "failed to listen on {address}: {error}; choose another port with LOCAL:{remote}"
             ))
-        };
-        let listener = TcpListener::bind(address).await.map_err(failed)?;
-        let address = listener.local_addr().map_err(failed)?;
+        })?;
         print(&format!(
             "Forwarding {address} to port {remote} of {name}\n"
         ))?;
         servers.push(serve(client, listener, &name, remote));
     }
+
     try_join_all(servers).await.map(drop)
+}
+
+/// Returns a listener and its actual address, which differs from `address` if the port is 0.
+async fn listen(address: SocketAddr) -> std::io::Result<(TcpListener, SocketAddr)> {
+    let listener = TcpListener::bind(address).await?;
+    let address = listener.local_addr()?;
+    Ok((listener, address))
 }
 
 async fn serve(
@@ -107,7 +113,7 @@ async fn forward(
         upgraded => upgraded?.connection,
     };
 
-    // Programs reset their connections in normal operation, and report it themselves where it matters.
+    // Applications reset their connections in normal operation, and report it themselves where it matters.
     let _ = local.set_nodelay(true);
     let _ = tokio::io::copy_bidirectional(&mut local, &mut remote).await;
     Ok(())

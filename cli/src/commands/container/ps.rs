@@ -24,19 +24,20 @@ pub(crate) struct PsArgs {
 /// Lists the tasks of all services.
 pub(crate) async fn run(client: &Client, args: PsArgs) -> Result<(), CliError> {
     let mut tasks = tasks::find(client, &args.list, &[]).await?;
-    if !args.all
-        && !args
-            .list
-            .filter
-            .iter()
-            .any(|filter| filter.key == "desired-state")
-    {
+
+    let filters_by_state = args
+        .list
+        .filter
+        .iter()
+        .any(|filter| filter.key == "desired-state");
+    if !args.all && !filters_by_state {
         tasks.retain(is_current);
     }
+
     tasks::show(client, tasks, &args.list, args.no_resolve).await
 }
 
-/// Returns whether a task should run. That of a job is meant to complete from its start on.
+/// Reports whether a task should run. A job's task has the desired state `Complete` from the start.
 fn is_current(task: &Task) -> bool {
     task.desired_state <= TaskState::Running
         || task.desired_state == TaskState::Complete && !task.status.state.is_terminal()

@@ -1,4 +1,4 @@
-//! The command `shoal run`: runs a program once, as a job with one task, on whichever node fits.
+//! The command `shoal run`: runs a container once, as a job with one task, on any suitable node.
 
 use std::time::Instant;
 
@@ -93,34 +93,36 @@ pub(crate) struct RunArgs {
 }
 
 impl RunArgs {
-    /// Returns true if the program's input is open. Compose forwards it without `-i`.
+    /// Returns true if the container's standard input is open. Compose forwards it without `-i`.
     fn has_input(&self) -> bool {
         self.interactive || self.no_tty && !self.detach
     }
 }
 
-/// Runs a program, shows its output and ends with its exit status. A signal stops the program and removes the job.
+/// Runs a container, shows its output and exits with its status. A signal stops the container and removes the job.
 pub(crate) async fn run(client: &Client, args: RunArgs) -> Result<(), CliError> {
     session::check_input(args.has_input() && !args.detach, args.tty)?;
     let job = create(client, &args).await?;
     if args.detach {
         return print(&format!("{job}\n"));
     }
+
     let (result, is_kept) = tokio::select! {
         biased;
         interrupted = signalled() => (interrupted, false),
         outcome = attach_to_job(client, &job, &args) => match outcome {
-            // Nodes would go on trying to start a program that did not run.
+            // Remove a job that failed to start, or nodes would keep retrying it.
             Ok(outcome) => (outcome.report(), !args.rm && matches!(outcome, Outcome::Exited(_))),
             Err(CliError::Detached) => {
                 eprintln!("\nthe program goes on: 'shoal attach {job}' returns to it, 'shoal service rm {job}' ends it");
                 (Ok(()), true)
             }
             Err(interrupted @ CliError::Exited(_)) => (Err(interrupted), false),
-            // If the daemon cannot be asked, the program may still run, and is not stopped for that.
+            // The container may still be running while the daemon is unreachable, so leave the job alone.
             Err(error) => return Err(error),
         },
     };
+
     if !is_kept {
         client
             .delete(&format!("/services/{}", escape(&job)))
@@ -133,44 +135,34 @@ pub(crate) async fn run(client: &Client, args: RunArgs) -> Result<(), CliError> 
 async fn create(client: &Client, args: &RunArgs) -> Result<String, CliError> {
     let mut spec = build(args, base_spec(client, args).await?)?;
     let template = &mut spec.task_template;
-    networks::change(
-        &mut template.networks,
-        &[],
-        networks::resolve(client, &args.network).await?,
-    )?;
-    secrets::change_secrets(
-        &mut template.container_spec,
-        &[],
-        secrets::resolve(client, Kind::Secret, &args.secret).await?,
-    );
-    secrets::change_configs(
-        &mut template.container_spec,
-        &[],
-        secrets::resolve(client, Kind::Config, &args.config).await?,
-    );
+
+    let attachments = networks::resolve(client, &args.network).await?;
+    networks::change(&mut template.networks, &[], attachments)?;
+    let secret_files = secrets::resolve(client, Kind::Secret, &args.secret).await?;
+    secrets::change_secrets(&mut template.container_spec, &[], secret_files);
+    let config_files = secrets::resolve(client, Kind::Config, &args.config).await?;
+    secrets::change_configs(&mut template.container_spec, &[], config_files);
+
     let auth = registry::header(&template.container_spec.image, args.registry).await?;
-    let unpinned = match args.service {
-        true => None,
-        false => {
-            registry::Resolver::default()
-                .pin(client, template, args.registry, auth.as_deref())
-                .await?
-        }
+    let unpinned = if args.service {
+        None
+    } else {
+        registry::Resolver::default()
+            .pin(client, template, args.registry, auth.as_deref())
+            .await?
     };
+
     let created: Created = client
         .post_as(auth.as_deref(), args.registry.create_path(), &spec)
         .await?;
-    warn(
-        &unpinned
-            .iter()
-            .filter_map(registry::Unpinned::warning)
-            .chain(created.warnings)
-            .collect::<Vec<_>>(),
-    );
+
+    let mut warnings = Vec::from_iter(unpinned.as_ref().and_then(registry::Unpinned::warning));
+    warnings.extend(created.warnings);
+    warn(&warnings);
     Ok(created.id)
 }
 
-/// Returns the spec that the flags change: that of the service, or one with the image alone.
+/// Returns the spec to which the flags are applied: the service's, or one with only the image.
 async fn base_spec(client: &Client, args: &RunArgs) -> Result<ServiceSpec, CliError> {
     if !args.service {
         let mut spec = ServiceSpec::default();
@@ -180,37 +172,37 @@ async fn base_spec(client: &Client, args: &RunArgs) -> Result<ServiceSpec, CliEr
             .clone_from(&args.image);
         return Ok(spec);
     }
+
     let name = short_names::resolve(client, &args.image).await?;
     let service: Service = client.get(&format!("/services/{}", escape(&name))).await?;
     Ok(one_off(service.spec))
 }
 
-/// Returns a spec with a service's task template, without what makes a task one of its replicas.
+/// Returns a spec with a service's task template, without the settings that make a task one of its replicas.
 fn one_off(spec: ServiceSpec) -> ServiceSpec {
-    // If each replica has volumes of its own, those of any replica will do.
-    let is_split = !spec.shares_volumes() && spec.common_mounts().next().is_some();
-    let labels = is_split
-        .then(|| (VOLUMES.to_owned(), PER_REPLICA.to_owned()))
-        .into_iter()
-        .collect();
+    let mut job = ServiceSpec::default();
+    // If each replica has its own volumes, the job may use those of any replica.
+    if !spec.shares_volumes() && spec.common_mounts().next().is_some() {
+        job.labels
+            .insert(VOLUMES.to_owned(), PER_REPLICA.to_owned());
+    }
+
     let mut template = spec.task_template;
     if template.networks.is_empty() {
         template.networks = spec.networks;
     }
-    // The job must not get the service's requests, nor be killed for failing its health check.
-    template
-        .networks
-        .iter_mut()
-        .for_each(|network| network.aliases.clear());
+
+    // The job must not receive the service's requests, nor be killed for failing its health check.
+    for network in &mut template.networks {
+        network.aliases.clear();
+    }
     let container = &mut template.container_spec;
     container.hostname.clear();
     container.healthcheck.get_or_insert_default().test = vec!["NONE".to_owned()];
     container.labels.remove(NAMESPACE_LABEL);
-    ServiceSpec {
-        labels,
-        task_template: template,
-        ..ServiceSpec::default()
-    }
+
+    job.task_template = template;
+    job
 }
 
 fn build(args: &RunArgs, base: ServiceSpec) -> Result<ServiceSpec, CliError> {
@@ -223,11 +215,13 @@ fn build(args: &RunArgs, base: ServiceSpec) -> Result<ServiceSpec, CliError> {
         mode,
         ..base
     };
-    // A migration must not run twice: neither after it failed, nor beside itself on a node that is only cut off.
+
+    // A migration must not run twice: neither after a failure, nor concurrently on a node that is only partitioned.
     spec.labels.insert(ON_NODE_LOSS.to_owned(), WAIT.to_owned());
     let template = &mut spec.task_template;
     template.restart_policy.condition = RestartCondition::None;
     service::change_list(&mut template.placement.constraints, &[], &args.constraint);
+
     let container = &mut template.container_spec;
     if let Some(entrypoint) = &args.entrypoint {
         container.command = vec![entrypoint.clone()];
@@ -235,17 +229,16 @@ fn build(args: &RunArgs, base: ServiceSpec) -> Result<ServiceSpec, CliError> {
     if args.entrypoint.is_some() || !args.args.is_empty() {
         container.args.clone_from(&args.args);
     }
-    for (field, flag) in [
-        (&mut container.user, &args.process.user),
-        (&mut container.dir, &args.process.workdir),
-    ] {
-        if !flag.is_empty() {
-            field.clone_from(flag);
-        }
+    if !args.process.user.is_empty() {
+        container.user.clone_from(&args.process.user);
     }
+    if !args.process.workdir.is_empty() {
+        container.dir.clone_from(&args.process.workdir);
+    }
+
     container.tty = args.tty;
     container.open_stdin = args.has_input();
-    // As with `docker run`, the program's input ends with this command's. Docker Engine would end a terminal, too.
+    // As with `docker run`, the container's input closes with this command's. Docker Engine would close a TTY, too.
     if args.has_input() && !args.tty && !args.detach {
         container
             .labels
@@ -256,38 +249,44 @@ fn build(args: &RunArgs, base: ServiceSpec) -> Result<ServiceSpec, CliError> {
             .labels
             .insert(AWAIT_CLIENT.to_owned(), true.to_string());
     }
+
     service::change_env(&mut container.env, &[], &args.env.read()?);
     mounts::change(&mut container.mounts, &[], &args.mount)?;
     Ok(spec)
 }
 
-/// Connects the user with a job's task, and waits for its end.
+/// Attaches to a job's task, and waits for it to exit.
 async fn attach_to_job(client: &Client, job: &str, args: &RunArgs) -> Result<Outcome, CliError> {
-    let (task, began) = wait_for_start(client, job).await?;
+    let (task, previous_poll) = wait_for_start(client, job).await?;
     if let Some(outcome @ Outcome::NotRun(_)) = attach::outcome(&task) {
         return Ok(outcome);
     }
+
     let keys = args
         .has_input()
         .then(|| args.detach_keys.clone().unwrap_or_default());
     AttachedTask::new(client, &task, args.tty, keys)
-        .attach_from_start(began)
+        .attach_from_start(previous_poll)
         .await
 }
 
-/// Waits until the job's task is being started, and says what it waits for. Also returns the time of the previous poll.
+/// Waits until the job's task is starting, and prints what it waits for. Also returns the time of the previous poll.
 async fn wait_for_start(client: &Client, job: &str) -> Result<(Task, Instant), CliError> {
     let mut polled = Instant::now();
     let path = format!("/tasks?{}", query(&[Filter::new("service", job)]));
     let mut message = String::new();
+
     loop {
-        let before = std::mem::replace(&mut polled, Instant::now());
+        let previous_poll = std::mem::replace(&mut polled, Instant::now());
         let tasks: Vec<Task> = client.get(&path).await?;
-        match tasks
+        let oldest = tasks
             .into_iter()
-            .min_by_key(|task| shoal_protocol::WallTime::parse(&task.created_at))
-        {
-            Some(task) if task.status.state >= TaskState::Starting => return Ok((task, before)),
+            .min_by_key(|task| shoal_protocol::WallTime::parse(&task.created_at));
+
+        match oldest {
+            Some(task) if task.status.state >= TaskState::Starting => {
+                return Ok((task, previous_poll));
+            }
             Some(task) if !remark(&task).is_empty() && remark(&task) != message => {
                 message = remark(&task).to_owned();
                 eprintln!("waiting: {}", printable(&message));

@@ -11,12 +11,13 @@ use shoal_protocol::units::{bytes_size, human_size};
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::client::Client;
+use crate::commands::listed_id;
 use crate::error::CliError;
-use crate::output::{Listing, TABLE, print, short_id};
+use crate::output::{Listing, TABLE, print};
 use crate::short_names;
 use crate::usage::{Usages, percent};
 
-/// Time between the starts of two readings. An engine may take a second for one.
+/// Interval between two samples. An engine may take a second to produce one.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Text for an unknown number, as in Docker's client.
 const UNKNOWN: &str = "--";
@@ -65,7 +66,10 @@ struct Row {
 }
 
 const LISTING: Listing = Listing {
-    table: r"{{.ID}}\t{{.Name}}\t{{.Node}}\t{{.CPUPerc}}\t{{.MemUsage}}\t{{.MemPerc}}\t{{.NetIO}}\t{{.BlockIO}}\t{{.PIDs}}",
+    table: concat!(
+        r"{{.ID}}\t{{.Name}}\t{{.Node}}\t{{.CPUPerc}}\t{{.MemUsage}}\t{{.MemPerc}}\t",
+        r"{{.NetIO}}\t{{.BlockIO}}\t{{.PIDs}}"
+    ),
     headings: &[
         ("ID", "ID"),
         ("Name", "NAME"),
@@ -82,19 +86,22 @@ const LISTING: Listing = Listing {
 
 /// Prints the resource usage of tasks, once or until the user interrupts.
 pub(crate) async fn run(client: &Client, mut args: StatsArgs) -> Result<(), CliError> {
-    let mut moments = interval(POLL_INTERVAL);
-    moments.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    moments.tick().await;
+    let mut ticks = interval(POLL_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    ticks.tick().await;
+
     let mut usages = Usages::default().refresh(client).await?;
     for name in &mut args.names {
         *name = resolve(client, &usages, name).await?;
     }
+
     let is_screen = !args.no_stream && io::stdout().is_terminal();
     let mut warned = BTreeSet::new();
     loop {
-        // The processor load is known from the second reading on.
-        moments.tick().await;
+        // CPU usage is known only from the second sample on.
+        ticks.tick().await;
         usages = usages.refresh(client).await?;
+
         let text = render(&usages, &args)?;
         let warnings = usages
             .nodes
@@ -109,10 +116,13 @@ pub(crate) async fn run(client: &Client, mut args: StatsArgs) -> Result<(), CliE
             print(&format!("{HOME}{lines}{CLEAR_BELOW}"))?;
         } else {
             print(&text)?;
-            for warning in warnings.filter(|warning| warned.insert(warning.clone())) {
-                eprintln!("{}", crate::table::printable(&warning));
+            for warning in warnings {
+                if warned.insert(warning.clone()) {
+                    eprintln!("{}", crate::table::printable(&warning));
+                }
             }
         }
+
         if args.no_stream {
             return Ok(());
         }
@@ -140,7 +150,7 @@ async fn resolve(client: &Client, usages: &Usages, name: &str) -> Result<String,
     }
 }
 
-/// Returns true if a name refers to a task: the name of its service, its own, or the start of an identifier.
+/// Returns true if `name` is the task's name, its service's name, or a prefix of its ID or container ID.
 fn matches_name(task: &TaskUsage, name: &str) -> bool {
     task.service == name
         || task.name == name
@@ -159,37 +169,34 @@ fn render(usages: &Usages, args: &StatsArgs) -> Result<String, CliError> {
 }
 
 fn row(usages: &Usages, node: &NodeUsage, task: &TaskUsage, no_trunc: bool) -> Row {
-    let id = |id: &str| {
-        if no_trunc {
-            id.to_owned()
-        } else {
-            short_id(id).to_owned()
-        }
+    let memory_percent = match (task.memory_bytes, task.memory_limit_bytes) {
+        (Some(bytes), Some(limit)) if limit > 0 => Some(percent(bytes as f64 / limit as f64)),
+        _ => None,
     };
-    let pair = |one: Option<u64>, other: Option<u64>, write: fn(u64) -> String| {
-        let write = |bytes: Option<u64>| bytes.map_or_else(|| UNKNOWN.to_owned(), write);
-        format!("{} / {}", write(one), write(other))
-    };
-    let share = task
-        .memory_bytes
-        .zip(task.memory_limit_bytes)
-        .filter(|(_, limit)| *limit > 0);
-    let share = share.map(|(bytes, limit)| percent(bytes as f64 / limit as f64));
-    let unknown = || UNKNOWN.to_owned();
+
     Row {
-        block_io: pair(task.read_bytes, task.written_bytes, human_size),
-        cpu_perc: usages.processor_text(&task.id).unwrap_or_else(unknown),
-        container: id(&task.container_id),
-        id: id(&task.id),
-        mem_perc: share.unwrap_or_else(unknown),
-        mem_usage: pair(task.memory_bytes, task.memory_limit_bytes, bytes_size),
+        block_io: size_pair(task.read_bytes, task.written_bytes, human_size),
+        cpu_perc: or_unknown(usages.processor_text(&task.id)),
+        container: listed_id(&task.container_id, no_trunc),
+        id: listed_id(&task.id, no_trunc),
+        mem_perc: or_unknown(memory_percent),
+        mem_usage: size_pair(task.memory_bytes, task.memory_limit_bytes, bytes_size),
         name: task.name.clone(),
-        net_io: pair(task.received_bytes, task.sent_bytes, human_size),
+        net_io: size_pair(task.received_bytes, task.sent_bytes, human_size),
         node: node.hostname.clone(),
-        pids: task
-            .processes
-            .map_or_else(unknown, |count| count.to_string()),
+        pids: or_unknown(task.processes.map(|count| count.to_string())),
     }
+}
+
+/// Formats two sizes as `FIRST / SECOND`.
+fn size_pair(first: Option<u64>, second: Option<u64>, format_size: fn(u64) -> String) -> String {
+    let first = or_unknown(first.map(format_size));
+    let second = or_unknown(second.map(format_size));
+    format!("{first} / {second}")
+}
+
+fn or_unknown(text: Option<String>) -> String {
+    text.unwrap_or_else(|| UNKNOWN.to_owned())
 }
 
 #[cfg(test)]

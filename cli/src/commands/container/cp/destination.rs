@@ -11,22 +11,22 @@ pub(super) enum Kind {
     Other,
 }
 
-/// The directory and name that a copy gets.
+/// The directory and name of a copy.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Destination {
-    /// The directory that gets it, which has to exist.
+    /// The directory that receives the copy. It must exist.
     pub(super) directory: String,
-    /// Its name there; `.` if the directory gets the content of the source.
+    /// The name of the copy; `.` if the directory receives the contents of the source.
     pub(super) name: String,
 }
 
 impl Destination {
-    /// Returns the place for a source, given what is at the destination.
+    /// Chooses where to copy `source`, given the type of the `existing` file at `to`, if any.
     pub(super) fn choose(
         (source, kind): (&str, Kind),
-        (to, there): (&str, Option<Kind>),
+        (to, existing): (&str, Option<Kind>),
     ) -> Result<Self, CliError> {
-        match (kind, there) {
+        match (kind, existing) {
             (_, Some(Kind::Directory)) => Ok(Self {
                 directory: to.to_owned(),
                 name: base_name(source).to_owned(),
@@ -37,25 +37,28 @@ impl Destination {
             (Kind::Other, None) if to.ends_with('/') || base_name(to) == "." => {
                 Err(CliError::Failed(format!("no such directory: {to}")))
             }
-            (Kind::Other, Some(Kind::Other)) | (_, None) => {
-                let to = Path::new(to);
-                let directory = to
-                    .parent()
-                    .filter(|parent| *parent != Path::new(""))
-                    .unwrap_or(Path::new("."));
-                let name = to.file_name().ok_or_else(|| {
-                    CliError::Failed(format!("no such directory: {}", to.display()))
-                })?;
-                Ok(Self {
-                    directory: directory.display().to_string(),
-                    name: name.display().to_string(),
-                })
-            }
+            (Kind::Other, Some(Kind::Other)) | (_, None) => Self::at(Path::new(to)),
         }
+    }
+
+    /// Returns the destination of a copy that is created at exactly `path`.
+    fn at(path: &Path) -> Result<Self, CliError> {
+        let directory = path
+            .parent()
+            .filter(|parent| *parent != Path::new(""))
+            .unwrap_or(Path::new("."));
+        let name = path
+            .file_name()
+            .ok_or_else(|| CliError::Failed(format!("no such directory: {}", path.display())))?;
+
+        Ok(Self {
+            directory: directory.display().to_string(),
+            name: name.display().to_string(),
+        })
     }
 }
 
-/// Returns the last name of a path; `.` if it stands for the content of a directory.
+/// Returns the last component of a path; `.` if the path denotes the contents of a directory.
 pub(super) fn base_name(path: &str) -> &str {
     match path.trim_end_matches('/').rsplit('/').next() {
         None | Some("" | "..") => ".",

@@ -1,4 +1,4 @@
-//! This machine's side of a copy: packs files, and unpacks an archive whose content a container has chosen.
+//! The local side of a copy: packs files, and unpacks an archive whose contents a container controls.
 
 use std::fs;
 use std::io::{self, Read, Write};
@@ -7,7 +7,7 @@ use std::path::Path;
 use super::destination::{Destination, Kind};
 use crate::error::CliError;
 
-/// Returns the path to which a link leads, or the path itself, and what is there.
+/// Returns the target of a symbolic link, or else the path itself, and the type of the file there if it exists.
 pub(super) fn resolve_link(path: &str) -> Result<(String, Option<Kind>), CliError> {
     match fs::canonicalize(path) {
         Ok(real) if real.is_dir() => Ok((path.to_owned(), Some(Kind::Directory))),
@@ -20,20 +20,22 @@ pub(super) fn resolve_link(path: &str) -> Result<(String, Option<Kind>), CliErro
     }
 }
 
-/// Writes a file, or a directory with everything in it, as an archive in which it has another name.
+/// Writes a file or a directory tree as an archive, in which it is called `name`.
 pub(super) fn pack(source: &Path, name: &str, out: impl Write) -> io::Result<()> {
     let mut archive = tar::Builder::new(out);
     archive.follow_symlinks(false);
     archive.sparse(false);
-    match source.symlink_metadata()?.is_dir() {
-        true => archive.append_dir_all(name, source)?,
-        false => archive.append_path_with_name(source, name)?,
+
+    if source.symlink_metadata()?.is_dir() {
+        archive.append_dir_all(name, source)?;
+    } else {
+        archive.append_path_with_name(source, name)?;
     }
     archive.into_inner()?.flush()
 }
 
 /// Unpacks an archive whose entries begin with `name`. Nothing is written outside of the destination. A copy
-/// under another name arrives whole or not at all.
+/// under another name is atomic.
 pub(super) fn unpack(
     from: impl Read,
     name: &str,
@@ -44,24 +46,25 @@ pub(super) fn unpack(
     let mut archive = tar::Archive::new(FailOnEof(from));
     archive.set_preserve_ownerships(keeps_owners);
     archive.set_preserve_permissions(keeps_owners);
+
     if name == destination.name {
         archive.unpack(directory)?;
     } else {
-        let beside = tempfile::Builder::new()
+        let staging = tempfile::Builder::new()
             .prefix(".shoal-cp-")
             .tempdir_in(directory)?;
-        let content = beside.path().join("content");
+        let content = staging.path().join("content");
         archive.unpack(&content)?;
-        fs::rename(
-            if name == "." {
-                content
-            } else {
-                content.join(name)
-            },
-            directory.join(&destination.name),
-        )?;
+
+        let unpacked = if name == "." {
+            content
+        } else {
+            content.join(name)
+        };
+        fs::rename(unpacked, directory.join(&destination.name))?;
     }
-    // The sender fails unless all is read.
+
+    // Drain the input, or the sender fails.
     io::copy(&mut archive.into_inner().0, &mut io::sink()).map(drop)
 }
 

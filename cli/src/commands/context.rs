@@ -54,22 +54,7 @@ impl ContextCommand {
         let store = ContextStore::locate()?;
         match self {
             Self::Create(args) => create::run(&store, args).await,
-            Self::Ls { quiet, format } => {
-                let current = store.current()?;
-                let rows: Vec<_> = store
-                    .list()
-                    .iter()
-                    .map(|context| row(context, current.as_deref()))
-                    .collect();
-                print(&CONTEXTS.render(
-                    &rows,
-                    if quiet && format == TABLE {
-                        "{{.Name}}"
-                    } else {
-                        &format
-                    },
-                )?)
-            }
+            Self::Ls { quiet, format } => list(&store, quiet, &format),
             Self::Use { context } => select(&store, &context),
             Self::Rm { context } => {
                 store.remove(&context)?;
@@ -79,12 +64,29 @@ impl ContextCommand {
     }
 }
 
+fn list(store: &ContextStore, quiet: bool, format: &str) -> Result<(), CliError> {
+    let current = store.current()?;
+    let rows: Vec<_> = store
+        .list()
+        .iter()
+        .map(|context| row(context, current.as_deref()))
+        .collect();
+
+    let format = if quiet && format == TABLE {
+        "{{.Name}}"
+    } else {
+        format
+    };
+    print(&CONTEXTS.render(&rows, format)?)
+}
+
 /// Makes a context the current one.
 pub(super) fn select(store: &ContextStore, name: &str) -> Result<(), CliError> {
     if name != DEFAULT {
         store.load(name)?;
     }
     store.set_current(name)?;
+
     eprintln!("The current context is now '{name}'.");
     for variable in OVERRIDING_VARIABLES {
         if std::env::var_os(variable).is_some_and(|value| !value.is_empty()) {
@@ -103,6 +105,7 @@ fn row(context: &Context, current: Option<&str>) -> Value {
         .filter_map(|machine| machine.host.parse().ok())
         .collect();
     let machines: Vec<String> = remotes.iter().map(Remote::authority).collect();
+
     json!({
         "Name": context.name,
         "Current": current == Some(&context.name),

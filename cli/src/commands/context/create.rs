@@ -22,7 +22,7 @@ pub(crate) struct CreateArgs {
     machines: Vec<Remote>,
 }
 
-/// Asks the machines who they are, and remembers them.
+/// Queries each machine for its node and cluster, and saves them as a context.
 pub(super) async fn run(store: &ContextStore, args: CreateArgs) -> Result<(), CliError> {
     let name = &args.name;
     let mut machines = Vec::new();
@@ -36,6 +36,7 @@ pub(super) async fn run(store: &ContextStore, args: CreateArgs) -> Result<(), Cl
                 continue;
             }
         };
+
         if cluster.is_none()
             && let Some(swarm) = info.cluster
         {
@@ -53,11 +54,12 @@ pub(super) async fn run(store: &ContextStore, args: CreateArgs) -> Result<(), Cl
             "none of these machines answers as a manager; name one, or start a cluster with 'shoal machine init'".to_owned(),
         ));
     };
-    let is_stranger = |machine: &&KnownMachine| nodes.iter().all(|node| node.id != machine.node);
-    if let Some(KnownMachine { host, .. }) = machines.iter().find(is_stranger) {
-        return Err(CliError::Failed(format!(
-            "{host} is locked, or is not in the cluster of the others; leave it out"
-        )));
+    for KnownMachine { node: id, host, .. } in &machines {
+        if !nodes.iter().any(|node| node.id == *id) {
+            return Err(CliError::Failed(format!(
+                "{host} is locked, or is not in the cluster of the others; leave it out"
+            )));
+        }
     }
     if store.is_taken(name) && store.load(name)?.cluster != cluster {
         return Err(CliError::Failed(format!(

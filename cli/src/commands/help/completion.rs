@@ -33,6 +33,7 @@ fn script(shell: ShellName) -> Result<String, CliError> {
         ShellName::Zsh => Shell::Zsh,
         ShellName::Fish => Shell::Fish,
     };
+
     let mut script = Vec::new();
     generate(shell, &mut visible(&Cli::command()), "shoal", &mut script);
     String::from_utf8(script).map_err(|error| CliError::Failed(error.to_string()))
@@ -40,28 +41,22 @@ fn script(shell: ShellName) -> Result<String, CliError> {
 
 /// Copies a command without hidden subcommands and arguments, which the generators would include.
 fn visible(command: &Command) -> Command {
-    let copy = Command::new(command.get_name().to_owned())
+    let aliases = command.get_visible_aliases().map(str::to_owned);
+    let arguments = command
+        .get_arguments()
+        .filter(|argument| !argument.is_hide_set());
+    let subcommands = command
+        .get_subcommands()
+        .filter(|subcommand| !subcommand.is_hide_set());
+
+    Command::new(command.get_name().to_owned())
         .about(command.get_about().cloned().unwrap_or_default())
-        .visible_aliases(
-            command
-                .get_visible_aliases()
-                .map(str::to_owned)
-                .collect::<Vec<_>>(),
-        )
+        .visible_aliases(aliases)
         .version(command.get_version().unwrap_or_default().to_owned())
         .disable_version_flag(command.get_version().is_none())
         .disable_help_subcommand(true)
-        .args(
-            command
-                .get_arguments()
-                .filter(|argument| !argument.is_hide_set()),
-        );
-    copy.subcommands(
-        command
-            .get_subcommands()
-            .filter(|one| !one.is_hide_set())
-            .map(visible),
-    )
+        .args(arguments)
+        .subcommands(subcommands.map(visible))
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use serde_json::Value;
 use shoal_protocol::image::UNPACK_ERROR;
 
 use crate::client::Client;
+use crate::commands::decode_error;
 use crate::error::CliError;
 use crate::output::print;
 
@@ -27,44 +28,44 @@ pub(crate) struct LoadArgs {
 
 /// Sends an archive to the daemon and prints the loaded images.
 pub(crate) async fn run(client: &Client, args: LoadArgs) -> Result<(), CliError> {
+    let archive = open_archive(args.input).await?;
     let path = if args.all {
         "/images/load?all=1"
     } else {
         "/images/load"
     };
-    let answer = match args.input.filter(|path| path.as_os_str() != "-") {
-        Some(file) => {
-            let failed =
-                |error: io::Error| CliError::Failed(format!("open {}: {error}", file.display()));
-            let reader = tokio::fs::File::open(&file).await.map_err(failed)?;
-            client.upload(hyper::Method::POST, path, reader).await?
-        }
-        None if io::stdin().is_terminal() => {
-            return Err(CliError::Misused(
-                "requested load from stdin, but stdin is a terminal: use -i FILE".to_owned(),
-            ));
-        }
-        None => {
-            let failed = |error: io::Error| {
-                CliError::Failed(format!("failed to read standard input: {error}"))
-            };
-            let stdin =
-                std::fs::File::from(io::stdin().as_fd().try_clone_to_owned().map_err(failed)?);
-            client
-                .upload(hyper::Method::POST, path, tokio::fs::File::from_std(stdin))
-                .await?
-        }
-    };
-    report(&answer, args.quiet)
+
+    let response = client.upload(hyper::Method::POST, path, archive).await?;
+    report(&response, args.quiet)
 }
 
-/// Prints the messages in the answer. Each has either `stream` or `error` for one image or node.
-fn report(answer: &[u8], quiet: bool) -> Result<(), CliError> {
+/// Opens the file that `--input` names, or standard input.
+async fn open_archive(input: Option<PathBuf>) -> Result<tokio::fs::File, CliError> {
+    if let Some(path) = input
+        && path.as_os_str() != "-"
+    {
+        return tokio::fs::File::open(&path)
+            .await
+            .map_err(|error| CliError::Failed(format!("open {}: {error}", path.display())));
+    }
+
+    if io::stdin().is_terminal() {
+        return Err(CliError::Misused(
+            "requested load from stdin, but stdin is a terminal: use -i FILE".to_owned(),
+        ));
+    }
+    let stdin = io::stdin()
+        .as_fd()
+        .try_clone_to_owned()
+        .map_err(|error| CliError::Failed(format!("failed to read standard input: {error}")))?;
+    Ok(tokio::fs::File::from_std(stdin.into()))
+}
+
+/// Prints the messages in the response. Each has either `stream` or `error` for one image or node.
+fn report(response: &[u8], quiet: bool) -> Result<(), CliError> {
     let mut errors = Vec::new();
-    for message in serde_json::Deserializer::from_slice(answer).into_iter::<Value>() {
-        let message = message.map_err(|error| {
-            CliError::Failed(format!("failed to decode the daemon's answer: {error}"))
-        })?;
+    for message in serde_json::Deserializer::from_slice(response).into_iter::<Value>() {
+        let message = message.map_err(decode_error)?;
         if let Some(error) = message["error"].as_str() {
             errors.push(error.to_owned());
         } else if let Some(text) = message["stream"].as_str() {
@@ -75,6 +76,7 @@ fn report(answer: &[u8], quiet: bool) -> Result<(), CliError> {
             }
         }
     }
+
     if errors.is_empty() {
         Ok(())
     } else {

@@ -7,14 +7,15 @@ use serde::Serialize;
 use serde_json::Value;
 use shoal_protocol::docker_api::{Image, Node, NodeState};
 use shoal_protocol::natural_sort::sort_by_name;
+use shoal_protocol::units::human_size;
 
 use crate::client::{Client, escape};
+use crate::commands::listed_id;
 use crate::commands::service::warn;
 use crate::error::CliError;
 use crate::filter::query;
-use crate::output::{ListArgs, Listing, print, short_id};
+use crate::output::{ListArgs, Listing, print};
 use crate::time;
-use shoal_protocol::units::human_size;
 
 /// Flags of `image ls`.
 #[derive(Debug, clap::Args)]
@@ -34,7 +35,7 @@ struct Row {
     digest: String,
     #[serde(rename = "ID")]
     id: String,
-    /// Only `shoal images` has it.
+    /// Only set by `shoal images`.
     #[serde(skip_serializing_if = "Option::is_none")]
     node: Option<String>,
     repository: String,
@@ -66,7 +67,7 @@ const CLUSTER_LISTING: Listing = Listing {
     ..LISTING
 };
 
-/// Upper bound on the nodes that are asked at the same time.
+/// Maximum number of nodes that are queried concurrently.
 const CONCURRENT_NODES_MAX: usize = 16;
 
 /// Text for an unknown value.
@@ -80,37 +81,25 @@ pub(crate) async fn run(client: &Client, args: LsArgs) -> Result<(), CliError> {
     print(&render(images, &args.list, time::now_nanos())?)
 }
 
-/// Lists the images of all nodes that answer. A worker, and a node in no cluster, know only their own.
+/// Lists the images of all nodes that respond. A worker, or a node outside a cluster, lists only its own.
 pub(crate) async fn run_on_all_nodes(client: &Client, args: LsArgs) -> Result<(), CliError> {
     if client.get::<Value>("/info").await?["Swarm"]["ControlAvailable"] != true {
         return run(client, args).await;
     }
+
     let mut nodes: Vec<Node> = client.get("/nodes").await?;
     sort_by_name(&mut nodes, |node| &node.description.hostname);
     let filters = query(&args.list.filter);
-    let ask = async |node: &Node| match node.status.state {
-        NodeState::Ready => {
-            client
-                .get::<Vec<Image>>(&format!(
-                    "/shoal/images?node={}&{filters}",
-                    escape(&node.id)
-                ))
-                .await
-        }
-        _ => Err(CliError::Failed("it is not ready".to_owned())),
-    };
-    let answers: Vec<_> = stream::iter(&nodes)
-        .map(ask)
+    let responses: Vec<_> = stream::iter(&nodes)
+        .map(|node| images_of_node(client, node, &filters))
         .buffered(CONCURRENT_NODES_MAX)
         .collect()
         .await;
+
     let mut images = Vec::new();
-    for (name, answer) in nodes
-        .iter()
-        .map(|node| &node.description.hostname)
-        .zip(answers)
-    {
-        match answer {
+    for (node, response) in nodes.iter().zip(responses) {
+        let name = &node.description.hostname;
+        match response {
             Ok(found) => images.extend(found.into_iter().map(|image| (image, Some(name.clone())))),
             Err(error @ (CliError::Unreachable { .. } | CliError::Daemon { status: 400, .. })) => {
                 return Err(error);
@@ -120,21 +109,26 @@ pub(crate) async fn run_on_all_nodes(client: &Client, args: LsArgs) -> Result<()
             )]),
         }
     }
-    print(&render_as(
-        &CLUSTER_LISTING,
-        images,
-        &args.list,
-        time::now_nanos(),
-    )?)
+
+    let text = render_as(&CLUSTER_LISTING, images, &args.list, time::now_nanos())?;
+    print(&text)
+}
+
+async fn images_of_node(
+    client: &Client,
+    node: &Node,
+    filters: &str,
+) -> Result<Vec<Image>, CliError> {
+    if node.status.state != NodeState::Ready {
+        return Err(CliError::Failed("it is not ready".to_owned()));
+    }
+    let path = format!("/shoal/images?node={}&{filters}", escape(&node.id));
+    client.get(&path).await
 }
 
 fn render(images: Vec<Image>, args: &ListArgs, now: i128) -> Result<String, CliError> {
-    render_as(
-        &LISTING,
-        images.into_iter().map(|image| (image, None)).collect(),
-        args,
-        now,
-    )
+    let images = images.into_iter().map(|image| (image, None)).collect();
+    render_as(&LISTING, images, args, now)
 }
 
 fn render_as(
@@ -148,21 +142,16 @@ fn render_as(
             .cmp(&a.created)
             .then_with(|| a.repo_tags.cmp(&b.repo_tags))
     });
-    let id_of = |image: &Image| {
-        if args.no_trunc {
-            image.id.clone()
-        } else {
-            short_id(&image.id).to_owned()
-        }
-    };
+
     if args.is_quiet() {
         let mut seen = BTreeSet::new();
         return Ok(images
             .iter()
             .filter(|(image, _)| seen.insert(&image.id))
-            .map(|(image, _)| id_of(image) + "\n")
+            .map(|(image, _)| listed_id(&image.id, args.no_trunc) + "\n")
             .collect());
     }
+
     let mut rows = Vec::new();
     for (image, node) in &images {
         for reference in names(image) {
@@ -173,6 +162,7 @@ fn render_as(
                 .iter()
                 .flatten()
                 .find_map(|digest| digest.strip_prefix(repository)?.strip_prefix('@'));
+
             rows.push(Row {
                 containers: UNKNOWN,
                 created_at: time::utc(image.created),
@@ -180,7 +170,7 @@ fn render_as(
                 shared_size: UNKNOWN,
                 unique_size: UNKNOWN,
                 created_since: format!("{} ago", time::human_duration(age)),
-                id: id_of(image),
+                id: listed_id(&image.id, args.no_trunc),
                 node: node.clone(),
                 repository: repository.to_owned(),
                 size: human_size(image.size),
@@ -191,11 +181,12 @@ fn render_as(
     listing.render(&rows, &args.format)
 }
 
-/// Returns the tags of an image. One that was pulled by its digest alone has the name of its repository there.
+/// Returns the tags of an image. An image that was pulled only by digest is listed under its repository instead.
 fn names(image: &Image) -> BTreeSet<String> {
     if !image.repo_tags.is_empty() {
         return image.repo_tags.iter().cloned().collect();
     }
+
     let repositories = image
         .repo_digests
         .iter()

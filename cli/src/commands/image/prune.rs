@@ -31,7 +31,7 @@ struct Pruned {
     space_reclaimed: u64,
 }
 
-/// Either a name that no longer leads to an image, or an image.
+/// Either a tag that was removed, or an image that was deleted.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct Change {
@@ -51,6 +51,7 @@ pub(crate) async fn run(client: &Client, args: PruneArgs) -> Result<(), CliError
             "image prune has been cancelled".to_owned(),
         ));
     }
+
     let (text, bytes) = prune(client, args.filter, args.all).await?;
     print(&format!(
         "{text}Total reclaimed space: {}\n",
@@ -58,7 +59,7 @@ pub(crate) async fn run(client: &Client, args: PruneArgs) -> Result<(), CliError
     ))
 }
 
-/// Removes dangling images, or `all` that no container uses. Returns the list of them, and their size in bytes.
+/// Removes dangling images, or `all` that no container uses. Returns their listing, and the reclaimed bytes.
 pub(crate) async fn prune(
     client: &Client,
     mut filters: Vec<Filter>,
@@ -73,12 +74,14 @@ pub(crate) async fn prune(
 
 fn render(pruned: &Pruned) -> String {
     let mut text = String::new();
-    let changes = pruned.images_deleted.iter().flatten();
-    let lines = changes.map(|Change { untagged, deleted }| match &**deleted {
-        "" => format!("untagged: {untagged}\n"),
-        deleted => format!("deleted: {deleted}\n"),
-    });
-    text.extend(lines);
+    for Change { untagged, deleted } in pruned.images_deleted.iter().flatten() {
+        if deleted.is_empty() {
+            text.push_str(&format!("untagged: {untagged}\n"));
+        } else {
+            text.push_str(&format!("deleted: {deleted}\n"));
+        }
+    }
+
     if text.is_empty() {
         text
     } else {

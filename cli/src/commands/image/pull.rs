@@ -8,6 +8,7 @@ use shoal_protocol::image::Reference;
 use shoal_protocol::units::human_size;
 
 use crate::client::{Client, escape};
+use crate::commands::decode_error;
 use crate::error::CliError;
 use crate::lines::Lines;
 use crate::output::print;
@@ -24,35 +25,41 @@ pub(crate) struct PullArgs {
     image: String,
 }
 
-/// Pulls an image to this node, with the user's login if there is one. Prints its name when it is there.
+/// Pulls an image to this node, with the user's login if there is one. Prints its name on success.
 pub(crate) async fn run(client: &Client, args: PullArgs) -> Result<(), CliError> {
-    let invalid = || CliError::Misused(format!("invalid reference format: '{}'", args.image));
-    let image = Reference::parse(&args.image)
-        .ok_or_else(invalid)?
-        .with_default_tag()
-        .to_string();
-    let auth = header(
-        &image,
-        RegistryArgs {
-            with_registry_auth: true,
-            no_resolve_image: false,
-        },
-    )
-    .await?;
+    let Some(reference) = Reference::parse(&args.image) else {
+        return Err(CliError::Misused(format!(
+            "invalid reference format: '{}'",
+            args.image
+        )));
+    };
+    let image = reference.with_default_tag().to_string();
+    let auth = auth_header(&image).await?;
+
     let path = format!("/images/create?fromImage={}", escape(&image));
-    if !follow(client, &path, auth.as_deref(), args.quiet, |status| {
+    let is_complete = follow(client, &path, auth.as_deref(), args.quiet, |status| {
         status.starts_with("Status: ")
     })
-    .await?
-    {
+    .await?;
+    if !is_complete {
         return Err(CliError::Failed(format!(
             "the daemon ended before {image} was pulled: try again"
         )));
     }
+
     print(&format!("{image}\n"))
 }
 
-/// Sends a request, and shows the progress that the daemon answers with. Returns true if a status was the last one.
+/// Returns the authentication header for an image's registry, if the user is logged in to it.
+pub(super) async fn auth_header(image: &str) -> Result<Option<String>, CliError> {
+    let args = RegistryArgs {
+        with_registry_auth: true,
+        no_resolve_image: false,
+    };
+    header(image, args).await
+}
+
+/// Sends a request and shows the progress that the daemon streams. Returns true if a status matched `is_last`.
 pub(super) async fn follow(
     client: &Client,
     path: &str,
@@ -65,26 +72,26 @@ pub(super) async fn follow(
         shows_bytes: stderr().is_terminal(),
         ..Progress::default()
     };
-    let mut is_whole = false;
+
+    let mut is_complete = false;
     while let Some(line) = lines.next().await? {
-        let line: Value = serde_json::from_slice(&line).map_err(|error| {
-            CliError::Failed(format!("failed to decode the daemon's answer: {error}"))
-        })?;
+        let line: Value = serde_json::from_slice(&line).map_err(decode_error)?;
         if let Some(error) = line["error"].as_str() {
             return Err(CliError::Failed(error.to_owned()));
         }
         let Some(status) = line["status"].as_str() else {
             continue;
         };
-        is_whole |= is_last(status);
+
+        is_complete |= is_last(status);
         if !is_quiet {
             eprint!("{}", progress.render(&line));
         }
     }
-    Ok(is_whole)
+    Ok(is_complete)
 }
 
-/// Turns the daemon's lines into text. Those about bytes become a sum, which a terminal shows in one line.
+/// Renders the daemon's progress messages. Byte counts are summed over all layers and shown on one terminal line.
 #[derive(Debug, Default)]
 struct Progress {
     shows_bytes: bool,
@@ -101,18 +108,19 @@ impl Progress {
         } else {
             "\r\x1b[K"
         };
+
         if let Some(bytes) = line["progressDetail"]["current"].as_u64() {
             if !self.shows_bytes {
                 return String::new();
             }
             let expected = line["progressDetail"]["total"].as_u64().unwrap_or_default();
             self.layers.insert(id.to_owned(), (bytes, expected));
-            let sum = self
-                .layers
-                .values()
-                .fold((0, 0), |sum, layer| (sum.0 + layer.0, sum.1 + layer.1));
-            return format!("{clear}{} of {}", human_size(sum.0), human_size(sum.1));
+
+            let received: u64 = self.layers.values().map(|(received, _)| received).sum();
+            let total: u64 = self.layers.values().map(|(_, expected)| expected).sum();
+            return format!("{clear}{} of {}", human_size(received), human_size(total));
         }
+
         if id.is_empty() {
             format!("{clear}{status}\n")
         } else {

@@ -2,11 +2,10 @@
 
 use shoal_protocol::image::Reference;
 
-use super::pull::follow;
+use super::pull::{auth_header, follow};
 use crate::client::{Client, escape};
 use crate::error::CliError;
 use crate::output::print;
-use crate::registry::{RegistryArgs, header};
 
 /// Flags of `image push`.
 #[derive(Debug, clap::Args)]
@@ -22,48 +21,41 @@ pub(crate) struct PushArgs {
     image: String,
 }
 
-/// Pushes an image of this node, with the user's login if there is one. Prints its name when it is there.
+/// Pushes an image of this node, with the user's login if there is one. Prints its name on success.
 pub(crate) async fn run(client: &Client, args: PushArgs) -> Result<(), CliError> {
-    let invalid = || {
-        CliError::Misused(format!(
+    let Some(given) = Reference::parse(&args.image).filter(|given| given.digest.is_none()) else {
+        return Err(CliError::Misused(format!(
             "invalid reference format: '{}' is no NAME[:TAG]",
             args.image
-        ))
+        )));
     };
-    let given = Reference::parse(&args.image)
-        .filter(|given| given.digest.is_none())
-        .ok_or_else(invalid)?;
     let tagged = given.clone().with_default_tag();
     if args.all_tags && tagged == given {
         return Err(CliError::Misused(
             "tag can't be used with --all-tags/-a".to_owned(),
         ));
     }
+
     let (image, tag) = if args.all_tags {
         (given.to_string(), "")
     } else {
         (tagged.to_string(), tagged.version())
     };
-    let auth = header(
-        &image,
-        RegistryArgs {
-            with_registry_auth: true,
-            no_resolve_image: false,
-        },
-    )
-    .await?;
-    // An engine without the header reads credentials from the body. This is `{}`.
+    let auth = auth_header(&image).await?;
+    // Without the header, an engine reads credentials from the body. This is `{}` in base64.
     let auth = auth.as_deref().unwrap_or("e30=");
+
     let name = image.strip_suffix(&format!(":{tag}")).unwrap_or(&image);
     let path = format!("/images/{name}/push?tag={}", escape(tag));
-    if !follow(client, &path, Some(auth), args.quiet, |status| {
+    let is_complete = follow(client, &path, Some(auth), args.quiet, |status| {
         status.contains(": digest: ")
     })
-    .await?
-    {
+    .await?;
+    if !is_complete {
         return Err(CliError::Failed(format!(
             "the daemon ended before {image} was pushed: try again"
         )));
     }
+
     print(&format!("{image}\n"))
 }

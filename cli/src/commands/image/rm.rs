@@ -20,15 +20,14 @@ pub(crate) struct RmArgs {
 pub(crate) async fn run(client: &Client, args: RmArgs) -> Result<(), CliError> {
     let force = u8::from(args.force);
     for_each(&args.images, async |name| {
-        match client
-            .delete(&format!("/images/{}?force={force}", escape(name)))
-            .await
-        {
+        let path = format!("/images/{}?force={force}", escape(name));
+        match client.delete(&path).await {
+            Ok(()) => print(&format!("Untagged: {name}\n")),
             Err(error @ CliError::Daemon { status: 404, .. }) if args.force => {
                 eprintln!("{error}");
                 Ok(())
             }
-            removed => removed.and_then(|()| print(&format!("Untagged: {name}\n"))),
+            Err(error) => Err(error),
         }
     })
     .await

@@ -1,8 +1,8 @@
 //! The command `shoal image save`.
 
 use std::fs::{self, File};
-use std::io::{IsTerminal, stdout};
-use std::path::PathBuf;
+use std::io::{self, IsTerminal, stdout};
+use std::path::{Path, PathBuf};
 
 use crate::client::{Client, escape};
 use crate::error::CliError;
@@ -18,7 +18,7 @@ pub(crate) struct SaveArgs {
     images: Vec<String>,
 }
 
-/// Writes images of this node as an archive that `image load` and Docker read. A file is whole or as it was.
+/// Writes images of this node as an archive that `image load` and Docker read. A file is replaced atomically.
 pub(crate) async fn run(client: &Client, args: SaveArgs) -> Result<(), CliError> {
     let names: Vec<String> = args
         .images
@@ -26,6 +26,7 @@ pub(crate) async fn run(client: &Client, args: SaveArgs) -> Result<(), CliError>
         .map(|image| format!("names={}", escape(image)))
         .collect();
     let path = format!("/images/get?{}", names.join("&"));
+
     let Some(file) = args.output else {
         if stdout().is_terminal() {
             return Err(CliError::Misused(
@@ -34,17 +35,26 @@ pub(crate) async fn run(client: &Client, args: SaveArgs) -> Result<(), CliError>
         }
         return client.get_to(&path, &mut stdout().lock()).await.map(drop);
     };
-    let failed = |error| CliError::Failed(format!("failed to write {}: {error}", file.display()));
-    if fs::metadata(&file).is_ok_and(|status| !status.is_file()) {
+    if fs::metadata(&file).is_ok_and(|metadata| !metadata.is_file()) {
         return Err(CliError::Misused(format!(
             "{} is no regular file: leave out -o to write to STDOUT",
             file.display()
         )));
     }
+
     let partial = file.with_added_extension(format!("partial-{}", std::process::id()));
-    let saved = client
-        .get_to(&path, &mut File::create_new(&partial).map_err(failed)?)
-        .await;
-    let saved = saved.and_then(|_| fs::rename(&partial, &file).map_err(failed));
-    saved.inspect_err(|_| drop(fs::remove_file(&partial)))
+    let mut output = File::create_new(&partial).map_err(|error| write_error(&file, error))?;
+    let downloaded = client.get_to(&path, &mut output).await;
+    drop(output);
+
+    let saved = downloaded
+        .and_then(|_| fs::rename(&partial, &file).map_err(|error| write_error(&file, error)));
+    if saved.is_err() {
+        let _ = fs::remove_file(&partial);
+    }
+    saved
+}
+
+fn write_error(file: &Path, error: io::Error) -> CliError {
+    CliError::Failed(format!("failed to write {}: {error}", file.display()))
 }

@@ -1,6 +1,6 @@
-//! `shoal import`: makes the networks, configs and services of a running Docker Swarm in this cluster.
+//! `shoal import`: creates the networks, configs and services of a running Docker Swarm in this cluster.
 //!
-//! The swarm is only read. Objects that this cluster has already stay as they are, so the command can be repeated.
+//! The swarm is only read. Objects that already exist in this cluster are left unchanged, so the command is idempotent.
 
 mod clusters;
 mod manual_steps;
@@ -14,7 +14,6 @@ use serde_json::Value;
 use shoal_protocol::docker_api::Created;
 
 use self::clusters::{Existing, Source, text};
-use self::plan::Plan;
 use crate::client::{Client, TargetArgs, escape};
 use crate::commands::service::warn;
 use crate::error::CliError;
@@ -46,13 +45,11 @@ pub(crate) struct ImportArgs {
     names: Vec<String>,
 }
 
-/// Creates what this cluster lacks, and prints what is left to the user. Fails if a service is still missing then.
+/// Creates the missing objects, and prints the steps left to the user. Fails if a service is still missing afterwards.
 pub(crate) async fn run(client: &Client, args: ImportArgs) -> Result<(), CliError> {
-    let swarm = Client::new(TargetArgs::default().target_at(
-        &args.from,
-        ENGINE_SOCKET,
-        |name| std::env::var(name).ok(),
-    )?);
+    let target = TargetArgs::default()
+        .target_at(&args.from, ENGINE_SOCKET, |name| std::env::var(name).ok())?;
+    let swarm = Client::new(target);
     let source = read(&swarm).await.map_err(|error| match error {
         CliError::Unreachable { daemon, source } => CliError::Failed(format!(
             "failed to read the swarm at {daemon}: {source}; name a manager with --from"
@@ -64,42 +61,39 @@ pub(crate) async fn run(client: &Client, args: ImportArgs) -> Result<(), CliErro
     })?;
     let mut existing = existing(client).await?;
     let plan = plan::make(&source, &existing, &args.names).map_err(CliError::Failed)?;
+
+    let action = if args.dry_run {
+        "Would create"
+    } else {
+        "Creating"
+    };
     let mut failures = 0;
     for (kind, spec) in plan.objects() {
         let name = text(&spec["Name"]);
-        print(&printable(&format!(
-            "{} {kind} {name}\n",
-            if args.dry_run {
-                "Would create"
-            } else {
-                "Creating"
-            }
-        )))?;
+        print(&printable(&format!("{action} {kind} {name}\n")))?;
         if !args.dry_run
             && let Err(error) = create(client, &args, kind, spec.clone(), &mut existing).await
         {
-            eprintln!(
-                "{}",
-                printable(&format!("failed to create {kind} {name}: {error}"))
-            );
+            let message = format!("failed to create {kind} {name}: {error}");
+            eprintln!("{}", printable(&message));
             failures += 1;
         }
     }
-    let Plan {
-        advice, waiting, ..
-    } = plan;
-    print(&printable(
-        &advice
-            .iter()
-            .map(|advice| format!("\n{advice}"))
-            .collect::<String>(),
-    ))?;
-    match failures + waiting {
-        left if left > 0 && !args.dry_run => Err(CliError::Failed(format!(
+
+    let advice: String = plan
+        .advice
+        .iter()
+        .map(|advice| format!("\n{advice}"))
+        .collect();
+    print(&printable(&advice))?;
+
+    let left = failures + plan.waiting;
+    if left > 0 && !args.dry_run {
+        return Err(CliError::Failed(format!(
             "\nnot imported yet: {left}; run this command again after the steps above"
-        ))),
-        _ => Ok(()),
+        )));
     }
+    Ok(())
 }
 
 async fn read(swarm: &Client) -> Result<Source, CliError> {
@@ -111,7 +105,8 @@ async fn read(swarm: &Client) -> Result<Source, CliError> {
         configs: swarm.get("/configs").await?,
         secrets: swarm.get("/secrets").await?,
     };
-    // Services name `host` and `bridge` by identifiers of the swarm, which no list has.
+
+    // Services refer to `host` and `bridge` by swarm-scoped IDs, which the list of networks does not include.
     for id in source.unlisted_networks() {
         let mut network: Value = swarm.get(&format!("/networks/{}", escape(&id))).await?;
         network["Id"] = id.into();
@@ -121,25 +116,24 @@ async fn read(swarm: &Client) -> Result<Source, CliError> {
 }
 
 async fn existing(client: &Client) -> Result<Existing, CliError> {
-    let by_name = async |path| {
-        let objects: Vec<Value> = client.get(path).await?;
-        let name = |object: &Value| {
-            text(object.pointer("/Spec/Name").unwrap_or(&object["Name"])).to_owned()
-        };
-        Ok::<BTreeMap<_, _>, CliError>(
-            objects
-                .into_iter()
-                .map(|object| (name(&object), object))
-                .collect(),
-        )
-    };
     Ok(Existing {
-        networks: by_name("/networks").await?,
-        configs: by_name("/configs").await?,
-        secrets: by_name("/secrets").await?,
-        services: by_name("/services").await?,
+        networks: list_by_name(client, "/networks").await?,
+        configs: list_by_name(client, "/configs").await?,
+        secrets: list_by_name(client, "/secrets").await?,
+        services: list_by_name(client, "/services").await?,
         nodes: client.get("/nodes").await?,
     })
+}
+
+async fn list_by_name(client: &Client, path: &str) -> Result<BTreeMap<String, Value>, CliError> {
+    let objects: Vec<Value> = client.get(path).await?;
+
+    let mut by_name = BTreeMap::new();
+    for object in objects {
+        let name = object.pointer("/Spec/Name").unwrap_or(&object["Name"]);
+        by_name.insert(text(name).to_owned(), object);
+    }
+    Ok(by_name)
 }
 
 async fn create(
@@ -152,10 +146,11 @@ async fn create(
     let path = format!("/{kind}s/create");
     match kind {
         "network" => {
-            // The swarm does not tell whether it chose a subnet itself, and one of that kind may be in use here.
+            // The swarm does not report whether it chose the subnet itself, and such a subnet may be in use here.
             let Err(refusal) = client.post::<_, Value>(&path, &spec).await else {
                 return Ok(());
             };
+
             spec["IPAM"] = Value::Null;
             client.post::<_, Value>(&path, &spec).await?;
             warn(&[format!(
@@ -171,15 +166,14 @@ async fn create(
         }
         _ => {
             existing.fill_ids(&mut spec).map_err(CliError::Failed)?;
+
             let registry = RegistryArgs {
                 with_registry_auth: args.with_registry_auth,
                 no_resolve_image: true,
             };
-            let auth = registry::header(
-                text(&spec["TaskTemplate"]["ContainerSpec"]["Image"]),
-                registry,
-            )
-            .await?;
+            let image = text(&spec["TaskTemplate"]["ContainerSpec"]["Image"]);
+            let auth = registry::header(image, registry).await?;
+
             let created: Created = client.post_as(auth.as_deref(), &path, &spec).await?;
             warn(&created.warnings);
         }

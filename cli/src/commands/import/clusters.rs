@@ -1,6 +1,6 @@
 //! The objects of both clusters, and what a spec refers to. Pure.
 //!
-//! They stay JSON, so that the daemon sees every field and refuses by name one that it lacks.
+//! Objects are kept as JSON, so that the daemon sees every field and rejects an unsupported one by name.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,29 +43,29 @@ impl Source {
         self.networks.iter().find(|network| network["Id"] == id)
     }
 
-    /// Returns a service's spec with the names of its networks, and with the ports that the swarm has chosen for it,
-    /// as its clients know these.
+    /// Returns a service's spec with networks referenced by name, and with the ports that the swarm has assigned to
+    /// it, because its clients use those.
     pub(super) fn portable(&self, service: &Value) -> Value {
         let mut spec = service["Spec"].clone();
-        for place in ["/Networks", "/TaskTemplate/Networks"] {
-            for attachment in entries_at(&mut spec, place) {
+        for pointer in ["/Networks", "/TaskTemplate/Networks"] {
+            for attachment in entries_at(&mut spec, pointer) {
                 if let Some(network) = self.network(text(&attachment["Target"])) {
                     attachment["Target"] = network["Name"].clone();
                 }
             }
         }
-        let is_open = |port: &Value| port["PublishedPort"].as_u64().unwrap_or(0) == 0;
-        let asked = list(&service["Spec"]["EndpointSpec"]["Ports"]);
-        let mut chosen: Vec<&Value> = list(&service["Endpoint"]["Ports"]).iter().collect();
-        chosen.retain(|port| !is_open(port) && !asked.contains(port));
-        for port in entries_at(&mut spec, "/EndpointSpec/Ports").filter(|port| is_open(port)) {
-            let is_same = |other: &&Value| {
-                ["TargetPort", "Protocol"]
+
+        let requested = list(&service["Spec"]["EndpointSpec"]["Ports"]);
+        let mut assigned: Vec<&Value> = list(&service["Endpoint"]["Ports"]).iter().collect();
+        assigned.retain(|port| has_published_port(port) && !requested.contains(port));
+
+        for port in entries_at(&mut spec, "/EndpointSpec/Ports") {
+            if !has_published_port(port)
+                && let Some(index) = assigned
                     .iter()
-                    .all(|field| other[field] == port[field])
-            };
-            if let Some(place) = chosen.iter().position(is_same) {
-                port["PublishedPort"] = chosen.remove(place)["PublishedPort"].clone();
+                    .position(|other| has_same_target(other, port))
+            {
+                port["PublishedPort"] = assigned.remove(index)["PublishedPort"].clone();
             }
         }
         spec
@@ -78,17 +78,25 @@ impl Existing {
         for (kind, known) in [("Secret", &self.secrets), ("Config", &self.configs)] {
             for file in entries_at(spec, &format!("/TaskTemplate/ContainerSpec/{kind}s")) {
                 let name = text(&file[format!("{kind}Name")]);
-                let here = known
+                let object = known
                     .get(name)
                     .ok_or_else(|| format!("{} not found: {name}", kind.to_lowercase()))?;
-                file[format!("{kind}ID")] = here["ID"].clone();
+                file[format!("{kind}ID")] = object["ID"].clone();
             }
         }
         Ok(())
     }
 }
 
-/// Returns the mounts in which a service has data: named volumes, and paths of the machine that it may write.
+fn has_published_port(port: &Value) -> bool {
+    port["PublishedPort"].as_u64().unwrap_or(0) != 0
+}
+
+fn has_same_target(port: &Value, other: &Value) -> bool {
+    port["TargetPort"] == other["TargetPort"] && port["Protocol"] == other["Protocol"]
+}
+
+/// Returns the mounts that make a service stateful: named volumes, and writable bind mounts.
 pub(super) fn data_mounts(spec: &Value) -> impl Iterator<Item = &Value> {
     list(&spec["TaskTemplate"]["ContainerSpec"]["Mounts"])
         .iter()
@@ -129,12 +137,12 @@ fn entries_at<'a>(
         .filter(|entry| entry.is_object())
 }
 
-/// Returns a text; Docker leaves empty ones out.
+/// Returns a string field. Docker omits empty ones.
 pub(super) fn text(value: &Value) -> &str {
     value.as_str().unwrap_or("")
 }
 
-/// Returns a list; Docker leaves empty ones out.
+/// Returns a list field. Docker omits empty ones.
 pub(super) fn list(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }

@@ -6,31 +6,42 @@ use serde_json::Value;
 
 use super::clusters::{Existing, Source, data_mounts, list, text};
 
-/// Returns the commands that create secrets. Only a container that has a secret can tell its data.
+/// Returns the commands that create secrets. A secret's data can only be read from a container that mounts it.
 pub(super) fn secrets(source: &Source, secrets: &[&Value]) -> Option<String> {
-    let command = |secret: &&Value| {
-        let spec = &secret["Spec"];
-        let create = format!(
-            "shoal secret create {}{}",
-            flags("--label", &spec["Labels"]),
-            shell_quote(text(&spec["Name"]))
-        );
-        match read_secret_command(source, secret) {
-            Some(read) => format!("  {read} | {create} -\n"),
-            None => format!("  {create} FILE    # no running task has it as it was created\n"),
-        }
-    };
-    let commands: String = secrets.iter().map(command).collect();
-    (!secrets.is_empty())
-        .then(|| format!("Swarm does not give out secrets. Create them:\n{commands}"))
+    if secrets.is_empty() {
+        return None;
+    }
+    let commands: String = secrets
+        .iter()
+        .map(|secret| create_secret_command(source, secret))
+        .collect();
+    Some(format!(
+        "Swarm does not give out secrets. Create them:\n{commands}"
+    ))
 }
 
-/// Returns a command that prints a secret from a running task. A template is filled in there, so it has none.
+fn create_secret_command(source: &Source, secret: &Value) -> String {
+    let spec = &secret["Spec"];
+    let create = format!(
+        "shoal secret create {}{}",
+        flags("--label", &spec["Labels"]),
+        shell_quote(text(&spec["Name"]))
+    );
+
+    match read_secret_command(source, secret) {
+        Some(read) => format!("  {read} | {create} -\n"),
+        None => format!("  {create} FILE    # no running task has it as it was created\n"),
+    }
+}
+
+/// Returns a command that prints a secret from a running task.
 fn read_secret_command(source: &Source, secret: &Value) -> Option<String> {
-    let mut tasks = source
-        .tasks
-        .iter()
-        .filter(|task| runs(task) && secret["Spec"]["Templating"].is_null());
+    // A task has only the expansion of a templated secret, not the template.
+    if !secret["Spec"]["Templating"].is_null() {
+        return None;
+    }
+
+    let mut tasks = source.tasks.iter().filter(|task| is_running(task));
     tasks.find_map(|task| {
         let file = list(&task["Spec"]["ContainerSpec"]["Secrets"])
             .iter()
@@ -39,6 +50,7 @@ fn read_secret_command(source: &Source, secret: &Value) -> Option<String> {
         let container = text(&task["Status"]["ContainerStatus"]["ContainerID"]);
         let node = host_of(source, task)?;
         let container = container.get(..12)?;
+
         let read = format!(
             "docker exec -u 0 {} cat {}",
             shell_quote(container),
@@ -48,33 +60,43 @@ fn read_secret_command(source: &Source, secret: &Value) -> Option<String> {
     })
 }
 
-/// Returns the commands that give nodes the labels of those in the swarm, unless each label is on a node here.
+/// Returns the commands that copy the labels of the swarm's nodes, unless each label is already on a node here.
 pub(super) fn labels(source: &Source, existing: &Existing) -> Option<String> {
-    let is_here = |(key, value): (&String, &Value)| {
+    let mut commands = String::new();
+    for node in &source.nodes {
+        if has_missing_label(node, existing) {
+            let labels = flags("--label-add", &node["Spec"]["Labels"]);
+            let name = text(&node["Description"]["Hostname"]);
+            commands += &format!(
+                "  shoal node update {labels}NODE    # in the place of {}\n",
+                shell_quote(name)
+            );
+        }
+    }
+
+    if commands.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "Nodes of the swarm have labels, which constraints may need:\n{commands}"
+    ))
+}
+
+/// Reports whether a node of the swarm has a label that no node of this cluster has.
+fn has_missing_label(swarm_node: &Value, existing: &Existing) -> bool {
+    let mut labels = swarm_node["Spec"]["Labels"]
+        .as_object()
+        .into_iter()
+        .flatten();
+    labels.any(|(key, value)| {
         existing
             .nodes
             .iter()
-            .any(|node| node["Spec"]["Labels"][key] == *value)
-    };
-    let lacks = |node: &&Value| {
-        node["Spec"]["Labels"]
-            .as_object()
-            .is_some_and(|labels| !labels.iter().all(is_here))
-    };
-    let command = |node: &Value| {
-        let labels = flags("--label-add", &node["Spec"]["Labels"]);
-        let name = text(&node["Description"]["Hostname"]);
-        format!(
-            "  shoal node update {labels}NODE    # in the place of {}\n",
-            shell_quote(name)
-        )
-    };
-    let commands: String = source.nodes.iter().filter(lacks).map(command).collect();
-    (!commands.is_empty())
-        .then(|| format!("Nodes of the swarm have labels, which constraints may need:\n{commands}"))
+            .all(|node| node["Spec"]["Labels"][key] != *value)
+    })
 }
 
-/// Returns a warning if a service is bound to the identifier of a node, which no node here has.
+/// Returns a warning if a service is constrained to a node ID of the swarm, which no node here has.
 pub(super) fn constraints(spec: &Value) -> Option<String> {
     let mut constraints = list(&spec["TaskTemplate"]["Placement"]["Constraints"])
         .iter()
@@ -85,6 +107,7 @@ pub(super) fn constraints(spec: &Value) -> Option<String> {
             .to_lowercase()
             .starts_with("node.id")
     })?;
+
     let name = text(&spec["Name"]);
     let bound = shell_quote(bound);
     Some(format!(
@@ -119,24 +142,11 @@ pub(super) fn explain_skipped(source: &Source, service: &Value, is_job: bool) ->
     format!("Service {name} {why}. To import it:\n{steps}")
 }
 
-/// Returns the commands that bring a service's data from the nodes on which it runs, or ran last, and then `start` it.
-/// Each waits until no container uses its volume. Pasting them starts nothing that lacks a part of its data.
+/// Returns the commands that copy a service's data from the nodes on which it runs or last ran, and then `start` it.
+/// Each copy waits until no container uses its volume. Pasting the commands never starts a service with partial data.
 fn copy_commands(source: &Source, service: &Value, start: &str) -> String {
-    let tasks = || {
-        source
-            .tasks
-            .iter()
-            .filter(|task| task["ServiceID"] == service["ID"])
-    };
-    let is_running = tasks().any(runs);
-    let mut nodes: BTreeSet<&str> = tasks()
-        .filter(|task| runs(task) || !is_running)
-        .filter_map(|task| host_of(source, task))
-        .collect();
-    if nodes.is_empty() {
-        // Swarm forgets the tasks of a service that is scaled down.
-        nodes.insert("OLD_NODE");
-    }
+    let hosts = data_hosts(source, service);
+
     let mut by_hand = String::new();
     let mut commands = Vec::new();
     for mount in data_mounts(&service["Spec"]) {
@@ -145,6 +155,7 @@ fn copy_commands(source: &Source, service: &Value, start: &str) -> String {
         let has_options = driver["Options"]
             .as_object()
             .is_some_and(|options| !options.is_empty());
+
         if mount["Type"] == "bind" {
             by_hand += &format!(
                 "  # copy {} to the nodes here, unless they share it\n",
@@ -161,20 +172,10 @@ fn copy_commands(source: &Source, service: &Value, start: &str) -> String {
                 shell_quote(name)
             );
         } else {
-            let name = shell_quote(name);
-            let pack = format!(
-                "docker ps -qf volume={name} | xargs -r docker wait >&2; \
-                 tar -C \"$(docker volume inspect -f {{{{.Mountpoint}}}} {name})\" --numeric-owner -c ."
-            );
-            for node in &nodes {
-                let copy = format!(
-                    "{} | shoal volume restore --node NODE {name}",
-                    over_ssh(node, &pack)
-                );
-                commands.push(format!("  (set -o pipefail; {copy})"));
-            }
+            commands.extend(hosts.iter().map(|host| copy_volume_command(host, name)));
         }
     }
+
     if by_hand.is_empty() {
         commands.push(format!("  {start}"));
     } else {
@@ -184,7 +185,42 @@ fn copy_commands(source: &Source, service: &Value, start: &str) -> String {
     format!("{}{end}{by_hand}", commands.join(" &&\n"))
 }
 
-fn runs(task: &Value) -> bool {
+/// Returns the hosts of a service's running tasks, or of all its tasks if none is running.
+fn data_hosts<'a>(source: &'a Source, service: &Value) -> BTreeSet<&'a str> {
+    let mut tasks: Vec<&Value> = source
+        .tasks
+        .iter()
+        .filter(|task| task["ServiceID"] == service["ID"])
+        .collect();
+    if tasks.iter().any(|task| is_running(task)) {
+        tasks.retain(|task| is_running(task));
+    }
+
+    let mut hosts: BTreeSet<&str> = tasks
+        .iter()
+        .filter_map(|task| host_of(source, task))
+        .collect();
+    if hosts.is_empty() {
+        // Swarm forgets the tasks of a service that is scaled down.
+        hosts.insert("OLD_NODE");
+    }
+    hosts
+}
+
+fn copy_volume_command(host: &str, volume: &str) -> String {
+    let name = shell_quote(volume);
+    let pack = format!(
+        "docker ps -qf volume={name} | xargs -r docker wait >&2; \
+         tar -C \"$(docker volume inspect -f {{{{.Mountpoint}}}} {name})\" --numeric-owner -c ."
+    );
+    let copy = format!(
+        "{} | shoal volume restore --node NODE {name}",
+        over_ssh(host, &pack)
+    );
+    format!("  (set -o pipefail; {copy})")
+}
+
+fn is_running(task: &Value) -> bool {
     task["Status"]["State"] == "running"
 }
 
@@ -213,18 +249,16 @@ fn flags(flag: &str, labels: &Value) -> String {
         .collect()
 }
 
-/// Returns a text as one word of a shell. Nodes choose their own names, so no text of the swarm is trusted.
+/// Quotes text as one shell word. Nodes choose their own names, so no text from the swarm is trusted.
 fn shell_quote(word: &str) -> String {
     let is_plain = !word.is_empty()
         && word
             .chars()
             .all(|char| char.is_ascii_alphanumeric() || "_-./=:@,".contains(char));
     if is_plain {
-        word.to_owned()
-    } else {
-        format!(
-            "'{}'",
-            word.replace(['\n', '\r'], " ").replace('\'', r"'\''")
-        )
+        return word.to_owned();
     }
+
+    let escaped = word.replace(['\n', '\r'], " ").replace('\'', r"'\''");
+    format!("'{escaped}'")
 }

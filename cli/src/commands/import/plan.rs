@@ -1,6 +1,6 @@
-//! Decides what to create of a swarm's objects. Pure.
+//! Decides which of a swarm's objects to create. Pure.
 //!
-//! A service that keeps data or is a job must not run in both clusters, so importing everything starts none of them.
+//! A stateful service or a job must not run in both clusters, so importing everything starts none of them.
 
 use serde_json::{Value, json};
 use shoal_compose::NAMESPACE_LABEL;
@@ -20,7 +20,7 @@ pub(super) struct Plan {
     pub(super) services: Vec<Value>,
     /// Paragraphs with commands.
     pub(super) advice: Vec<String>,
-    /// Number of wanted services that cannot be created before the user has acted.
+    /// Number of selected services that cannot be created until the user acts.
     pub(super) waiting: usize,
 }
 
@@ -38,64 +38,92 @@ impl Plan {
     }
 }
 
-/// Plans the import of the stacks and services with these names, or of everything. Fails for a name that is not there.
+/// Plans the import of the named stacks and services, or of everything. Fails if the swarm lacks one of the names.
 pub(super) fn make(source: &Source, existing: &Existing, names: &[String]) -> Result<Plan, String> {
-    let is_called = |service: &Value, name: &str| {
-        service["Spec"]["Name"] == name || service["Spec"]["Labels"][NAMESPACE_LABEL] == name
-    };
-    if let Some(name) = names.iter().find(|name| {
-        !source
-            .services
-            .iter()
-            .any(|service| is_called(service, name))
-    }) {
-        return Err(format!("the swarm has no stack or service {name}"));
-    }
-    let is_chosen =
-        |service: &&Value| names.is_empty() || names.iter().any(|name| is_called(service, name));
-    let mut chosen: Vec<&Value> = source.services.iter().filter(is_chosen).collect();
-    chosen.sort_by_key(|service| text(&service["Spec"]["Name"]));
-    let specs: Vec<Value> = chosen
+    let selected = select_services(source, names)?;
+    let specs: Vec<Value> = selected
         .iter()
         .map(|service| source.portable(service))
         .collect();
-    let is_used = |name: &str, used: fn(&Value) -> Vec<&str>| {
-        names.is_empty() || specs.iter().any(|spec| used(spec).contains(&name))
-    };
-
+    let imports_all = names.is_empty();
     let mut plan = Plan::default();
-    let is_own = |network: &&Value| {
-        network["Scope"] == "swarm"
-            && network["Ingress"] != true
-            && NodeNetwork::named(text(&network["Name"])).is_none()
-    };
-    for network in source.networks.iter().filter(is_own) {
+
+    for network in source
+        .networks
+        .iter()
+        .filter(|network| is_user_defined(network))
+    {
         let name = text(&network["Name"]);
-        if is_used(name, networks_of) && !existing.networks.contains_key(name) {
+        let is_wanted = imports_all || specs.iter().any(|spec| networks_of(spec).contains(&name));
+        if is_wanted && !existing.networks.contains_key(name) {
             plan.networks.push(network_request(network));
         }
     }
-    for spec in source.configs.iter().map(|config| &config["Spec"]) {
-        let name = text(&spec["Name"]);
-        if is_used(name, |spec| files_of(spec, "Config")) && !existing.configs.contains_key(name) {
-            plan.configs.push(spec.clone());
+
+    for config in &source.configs {
+        let name = text(&config["Spec"]["Name"]);
+        let is_wanted = imports_all || uses_file(&specs, "Config", name);
+        if is_wanted && !existing.configs.contains_key(name) {
+            plan.configs.push(config["Spec"].clone());
         }
     }
-    let lacks = |name: &str| {
-        is_used(name, |spec| files_of(spec, "Secret")) && !existing.secrets.contains_key(name)
-    };
-    let secrets: Vec<&Value> = source
-        .secrets
-        .iter()
-        .filter(|secret| lacks(text(&secret["Spec"]["Name"])))
-        .collect();
-    plan.advice.extend(manual_steps::secrets(source, &secrets));
+
+    let mut missing_secrets = Vec::new();
+    for secret in &source.secrets {
+        let name = text(&secret["Spec"]["Name"]);
+        let is_wanted = imports_all || uses_file(&specs, "Secret", name);
+        if is_wanted && !existing.secrets.contains_key(name) {
+            missing_secrets.push(secret);
+        }
+    }
+    plan.advice
+        .extend(manual_steps::secrets(source, &missing_secrets));
     plan.advice.extend(manual_steps::labels(source, existing));
-    for (service, spec) in chosen.into_iter().zip(specs) {
+
+    for (service, spec) in selected.into_iter().zip(specs) {
         let is_named = names.iter().any(|name| spec["Name"] == **name);
         plan.add_service(source, existing, service, spec, is_named);
     }
     Ok(plan)
+}
+
+/// Returns the services that `names` select, or all if it is empty, sorted by name.
+fn select_services<'a>(source: &'a Source, names: &[String]) -> Result<Vec<&'a Value>, String> {
+    for name in names {
+        if !source
+            .services
+            .iter()
+            .any(|service| matches_name(service, name))
+        {
+            return Err(format!("the swarm has no stack or service {name}"));
+        }
+    }
+
+    let mut selected: Vec<&Value> = source.services.iter().collect();
+    if !names.is_empty() {
+        selected.retain(|service| names.iter().any(|name| matches_name(service, name)));
+    }
+    selected.sort_by_key(|service| text(&service["Spec"]["Name"]));
+    Ok(selected)
+}
+
+/// Reports whether `name` is that of the service or of its stack.
+fn matches_name(service: &Value, name: &str) -> bool {
+    service["Spec"]["Name"] == name || service["Spec"]["Labels"][NAMESPACE_LABEL] == name
+}
+
+/// Reports whether a network is swarm-scoped and not one of the predefined ones.
+fn is_user_defined(network: &Value) -> bool {
+    network["Scope"] == "swarm"
+        && network["Ingress"] != true
+        && NodeNetwork::named(text(&network["Name"])).is_none()
+}
+
+/// Reports whether one of `specs` uses the file `name` of the kind `Secret` or `Config`.
+fn uses_file(specs: &[Value], kind: &str, name: &str) -> bool {
+    specs
+        .iter()
+        .any(|spec| files_of(spec, kind).contains(&name))
 }
 
 impl Plan {
@@ -108,51 +136,70 @@ impl Plan {
         is_named: bool,
     ) {
         let name = text(&spec["Name"]).to_owned();
-        let replicas = spec["Mode"]["Replicated"]
-            .is_object()
-            .then(|| spec["Mode"]["Replicated"]["Replicas"].as_u64());
-        let replicas = replicas.map(|count| count.unwrap_or(1));
-        let has_data = data_mounts(&spec).next().is_some();
-        // The first step of a move scales the service down, and the remaining steps must still be printed then.
-        let before = service["PreviousSpec"]["Mode"]["Replicated"]["Replicas"]
-            .as_u64()
-            .unwrap_or(0);
-        let moves_later = replicas.map(|count| if count == 0 { before } else { count });
-        let moves_later = moves_later.filter(|count| has_data && *count > 0);
-        if let Some(here) = existing.services.get(&name) {
-            let is_idle = here["Spec"]["Mode"]["Replicated"]["Replicas"] == 0;
-            self.advice.extend(
-                moves_later
-                    .filter(|_| is_idle)
-                    .map(|count| manual_steps::move_data(source, service, count)),
-            );
+        let replicas = replica_count(&spec);
+        let is_stateful = data_mounts(&spec).next().is_some();
+        let replicas_after_move = match replicas {
+            // The first step of a move scales the service down, and the remaining steps must still be printed then.
+            Some(0) => service["PreviousSpec"]["Mode"]["Replicated"]["Replicas"]
+                .as_u64()
+                .unwrap_or(0),
+            Some(count) => count,
+            None => 0,
+        };
+        let needs_move = is_stateful && replicas_after_move > 0;
+
+        if let Some(imported) = existing.services.get(&name) {
+            let is_idle = imported["Spec"]["Mode"]["Replicated"]["Replicas"] == 0;
+            if needs_move && is_idle {
+                self.advice.push(manual_steps::move_data(
+                    source,
+                    service,
+                    replicas_after_move,
+                ));
+            }
             return;
         }
+
         let is_job = replicas.is_none() && !spec["Mode"]["Global"].is_object();
-        if !is_named && (is_job || (replicas.is_none() && has_data)) {
-            return self
-                .advice
+        if !is_named && (is_job || (replicas.is_none() && is_stateful)) {
+            self.advice
                 .push(manual_steps::explain_skipped(source, service, is_job));
+            return;
         }
-        let lacking: Vec<&str> = files_of(&spec, "Secret")
+
+        let missing_secrets: Vec<&str> = files_of(&spec, "Secret")
             .into_iter()
             .filter(|secret| !existing.secrets.contains_key(*secret))
             .collect();
-        if !lacking.is_empty() {
+        if !missing_secrets.is_empty() {
             self.waiting += 1;
-            return self.advice.push(format!(
+            self.advice.push(format!(
                 "Service {name} waits for its secrets: {}\n",
-                lacking.join(", ")
+                missing_secrets.join(", ")
             ));
+            return;
         }
+
         self.advice.extend(manual_steps::constraints(&spec));
-        if let Some(count) = moves_later {
+        if needs_move {
             spec["Mode"]["Replicated"]["Replicas"] = json!(0);
-            self.advice
-                .push(manual_steps::move_data(source, service, count));
+            self.advice.push(manual_steps::move_data(
+                source,
+                service,
+                replicas_after_move,
+            ));
         }
         self.services.push(spec);
     }
+}
+
+/// Returns the number of replicas, or `None` unless the service is replicated.
+fn replica_count(spec: &Value) -> Option<u64> {
+    let replicated = &spec["Mode"]["Replicated"];
+    if !replicated.is_object() {
+        return None;
+    }
+    Some(replicated["Replicas"].as_u64().unwrap_or(1))
 }
 
 fn network_request(network: &Value) -> Value {
@@ -170,6 +217,7 @@ fn network_request(network: &Value) -> Value {
         .iter()
         .map(|field| (*field, network[field].clone()))
         .collect();
+
     if let Some(options) = request["Options"].as_object_mut() {
         options.remove(VXLAN_OPTION);
     }

@@ -1,6 +1,6 @@
 //! The commands `shoal machine …`, which install, upgrade and remove nodes over the user's `ssh`.
 //!
-//! Each step looks at the machine before it acts, so a command can be run again after any failure.
+//! Each step inspects the machine before it acts, so a command can be run again after any failure.
 
 mod add;
 mod cluster;

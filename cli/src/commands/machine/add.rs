@@ -52,7 +52,7 @@ pub(super) async fn run(client: &Client, args: AddArgs) -> Result<(), CliError> 
     add_all(client, None, &args).await
 }
 
-/// Joins the other founders of a cluster of peers.
+/// Joins the remaining machines of `machine init` to a new cluster of peers.
 pub(super) async fn add_peers(
     client: &Client,
     first: (Remote, Host),
@@ -76,9 +76,7 @@ pub(super) fn check_addresses(
     machines: &[Remote],
     advertise_addr: Option<&str>,
 ) -> Result<(), CliError> {
-    let is_address =
-        |text: &str| text.parse::<IpAddr>().is_ok() || text.parse::<SocketAddr>().is_ok();
-    if machines.len() > 1 && advertise_addr.is_some_and(is_address) {
+    if machines.len() > 1 && advertise_addr.is_some_and(is_ip_address) {
         return Err(CliError::Misused(
             "machines cannot share an --advertise-addr; name an interface, or add them one by one"
                 .to_owned(),
@@ -87,23 +85,29 @@ pub(super) fn check_addresses(
     Ok(())
 }
 
-/// Examines all machines before it changes one, so that the first advice on firewalls covers them all.
+/// Reports whether an `--advertise-addr` is an IP address, with or without a port, rather than an interface.
+fn is_ip_address(text: &str) -> bool {
+    text.parse::<IpAddr>().is_ok() || text.parse::<SocketAddr>().is_ok()
+}
+
+/// Inspects all machines before it changes any, so that the first firewall advice covers them all.
 async fn add_all(
     client: &Client,
-    founder: Option<(Remote, Host)>,
+    first: Option<(Remote, Host)>,
     args: &AddArgs,
 ) -> Result<(), CliError> {
     let cluster = Cluster::read(client).await?;
-    let mut hosts = Vec::from_iter(founder);
-    let founders = hosts.len();
+    let mut hosts = Vec::from_iter(first);
+    let already_joined = hosts.len();
     for remote in &args.machines {
         hosts.push((remote.clone(), Host::open(Some(remote)).await?));
     }
     let openings = Openings::plan(&cluster, &mut hosts, args.outbound_only).await?;
 
-    for (remote, host) in hosts.into_iter().skip(founders) {
+    for (remote, host) in hosts.into_iter().skip(already_joined) {
         add(client, &openings, &remote, host, args).await?;
     }
+
     openings.mention();
     node_loss::mention(client, |_| true).await
 }
@@ -122,31 +126,14 @@ async fn add(
              and its membership, run 'shoal leave --force' on it, then add it again",
         ));
     }
+
     let managers = reachable_managers(&cluster, openings, &mut host).await?;
     host.mention_kept_address(args.advertise_addr.as_deref());
     host.provision(&args.packages, cluster.level).await?;
     if !host.facts.is_member() {
-        let is_manager =
-            args.manager || !args.worker && cluster_secret::read(client).await?.is_some();
-        let tokens = cluster.swarm.join_tokens.clone().unwrap_or_default();
-        let advertise_addr = match &args.advertise_addr {
-            Some(given) => Some(given.clone()),
-            None => private_address(&mut host, &managers).await?,
-        };
-        let request = JoinRequest {
-            advertise_addr: advertise_addr.unwrap_or_default(),
-            remote_addrs: managers,
-            join_token: if is_manager {
-                tokens.manager
-            } else {
-                tokens.worker
-            },
-            ..JoinRequest::default()
-        };
-        let joined = host.daemon.post::<_, Value>("/swarm/join", &request).await;
-        joined.map_err(|error| host.shell.error(format!("failed to join: {error}")))?;
-        host.facts.node = host.daemon.get::<Info>("/info").await?.swarm.node_id;
+        join(client, &cluster, &mut host, managers, args).await?;
     }
+
     let path = format!("/nodes/{}", escape(&host.facts.node));
     host.wait(async || {
         let status = client.get::<Node>(&path).await?.status;
@@ -154,18 +141,16 @@ async fn add(
         Ok((!is_ready).then(|| format!("the node is {}", variant_name(&status.state))))
     })
     .await?;
+
     let mut node: Node = client.get(&path).await?;
     if args.manager && node.spec.role == Role::Worker {
         node.spec.role = Role::Manager;
-        client
-            .post::<_, Value>(
-                &format!("{path}/update?version={}", node.version.index),
-                &node.spec,
-            )
-            .await?;
+        let update_path = format!("{path}/update?version={}", node.version.index);
+        client.post::<_, Value>(&update_path, &node.spec).await?;
     }
     cluster.remember(&node, remote)?;
     mention_former_nodes(client, &cluster, &host, &node, remote).await?;
+
     if !args.outbound_only {
         check_inbound(
             &cluster,
@@ -177,19 +162,48 @@ async fn add(
         )
         .await?;
     }
+
     let role = variant_name(&node.spec.role);
-    let Node {
-        description,
-        status,
-        ..
-    } = node;
     print(&printable(&format!(
         "{} is the {role} {}, at {}.\n",
-        host.shell.name, description.hostname, status.addr
+        host.shell.name, node.description.hostname, node.status.addr
     )))
 }
 
-/// Tells of the nodes that this machine was before it was reinstalled. They are not removed: two machines may share a
+/// Joins a machine to the cluster through `managers`, and records its node ID in its facts.
+async fn join(
+    client: &Client,
+    cluster: &Cluster,
+    host: &mut Host,
+    managers: Vec<String>,
+    args: &AddArgs,
+) -> Result<(), CliError> {
+    let is_manager = args.manager || !args.worker && cluster_secret::read(client).await?.is_some();
+    let tokens = cluster.swarm.join_tokens.clone().unwrap_or_default();
+    let join_token = if is_manager {
+        tokens.manager
+    } else {
+        tokens.worker
+    };
+    let advertise_addr = match &args.advertise_addr {
+        Some(given) => Some(given.clone()),
+        None => private_address(host, &managers).await?,
+    };
+
+    let request = JoinRequest {
+        advertise_addr: advertise_addr.unwrap_or_default(),
+        remote_addrs: managers,
+        join_token,
+        ..JoinRequest::default()
+    };
+    let joined = host.daemon.post::<_, Value>("/swarm/join", &request).await;
+    joined.map_err(|error| host.shell.error(format!("failed to join: {error}")))?;
+
+    host.facts.node = host.daemon.get::<Info>("/info").await?.swarm.node_id;
+    Ok(())
+}
+
+/// Reports the nodes that this machine was before it was reinstalled. They are not removed: two machines may share a
 /// name, and a removal cannot be undone.
 async fn mention_former_nodes(
     client: &Client,
@@ -209,9 +223,10 @@ async fn mention_former_nodes(
         host.shell.report(format!(
             "it seems to be reinstalled: its former node {id} is still listed"
         ));
+
         let volumes: Vec<KnownVolume> = match client.get("/shoal/data").await {
             Err(error) if error.is_unknown_route() => Vec::new(),
-            answer => answer?,
+            response => response?,
         };
         for KnownVolume { name, outage, .. } in volumes.iter().filter(|volume| volume.node_id == id)
         {
@@ -220,6 +235,7 @@ async fn mention_former_nodes(
                 "volume {name} was on that node's disk{separator}{outage}"
             ));
         }
+
         host.shell
             .report(format!("to forget that node, run 'shoal node rm {id}'"));
     }

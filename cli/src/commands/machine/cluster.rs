@@ -1,4 +1,4 @@
-//! The cluster that `add`, `upgrade` and `rm` work on, and the ways to its machines.
+//! The cluster that `add`, `upgrade` and `rm` work on, and the ssh addresses of its machines.
 
 use std::collections::BTreeMap;
 
@@ -15,11 +15,11 @@ use crate::output::short_id;
 pub(super) struct Cluster {
     pub(super) swarm: Swarm,
     pub(super) nodes: Vec<Node>,
-    /// `None` if the manager is too old to tell.
+    /// `None` if the manager is too old to report it.
     pub(super) level: Option<Level>,
-    /// Identifier of the manager that answers.
+    /// ID of the manager that the client is connected to.
     pub(super) manager: String,
-    /// The known ssh addresses by node. `None` is the machine that this program runs on.
+    /// The known ssh addresses by node ID. `None` is the local machine.
     pub(super) logins: BTreeMap<String, Option<Remote>>,
     /// Name of the cluster's context, which need not exist yet.
     context: String,
@@ -27,26 +27,23 @@ pub(super) struct Cluster {
 
 impl Cluster {
     pub(super) async fn read(client: &Client) -> Result<Self, CliError> {
-        let no_manager = |cause: &dyn std::fmt::Display| {
-            CliError::Failed(format!(
-                "{cause}\nStart a cluster with 'shoal machine init USER@HOST', or name a manager with --context or -H."
-            ))
-        };
         let info: Info = match client.get("/info").await {
-            Err(error @ CliError::Unreachable { .. }) => return Err(no_manager(&error)),
-            answer => answer?,
+            Err(error @ CliError::Unreachable { .. }) => return Err(no_manager_error(error)),
+            response => response?,
         };
         if !info.swarm.control_available {
-            return Err(no_manager(&format!(
+            return Err(no_manager_error(format!(
                 "the daemon at {} is not a manager",
                 client.target()
             )));
         }
+
         let swarm: Swarm = client.get("/swarm").await?;
         let level = match client.get::<Upgrade>("/shoal/upgrade").await {
             Err(error) if error.is_not_found() => None,
-            answer => Level::from_version(&answer?.level),
+            response => Level::from_version(&response?.level),
         };
+
         let store = ContextStore::locate()?;
         let context = match client.target() {
             Target::Context(name) => Some(store.load(name)?),
@@ -55,19 +52,21 @@ impl Cluster {
                 .into_iter()
                 .find(|context| context.cluster == swarm.id),
         };
+
         let known = context.iter().flat_map(|context| &context.machines);
         let mut logins: BTreeMap<_, _> = known
             .filter_map(|machine| Some((machine.node.clone(), Some(machine.host.parse().ok()?))))
             .collect();
         let manager = info.swarm.node_id;
-        // Another socket may be forwarded from anywhere.
+        // A socket other than the default one may be forwarded from any machine.
         if client.remote().is_some() || *client.target() == Target::Unix(SOCKET_DEFAULT.into()) {
             logins.insert(manager.clone(), client.remote().cloned());
         }
-        let context = context.map_or_else(
-            || format!("shoal-{}", short_id(&swarm.id)),
-            |context| context.name,
-        );
+
+        let context = match context {
+            Some(context) => context.name,
+            None => format!("shoal-{}", short_id(&swarm.id)),
+        };
         Ok(Self {
             nodes: client.get("/nodes").await?,
             swarm,
@@ -87,17 +86,17 @@ impl Cluster {
         self.logins.get(&node.id)?.as_ref()
     }
 
-    /// Writes a node's address into the context, brings roles up to date, and forgets nodes that were removed.
+    /// Saves a node's address in the context, updates the roles, and forgets nodes that were removed.
     pub(super) fn remember(&self, node: &Node, remote: &Remote) -> Result<(), CliError> {
         let known = self
             .nodes
             .iter()
             .filter_map(|node| Some((node, self.login(node)?)));
-        let is_removed = |id: &str| self.logins.contains_key(id) && self.node(id).is_none();
+
         ContextStore::locate()?.update(&self.context, &self.swarm.id, |context| {
             context
                 .machines
-                .retain(|machine| !is_removed(&machine.node));
+                .retain(|machine| !self.was_removed(&machine.node));
             for (node, remote) in known.chain([(node, remote)]) {
                 let manager = node.spec.role == Role::Manager;
                 context.remember(KnownMachine {
@@ -108,4 +107,15 @@ impl Cluster {
             }
         })
     }
+
+    /// Reports whether a node has a known ssh address, but is no longer in the cluster.
+    fn was_removed(&self, id: &str) -> bool {
+        self.logins.contains_key(id) && self.node(id).is_none()
+    }
+}
+
+fn no_manager_error(cause: impl std::fmt::Display) -> CliError {
+    CliError::Failed(format!(
+        "{cause}\nStart a cluster with 'shoal machine init USER@HOST', or name a manager with --context or -H."
+    ))
 }

@@ -1,4 +1,4 @@
-//! What a machine says about itself, and whether it can be a node.
+//! What a machine reports about itself, and whether it can be a node.
 
 use super::firewall::Firewall;
 
@@ -9,12 +9,12 @@ const PORT_DEFAULT: u16 = 2377;
 /// Default port of WireGuard.
 const WIREGUARD_PORT_DEFAULT: u16 = 2378;
 
-/// The answer to the request `facts`. A text is empty if the machine has no such thing.
+/// The response to the request `facts`. A string is empty if the machine has no such value.
 #[derive(Debug)]
 pub(super) struct Facts {
     pub(super) system: String,
     pub(super) kernel: String,
-    /// The processor, as `uname -m` calls it.
+    /// The CPU architecture, as `uname -m` prints it.
     pub(super) architecture: String,
     pub(super) firewall: Option<Firewall>,
     has_systemd: bool,
@@ -36,50 +36,55 @@ pub(super) struct Facts {
     pub(super) node: String,
 }
 
+/// The reasons why a machine cannot be set up.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum UnsupportedMachine {
+    #[error("it runs {system} {kernel}, and a node needs Linux {}.{} or newer", KERNEL_MIN[0], KERNEL_MIN[1])]
+    Kernel { system: String, kernel: String },
+    #[error("it does not run systemd; install shoal by hand, as docs/install.md describes")]
+    NoSystemd,
+}
+
 impl Facts {
     /// Reads lines of the form `NAME=VALUE`.
     pub(super) fn parse(text: &str) -> Self {
-        let value = |name: &str| {
-            text.lines()
-                .find_map(|line| line.strip_prefix(name)?.strip_prefix('='))
-                .unwrap_or("")
-        };
+        let wireguard_port = value(text, "wireguard")
+            .parse()
+            .unwrap_or(WIREGUARD_PORT_DEFAULT);
+
         Self {
-            system: value("system").to_owned(),
-            kernel: value("kernel").to_owned(),
-            architecture: value("architecture").to_owned(),
-            firewall: Firewall::parse(value("firewall")),
-            has_systemd: value("systemd") == "yes",
-            has_dpkg: value("dpkg") == "yes",
-            has_rpm: value("rpm") == "yes",
-            is_packaged: value("packaged") == "yes",
-            version: value("version").to_owned(),
-            digest: value("digest").to_owned(),
-            port: value("port").parse().unwrap_or(PORT_DEFAULT),
-            wireguard_port: Some(value("wireguard").parse().unwrap_or(WIREGUARD_PORT_DEFAULT))
-                .filter(|port| *port != 0),
-            has_advertise_addr: value("advertises") == "yes",
-            node: value("node").to_owned(),
+            system: value(text, "system").to_owned(),
+            kernel: value(text, "kernel").to_owned(),
+            architecture: value(text, "architecture").to_owned(),
+            firewall: Firewall::parse(value(text, "firewall")),
+            has_systemd: value(text, "systemd") == "yes",
+            has_dpkg: value(text, "dpkg") == "yes",
+            has_rpm: value(text, "rpm") == "yes",
+            is_packaged: value(text, "packaged") == "yes",
+            version: value(text, "version").to_owned(),
+            digest: value(text, "digest").to_owned(),
+            port: value(text, "port").parse().unwrap_or(PORT_DEFAULT),
+            wireguard_port: (wireguard_port != 0).then_some(wireguard_port),
+            has_advertise_addr: value(text, "advertises") == "yes",
+            node: value(text, "node").to_owned(),
         }
     }
 
-    /// Fails with the reason why the machine cannot be set up.
-    pub(super) fn check(&self) -> Result<(), String> {
+    /// Fails unless the machine runs a recent Linux with systemd.
+    pub(super) fn check(&self) -> Result<(), UnsupportedMachine> {
         let Self { system, kernel, .. } = self;
-        let numbers = kernel
+        let kernel_version = kernel
             .split(|c: char| !c.is_ascii_digit())
             .map_while(|number| number.parse::<u32>().ok());
-        if system != "Linux" || numbers.lt(KERNEL_MIN) {
-            let [major, minor] = KERNEL_MIN;
-            return Err(format!(
-                "it runs {system} {kernel}, and a node needs Linux {major}.{minor} or newer"
-            ));
+        if system != "Linux" || kernel_version.lt(KERNEL_MIN) {
+            return Err(UnsupportedMachine::Kernel {
+                system: system.clone(),
+                kernel: kernel.clone(),
+            });
         }
+
         if !self.has_systemd {
-            return Err(
-                "it does not run systemd; install shoal by hand, as docs/install.md describes"
-                    .to_owned(),
-            );
+            return Err(UnsupportedMachine::NoSystemd);
         }
         Ok(())
     }
@@ -87,6 +92,13 @@ impl Facts {
     pub(super) fn is_member(&self) -> bool {
         !self.node.is_empty()
     }
+}
+
+/// Returns the value of the first line `NAME=VALUE`, or an empty string if there is none.
+fn value<'a>(text: &'a str, name: &str) -> &'a str {
+    text.lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix('='))
+        .unwrap_or("")
 }
 
 #[cfg(test)]
@@ -109,6 +121,7 @@ mod tests {
             let error = Facts::parse(&facts.replace(' ', "\n"))
                 .check()
                 .err()
+                .map(|error| error.to_string())
                 .unwrap_or_default();
             assert!(
                 error.contains(want) && error.is_empty() == want.is_empty(),

@@ -1,4 +1,4 @@
-//! The commands that open a port. They are only printed: the firewall is the operator's.
+//! The commands that open a port. They are only printed, because the operator owns the firewall.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -9,7 +9,7 @@ use crate::table::printable;
 /// The ports of HTTP and HTTPS.
 const WEB_PORTS: [u16; 2] = [80, 443];
 
-/// The program that filters a machine's incoming packets.
+/// The tool that filters a machine's incoming packets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Firewall {
     Ufw,
@@ -54,22 +54,22 @@ pub(super) enum Sources {
     Anywhere { unknown: String },
 }
 
-/// What one machine has to let in.
+/// The inbound traffic that one machine must allow.
 #[derive(Debug, Clone)]
 pub(super) struct Opening {
-    /// The machine, as messages call it.
+    /// The machine's name in messages.
     pub(super) name: String,
     pub(super) firewall: Option<Firewall>,
     pub(super) tcp_port: u16,
     pub(super) udp_port: Option<u16>,
     pub(super) sources: Sources,
-    /// True if the ports of websites are opened too.
+    /// True if the HTTP and HTTPS ports are opened too.
     pub(super) has_web_ports: bool,
 }
 
 impl Opening {
-    /// Explains that `from` cannot connect to the machine, and what to do about it. Where the TCP port is shut, that of
-    /// WireGuard will be too.
+    /// Explains that `from` cannot connect to the machine, and how to fix that. If the TCP port is blocked, the
+    /// WireGuard port is assumed to be blocked too.
     pub(super) fn explain_shut(&self, from: &str, address: SocketAddr) -> String {
         let name = &self.name;
         let mut ports = format!("TCP port {}", address.port());
@@ -102,7 +102,7 @@ impl Opening {
         Some(format!("{} has a firewall: {instruction}.", self.name))
     }
 
-    /// Prints the commands as a line of progress, if the machine has a firewall.
+    /// Prints the commands as a progress message, if the machine has a firewall.
     pub(super) fn mention(&self) {
         if let Some(notice) = self.notice() {
             eprintln!("{}", printable(&notice));
@@ -172,7 +172,7 @@ impl Opening {
 struct Rule {
     protocol: &'static str,
     ports: Vec<u16>,
-    /// Addresses of one family. Empty admits everyone, in both families.
+    /// Addresses of one family. If empty, any source of either family is allowed.
     sources: Vec<IpAddr>,
 }
 
@@ -191,6 +191,7 @@ impl Rule {
         if self.sources.is_empty() {
             return vec![format!("ufw allow {ports}/{protocol}")];
         }
+
         self.sources
             .iter()
             .map(|source| format!("ufw allow proto {protocol} from {source} to any port {ports}"))
@@ -206,9 +207,10 @@ impl Rule {
             }
             for source in &self.sources {
                 let family = if source.is_ipv4() { "ipv4" } else { "ipv6" };
-                flags.push(format!(
-                    r#"--add-rich-rule="rule family={family} source address={source} port port={port} protocol={protocol} accept""#
-                ));
+                let rule = format!(
+                    "rule family={family} source address={source} port port={port} protocol={protocol} accept"
+                );
+                flags.push(format!(r#"--add-rich-rule="{rule}""#));
             }
         }
         format!("firewall-cmd --permanent {}", flags.join(" "))
@@ -220,6 +222,7 @@ impl Rule {
             "-p {} -m multiport --dports {ports} -j ACCEPT",
             self.protocol
         );
+
         let sources = join(&self.sources, ",");
         match self.sources.first() {
             Some(IpAddr::V4(_)) => vec![format!("iptables -I INPUT -s {sources} {rest}")],
@@ -252,7 +255,8 @@ impl Rule {
 }
 
 fn join(items: impl IntoIterator<Item = impl Display>, separator: &str) -> String {
-    Vec::from_iter(items.into_iter().map(|item| item.to_string())).join(separator)
+    let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
+    items.join(separator)
 }
 
 #[cfg(test)]

@@ -12,14 +12,14 @@ use super::shell::Shell;
 use crate::client::{Client, Remote, SOCKET_DEFAULT, Target};
 use crate::error::CliError;
 
-/// Timeout for a node to take its place in the cluster, and the interval at which that is checked.
+/// Timeout for a node to become ready in the cluster, and the polling interval.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The last line of the answer to `check_host` if the check has found an error.
+/// The last line of the response to `check_host` if the check found an error.
 const UNFIT: &str = "unfit";
 
-/// A machine that can be a node, with a shell of root.
+/// A machine that can be a node, with a root shell.
 pub(super) struct Host {
     pub(super) shell: Shell,
     pub(super) facts: Facts,
@@ -29,13 +29,15 @@ pub(super) struct Host {
 }
 
 impl Host {
-    /// Logs in to a machine and checks it, without changing it; `None` is this one.
+    /// Logs in to a machine and checks it, without changing it; `None` is the local machine.
     pub(super) async fn open(remote: Option<&Remote>) -> Result<Self, CliError> {
         let mut shell = Shell::open(remote).await?;
         shell.become_root().await?;
+
         let socket = remote.map_or(SOCKET_DEFAULT, Remote::socket).to_owned();
         let facts = read_facts(&mut shell, &socket).await?;
         facts.check().map_err(|reason| shell.error(reason))?;
+
         let installed = if facts.version.is_empty() {
             "is not installed"
         } else {
@@ -45,9 +47,11 @@ impl Host {
             "{} on {}, shoal {installed}",
             facts.system, facts.architecture
         ));
-        let target = remote
-            .cloned()
-            .map_or_else(|| Target::Unix(SOCKET_DEFAULT.into()), Target::Ssh);
+
+        let target = match remote {
+            Some(remote) => Target::Ssh(remote.clone()),
+            None => Target::Unix(SOCKET_DEFAULT.into()),
+        };
         Ok(Self {
             shell,
             facts,
@@ -56,7 +60,7 @@ impl Host {
         })
     }
 
-    /// Leaves the machine with a running daemon. A member keeps its version, which only `upgrade` changes.
+    /// Ensures that the machine runs a daemon. A member keeps its version, which only `upgrade` changes.
     pub(super) async fn provision(
         &mut self,
         packages: &PackageArgs,
@@ -69,6 +73,7 @@ impl Host {
         {
             self.install(&package).await?;
         }
+
         self.check().await?;
         self.start().await?;
         self.shell
@@ -77,7 +82,7 @@ impl Host {
             .map(drop)
     }
 
-    /// Reports what the machine lacks for running tasks. An error fails, unless the machine is a member already.
+    /// Reports what the machine lacks for running tasks. Fails on an error, unless the machine is already a member.
     async fn check(&mut self) -> Result<(), CliError> {
         let output = self
             .shell
@@ -96,7 +101,8 @@ impl Host {
         Ok(())
     }
 
-    /// Sends a package, and checks that it runs there and in a cluster of `level`. Returns `None` if it is installed.
+    /// Uploads a package, and checks that it runs on the machine and in a cluster of `level`. Returns `None` if the
+    /// package is already installed.
     pub(super) async fn stage(
         &mut self,
         packages: &PackageArgs,
@@ -108,23 +114,24 @@ impl Host {
             .await
             .map_err(|reason| shell.error(reason))?;
         if package.digest == self.facts.digest {
-            return self.check_level(&self.facts.version, level).map(|()| None);
+            self.check_level(&self.facts.version, level)?;
+            return Ok(None);
         }
+
         shell.report(format!(
             "sending {} from {}",
             human_size(package.bytes.len() as u64),
             package.origin
         ));
         shell.upload(&package.bytes, &package.digest).await?;
-        let output = shell
-            .request(
-                "use the package",
-                &format!("inspect {}", package.format.name()),
-            )
-            .await?;
-        let version = output.lines().find_map(|line| line.strip_prefix("shoald "));
-        let version = version.ok_or_else(|| shell.error("the file is not a package of shoal"))?;
-        self.check_level(version, level).map(|()| Some(package))
+
+        let request = format!("inspect {}", package.format.name());
+        let output = shell.request("use the package", &request).await?;
+        let Some(version) = output.lines().find_map(|line| line.strip_prefix("shoald ")) else {
+            return Err(shell.error("the file is not a package of shoal"));
+        };
+        self.check_level(version, level)?;
+        Ok(Some(package))
     }
 
     fn check_level(&self, version: &str, level: Option<Level>) -> Result<(), CliError> {
@@ -138,37 +145,37 @@ impl Host {
 
     /// Installs a staged package, which restarts the daemon.
     pub(super) async fn install(&mut self, package: &Package) -> Result<(), CliError> {
-        self.shell
-            .request(
-                "install shoal",
-                &format!("install {} {}", package.format.name(), package.digest),
-            )
-            .await?;
+        let request = format!("install {} {}", package.format.name(), package.digest);
+        self.shell.request("install shoal", &request).await?;
+
         self.facts = read_facts(&mut self.shell, &self.socket).await?;
         self.shell
             .report(format!("installed shoal {}", self.facts.version));
         Ok(())
     }
 
-    /// Starts the daemon unless it runs, and lets the user open its socket.
+    /// Starts the daemon unless it is running, and gives the user access to its socket.
     pub(super) async fn start(&mut self) -> Result<(), CliError> {
         let output = self.shell.request("start shoald", "start").await?;
-        output.lines().for_each(|line| self.shell.report(line));
-        // Connects here, so that a failure is not repeated by polling.
+        for line in output.lines() {
+            self.shell.report(line);
+        }
+
+        // Connect now, so that later polling does not repeat a failed attempt.
         self.daemon.get_text("/_ping").await.map(drop)
     }
 
-    /// Polls until `obstacle` finds none. Fails with the last one after a timeout.
+    /// Polls until `obstacle` returns `None`. After a timeout, fails with the last obstacle or error.
     pub(super) async fn wait(
         &self,
         obstacle: impl AsyncFn() -> Result<Option<String>, CliError>,
     ) -> Result<(), CliError> {
-        let began = Instant::now();
+        let started = Instant::now();
         while let Some(reason) = obstacle()
             .await
             .unwrap_or_else(|error| Some(error.to_string()))
         {
-            if began.elapsed() >= READY_TIMEOUT {
+            if started.elapsed() >= READY_TIMEOUT {
                 return Err(self.shell.error(format!(
                     "not ready after {} s: {reason}; see 'shoal status', and 'journalctl -u shoald' on the machine",
                     READY_TIMEOUT.as_secs()
@@ -179,14 +186,14 @@ impl Host {
         Ok(())
     }
 
-    /// Says that `--advertise-addr` comes too late for a member. It is no error, as a command may be run again.
+    /// Reports that `--advertise-addr` has no effect on a member. This is not an error, as a command may be run again.
     pub(super) fn mention_kept_address(&self, advertise_addr: Option<&str>) {
         if advertise_addr.is_some() && self.facts.is_member() {
             self.shell.report("a member keeps its address; to change it, set advertise-addr in /etc/shoal/shoald.toml");
         }
     }
 
-    /// Returns what the machine has to let in: `sources` to the cluster's ports, and everyone to those of websites.
+    /// Returns the traffic that the machine must allow: `sources` to the cluster's ports, and anyone to the web ports.
     pub(super) fn opening(&self, sources: Sources) -> Opening {
         Opening {
             name: self.shell.name.clone(),
@@ -199,11 +206,9 @@ impl Host {
     }
 }
 
-/// Asks a shell of root about its machine, whose daemon listens at `socket`.
+/// Collects the facts of a machine through a root shell. Its daemon listens at `socket`.
 pub(super) async fn read_facts(shell: &mut Shell, socket: &str) -> Result<Facts, CliError> {
-    Ok(Facts::parse(
-        &shell
-            .request("examine the machine", &format!("facts {socket}"))
-            .await?,
-    ))
+    let request = format!("facts {socket}");
+    let output = shell.request("examine the machine", &request).await?;
+    Ok(Facts::parse(&output))
 }

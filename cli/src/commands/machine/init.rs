@@ -47,6 +47,7 @@ pub(super) async fn run(args: InitArgs) -> Result<(), CliError> {
     let Some((first, others)) = args.machines.split_first() else {
         return Ok(());
     };
+
     let host = init_first(first, &args).await?;
     if others.is_empty() {
         host.opening(Sources::Nodes(BTreeSet::new())).mention();
@@ -57,6 +58,7 @@ pub(super) async fn run(args: InitArgs) -> Result<(), CliError> {
     if cluster_secret::read(&client).await?.is_none() {
         cluster_secret::rotate(&client).await?;
     }
+
     let first = (first.clone(), host);
     add::add_peers(
         &client,
@@ -74,34 +76,24 @@ async fn init_first(machine: &Remote, args: &InitArgs) -> Result<Host, CliError>
     if !host.facts.is_member() && store.is_taken(&args.name) {
         return Err(name_taken(&args.name));
     }
+
     host.mention_kept_address(args.advertise_addr.as_deref());
     host.provision(&args.packages, None).await?;
-    let is_new = host
+
+    let state = host
         .daemon
         .get::<Info>("/info")
         .await?
         .swarm
-        .local_node_state
-        == LocalNodeState::Inactive;
+        .local_node_state;
+    let is_new = state == LocalNodeState::Inactive;
     if is_new {
-        let request = InitRequest {
-            advertise_addr: args.advertise_addr.clone().unwrap_or_default(),
-            default_addr_pool: args
-                .default_addr_pool
-                .iter()
-                .map(Subnet::to_string)
-                .collect(),
-            subnet_size: POOL_PREFIX.into(),
-            ..InitRequest::default()
-        };
-        host.daemon
-            .post::<_, String>("/swarm/init", &request)
-            .await
-            .map_err(|error| host.shell.error(error))?;
+        bootstrap(&host, args).await?;
     } else if !args.default_addr_pool.is_empty() {
         host.shell
             .report("an existing cluster keeps its pool of addresses");
     }
+
     let info = host.daemon.get::<Info>("/info").await?.swarm;
     host.facts.node.clone_from(&info.node_id);
     let name = &host.shell.name;
@@ -110,6 +102,7 @@ async fn init_first(machine: &Remote, args: &InitArgs) -> Result<Host, CliError>
             "it is a worker of a cluster; name a manager of that cluster, or run 'shoal -H ssh://{name} leave' first"
         )));
     }
+
     let swarm: Swarm = host
         .daemon
         .get("/swarm")
@@ -121,6 +114,7 @@ async fn init_first(machine: &Remote, args: &InitArgs) -> Result<Host, CliError>
         manager: true,
     };
     store.update(&args.name, &swarm.id, |context| context.remember(machine))?;
+
     let cluster = if is_new { "a new" } else { "an existing" };
     print(&format!(
         "{name} is a manager of {cluster} cluster, at {}.\n",
@@ -128,4 +122,24 @@ async fn init_first(machine: &Remote, args: &InitArgs) -> Result<Host, CliError>
     ))?;
     select(&store, &args.name)?;
     Ok(host)
+}
+
+/// Starts a new cluster on the machine.
+async fn bootstrap(host: &Host, args: &InitArgs) -> Result<(), CliError> {
+    let request = InitRequest {
+        advertise_addr: args.advertise_addr.clone().unwrap_or_default(),
+        default_addr_pool: args
+            .default_addr_pool
+            .iter()
+            .map(Subnet::to_string)
+            .collect(),
+        subnet_size: POOL_PREFIX.into(),
+        ..InitRequest::default()
+    };
+
+    host.daemon
+        .post::<_, String>("/swarm/init", &request)
+        .await
+        .map_err(|error| host.shell.error(error))?;
+    Ok(())
 }

@@ -1,7 +1,7 @@
-//! Decides whom the firewall of each machine has to admit when machines join a cluster.
+//! Decides which sources the firewall of each machine must allow when machines join a cluster.
 //!
-//! A machine that the command names admits all others. Any other member admits the named ones, as it has admitted the
-//! rest before.
+//! A machine named on the command line must allow all others. Any other member must allow only the named ones, because
+//! it already allows the rest.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -22,13 +22,13 @@ use crate::error::CliError;
 /// Timeout for resolving the name by which ssh reaches a machine.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The machines that a command names, each with what it has to let in.
+/// The machines named on the command line, each with the traffic that it must allow.
 pub(super) struct Openings {
     named: Vec<(Machine, Opening)>,
 }
 
 impl Openings {
-    /// Finds the addresses of the members and of `hosts`. `is_outbound_only` tells that the latter may be behind NAT.
+    /// Finds the addresses of the members and of `hosts`. `is_outbound_only` means that the latter may be behind NAT.
     pub(super) async fn plan(
         cluster: &Cluster,
         hosts: &mut [(Remote, Host)],
@@ -57,13 +57,13 @@ impl Openings {
         Ok(Self { named })
     }
 
-    /// Returns what the named machine `host` has to let in.
+    /// Returns the traffic that the named machine `host` must allow.
     pub(super) fn of_host(&self, host: &Host) -> &Opening {
         self.find(&host.shell.name)
             .expect("the plan has all machines of the command")
     }
 
-    /// Returns what a member has to let in. Logs in to it unless it is named.
+    /// Returns the traffic that a member must allow. Logs in to it unless it is one of the named machines.
     pub(super) async fn of_member(&self, cluster: &Cluster, node: &Node) -> Opening {
         let login = cluster.login(node).map(Remote::authority);
         if let Some(opening) = login.and_then(|name| self.find(&name)) {
@@ -92,7 +92,7 @@ impl Openings {
             .collect()
     }
 
-    /// Says how to open the ports of the named machines. Most of those cannot be tried.
+    /// Prints how to open the ports of the named machines. Most of those ports cannot be probed.
     pub(super) fn mention(&self) {
         for (_, opening) in &self.named {
             opening.mention();
@@ -114,13 +114,14 @@ struct Machine {
 }
 
 impl Machine {
-    /// Behind 1:1 NAT a machine has only a private address, and the public one is that by which ssh reaches it.
+    /// Behind 1:1 NAT a machine knows only its private address; its public address is the one that ssh connects to.
     async fn new(name: &str, addresses: BTreeSet<IpAddr>, login: Option<&Remote>) -> Self {
         let mut machine = Self {
             name: name.to_owned(),
             addresses,
             is_outbound_only: false,
         };
+
         if !machine.has_public_address()
             && let Some(login) = login
         {
@@ -135,7 +136,7 @@ impl Machine {
         Self::new(&node.description.hostname, addresses, cluster.login(node)).await
     }
 
-    /// Returns the sources that this machine has to admit for `others` to connect.
+    /// Returns the sources that this machine must allow for `others` to connect.
     fn admit<'a>(&self, others: impl Iterator<Item = &'a Self>) -> Sources {
         let mut addresses = BTreeSet::new();
         for other in others {
@@ -159,13 +160,14 @@ impl Machine {
     }
 }
 
-/// Returns the addresses that a machine uses on its way to the managers, and the one that it advertises as a member.
+/// Returns the source addresses of a machine's routes to the managers, and the address that it advertises as a member.
 async fn own_addresses(cluster: &Cluster, host: &mut Host) -> Result<BTreeSet<IpAddr>, CliError> {
     let mut addresses = BTreeSet::new();
     for node in &cluster.nodes {
         let Ok(address) = node.status.addr.parse::<IpAddr>() else {
             continue;
         };
+
         if node.id == host.facts.node {
             addresses.insert(address);
         } else if node.manager_status.is_some() {
@@ -179,10 +181,10 @@ async fn own_addresses(cluster: &Cluster, host: &mut Host) -> Result<BTreeSet<Ip
 
 async fn public_addresses(login: &Remote) -> Option<Vec<IpAddr>> {
     let host = login.real_host().await?;
-    let found = timeout(LOOKUP_TIMEOUT, lookup_host((host, 0)))
-        .await
-        .ok()?
-        .ok()?;
+    let Ok(Ok(found)) = timeout(LOOKUP_TIMEOUT, lookup_host((host, 0))).await else {
+        return None;
+    };
+
     let mut addresses: Vec<IpAddr> = found.map(|address| address.ip()).collect();
     addresses.retain(|address| !address.is_loopback() && !is_private(*address));
     Some(addresses)
@@ -200,9 +202,8 @@ pub(super) fn is_private(address: IpAddr) -> bool {
 
 /// Returns the facts of a member, if the user can become root there.
 async fn facts_of(cluster: &Cluster, node: &Node) -> Option<Facts> {
-    let mut shell = Shell::open(cluster.logins.get(&node.id)?.as_ref())
-        .await
-        .ok()?;
+    let login = cluster.logins.get(&node.id)?;
+    let mut shell = Shell::open(login.as_ref()).await.ok()?;
     shell.become_root().await.ok()?;
     read_facts(&mut shell, SOCKET_DEFAULT).await.ok()
 }

@@ -8,15 +8,15 @@ use sha2::{Digest, Sha256};
 
 use self::defaults::{DefaultSource, Defaults};
 use super::facts::Facts;
-use super::release::{Listed, Release};
+use super::release::{Listed, Release, ReleaseError};
 
 mod defaults;
 mod programs;
 
-/// Upper bound on the size of a package, which is held in memory. A larger one is refused.
+/// Maximum size of a package, which is held in memory.
 const PACKAGE_BYTES_MAX: u64 = 1 << 30;
 
-/// The names of each processor: that of `uname -m`, and Debian's.
+/// The names of each CPU architecture: that of `uname -m`, and Debian's.
 const ARCHITECTURES: [[&str; 2]; 2] = [["x86_64", "amd64"], ["aarch64", "arm64"]];
 
 /// The flag that names packages.
@@ -35,7 +35,7 @@ enum Source {
     Release(Release),
 }
 
-/// What a machine gets.
+/// What to install on a machine.
 #[derive(Debug)]
 enum Choice {
     Programs,
@@ -49,7 +49,7 @@ pub(super) struct Package {
     pub(super) bytes: Vec<u8>,
     /// SHA-256 of the bytes, in hexadecimal.
     pub(super) digest: String,
-    /// Where it is from, for messages.
+    /// Where the package came from, for messages.
     pub(super) origin: String,
 }
 
@@ -66,6 +66,40 @@ struct PackageFile {
     format: Format,
 }
 
+/// The reasons why there is no package for a machine.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum PackageError {
+    #[error(transparent)]
+    ReadFile(io::Error),
+    #[error("{0}; name a --package")]
+    PackBinaries(io::Error),
+    #[error("{0}; name the place of a release's files, or one package file")]
+    ListRelease(ReleaseError),
+    #[error(transparent)]
+    ReadRelease(ReleaseError),
+    #[error("{name} does not have the checksum that SHA256SUMS lists; get both again")]
+    ChecksumMismatch { name: String },
+    /// Has one reason for each `--package`.
+    #[error("{}; name a package that fits with --package", reasons.join("; "))]
+    NoneFits { reasons: Vec<String> },
+    #[error(
+        "an archive cannot replace the .deb or .rpm that the machine has; build one with 'scripts/package --all', and \
+         name it with --package"
+    )]
+    NeedsNativePackage,
+    #[error(
+        "this client has no daemon to install; run 'scripts/archive {architecture}' in a checkout of shoal {}, or \
+         name a package with --package",
+        env!("CARGO_PKG_VERSION")
+    )]
+    NoDaemon { architecture: String },
+    #[error(
+        "shoal is built for x86_64 and aarch64, and the machine is {architecture}; name a package that fits with \
+         --package"
+    )]
+    UnsupportedArchitecture { architecture: String },
+}
+
 impl PackageArgs {
     /// Returns true if no package was named, and the machine has this version from its package manager.
     pub(super) fn is_preinstalled(&self, facts: &Facts) -> bool {
@@ -73,7 +107,7 @@ impl PackageArgs {
     }
 
     /// Reads the package that fits a machine.
-    pub(super) async fn load(&self, facts: &Facts) -> Result<Package, String> {
+    pub(super) async fn load(&self, facts: &Facts) -> Result<Package, PackageError> {
         let choice = if self.sources.is_empty() {
             choose_default(&Defaults::find(&facts.architecture), facts).await?
         } else {
@@ -82,8 +116,7 @@ impl PackageArgs {
 
         match choice {
             Choice::Programs => {
-                let bytes =
-                    pack_programs().map_err(|error| format!("{error}; name a --package"))?;
+                let bytes = pack_programs().map_err(PackageError::PackBinaries)?;
                 Ok(Package::new(
                     Format::Archive,
                     bytes,
@@ -91,16 +124,17 @@ impl PackageArgs {
                 ))
             }
             Choice::File(file) => {
-                let bytes = read(&file.path).map_err(|error| error.to_string())?;
+                let bytes = read(&file.path).map_err(PackageError::ReadFile)?;
                 Ok(Package::new(file.format, bytes, file.path.display()))
             }
             Choice::Released(release, format, Listed { name, digest }) => {
-                let bytes = release.read(&name, PACKAGE_BYTES_MAX).await?;
+                let bytes = release
+                    .read(&name, PACKAGE_BYTES_MAX)
+                    .await
+                    .map_err(PackageError::ReadRelease)?;
                 let package = Package::new(format, bytes, &name);
                 if package.digest != digest {
-                    return Err(format!(
-                        "{name} does not have the checksum that SHA256SUMS lists; get both again"
-                    ));
+                    return Err(PackageError::ChecksumMismatch { name });
                 }
                 Ok(package)
             }
@@ -109,7 +143,7 @@ impl PackageArgs {
 }
 
 /// Returns the first package that fits a machine.
-async fn choose(sources: &[Source], facts: &Facts) -> Result<Choice, String> {
+async fn choose(sources: &[Source], facts: &Facts) -> Result<Choice, PackageError> {
     let mut reasons = Vec::new();
     for source in sources {
         match source {
@@ -117,24 +151,24 @@ async fn choose(sources: &[Source], facts: &Facts) -> Result<Choice, String> {
                 Some(reason) => reasons.push(format!("{} {reason}", file.path.display())),
                 None => return Ok(Choice::File(file.clone())),
             },
-            Source::Release(release) => match pick(release.list().await?, facts) {
-                Ok((format, listed)) => {
-                    return Ok(Choice::Released(release.clone(), format, listed));
+            Source::Release(release) => {
+                let files = release.list().await.map_err(PackageError::ListRelease)?;
+                match pick(files, facts) {
+                    Ok((format, listed)) => {
+                        return Ok(Choice::Released(release.clone(), format, listed));
+                    }
+                    Err(reason) => reasons.push(reason),
                 }
-                Err(reason) => reasons.push(reason),
-            },
+            }
         }
     }
 
-    Err(format!(
-        "{}; name a package that fits with --package",
-        reasons.join("; ")
-    ))
+    Err(PackageError::NoneFits { reasons })
 }
 
-/// Returns what a machine gets without `--package`, or how to build it.
-async fn choose_default(defaults: &Defaults, facts: &Facts) -> Result<Choice, String> {
-    let architecture = &facts.architecture;
+/// Chooses what to install without `--package`. The error explains how to build a package.
+async fn choose_default(defaults: &Defaults, facts: &Facts) -> Result<Choice, PackageError> {
+    let architecture = facts.architecture.clone();
     let is_supported = ARCHITECTURES.iter().any(|names| names[0] == architecture);
 
     match defaults.choose(facts.is_packaged) {
@@ -143,24 +177,17 @@ async fn choose_default(defaults: &Defaults, facts: &Facts) -> Result<Choice, St
             path: path.to_owned(),
             format: Format::Archive,
         })),
-        Some(DefaultSource::Release(url)) => choose(&[Source::Release(Release::Url(url.to_owned()))], facts).await,
-        None if facts.is_packaged => Err(
-            "an archive cannot replace the .deb or .rpm that the machine has; build one with 'scripts/package --all', and \
-             name it with --package"
-                .to_owned(),
-        ),
-        None if is_supported => Err(format!(
-            "this client has no daemon to install; run 'scripts/archive {architecture}' in a checkout of shoal {}, or \
-             name a package with --package",
-            env!("CARGO_PKG_VERSION")
-        )),
-        None => Err(format!(
-            "shoal is built for x86_64 and aarch64, and the machine is {architecture}; name a package that fits with --package"
-        )),
+        Some(DefaultSource::Release(url)) => {
+            let release = Release::Url(url.to_owned());
+            choose(&[Source::Release(release)], facts).await
+        }
+        None if facts.is_packaged => Err(PackageError::NeedsNativePackage),
+        None if is_supported => Err(PackageError::NoDaemon { architecture }),
+        None => Err(PackageError::UnsupportedArchitecture { architecture }),
     }
 }
 
-/// Picks the file of a release for a machine: for its package manager, unless it has shoal from an archive already.
+/// Picks a release's file for a machine. Prefers a .deb or .rpm, unless shoal is already installed from an archive.
 fn pick(mut files: Vec<Listed>, facts: &Facts) -> Result<(Format, Listed), String> {
     let formats = if facts.version.is_empty() || facts.is_packaged {
         [Format::Deb, Format::Rpm, Format::Archive]
@@ -170,14 +197,7 @@ fn pick(mut files: Vec<Listed>, facts: &Facts) -> Result<(Format, Listed), Strin
     files.retain(|file| !file.name.contains("darwin") && !file.name.contains("macos"));
 
     for format in formats {
-        let fits = |listed: &mut Listed| {
-            PackageFile::parse(&listed.name).is_ok_and(|file| {
-                file.format == format
-                    && file.architecture().is_some()
-                    && mismatch(format, file.architecture(), facts).is_none()
-            })
-        };
-        let mut fitting = files.extract_if(.., fits);
+        let mut fitting = files.extract_if(.., |listed| fits(listed, format, facts));
         match (fitting.next(), fitting.next()) {
             (Some(one), Some(other)) => {
                 return Err(format!(
@@ -189,10 +209,21 @@ fn pick(mut files: Vec<Listed>, facts: &Facts) -> Result<(Format, Listed), Strin
             (None, _) => {}
         }
     }
+
     Err(format!(
         "SHA256SUMS lists no package that this machine ({}) can install",
         facts.architecture
     ))
+}
+
+/// Reports whether a release's file has `format`, names an architecture, and can be installed on the machine.
+fn fits(listed: &Listed, format: Format, facts: &Facts) -> bool {
+    let Ok(file) = PackageFile::parse(&listed.name) else {
+        return false;
+    };
+    file.format == format
+        && file.architecture().is_some()
+        && mismatch(format, file.architecture(), facts).is_none()
 }
 
 impl Source {
@@ -221,7 +252,7 @@ impl Package {
 }
 
 impl Format {
-    /// Returns the word that `remote.sh` takes.
+    /// Returns the name of the format in `remote.sh`.
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Deb => "deb",
@@ -249,7 +280,7 @@ impl PackageFile {
         })
     }
 
-    /// Returns the processor that the file's name mentions. The machine checks the contents in any case.
+    /// Returns the architecture in the file's name. The machine checks the contents in any case.
     fn architecture(&self) -> Option<&'static str> {
         let name = self.path.file_name()?.to_str()?;
         ARCHITECTURES
@@ -267,6 +298,7 @@ fn mismatch(format: Format, architecture: Option<&str>, facts: &Facts) -> Option
             facts.architecture
         ));
     }
+
     let (fits, reason) = match format {
         Format::Deb => (facts.has_dpkg, "needs dpkg, which the machine lacks"),
         Format::Rpm => (facts.has_rpm, "needs rpm, which the machine lacks"),
@@ -284,18 +316,19 @@ fn pack_programs() -> io::Result<Vec<u8>> {
 }
 
 fn read(path: &Path) -> io::Result<Vec<u8>> {
+    read_limited(path)
+        .map_err(|error| io::Error::other(format!("failed to read {}: {error}", path.display())))
+}
+
+fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    let error = match File::open(path)
-        .and_then(|file| file.take(PACKAGE_BYTES_MAX + 1).read_to_end(&mut bytes))
-    {
-        Ok(count) if count as u64 <= PACKAGE_BYTES_MAX => return Ok(bytes),
-        Ok(_) => io::ErrorKind::FileTooLarge.into(),
-        Err(error) => error,
-    };
-    Err(io::Error::other(format!(
-        "failed to read {}: {error}",
-        path.display()
-    )))
+    File::open(path)?
+        .take(PACKAGE_BYTES_MAX + 1)
+        .read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > PACKAGE_BYTES_MAX {
+        return Err(io::ErrorKind::FileTooLarge.into());
+    }
+    Ok(bytes)
 }
 
 #[cfg(test)]
@@ -358,7 +391,7 @@ mod tests {
                     matches!(chosen, Ok(Choice::File(file)) if file.path == Path::new(path)),
                     "{facts}"
                 ),
-                Err(reason) => assert!(chosen.unwrap_err().contains(reason), "{facts}"),
+                Err(reason) => assert!(chosen.unwrap_err().to_string().contains(reason), "{facts}"),
             }
         }
     }
@@ -374,7 +407,7 @@ mod tests {
             ("architecture=m68k", "the machine is m68k; name a package"),
         ] {
             let chosen = choose_default(&Defaults::default(), &Facts::parse(facts)).await;
-            assert!(chosen.unwrap_err().contains(want), "{facts}");
+            assert!(chosen.unwrap_err().to_string().contains(want), "{facts}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Tries the TCP port between a new machine and the cluster, and finds the addresses by which they reach each other.
+//! Probes the TCP port between a new machine and the cluster, and finds the addresses at which they reach each other.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -18,15 +18,17 @@ pub(super) async fn reachable_managers(
     openings: &Openings,
     host: &mut Host,
 ) -> Result<Vec<String>, CliError> {
+    let ready_nodes: Vec<&Node> = cluster
+        .nodes
+        .iter()
+        .filter(|node| node.status.state == NodeState::Ready && node.id != host.facts.node)
+        .collect();
+
     let mut open = Vec::new();
     let mut advice = Vec::new();
     let mut explained = Vec::new();
-    for node in cluster
-        .nodes
-        .iter()
-        .filter(|node| node.status.state == NodeState::Ready)
-    {
-        let Some(address) = manager_address(node).filter(|_| node.id != host.facts.node) else {
+    for node in &ready_nodes {
+        let Some(address) = manager_address(node) else {
             continue;
         };
         if let Some(address) = find_open(&mut host.shell, address, cluster.login(node)).await? {
@@ -41,12 +43,9 @@ pub(super) async fn reachable_managers(
         return Ok(open);
     }
 
-    // Workers are not tried, as they may be behind NAT. Where a manager admits only known nodes, they will too.
-    for node in &cluster.nodes {
-        if node.status.state == NodeState::Ready
-            && node.manager_status.is_none()
-            && node.id != host.facts.node
-        {
+    // Workers are not probed, as they may be behind NAT. If a manager allows only known nodes, assume that they do too.
+    for node in &ready_nodes {
+        if node.manager_status.is_none() {
             let opening = openings.of_member(cluster, node).await;
             advice.extend(opening.remedy());
             explained.push(opening.name);
@@ -61,23 +60,26 @@ pub(super) async fn reachable_managers(
             host.shell.name
         )));
     }
+
     for text in advice {
         eprintln!("WARNING: {}", printable(&text));
     }
     Ok(open)
 }
 
-/// Returns the machine's address in the private network by which it reaches the managers, unless it would advertise
-/// that one anyway, or its configuration names one.
+/// Returns the machine's address in the private network through which it reaches the managers, unless it would
+/// advertise that address anyway, or its configuration sets one.
 pub(super) async fn private_address(
     host: &mut Host,
     managers: &[String],
 ) -> Result<Option<String>, CliError> {
+    if host.facts.has_advertise_addr {
+        return Ok(None);
+    }
     let mut addresses = managers
         .iter()
         .filter_map(|text| text.parse::<SocketAddr>().ok());
-    let manager = addresses.find(|address| is_private(address.ip()));
-    let Some(manager) = manager.filter(|_| !host.facts.has_advertise_addr) else {
+    let Some(manager) = addresses.find(|address| is_private(address.ip())) else {
         return Ok(None);
     };
 
@@ -86,13 +88,14 @@ pub(super) async fn private_address(
     if !address.parse().is_ok_and(is_private) {
         return Ok(None);
     }
+
     host.shell.report(format!(
         "it advertises {address}, in the managers' private network"
     ));
     Ok(Some(address))
 }
 
-/// Fails unless another node, if possible the manager in use, can connect to the machine.
+/// Fails unless another node, preferably the manager in use, can connect to the machine.
 pub(super) async fn check_inbound(
     cluster: &Cluster,
     openings: &Openings,
@@ -111,14 +114,14 @@ pub(super) async fn check_inbound(
             .report("its port was not tried, as the ssh address of no other node is known");
         return Ok(());
     };
+
     let address = manager_address(node).or_else(|| worker_address(node, advertise_addr, host));
     let address =
         address.ok_or_else(|| host.shell.error("the node has not reported an address"))?;
+
     let mut shell = Shell::open(login.as_ref()).await?;
-    if find_open(&mut shell, address, Some(remote))
-        .await?
-        .is_some()
-    {
+    let open_address = find_open(&mut shell, address, Some(remote)).await?;
+    if open_address.is_some() {
         host.shell
             .report(format!("TCP port {} is open both ways", address.port()));
         return Ok(());
@@ -137,7 +140,7 @@ fn manager_address(node: &Node) -> Option<SocketAddr> {
     node.manager_status.as_ref()?.addr.parse().ok()
 }
 
-/// The API tells a worker's address without the port.
+/// Returns a worker's address. The API reports it without the port.
 fn worker_address(node: &Node, advertised: Option<&str>, host: &Host) -> Option<SocketAddr> {
     let with_port = advertised.filter(|text| text.parse::<IpAddr>().is_err());
     let port = with_port.and_then(|text| text.rsplit_once(':')?.1.parse().ok());
@@ -147,8 +150,8 @@ fn worker_address(node: &Node, advertised: Option<&str>, host: &Host) -> Option<
     ))
 }
 
-/// Returns the `HOST:PORT` by which a shell's machine can connect to a node. Behind 1:1 NAT a node advertises a private
-/// address, and the public one is that by which ssh reaches it.
+/// Returns the `HOST:PORT` at which a shell's machine can connect to a node. Behind 1:1 NAT a node advertises a private
+/// address; its public address is the one that ssh connects to.
 async fn find_open(
     from: &mut Shell,
     advertised: SocketAddr,
@@ -174,8 +177,8 @@ async fn find_open(
 }
 
 async fn is_open(from: &mut Shell, host: &str, port: u16) -> Result<bool, CliError> {
-    Ok(from
+    let output = from
         .request("try a port", &format!("probe {host} {port}"))
-        .await?
-        == "open")
+        .await?;
+    Ok(output == "open")
 }

@@ -3,7 +3,7 @@
 //! Downloads are left to `curl`, which knows the user's proxies and certificate authorities.
 
 use std::io::{self, IsTerminal};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use tokio::io::{AsyncRead, AsyncReadExt};
@@ -12,8 +12,8 @@ use tokio::process::Command;
 const CHECKSUMS: &str = "SHA256SUMS";
 const CHECKSUMS_BYTES_MAX: u64 = 1 << 20;
 
-/// The checksums come the same way as the packages, so no redirect may leave HTTPS. A download ends if it stalls for a
-/// minute, or after an hour.
+/// The checksums are fetched the same way as the packages, so no redirect may leave HTTPS. A download is aborted if it
+/// stalls for a minute, or after an hour.
 const CURL_OPTIONS: &str = "--fail --show-error --globoff --location --proto =https --proto-redir =https \
                             --connect-timeout 30 --speed-time 60 --max-time 3600";
 
@@ -31,33 +31,38 @@ pub(super) struct Listed {
     pub(super) digest: String,
 }
 
+/// A failure to get a file of a release.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ReleaseError {
+    #[error("failed to read {}: {error}", path.display())]
+    Read { path: PathBuf, error: io::Error },
+    #[error("failed to download {url}: {error}")]
+    Download { url: String, error: io::Error },
+}
+
 impl Release {
-    pub(super) async fn list(&self) -> Result<Vec<Listed>, String> {
-        let bytes = self.read(CHECKSUMS, CHECKSUMS_BYTES_MAX).await;
-        let bytes = bytes.map_err(|error| {
-            format!("{error}; name the place of a release's files, or one package file")
-        })?;
+    pub(super) async fn list(&self) -> Result<Vec<Listed>, ReleaseError> {
+        let bytes = self.read(CHECKSUMS, CHECKSUMS_BYTES_MAX).await?;
         Ok(String::from_utf8_lossy(&bytes)
             .lines()
             .filter_map(parse_line)
             .collect())
     }
 
-    pub(super) async fn read(&self, name: &str, bytes_max: u64) -> Result<Vec<u8>, String> {
+    pub(super) async fn read(&self, name: &str, bytes_max: u64) -> Result<Vec<u8>, ReleaseError> {
         match self {
             Self::Directory(directory) => {
                 let path = directory.join(name);
-                let read =
-                    async { read_limited(tokio::fs::File::open(&path).await?, bytes_max).await };
-                read.await
-                    .map_err(|error| format!("failed to read {}: {error}", path.display()))
+                read_file(&path, bytes_max)
+                    .await
+                    .map_err(|error| ReleaseError::Read { path, error })
             }
             Self::Url(base) => {
                 let url = format!("{}/{name}", base.trim_end_matches('/'));
                 let shows_progress = name != CHECKSUMS && io::stderr().is_terminal();
                 download(&url, bytes_max, shows_progress)
                     .await
-                    .map_err(|error| format!("failed to download {url}: {error}"))
+                    .map_err(|error| ReleaseError::Download { url, error })
             }
         }
     }
@@ -67,20 +72,30 @@ impl Release {
 fn parse_line(line: &str) -> Option<Listed> {
     let (digest, name) = line.split_once(' ')?;
     let name = name.strip_prefix([' ', '*'])?.trim_start_matches("./");
-    (!name.contains('/')).then(|| Listed {
+    if name.contains('/') {
+        return None;
+    }
+
+    Some(Listed {
         name: name.to_owned(),
         digest: digest.to_ascii_lowercase(),
     })
 }
 
+async fn read_file(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
+    let file = tokio::fs::File::open(path).await?;
+    read_limited(file, bytes_max).await
+}
+
 async fn download(url: &str, bytes_max: u64, shows_progress: bool) -> io::Result<Vec<u8>> {
+    let progress_flag = if shows_progress {
+        "--progress-bar"
+    } else {
+        "--silent"
+    };
     let mut curl = Command::new("curl")
         .args(CURL_OPTIONS.split(' '))
-        .arg(if shows_progress {
-            "--progress-bar"
-        } else {
-            "--silent"
-        })
+        .arg(progress_flag)
         .arg(url)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
@@ -89,15 +104,17 @@ async fn download(url: &str, bytes_max: u64, shows_progress: bool) -> io::Result
         .map_err(|error| io::Error::other(format!("failed to run curl: {error}")))?;
 
     let bytes = read_limited(curl.stdout.take().expect("it is a pipe"), bytes_max).await?;
-    match curl.wait().await? {
-        status if status.success() => Ok(bytes),
-        status => Err(io::Error::other(format!("curl ended with {status}"))),
+    let status = curl.wait().await?;
+    if !status.success() {
+        return Err(io::Error::other(format!("curl ended with {status}")));
     }
+    Ok(bytes)
 }
 
 async fn read_limited(from: impl AsyncRead + Unpin, bytes_max: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    if from.take(bytes_max + 1).read_to_end(&mut bytes).await? as u64 > bytes_max {
+    from.take(bytes_max + 1).read_to_end(&mut bytes).await?;
+    if bytes.len() as u64 > bytes_max {
         return Err(io::ErrorKind::FileTooLarge.into());
     }
     Ok(bytes)

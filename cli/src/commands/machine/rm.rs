@@ -1,6 +1,6 @@
 //! The command `shoal machine rm`.
 //!
-//! A machine forgets its node when it leaves. The context still has it then, so a second run finds what is left to do.
+//! A machine forgets its node ID when it leaves. The context still has the ID, so a second run can finish the removal.
 
 use serde_json::Value;
 use shoal_protocol::docker_api::{Info, Node, NodeState};
@@ -13,7 +13,7 @@ use crate::client::{Client, Remote, Target, escape};
 use crate::commands::node;
 use crate::commands::swarm::{cluster_secret, leave};
 use crate::commands::volume::left_behind;
-use crate::context::{Context, ContextStore, KnownMachine};
+use crate::context::{ContextStore, KnownMachine};
 use crate::error::CliError;
 use crate::output::print;
 
@@ -39,13 +39,13 @@ pub(crate) struct RmArgs {
     machine: Remote,
 }
 
-/// Takes a machine out of its cluster and of all contexts, and uninstalls shoal.
+/// Removes a machine from its cluster and from all contexts, and uninstalls shoal.
 pub(super) async fn run(client: &Client, args: RmArgs) -> Result<(), CliError> {
     let mut host = Host::open(Some(&args.machine))
         .await
         .map_err(|error| error.with("For a machine that is gone for good, use 'shoal node rm'."))?;
     if host.facts.is_member() {
-        take_out(client, &mut host, &args).await?;
+        remove_from_cluster(client, &mut host, &args).await?;
     } else if let Some(node) = remembered_node(client, &args.machine)? {
         remove_node(client, &host, &node).await?;
     }
@@ -57,12 +57,18 @@ pub(super) async fn run(client: &Client, args: RmArgs) -> Result<(), CliError> {
         "uninstall keep"
     };
     let output = host.shell.request("uninstall shoal", request).await?;
-    output.lines().for_each(|line| host.shell.report(line));
+    for line in output.lines() {
+        host.shell.report(line);
+    }
     print(&format!("{} is removed.\n", host.shell.name))
 }
 
-/// Ends the membership of a machine.
-async fn take_out(client: &Client, host: &mut Host, args: &RmArgs) -> Result<(), CliError> {
+/// Moves data and tasks off a member, makes it leave, and removes its node.
+async fn remove_from_cluster(
+    client: &Client,
+    host: &mut Host,
+    args: &RmArgs,
+) -> Result<(), CliError> {
     let cluster = Cluster::read(client).await?;
     let Some(node) = cluster.node(&host.facts.node) else {
         return Err(host.shell.error(
@@ -75,7 +81,9 @@ async fn take_out(client: &Client, host: &mut Host, args: &RmArgs) -> Result<(),
 
     if cluster.nodes.len() == 1 {
         if !args.force {
-            return Err(host.shell.error("it is the last machine; add --force to end the cluster with its services and secrets"));
+            return Err(host.shell.error(
+                "it is the last machine; add --force to end the cluster with its services and secrets",
+            ));
         }
         return leave(host, "/swarm/leave?force=1").await;
     }
@@ -87,6 +95,7 @@ async fn take_out(client: &Client, host: &mut Host, args: &RmArgs) -> Result<(),
     } else {
         client
     };
+
     if !args.force {
         check_standalone_containers(host, node).await?;
     }
@@ -97,26 +106,31 @@ async fn take_out(client: &Client, host: &mut Host, args: &RmArgs) -> Result<(),
 }
 
 fn other_manager(cluster: &Cluster, host: &Host) -> Result<Client, CliError> {
-    let is_other = |node: &&Node| {
-        node.id != host.facts.node
-            && node.spec.role == Role::Manager
-            && node.status.state == NodeState::Ready
-    };
-    let others: Vec<&Node> = cluster.nodes.iter().filter(is_other).collect();
+    let others: Vec<&Node> = cluster
+        .nodes
+        .iter()
+        .filter(|node| node.id != host.facts.node)
+        .filter(|node| node.spec.role == Role::Manager && node.status.state == NodeState::Ready)
+        .collect();
+
     match others.iter().find_map(|node| cluster.login(node)) {
         Some(remote) => Ok(Client::new(Target::Ssh(remote.clone()))),
         None if others.is_empty() => Err(host.shell.error(
             "no other manager is ready; make one with 'shoal node promote', or remove the other nodes first",
         )),
-        None => Err(host.shell.error("the ssh address of no other manager is known; add one with 'shoal context create'")),
+        None => Err(host.shell.error(
+            "the ssh address of no other manager is known; add one with 'shoal context create'",
+        )),
     }
 }
 
-/// Without an engine, the containers of `docker run` end with the membership, and nothing starts them elsewhere.
+/// Fails if the node has containers of `docker run` but no engine. They stop when it leaves, and nothing restarts them
+/// elsewhere.
 async fn check_standalone_containers(host: &Host, node: &Node) -> Result<(), CliError> {
     if node.has_engine() {
         return Ok(());
     }
+
     let containers: Vec<Value> = host.daemon.get("/containers/json?all=1").await?;
     let names: Vec<&str> = containers
         .iter()
@@ -126,13 +140,14 @@ async fn check_standalone_containers(host: &Host, node: &Node) -> Result<(), Cli
     if names.is_empty() {
         return Ok(());
     }
+
     Err(host.shell.error(format!(
         "these containers belong to no service and would be lost: {}; remove them, or add --force",
         names.join(", ")
     )))
 }
 
-/// Returns once the others no longer count on the machine's vote.
+/// Demotes the machine if it is a manager, and waits until the others no longer depend on its vote.
 async fn demote(client: &Client, host: &Host) -> Result<(), CliError> {
     let mut node = node::read(client, &host.facts.node).await?;
     if node.spec.role == Role::Manager {
@@ -147,22 +162,26 @@ async fn demote(client: &Client, host: &Host) -> Result<(), CliError> {
     }
 
     host.wait(async || {
-        let status: StatusReport = client.get("/shoal/status").await?;
-        let is_needed = !status.quorum
-            || status.voters.contains(&node.id)
-            || status
-                .problems
-                .iter()
-                .any(|problem| problem.key == "voters")
-            || host
-                .daemon
-                .get::<Info>("/info")
-                .await?
-                .swarm
-                .control_available;
+        let is_needed = is_still_needed(client, host, &node.id).await?;
         Ok(is_needed.then(|| "the other managers have not taken over".to_owned()))
     })
     .await
+}
+
+/// Reports whether the node still acts as a manager, or the remaining voters have not yet taken over.
+async fn is_still_needed(client: &Client, host: &Host, id: &str) -> Result<bool, CliError> {
+    let status: StatusReport = client.get("/shoal/status").await?;
+    let is_voter = status.voters.iter().any(|voter| voter == id);
+    let has_voter_problem = status
+        .problems
+        .iter()
+        .any(|problem| problem.key == "voters");
+    if !status.quorum || is_voter || has_voter_problem {
+        return Ok(true);
+    }
+
+    let info: Info = host.daemon.get("/info").await?;
+    Ok(info.swarm.control_available)
 }
 
 async fn leave(host: &Host, path: &str) -> Result<(), CliError> {
@@ -172,7 +191,7 @@ async fn leave(host: &Host, path: &str) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Returns the node that the machine was by the context in use, unless the cluster has ended with it.
+/// Returns the machine's node ID according to the context in use, unless it was the last machine of its cluster.
 fn remembered_node(client: &Client, remote: &Remote) -> Result<Option<String>, CliError> {
     let mut contexts = ContextStore::locate()?.list();
     if let Target::Context(name) = client.target() {
@@ -184,34 +203,36 @@ fn remembered_node(client: &Client, remote: &Remote) -> Result<Option<String>, C
         .map(|known| known.node))
 }
 
-/// Removes a node that has left. It is not forced: if it still answers, the address has led to another machine.
+/// Removes a node that has left. The removal is not forced: if the node still responds, the ssh address pointed to
+/// another machine.
 async fn remove_node(client: &Client, host: &Host, id: &str) -> Result<(), CliError> {
     let warnings = left_behind(client, id).await;
-    host.wait(
-        async || match client.delete(&format!("/nodes/{}", escape(id))).await {
-            Err(error) if !error.is_not_found() => Err(error),
-            Ok(()) | Err(_) => Ok(None),
-        },
-    )
+
+    let path = format!("/nodes/{}", escape(id));
+    host.wait(async || match client.delete(&path).await {
+        Err(error) if !error.is_not_found() => Err(error),
+        Ok(()) | Err(_) => Ok(None),
+    })
     .await?;
-    warnings.iter().for_each(|warning| eprintln!("{warning}"));
+
+    for warning in warnings {
+        eprintln!("{warning}");
+    }
     Ok(())
 }
 
-/// Removes the machine from all contexts, and those that have no other.
+/// Removes the machine from all contexts, and removes the contexts that have no other machine.
 fn forget(remote: &Remote, node: &str) -> Result<(), CliError> {
     let store = ContextStore::locate()?;
     let is_other = |known: &KnownMachine| known.host != remote.to_string() && known.node != node;
-    for Context {
-        name,
-        cluster,
-        machines,
-    } in store.list()
-    {
-        if !machines.iter().any(is_other) {
-            store.remove(&name)?;
-        } else if !machines.iter().all(is_other) {
-            store.update(&name, &cluster, |context| context.machines.retain(is_other))?;
+
+    for context in store.list() {
+        if !context.machines.iter().any(is_other) {
+            store.remove(&context.name)?;
+        } else if !context.machines.iter().all(is_other) {
+            store.update(&context.name, &context.cluster, |stored| {
+                stored.machines.retain(is_other)
+            })?;
         }
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! A shell on a machine that runs `remote.sh` and answers its requests.
+//! A shell on a machine, in which `remote.sh` runs and serves requests.
 
 use std::fmt::Display;
 use std::io::{self, IsTerminal};
@@ -15,25 +15,29 @@ use crate::prompt::read_hidden;
 use crate::table::printable;
 
 const SCRIPT: &str = include_str!("remote.sh");
-/// The start of the line that ends an answer.
+/// The start of the line that ends a response.
 const STATUS_PREFIX: &str = "shoal-status ";
-/// Upper bound on an answer. A longer one counts as a broken connection.
-const ANSWER_BYTES_MAX: u64 = 1 << 20;
+/// Maximum size of a response. A longer one counts as a broken connection.
+const RESPONSE_BYTES_MAX: u64 = 1 << 20;
 /// Timeout for one step, such as an upload or an installation. `ssh` notices a dead connection sooner.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
-/// A running `remote.sh`. It ends when this is dropped.
+/// A running `remote.sh`. It exits when this is dropped.
 pub(super) struct Shell {
-    /// The machine, as messages call it.
+    /// The machine's name in messages.
     pub(super) name: String,
     session: BufReader<Session>,
 }
 
 impl Shell {
-    /// Starts the script on a machine; `None` is this one. `ssh` prints its own questions and errors.
+    /// Starts the script on a machine; `None` is the local machine. `ssh` prints its own prompts and errors.
     pub(super) async fn open(remote: Option<&Remote>) -> Result<Self, CliError> {
-        let name = remote.map_or_else(|| "localhost".to_owned(), Remote::authority);
-        // The script arrives in the input, of which `dd` reads no byte too many.
+        let name = match remote {
+            Some(remote) => remote.authority(),
+            None => "localhost".to_owned(),
+        };
+
+        // The script is sent on standard input, from which `dd` reads exactly its length.
         let load = format!(
             r#"echo {READY}; set -- "$(dd bs=1 count={} 2>/dev/null)"; eval "$1""#,
             SCRIPT.len()
@@ -47,10 +51,13 @@ impl Shell {
             }
         };
         let (session, _) = started.map_err(|error| {
+            let login_command = match remote {
+                Some(remote) => remote.login_command(),
+                None => "sh".to_owned(),
+            };
             CliError::Failed(format!(
                 "{name}: failed to log in ({error}); check the address, the user and your key (ssh-add, or \
-                 IdentityFile in ~/.ssh/config) until '{}' gives you a shell",
-                remote.map_or_else(|| "sh".to_owned(), Remote::login_command)
+                 IdentityFile in ~/.ssh/config) until '{login_command}' gives you a shell"
             ))
         })?;
 
@@ -62,13 +69,10 @@ impl Shell {
         Ok(shell)
     }
 
-    /// Gets the rights of root, by sudo if necessary.
+    /// Becomes root, with sudo if necessary.
     pub(super) async fn become_root(&mut self) -> Result<(), CliError> {
-        if !self
-            .request("use sudo", "root")
-            .await?
-            .ends_with("password")
-        {
+        let output = self.request("use sudo", "root").await?;
+        if !output.ends_with("password") {
             return Ok(());
         }
         if !io::stdin().is_terminal() {
@@ -77,6 +81,7 @@ impl Shell {
                  allow the user sudo with NOPASSWD",
             ));
         }
+
         let password = read_hidden(&format!("Password for sudo on {}", self.name));
         let password = password
             .map_err(|error| self.error(format!("failed to read the password: {error}")))?;
@@ -112,8 +117,9 @@ impl Shell {
     ) -> Result<String, CliError> {
         let exchange = async {
             tokio::io::copy(&mut input, &mut self.session).await?;
-            read_answer(&mut self.session).await
+            read_response(&mut self.session).await
         };
+
         let cause = match timeout(STEP_TIMEOUT, exchange).await {
             Ok(Ok(Ok(output))) => return Ok(output),
             Ok(Ok(Err(output))) => output,
@@ -123,7 +129,7 @@ impl Shell {
         Err(self.error(format!("failed to {purpose}: {cause}")))
     }
 
-    /// Prints a line of progress.
+    /// Prints a progress message.
     pub(super) fn report(&self, text: impl Display) {
         eprintln!("{}", printable(&format!("{}: {text}", self.name)));
     }
@@ -135,8 +141,8 @@ impl Shell {
 }
 
 /// Reads the output of one request, which is the inner error if the request failed.
-async fn read_answer(from: impl AsyncBufRead + Unpin) -> io::Result<Result<String, String>> {
-    let mut lines = from.take(ANSWER_BYTES_MAX).split(b'\n');
+async fn read_response(from: impl AsyncBufRead + Unpin) -> io::Result<Result<String, String>> {
+    let mut lines = from.take(RESPONSE_BYTES_MAX).split(b'\n');
     let mut output = String::new();
     while let Some(line) = lines.next_segment().await? {
         let line = String::from_utf8_lossy(&line);
@@ -157,16 +163,16 @@ mod tests {
     async fn an_answer_counts_only_with_its_status() {
         let mut stream = &b"Welcome\nready\nshoal-status 0\nno room\nshoal-status 1\nhalf"[..];
         assert_eq!(
-            read_answer(&mut stream).await.unwrap(),
+            read_response(&mut stream).await.unwrap(),
             Ok("Welcome\nready".to_owned())
         );
         assert_eq!(
-            read_answer(&mut stream).await.unwrap(),
+            read_response(&mut stream).await.unwrap(),
             Err("no room".to_owned())
         );
-        assert!(read_answer(&mut stream).await.is_err());
+        assert!(read_response(&mut stream).await.is_err());
         assert!(
-            read_answer(BufReader::new(tokio::io::repeat(b'x')))
+            read_response(BufReader::new(tokio::io::repeat(b'x')))
                 .await
                 .is_err()
         );

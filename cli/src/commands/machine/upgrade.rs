@@ -1,4 +1,4 @@
-//! The command `shoal machine upgrade`. It leaves `shoal upgrade finish` to the operator, as that ends the way back.
+//! The command `shoal machine upgrade`. It leaves `shoal upgrade finish` to the operator, as that prevents a downgrade.
 
 use serde_json::Value;
 use shoal_protocol::docker_api::{Info, LocalNodeState, Node, NodeState};
@@ -39,34 +39,40 @@ pub(super) async fn run(client: &Client, args: UpgradeArgs) -> Result<(), CliErr
     if args.force {
         return force(&args).await;
     }
+
     let cluster = Cluster::read(client).await?;
     let mut unproven = Baseline::read(client).await?;
     if args.accept_problems && unproven.take().is_some() {
         forget_baseline(client).await;
     }
+
     let suspect = unproven.as_ref().map(|baseline| &*baseline.node);
-    let logins = match args.machines.is_empty() {
-        true => all_logins(&cluster, suspect)?,
-        false => args.machines.into_iter().map(Some).collect(),
+    let logins = if args.machines.is_empty() {
+        all_logins(&cluster, suspect)?
+    } else {
+        args.machines.into_iter().map(Some).collect()
     };
     for login in logins {
-        upgrade(client, login.as_ref(), &args.packages, &mut unproven).await.map_err(|error| {
-            error.with(match unproven {
-                Some(_) => {
-                    "The upgrade has stopped. Mend the cause and run it again, go back with the older --package, or \
-                     go on with --accept-problems."
-                }
-                None => "The upgrade has stopped. Run it again to continue, or name the machines to go on with.",
-            })
-        })?;
+        if let Err(error) = upgrade(client, login.as_ref(), &args.packages, &mut unproven).await {
+            return Err(error.with(resume_hint(unproven.is_some())));
+        }
     }
+
     // One of the notes says when the upgrade can be finished.
     let status: StatusReport = client.get("/shoal/status").await?;
-    status
-        .notes
-        .iter()
-        .for_each(|note| eprintln!("Note: {}", printable(note)));
+    for note in &status.notes {
+        eprintln!("Note: {}", printable(note));
+    }
     Ok(())
+}
+
+fn resume_hint(has_unproven_baseline: bool) -> &'static str {
+    if has_unproven_baseline {
+        "The upgrade has stopped. Mend the cause and run it again, go back with the older --package, or \
+         go on with --accept-problems."
+    } else {
+        "The upgrade has stopped. Run it again to continue, or name the machines to go on with."
+    }
 }
 
 async fn force(args: &UpgradeArgs) -> Result<(), CliError> {
@@ -81,8 +87,8 @@ async fn force(args: &UpgradeArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Orders all machines by what a bad package would cost: nodes that are down, workers, managers, the manager in use.
-/// The `suspect`, at which the last upgrade has stopped, comes before all of them.
+/// Orders all machines by the damage that a bad package would do: nodes that are down, workers, managers, the manager
+/// in use. The `suspect`, at which the last upgrade stopped, comes first.
 fn all_logins(cluster: &Cluster, suspect: Option<&str>) -> Result<Vec<Option<Remote>>, CliError> {
     let mut nodes: Vec<&Node> = cluster.nodes.iter().collect();
     nodes.sort_by_key(|&node| {
@@ -94,6 +100,7 @@ fn all_logins(cluster: &Cluster, suspect: Option<&str>) -> Result<Vec<Option<Rem
             &node.description.hostname,
         )
     });
+
     let unknown = nodes
         .iter()
         .filter(|node| !cluster.logins.contains_key(&node.id));
@@ -104,13 +111,14 @@ fn all_logins(cluster: &Cluster, suspect: Option<&str>) -> Result<Vec<Option<Rem
             unknown.join(", ")
         )));
     }
+
     Ok(nodes
         .iter()
         .filter_map(|node| cluster.logins.get(&node.id).cloned())
         .collect())
 }
 
-/// Upgrades one machine. `unproven` is the baseline that the cluster has yet to reach again, before and afterwards.
+/// Upgrades one machine. On entry and on return, `unproven` is the baseline that the cluster has yet to regain.
 async fn upgrade(
     client: &Client,
     login: Option<&Remote>,
@@ -119,14 +127,15 @@ async fn upgrade(
 ) -> Result<(), CliError> {
     let cluster = Cluster::read(client).await?;
     let mut host = Host::open(login).await?;
-    let node = cluster.node(&host.facts.node);
-    let node = node.ok_or_else(|| {
-        host.shell
-            .error("it is not a member of this cluster; use 'shoal machine add'")
-    })?;
+    let Some(node) = cluster.node(&host.facts.node) else {
+        return Err(host
+            .shell
+            .error("it is not a member of this cluster; use 'shoal machine add'"));
+    };
     if let Some(remote) = login {
         cluster.remember(node, remote)?;
     }
+
     let package = host.stage(packages, cluster.level).await?;
     let unlock_key: Option<Value> = match cluster.swarm.spec.encryption_config.auto_lock_managers {
         Some(true) if node.manager_status.is_some() => Some(client.get("/swarm/unlockkey").await?),
@@ -135,53 +144,79 @@ async fn upgrade(
     let status: StatusReport = client.get("/shoal/status").await?;
     let before = choose_baseline(unproven.as_ref(), &status, &node.id)
         .map_err(|reason| host.shell.error(reason))?;
+
     if let Some(package) = package {
         check_restart(&status, &node.id).map_err(|reason| host.shell.error(reason))?;
-        if unproven.as_ref() != Some(&before) {
-            if unproven.is_some() {
-                forget_baseline(client).await;
-            }
-            // An upgrade may be the cure for a cluster that takes no writes.
-            if let Err(error) = before.store(client).await {
-                host.shell.report(format!(
-                    "a second run will not know how healthy the cluster is now: {error}"
-                ));
-            }
-            *unproven = Some(before.clone());
-        }
+        record_baseline(client, &host, &before, unproven).await;
         host.install(&package).await?;
     }
     host.start().await?;
+
     host.wait(async || {
-        if let Some(key) = &unlock_key
-            && host
-                .daemon
-                .get::<Info>("/info")
-                .await?
-                .swarm
-                .local_node_state
-                == LocalNodeState::Locked
-        {
-            host.daemon.post::<_, Value>("/swarm/unlock", key).await?;
+        if let Some(key) = &unlock_key {
+            unlock_if_locked(&host, key).await?;
         }
-        // The manager may not have noticed the restart, so the new daemon is asked too.
-        let own: StatusReport = host.daemon.get("/shoal/status").await?;
-        if before.quorum && !own.quorum {
-            return Ok(Some(
-                "it does not reach a majority of the managers".to_owned(),
-            ));
-        }
-        Ok(before.regression(&client.get("/shoal/status").await?))
+        find_regression(client, &host, &before).await
     })
     .await?;
+
     if unproven.take().is_some() {
         forget_baseline(client).await;
     }
     print_version(&host).await
 }
 
-/// Returns the health that the cluster must have after the restart of `node`. Damage that is left of an earlier
-/// upgrade never becomes part of it, and only the node at which that has stopped may be touched while it lasts.
+/// Makes `baseline` the unproven one, and stores it in the cluster for a later run.
+async fn record_baseline(
+    client: &Client,
+    host: &Host,
+    baseline: &Baseline,
+    unproven: &mut Option<Baseline>,
+) {
+    if unproven.as_ref() == Some(baseline) {
+        return;
+    }
+    if unproven.is_some() {
+        forget_baseline(client).await;
+    }
+
+    // A failure is not fatal: the upgrade may be the fix for a cluster that accepts no writes.
+    if let Err(error) = baseline.store(client).await {
+        host.shell.report(format!(
+            "a second run will not know how healthy the cluster is now: {error}"
+        ));
+    }
+    *unproven = Some(baseline.clone());
+}
+
+async fn unlock_if_locked(host: &Host, key: &Value) -> Result<(), CliError> {
+    let info: Info = host.daemon.get("/info").await?;
+    if info.swarm.local_node_state == LocalNodeState::Locked {
+        host.daemon.post::<_, Value>("/swarm/unlock", key).await?;
+    }
+    Ok(())
+}
+
+/// Describes how the cluster is less healthy than `before` the restart of `host`, if it is.
+async fn find_regression(
+    client: &Client,
+    host: &Host,
+    before: &Baseline,
+) -> Result<Option<String>, CliError> {
+    // The manager may not have noticed the restart, so the new daemon is queried too.
+    let own: StatusReport = host.daemon.get("/shoal/status").await?;
+    if before.quorum && !own.quorum {
+        return Ok(Some(
+            "it does not reach a majority of the managers".to_owned(),
+        ));
+    }
+
+    let status: StatusReport = client.get("/shoal/status").await?;
+    Ok(before.regression(&status))
+}
+
+/// Returns the health that the cluster must regain after the restart of `node`. Damage left by an earlier upgrade never
+/// becomes part of the baseline. While it lasts, only the node at which that upgrade stopped may be changed.
 fn choose_baseline(
     unproven: Option<&Baseline>,
     status: &StatusReport,
@@ -201,7 +236,7 @@ fn choose_baseline(
     }
 }
 
-/// A baseline that stays does no harm while the cluster is as healthy, so a failure does not stop the upgrade.
+/// Removes the stored baseline. A stale one is harmless while the cluster meets it, so a failure is only printed.
 async fn forget_baseline(client: &Client) {
     if let Err(error) = Baseline::remove(client).await {
         let error = printable(&error.to_string());
@@ -211,13 +246,14 @@ async fn forget_baseline(client: &Client) {
 
 /// Prints the version that runs. Fails if it is not the installed one.
 async fn print_version(host: &Host) -> Result<(), CliError> {
-    let answer: Value = host.daemon.get("/version").await?;
-    let version = answer["Version"].as_str().unwrap_or_default();
+    let response: Value = host.daemon.get("/version").await?;
+    let version = response["Version"].as_str().unwrap_or_default();
     if version != host.facts.version {
         return Err(host.shell.error(format!(
             "the daemon still runs {version}; 'systemctl cat shoald' shows which program its unit starts"
         )));
     }
+
     print(&printable(&format!(
         "{} runs shoal {version}.\n",
         host.shell.name
@@ -227,8 +263,8 @@ async fn print_version(host: &Host) -> Result<(), CliError> {
 /// Refuses to restart a voter that the majority depends on because another voter is down.
 fn check_restart(status: &StatusReport, node: &str) -> Result<(), String> {
     let down = status.unreachable_voters();
-    let votes = status.voters.iter().any(|voter| voter == node) && is_ready(status, node);
-    if votes && status.losses_tolerated == 0 && !down.is_empty() {
+    let is_live_voter = status.voters.iter().any(|voter| voter == node) && is_ready(status, node);
+    if is_live_voter && status.losses_tolerated == 0 && !down.is_empty() {
         let down = down.join(", ");
         return Err(format!(
             "the majority of the managers depends on it; bring {down} back first, or use --force"

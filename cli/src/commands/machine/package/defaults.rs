@@ -1,4 +1,4 @@
-//! Finds what a machine can get if no `--package` is given.
+//! Finds the packages that are available if no `--package` is given.
 
 use std::env::consts::{ARCH, OS};
 use std::env::{current_exe, var_os};
@@ -7,15 +7,15 @@ use std::time::SystemTime;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// The location of the release that this program is a part of. The release workflow sets it.
+/// The URL of the release that this binary belongs to. The release workflow sets it.
 const RELEASE_URL: Option<&str> = option_env!("SHOAL_RELEASE_URL");
 
-/// The packages that this client has for one processor.
+/// The packages that this client has for one CPU architecture.
 #[derive(Debug, Default)]
 pub(super) struct Defaults {
     /// The archive that `scripts/archive` has built, and when.
     archive: Option<(PathBuf, SystemTime)>,
-    /// When the daemon beside this program was built.
+    /// When the daemon next to this binary was built.
     daemon: Option<SystemTime>,
     release_url: Option<&'static str>,
 }
@@ -60,7 +60,7 @@ impl Defaults {
     }
 }
 
-/// Returns the user's directory for caches, on macOS too. Source: XDG Base Directory Specification.
+/// Returns the user's cache directory, also on macOS. Source: XDG Base Directory Specification.
 fn cache_directory() -> Option<PathBuf> {
     match var_os("XDG_CACHE_HOME").filter(|path| !path.is_empty()) {
         Some(path) => Some(path.into()),

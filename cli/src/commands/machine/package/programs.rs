@@ -1,4 +1,4 @@
-//! Packs this program and the daemon beside it as an archive of shoal.
+//! Packs this binary and the daemon next to it as an installable archive.
 
 use std::io;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::path::Path;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
-/// What the archive of `scripts/archive` needs besides the programs.
+/// The files that an archive of `scripts/archive` contains besides the binaries.
 const ARCHIVE_FILES: [(&str, &str); 6] = [
     (
         "install",
@@ -34,16 +34,16 @@ const ARCHIVE_FILES: [(&str, &str); 6] = [
     ),
 ];
 
-/// Returns the archive. Equal programs give equal bytes.
+/// Returns the archive. It is reproducible: the same binaries yield the same bytes.
 pub(super) fn pack(client: &[u8], daemon: &[u8]) -> io::Result<Vec<u8>> {
-    let programs = [
+    let binaries = [
         ("usr/bin/shoald", 0o755, daemon),
         ("usr/bin/shoal", 0o755, client),
     ];
     let others = ARCHIVE_FILES.map(|(name, text)| (name, 0o644, text.as_bytes()));
 
     let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::fast()));
-    for (name, mode, bytes) in programs.into_iter().chain(others) {
+    for (name, mode, bytes) in binaries.into_iter().chain(others) {
         let mut header = tar::Header::new_gnu();
         header.set_mode(mode);
         header.set_size(bytes.len() as u64);

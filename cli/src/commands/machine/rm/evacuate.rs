@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use serde_json::json;
 use shoal_protocol::TaskState;
-use shoal_protocol::docker_api::{Node, NodeState, NodeVolumes, Service, Task};
+use shoal_protocol::docker_api::{Node, NodeDisk, NodeState, NodeVolumes, Service, Task};
 use shoal_protocol::spec::mount::COPY_SUFFIX;
 use shoal_protocol::spec::templates::{TaskContext, volume_names};
 use shoal_protocol::spec::{Availability, ModeKind};
@@ -18,10 +18,10 @@ use crate::commands::{node, tasks, volume};
 use crate::error::CliError;
 use crate::filter::{Filter, query};
 
-/// Upper bound on the nodes to which one volume is offered.
+/// Maximum number of nodes that are tried as the destination of one volume.
 const DESTINATIONS_MAX: usize = 16;
 
-/// Drains the node and empties it. With `--force`, what cannot move is only reported.
+/// Drains the node and moves its volumes away. With `--force`, whatever cannot move is only reported.
 pub(super) async fn run(
     client: &Client,
     host: &Host,
@@ -32,6 +32,7 @@ pub(super) async fn run(
         Some(name) => Some(node::read(client, name).await?),
         None => None,
     };
+
     let mut node = node::read(client, &node.id).await?;
     if node.spec.availability != Availability::Drain {
         node.spec.availability = Availability::Drain;
@@ -43,9 +44,10 @@ pub(super) async fn run(
     if obstacles.is_empty() {
         obstacles = wait_for_tasks(client, host).await?;
     }
-    obstacles
-        .iter()
-        .for_each(|obstacle| host.shell.report(obstacle));
+    for obstacle in &obstacles {
+        host.shell.report(obstacle);
+    }
+
     if obstacles.is_empty() || args.force {
         return Ok(());
     }
@@ -56,7 +58,7 @@ pub(super) async fn run(
     )))
 }
 
-/// Returns the reasons for which data stay.
+/// Moves the volumes that services need. Returns the reasons why some could not be moved.
 async fn move_volumes(
     client: &Client,
     host: &Host,
@@ -66,7 +68,8 @@ async fn move_volumes(
     let services: Vec<Service> = client.get("/services").await?;
     let mut tried = BTreeSet::new();
     let mut obstacles = Vec::new();
-    // A move takes the other volumes of its tasks along, so the list is read again after each.
+
+    // A move also takes the other volumes of its tasks, so the list is read again after each move.
     loop {
         let nodes: Vec<NodeVolumes> = client.get("/shoal/volumes").await?;
         let Some(own) = nodes
@@ -83,7 +86,9 @@ async fn move_volumes(
         };
 
         if let Some(volume) = name.strip_suffix(COPY_SUFFIX) {
-            obstacles.push(format!("it has the only copy of volume {volume} that can be reached; use 'shoal volume promote {volume}'"));
+            obstacles.push(format!(
+                "it has the only copy of volume {volume} that can be reached; use 'shoal volume promote {volume}'"
+            ));
             continue;
         }
         let destinations = match to {
@@ -94,8 +99,8 @@ async fn move_volumes(
     }
 }
 
-/// Returns the volumes and copies of a node that the cluster cannot do without. A volume that each node has for its own
-/// tasks is not among them, nor one whose files are on a server.
+/// Returns the volumes and standby copies of a node that the cluster depends on. That excludes volumes that each node
+/// has for its own tasks, and volumes whose files are on a remote server.
 fn needed_volumes<'a>(
     own: &'a NodeVolumes,
     nodes: &[NodeVolumes],
@@ -129,7 +134,9 @@ fn mounted_volumes(service: &Service) -> BTreeSet<String> {
         ModeKind::ReplicatedJob { .. } => 0..=0,
         ModeKind::Global | ModeKind::GlobalJob => return BTreeSet::new(),
     };
-    let names = |slot: u64| {
+
+    let mut names = BTreeSet::new();
+    for slot in slots {
         let context = TaskContext {
             service_id: service.id.clone(),
             service_name: service.spec.name.clone(),
@@ -137,34 +144,33 @@ fn mounted_volumes(service: &Service) -> BTreeSet<String> {
             slot: slot.to_string(),
             ..TaskContext::default()
         };
-        volume_names(&service.spec.task_template.container_spec.mounts, &context)
-    };
-    slots.flat_map(names).collect()
+        names.extend(volume_names(
+            &service.spec.task_template.container_spec.mounts,
+            &context,
+        ));
+    }
+    names
 }
 
-/// Returns the nodes that take tasks, the one with the most free disk first.
+/// Returns the nodes that accept tasks, in descending order of free disk space.
 async fn destinations(client: &Client) -> Result<Vec<Node>, CliError> {
     let disks = read_disks(client).await?;
-    let free_bytes = |node: &Node| {
-        Some(
-            disks
-                .iter()
-                .find(|disk| disk.id == node.id)?
-                .disk?
-                .free_bytes,
-        )
-    };
 
     let mut nodes: Vec<Node> = client.get("/nodes").await?;
     nodes.retain(|node| {
         node.status.state == NodeState::Ready && node.spec.availability == Availability::Active
     });
-    nodes.sort_by_cached_key(|node| Reverse(free_bytes(node)));
+    nodes.sort_by_cached_key(|node| Reverse(free_bytes(&disks, node)));
     nodes.truncate(DESTINATIONS_MAX);
     Ok(nodes)
 }
 
-/// Moves a volume to the first node that takes it. Returns the refusals if none does.
+fn free_bytes(disks: &[NodeDisk], node: &Node) -> Option<u64> {
+    let report = disks.iter().find(|report| report.id == node.id)?;
+    Some(report.disk?.free_bytes)
+}
+
+/// Moves a volume to the first node that accepts it. Returns the refusals if none does.
 async fn move_volume(
     client: &Client,
     host: &Host,
@@ -173,6 +179,7 @@ async fn move_volume(
 ) -> Result<Option<String>, CliError> {
     let path = format!("/shoal/volumes/{}/move", escape(name));
     let mut refusals = format!("no other active node takes volume {name}");
+
     for node in destinations {
         let body = json!({"From": host.facts.node, "To": node.id});
         match volume::follow(client, &path, &body, false).await {
@@ -197,35 +204,50 @@ async fn move_volume(
     Ok(Some(refusals))
 }
 
-/// Waits until each task of the node has ended, or is known to stay. Returns the reasons of those that stay.
+/// Waits until each task of the node has stopped or is known to be stuck. Describes the tasks that remain.
 async fn wait_for_tasks(client: &Client, host: &Host) -> Result<Vec<String>, CliError> {
-    let path = format!("/tasks?{}", query(&[Filter::new("node", &host.facts.node)]));
-    let running = async || {
-        let mut tasks: Vec<Task> = client.get(&path).await?;
-        tasks.retain(|task| task.status.state <= TaskState::Running);
-        Ok::<_, CliError>(tasks)
-    };
-    let stays =
-        |task: &Task| task.desired_state == TaskState::Running && !task.status.err.is_empty();
-    // After a timeout, the tasks that are left say more than its error.
+    // Ignore a timeout: the list of remaining tasks is more informative than its error.
     let _ = host
-        .wait(async || Ok((!running().await?.iter().all(stays)).then(String::new)))
+        .wait(async || {
+            let tasks = live_tasks(client, host).await?;
+            let is_draining = !tasks.iter().all(is_stuck);
+            Ok(is_draining.then(String::new))
+        })
         .await;
 
     let services: Vec<Service> = client.get("/services").await?;
-    let describe = |task: &Task| {
-        let service = services
-            .iter()
-            .find(|service| service.id == task.service_id);
-        let name = service.map_or(&task.service_id, |service| &service.spec.name);
-        let reason = if stays(task) {
-            &task.status.err
-        } else {
-            "it has not ended yet"
-        };
-        format!("{name}.{} goes on: {reason}", tasks::slot_name(task))
+    let remaining = live_tasks(client, host).await?;
+    Ok(remaining
+        .iter()
+        .map(|task| describe_remaining(task, &services))
+        .collect())
+}
+
+/// Returns the tasks of the node that have not stopped yet.
+async fn live_tasks(client: &Client, host: &Host) -> Result<Vec<Task>, CliError> {
+    let path = format!("/tasks?{}", query(&[Filter::new("node", &host.facts.node)]));
+    let mut tasks: Vec<Task> = client.get(&path).await?;
+    tasks.retain(|task| task.status.state <= TaskState::Running);
+    Ok(tasks)
+}
+
+/// Reports whether a task is meant to keep running on the drained node, with an error that says why.
+fn is_stuck(task: &Task) -> bool {
+    task.desired_state == TaskState::Running && !task.status.err.is_empty()
+}
+
+fn describe_remaining(task: &Task, services: &[Service]) -> String {
+    let service = services
+        .iter()
+        .find(|service| service.id == task.service_id);
+    let name = service.map_or(&task.service_id, |service| &service.spec.name);
+
+    let reason = if is_stuck(task) {
+        &task.status.err
+    } else {
+        "it has not ended yet"
     };
-    Ok(running().await?.iter().map(describe).collect())
+    format!("{name}.{} goes on: {reason}", tasks::slot_name(task))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
-//! The health of a cluster before a machine was upgraded, with which its later health is compared.
+//! The health of a cluster before a machine was upgraded, against which its later health is compared.
 //!
-//! The baseline is kept in a config until the cluster is as healthy again. Otherwise a second run, which may come from
-//! another laptop, would take the damage of the first as normal.
+//! The baseline is stored in a config until the cluster has regained it. Otherwise a second run, possibly from another
+//! laptop, would treat the damage of the first as normal.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ use crate::error::CliError;
 
 const CONFIG_NAME: &str = "shoal-machine-upgrade";
 
-/// What was well, and what was wrong already, before a node's daemon was replaced.
+/// What was healthy, and what was already broken, before a node's daemon was replaced.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(super) struct Baseline {
@@ -26,9 +26,9 @@ pub(super) struct Baseline {
     agree: bool,
     ready_nodes: BTreeSet<String>,
     warnings: usize,
-    /// The keys of these warnings; `None` if the daemon does not tell.
+    /// The keys of these warnings; `None` if the daemon does not report them.
     problems: Option<BTreeSet<String>>,
-    /// The services that lacked tasks; `None` if the daemon does not tell.
+    /// The under-replicated services; `None` if the daemon does not report them.
     lacking_services: Option<BTreeSet<String>>,
 }
 
@@ -36,6 +36,7 @@ impl Baseline {
     pub(super) fn new(status: &StatusReport, node: &str) -> Self {
         let ready = status.nodes.iter().filter(|node| node.state == "ready");
         let keys = status.problems.iter().map(|problem| problem.key.clone());
+
         Self {
             node: node.to_owned(),
             quorum: status.quorum,
@@ -43,14 +44,16 @@ impl Baseline {
             ready_nodes: ready.map(|node| node.id.clone()).collect(),
             warnings: status.warnings.len(),
             problems: has_keys(status).then(|| keys.collect()),
-            lacking_services: status
-                .services
-                .as_ref()
-                .map(|services| services.iter().map(|it| it.name.clone()).collect()),
+            lacking_services: status.services.as_ref().map(|services| {
+                services
+                    .iter()
+                    .map(|service| service.name.clone())
+                    .collect()
+            }),
         }
     }
 
-    /// Returns what is worse now. Older problems do not hold up an upgrade.
+    /// Describes what is worse now. Pre-existing problems do not block an upgrade.
     pub(super) fn regression(&self, now: &StatusReport) -> Option<String> {
         let mut expected = now
             .nodes
@@ -59,6 +62,7 @@ impl Baseline {
         if let Some(missing) = expected.find(|node| node.state != "ready") {
             return Some(format!("node {} is {}", missing.hostname, missing.state));
         }
+
         if self.quorum && (!now.quorum || now.leases.iter().any(|lease| lease.holder.is_empty())) {
             return Some("the managers have not taken up all leases".to_owned());
         }
@@ -68,9 +72,10 @@ impl Baseline {
         if let Some(warning) = self.new_warning(now) {
             return Some(warning);
         }
-        let lacked = self.lacking_services.as_ref()?;
+
+        let already_lacking = self.lacking_services.as_ref()?;
         let mut services = now.services.iter().flatten();
-        let service = services.find(|service| !lacked.contains(&service.name))?;
+        let service = services.find(|service| !already_lacking.contains(&service.name))?;
         Some(format!(
             "service {} lacks tasks: {}",
             service.name, service.reason
@@ -78,23 +83,27 @@ impl Baseline {
     }
 
     fn new_warning(&self, now: &StatusReport) -> Option<String> {
-        match self.problems.as_ref().filter(|_| has_keys(now)) {
-            Some(known) => now
+        if let Some(known) = &self.problems
+            && has_keys(now)
+        {
+            let new = now
                 .problems
                 .iter()
-                .find(|problem| !known.contains(&problem.key))
-                .map(|problem| problem.message.clone()),
-            // Only their number is left to compare, as their texts differ between versions and contain ages.
-            None => (now.warnings.len() > self.warnings).then(|| now.warnings.join("; ")),
+                .find(|problem| !known.contains(&problem.key))?;
+            return Some(new.message.clone());
         }
+
+        // Without keys, only the counts can be compared, as the texts differ between versions and contain ages.
+        (now.warnings.len() > self.warnings).then(|| now.warnings.join("; "))
     }
 
-    /// Returns the baseline of an upgrade that has stopped.
+    /// Returns the baseline that an interrupted upgrade has stored.
     pub(super) async fn read(client: &Client) -> Result<Option<Self>, CliError> {
         let config: File = match client.get(&format!("/configs/{CONFIG_NAME}")).await {
             Err(error) if error.is_not_found() => return Ok(None),
-            answer => answer?,
+            response => response?,
         };
+
         let data = STANDARD.decode(config.spec.data.unwrap_or_default());
         match data.ok().and_then(|data| decode(&data).ok()) {
             Some(baseline) => Ok(Some(baseline)),
@@ -111,6 +120,7 @@ impl Baseline {
             data: Some(STANDARD.encode(data)),
             ..FileBody::default()
         };
+
         client
             .post::<_, Created>("/configs/create", &body)
             .await
@@ -121,11 +131,12 @@ impl Baseline {
     pub(super) async fn remove(client: &Client) -> Result<(), CliError> {
         match client.delete(&format!("/configs/{CONFIG_NAME}")).await {
             Err(error) if error.is_not_found() => Ok(()),
-            answer => answer,
+            result => result,
         }
     }
 }
 
+/// Reports whether the daemon provides a key for each of its warnings.
 fn has_keys(status: &StatusReport) -> bool {
     status.problems.len() == status.warnings.len()
 }

@@ -19,6 +19,8 @@ mod system;
 pub(crate) mod tasks;
 pub(crate) mod volume;
 
+use std::collections::BTreeMap;
+
 use clap::Subcommand;
 
 use self::cluster::{alert, backup, events, recover, status, top, upgrade};
@@ -288,6 +290,15 @@ fn listed_id(id: &str, no_trunc: bool) -> String {
     } else {
         short_id(id).to_owned()
     }
+}
+
+/// Returns labels as listings show them: comma-separated `NAME=VALUE` pairs.
+fn listed_labels(labels: &BTreeMap<String, String>) -> String {
+    let pairs: Vec<String> = labels
+        .iter()
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect();
+    pairs.join(",")
 }
 
 #[cfg(test)]

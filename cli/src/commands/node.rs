@@ -60,6 +60,7 @@ async fn resolve(client: &Client, name: &str) -> Result<String, CliError> {
     if name != "self" {
         return Ok(name.to_owned());
     }
+
     let info: Info = client.get("/info").await?;
     if info.swarm.node_id.is_empty() {
         return Err(CliError::Failed(

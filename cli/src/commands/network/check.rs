@@ -7,6 +7,7 @@ use shoal_protocol::docker_api::{NodeReachability, TaskReachability};
 use shoal_protocol::natural_sort::{Natural, sort_by_name};
 
 use crate::client::{Client, escape};
+use crate::commands::decode_error;
 use crate::error::CliError;
 use crate::inspect;
 use crate::output::{TABLE, print};
@@ -24,11 +25,11 @@ pub(crate) struct CheckArgs {
     service: Option<String>,
 }
 
-/// A task: the name of the network, its own name, and its address.
+/// Identifies a task in a network: the network's name, the task's name, and its address.
 type Task<'a> = (&'a str, Natural<'a>, &'a str);
 
-/// Prints the time in which each node reaches each task. Fails if a node does not find or reach a task that another
-/// node finds.
+/// Prints the latency from each node to each task. Fails if a node does not find or reach a task that another node
+/// finds.
 pub(crate) async fn run(client: &Client, args: CheckArgs) -> Result<(), CliError> {
     let found: Vec<Value> = match &args.service {
         Some(name) => {
@@ -41,16 +42,17 @@ pub(crate) async fn run(client: &Client, args: CheckArgs) -> Result<(), CliError
         }
         None => client.get("/shoal/networks/check").await?,
     };
+
     let nodes: Result<Vec<NodeReachability>, _> =
         found.iter().cloned().map(serde_json::from_value).collect();
-    let mut nodes = nodes.map_err(|error| {
-        CliError::Failed(format!("failed to decode the daemon's answer: {error}"))
-    })?;
+    let mut nodes = nodes.map_err(decode_error)?;
     sort_by_name(&mut nodes, |node| &node.hostname);
+
     match args.format.as_str() {
         TABLE => print(&render(&nodes))?,
         format => print(&inspect::render::<NodeReachability>(&found, Some(format))?)?,
     }
+
     // The problems were printed; the exit status only reports that there are some.
     if is_healthy(&nodes) {
         Ok(())
@@ -69,7 +71,7 @@ fn tasks(nodes: &[NodeReachability]) -> BTreeSet<Task<'_>> {
     tasks.map(key).collect()
 }
 
-/// Returns the tasks that a node finds, with the milliseconds until each answered.
+/// Returns the tasks that a node finds, each with its response time in milliseconds if it responded.
 fn found_by(node: &NodeReachability) -> BTreeMap<Task<'_>, Option<f64>> {
     node.tasks
         .iter()
@@ -88,40 +90,31 @@ fn members<'a>(
 }
 
 fn is_healthy(nodes: &[NodeReachability]) -> bool {
-    let reaches = |task: &Task<'_>| {
-        members(nodes, task.0).all(|node| found_by(node).get(task).is_some_and(Option::is_some))
-    };
-    nodes.iter().all(|node| node.error.is_empty()) && tasks(nodes).iter().all(reaches)
+    nodes.iter().all(|node| node.error.is_empty())
+        && tasks(nodes)
+            .iter()
+            .all(|task| is_reached_by_all(nodes, task))
+}
+
+/// Reports whether every member of a task's network finds and reaches it.
+fn is_reached_by_all(nodes: &[NodeReachability], task: &Task<'_>) -> bool {
+    let (network, ..) = task;
+    members(nodes, network).all(|node| found_by(node).get(task).is_some_and(Option::is_some))
 }
 
 fn render(nodes: &[NodeReachability]) -> String {
     let all = tasks(nodes);
     let networks: BTreeSet<_> = all.iter().map(|(network, ..)| Natural(network)).collect();
+
     let mut text = String::new();
     for Natural(network) in networks {
-        let members: Vec<_> = members(nodes, network)
-            .map(|node| (&node.hostname, found_by(node)))
-            .collect();
-        let mut lines = format!("{}\tADDRESS", network.to_uppercase());
-        members
-            .iter()
-            .for_each(|(hostname, _)| lines.push_str(&format!("\tFROM {hostname}")));
-        for task in all.iter().filter(|(of, ..)| *of == network) {
-            lines.push_str(&format!("\n{}\t{}", task.1.0, task.2));
-            for (_, found) in &members {
-                match found.get(task) {
-                    Some(Some(milliseconds)) => lines.push_str(&format!("\t{milliseconds:.1} ms")),
-                    Some(None) => lines.push_str("\tno answer"),
-                    None => lines.push_str("\tnot found"),
-                }
-            }
-        }
-        text.push_str(&table::align(&lines));
+        text.push_str(&network_table(nodes, network, &all));
         text.push('\n');
     }
     if all.is_empty() {
         text.push_str("No service has a task in a network.\n");
     }
+
     for node in nodes.iter().filter(|node| !node.error.is_empty()) {
         text.push_str(&format!(
             "WARNING: node {} did not answer: {}\n",
@@ -129,6 +122,34 @@ fn render(nodes: &[NodeReachability]) -> String {
         ));
     }
     text
+}
+
+/// Returns a table with a row for each task in `network`, and a column for each member.
+fn network_table(nodes: &[NodeReachability], network: &str, all: &BTreeSet<Task<'_>>) -> String {
+    let members: Vec<_> = members(nodes, network)
+        .map(|node| (&node.hostname, found_by(node)))
+        .collect();
+
+    let mut lines = format!("{}\tADDRESS", network.to_uppercase());
+    for (hostname, _) in &members {
+        lines.push_str(&format!("\tFROM {hostname}"));
+    }
+
+    for task in all
+        .iter()
+        .filter(|(task_network, ..)| *task_network == network)
+    {
+        let (_, Natural(name), address) = task;
+        lines.push_str(&format!("\n{name}\t{address}"));
+        for (_, found) in &members {
+            match found.get(task) {
+                Some(Some(milliseconds)) => lines.push_str(&format!("\t{milliseconds:.1} ms")),
+                Some(None) => lines.push_str("\tno answer"),
+                None => lines.push_str("\tnot found"),
+            }
+        }
+    }
+    table::align(&lines)
 }
 
 #[cfg(test)]

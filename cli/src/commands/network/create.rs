@@ -90,6 +90,31 @@ impl fmt::Display for Block {
     }
 }
 
+/// The ways in which `--ip-range` and `--gateway` can disagree with `--subnet`. The texts are Docker's.
+#[derive(Debug, thiserror::Error)]
+enum IpamError {
+    #[error("every ip-range or gateway must have a corresponding subnet")]
+    TooFewSubnets,
+    #[error("no matching subnet for range {0}")]
+    UnmatchedRange(Subnet),
+    #[error("no matching subnet for gateway {0}")]
+    UnmatchedGateway(IpAddr),
+    #[error("cannot configure multiple ranges ({range}, {other}) on the same subnet ({subnet})")]
+    MultipleRanges {
+        range: Subnet,
+        other: String,
+        subnet: Block,
+    },
+    #[error(
+        "cannot configure multiple gateways ({gateway}, {other}) for the same subnet ({subnet})"
+    )]
+    MultipleGateways {
+        gateway: IpAddr,
+        other: String,
+        subnet: Block,
+    },
+}
+
 /// Creates a network and prints its identifier.
 pub(crate) async fn run(client: &Client, args: CreateArgs) -> Result<(), CliError> {
     let created: NetworkCreated = client.post("/networks/create", &build(args)?).await?;
@@ -100,7 +125,9 @@ pub(crate) async fn run(client: &Client, args: CreateArgs) -> Result<(), CliErro
 }
 
 fn build(args: CreateArgs) -> Result<NetworkRequest, CliError> {
-    let config = ipam(&args.subnet, &args.ip_range, &args.gateway).map_err(CliError::Misused)?;
+    let config = ipam(&args.subnet, &args.ip_range, &args.gateway)
+        .map_err(|error| CliError::Misused(error.to_string()))?;
+
     let mut request = NetworkRequest {
         name: args.network,
         driver: args.driver,
@@ -124,37 +151,46 @@ fn ipam(
     subnets: &[Block],
     ranges: &[Subnet],
     gateways: &[IpAddr],
-) -> Result<Vec<IpamConfig>, String> {
+) -> Result<Vec<IpamConfig>, IpamError> {
     if subnets.len() < ranges.len() || subnets.len() < gateways.len() {
-        return Err("every ip-range or gateway must have a corresponding subnet".to_owned());
+        return Err(IpamError::TooFewSubnets);
     }
-    let config = |subnet: &Block| IpamConfig {
-        subnet: subnet.to_string(),
-        ..IpamConfig::default()
-    };
-    let mut config: Vec<IpamConfig> = subnets.iter().map(config).collect();
-    for range in ranges {
-        let place = subnets
+
+    let mut config: Vec<IpamConfig> = subnets
+        .iter()
+        .map(|subnet| IpamConfig {
+            subnet: subnet.to_string(),
+            ..IpamConfig::default()
+        })
+        .collect();
+
+    for &range in ranges {
+        let index = subnets
             .iter()
-            .position(|subnet| matches!(subnet, Block::Ipv4(subnet) if range.is_within(*subnet)));
-        let place = place.ok_or_else(|| format!("no matching subnet for range {range}"))?;
-        let other = std::mem::replace(&mut config[place].ip_range, range.to_string());
+            .position(|subnet| matches!(subnet, Block::Ipv4(subnet) if range.is_within(*subnet)))
+            .ok_or(IpamError::UnmatchedRange(range))?;
+        let other = std::mem::replace(&mut config[index].ip_range, range.to_string());
         if !other.is_empty() {
-            let subnet = subnets[place];
-            return Err(format!(
-                "cannot configure multiple ranges ({range}, {other}) on the same subnet ({subnet})"
-            ));
+            return Err(IpamError::MultipleRanges {
+                range,
+                other,
+                subnet: subnets[index],
+            });
         }
     }
-    for gateway in gateways {
-        let place = subnets.iter().position(|subnet| subnet.contains(*gateway));
-        let place = place.ok_or_else(|| format!("no matching subnet for gateway {gateway}"))?;
-        let other = std::mem::replace(&mut config[place].gateway, gateway.to_string());
+
+    for &gateway in gateways {
+        let index = subnets
+            .iter()
+            .position(|subnet| subnet.contains(gateway))
+            .ok_or(IpamError::UnmatchedGateway(gateway))?;
+        let other = std::mem::replace(&mut config[index].gateway, gateway.to_string());
         if !other.is_empty() {
-            let subnet = subnets[place];
-            return Err(format!(
-                "cannot configure multiple gateways ({gateway}, {other}) for the same subnet ({subnet})"
-            ));
+            return Err(IpamError::MultipleGateways {
+                gateway,
+                other,
+                subnet: subnets[index],
+            });
         }
     }
     Ok(config)

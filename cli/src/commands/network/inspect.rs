@@ -28,14 +28,12 @@ pub(crate) async fn run(client: &Client, args: InspectArgs) -> Result<(), CliErr
     let query = if args.verbose { "?verbose=true" } else { "" };
     let mut found: Vec<Value> = Vec::new();
     let outcome = for_each(&args.networks, async |name| {
-        found.push(
-            client
-                .get(&format!("/networks/{}{query}", escape(name)))
-                .await?,
-        );
+        let path = format!("/networks/{}{query}", escape(name));
+        found.push(client.get(&path).await?);
         Ok(())
     })
     .await;
+
     print(&inspect::render::<Network>(&found, args.format.as_deref())?)?;
     outcome
 }

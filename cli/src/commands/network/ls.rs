@@ -5,9 +5,10 @@ use shoal_protocol::docker_api::Network;
 use shoal_protocol::natural_sort::sort_by_name;
 
 use crate::client::Client;
+use crate::commands::{listed_id, listed_labels};
 use crate::error::CliError;
 use crate::filter::query;
-use crate::output::{ListArgs, Listing, print, short_id};
+use crate::output::{ListArgs, Listing, print};
 use crate::time::go_time;
 
 /// Flags of `network ls`.
@@ -60,34 +61,23 @@ pub(crate) async fn run(client: &Client, args: LsArgs) -> Result<(), CliError> {
 
 fn render(mut networks: Vec<Network>, args: &ListArgs) -> Result<String, CliError> {
     sort_by_name(&mut networks, |network| &network.name);
-    let id_of = |network: &Network| {
-        if args.no_trunc {
-            network.id.clone()
-        } else {
-            short_id(&network.id).to_owned()
-        }
-    };
     if args.is_quiet() {
         return Ok(networks
             .iter()
-            .map(|network| id_of(network) + "\n")
+            .map(|network| listed_id(&network.id, args.no_trunc) + "\n")
             .collect());
     }
+
     let rows: Vec<Row> = networks
         .iter()
         .map(|network| Row {
             created_at: go_time(&network.created).replace(" utc", " UTC"),
             driver: network.driver.clone(),
-            id: id_of(network),
+            id: listed_id(&network.id, args.no_trunc),
             ipv4: network.enable_ipv4.to_string(),
             ipv6: network.enable_ipv6.to_string(),
             internal: network.internal.to_string(),
-            labels: network
-                .labels
-                .iter()
-                .map(|(name, value)| format!("{name}={value}"))
-                .collect::<Vec<_>>()
-                .join(","),
+            labels: listed_labels(&network.labels),
             name: network.name.clone(),
             scope: network.scope.clone(),
         })

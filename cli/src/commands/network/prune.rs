@@ -35,12 +35,10 @@ pub(crate) async fn run(client: &Client, args: PruneArgs) -> Result<(), CliError
             "network prune has been cancelled".to_owned(),
         ));
     }
-    let pruned: Pruned = client
-        .post(
-            &format!("/networks/prune?{}", query(&args.filter)),
-            &json!({}),
-        )
-        .await?;
+
+    let path = format!("/networks/prune?{}", query(&args.filter));
+    let pruned: Pruned = client.post(&path, &json!({})).await?;
+
     let deleted = pruned.networks_deleted.unwrap_or_default();
     if deleted.is_empty() {
         return Ok(());

@@ -7,6 +7,7 @@ use serde_json::Value;
 use shoal_protocol::docker_api::Node;
 use shoal_protocol::json::{read_value, variant_name};
 use shoal_protocol::status::{LinkReport, StatusReport};
+use shoal_protocol::units::{bytes_size, cpus, go_duration};
 
 use crate::client::{Client, escape};
 use crate::commands::for_each;
@@ -16,7 +17,6 @@ use crate::flags::placement::generic;
 use crate::inspect;
 use crate::output::{capital, print};
 use crate::time::go_time;
-use shoal_protocol::units::{bytes_size, cpus, go_duration};
 
 /// Flags of `node inspect`.
 #[derive(Debug, clap::Args)]
@@ -34,7 +34,7 @@ pub(crate) struct InspectArgs {
 
 /// Prints all data of nodes. Prints those that exist even if others do not.
 pub(crate) async fn run(client: &Client, args: InspectArgs) -> Result<(), CliError> {
-    let pretty_wanted = args.pretty || args.format.as_deref() == Some(inspect::PRETTY);
+    let is_pretty = args.pretty || args.format.as_deref() == Some(inspect::PRETTY);
     let mut found: Vec<Value> = Vec::new();
     let outcome = for_each(&args.nodes, async |name| {
         let id = node::resolve(client, name).await?;
@@ -42,23 +42,26 @@ pub(crate) async fn run(client: &Client, args: InspectArgs) -> Result<(), CliErr
         Ok(())
     })
     .await;
-    if pretty_wanted {
-        // A Docker Engine has no such route.
-        let status: StatusReport = client.get("/shoal/status").await.unwrap_or_default();
-        for value in found {
-            let node: Node =
-                read_value(value).map_err(|error| CliError::Failed(error.to_string()))?;
-            let link = status
-                .nodes
-                .iter()
-                .find(|other| other.id == node.id)
-                .and_then(|other| other.link.as_ref());
-            print(&crate::table::printable(&pretty(&node, link)?))?;
-        }
+
+    if is_pretty {
+        print_pretty(client, found).await?;
     } else {
         print(&inspect::render::<Node>(&found, args.format.as_deref())?)?;
     }
     outcome
+}
+
+async fn print_pretty(client: &Client, nodes: Vec<Value>) -> Result<(), CliError> {
+    // Docker Engine has no such route.
+    let status: StatusReport = client.get("/shoal/status").await.unwrap_or_default();
+
+    for value in nodes {
+        let node: Node = read_value(value).map_err(|error| CliError::Failed(error.to_string()))?;
+        let report = status.nodes.iter().find(|report| report.id == node.id);
+        let link = report.and_then(|report| report.link.as_ref());
+        print(&crate::table::printable(&pretty(&node, link)?))?;
+    }
+    Ok(())
 }
 
 fn pretty(node: &Node, link: Option<&LinkReport>) -> Result<String, CliError> {
@@ -69,12 +72,7 @@ fn pretty(node: &Node, link: Option<&LinkReport>) -> Result<String, CliError> {
 
 fn write_pretty(text: &mut String, node: &Node, link: Option<&LinkReport>) -> std::fmt::Result {
     writeln!(text, "ID:\t\t\t{}", node.id)?;
-    if !node.spec.labels.is_empty() {
-        writeln!(text, "Labels:")?;
-        for (name, value) in &node.spec.labels {
-            writeln!(text, " - {name}={value}")?;
-        }
-    }
+    write_labels(text, "Labels:", &node.spec.labels)?;
     writeln!(
         text,
         "Hostname:              \t{}",
@@ -85,42 +83,86 @@ fn write_pretty(text: &mut String, node: &Node, link: Option<&LinkReport>) -> st
         "Joined at:             \t{}",
         go_time(&node.created_at)
     )?;
-    writeln!(
-        text,
-        "Status:\n State:\t\t\t{}",
-        capital(&variant_name(&node.status.state))
-    )?;
+
+    write_status(text, node, link)?;
+    write_manager_status(text, node)?;
+    write_machine(text, node)?;
+    write_engine(text, node)?;
+
+    let tls = &node.description.tls_info;
+    if !tls.trust_root.is_empty() {
+        writeln!(text, "TLS Info:\n TrustRoot:\n{}", tls.trust_root)?;
+        writeln!(text, " Issuer Subject:\t{}", tls.cert_issuer_subject)?;
+        writeln!(text, " Issuer Public Key:\t{}", tls.cert_issuer_public_key)?;
+    }
+    Ok(())
+}
+
+fn write_labels(
+    text: &mut String,
+    heading: &str,
+    labels: &BTreeMap<String, String>,
+) -> std::fmt::Result {
+    if !labels.is_empty() {
+        writeln!(text, "{heading}")?;
+    }
+    for (name, value) in labels {
+        writeln!(text, " - {name}={value}")?;
+    }
+    Ok(())
+}
+
+fn write_status(text: &mut String, node: &Node, link: Option<&LinkReport>) -> std::fmt::Result {
+    let state = capital(&variant_name(&node.status.state));
+    writeln!(text, "Status:\n State:\t\t\t{state}")?;
     if !node.status.message.is_empty() {
         writeln!(text, " Message:\t\t{}", node.status.message)?;
     }
-    writeln!(
-        text,
-        " Availability:         \t{}",
-        capital(&variant_name(&node.spec.availability))
-    )?;
+
+    let availability = capital(&variant_name(&node.spec.availability));
+    writeln!(text, " Availability:         \t{availability}")?;
+
     if !node.status.addr.is_empty() {
         writeln!(text, " Address:\t\t{}", node.status.addr)?;
     }
-    link.map_or(Ok(()), |link| write_link(text, link))?;
-    if let Some(manager) = &node.manager_status {
-        writeln!(text, "Manager Status:\n Address:\t\t{}", manager.addr)?;
-        writeln!(
-            text,
-            " Raft Status:\t\t{}",
-            capital(&variant_name(&manager.reachability))
-        )?;
-        writeln!(
-            text,
-            " Leader:\t\t{}",
-            if manager.leader { "Yes" } else { "No" }
-        )?;
+    if let Some(link) = link {
+        write_link(text, link)?;
     }
+    Ok(())
+}
+
+fn write_link(text: &mut String, link: &LinkReport) -> std::fmt::Result {
+    if let Some(round_trip_ms) = link.round_trip_ms {
+        writeln!(text, " Round Trip:\t\t{round_trip_ms:.1} ms")?;
+    }
+    if let Some(patience_ms) = link.patience_ms {
+        let grace_period = go_duration(patience_ms.saturating_mul(1_000_000));
+        writeln!(text, " Patience:\t\t{grace_period}")?;
+    }
+    Ok(())
+}
+
+fn write_manager_status(text: &mut String, node: &Node) -> std::fmt::Result {
+    let Some(manager) = &node.manager_status else {
+        return Ok(());
+    };
+    let reachability = capital(&variant_name(&manager.reachability));
+    let leader = if manager.leader { "Yes" } else { "No" };
+
+    writeln!(text, "Manager Status:\n Address:\t\t{}", manager.addr)?;
+    writeln!(text, " Raft Status:\t\t{reachability}")?;
+    writeln!(text, " Leader:\t\t{leader}")
+}
+
+/// Writes the platform and the resources.
+fn write_machine(text: &mut String, node: &Node) -> std::fmt::Result {
     let platform = &node.description.platform;
     writeln!(
         text,
         "Platform:\n Operating System:\t{}\n Architecture:\t\t{}",
         platform.os, platform.architecture
     )?;
+
     let resources = &node.description.resources;
     writeln!(
         text,
@@ -136,51 +178,28 @@ fn write_pretty(text: &mut String, node: &Node, link: Option<&LinkReport>) -> st
             generic(&resources.generic_resources)
         )?;
     }
+    Ok(())
+}
+
+fn write_engine(text: &mut String, node: &Node) -> std::fmt::Result {
+    let engine = &node.description.engine;
     let mut plugins: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for plugin in &node.description.engine.plugins {
+    for plugin in &engine.plugins {
         plugins
             .entry(&plugin.r#type)
             .or_default()
             .push(&plugin.name);
     }
+
     if !plugins.is_empty() {
         writeln!(text, "Plugins:")?;
     }
     for (kind, names) in plugins {
         writeln!(text, " {kind}:\t\t{}", names.join(", "))?;
     }
-    writeln!(
-        text,
-        "Engine Version:\t\t{}",
-        node.description.engine.engine_version
-    )?;
-    if !node.description.engine.labels.is_empty() {
-        writeln!(text, "Engine Labels:")?;
-        for (name, value) in &node.description.engine.labels {
-            writeln!(text, " - {name}={value}")?;
-        }
-    }
-    let tls = &node.description.tls_info;
-    if !tls.trust_root.is_empty() {
-        writeln!(text, "TLS Info:\n TrustRoot:\n{}", tls.trust_root)?;
-        writeln!(text, " Issuer Subject:\t{}", tls.cert_issuer_subject)?;
-        writeln!(text, " Issuer Public Key:\t{}", tls.cert_issuer_public_key)?;
-    }
-    Ok(())
-}
 
-fn write_link(text: &mut String, link: &LinkReport) -> std::fmt::Result {
-    if let Some(round_trip_ms) = link.round_trip_ms {
-        writeln!(text, " Round Trip:\t\t{round_trip_ms:.1} ms")?;
-    }
-    if let Some(patience_ms) = link.patience_ms {
-        writeln!(
-            text,
-            " Patience:\t\t{}",
-            go_duration(patience_ms.saturating_mul(1_000_000))
-        )?;
-    }
-    Ok(())
+    writeln!(text, "Engine Version:\t\t{}", engine.engine_version)?;
+    write_labels(text, "Engine Labels:", &engine.labels)
 }
 
 #[cfg(test)]

@@ -46,68 +46,66 @@ const LISTING: Listing = Listing {
     ],
 };
 
-/// Prints the links of all nodes that answer, and names the others.
+/// Prints the links of all nodes that respond, and warns about the others.
 pub(crate) async fn run(client: &Client, args: LinksArgs) -> Result<(), CliError> {
     let nodes: Vec<NodeLinks> = client.get("/shoal/links").await?;
     print(&LISTING.render(&rows(&nodes), &args.format)?)?;
+
     for node in nodes.iter().filter(|node| !node.error.is_empty()) {
-        eprintln!(
-            "{}",
-            printable(&format!(
-                "WARNING: node {} did not answer: {}",
-                node.hostname, node.error
-            ))
+        let warning = format!(
+            "WARNING: node {} did not answer: {}",
+            node.hostname, node.error
         );
+        eprintln!("{}", printable(&warning));
     }
     Ok(())
 }
 
 fn rows(nodes: &[NodeLinks]) -> Vec<Row> {
-    let names: BTreeMap<_, _> = nodes
+    let hostnames: BTreeMap<_, _> = nodes
         .iter()
         .map(|node| (node.id, node.hostname.clone()))
         .collect();
-    let name = |id: NodeId| {
-        names
-            .get(&id)
-            .filter(|name| !name.is_empty())
-            .cloned()
-            .unwrap_or_else(|| id.to_string())
-    };
-    let row = |from: NodeId, link: &PeerLink| {
-        let path = link.relay.map_or_else(
-            || link.path.name().to_owned(),
-            |relay| format!("via {}", name(relay)),
-        );
-        Row {
-            from: name(from),
-            to: name(link.id),
-            path: path
-                + &link
-                    .packet_bytes_max
-                    .map(|bytes| format!(", MTU {bytes}"))
-                    .unwrap_or_default(),
-            address: link
-                .address
-                .map(|address| address.to_string())
-                .unwrap_or_default(),
-            round_trip: link
-                .round_trip_ms
-                .map(|round_trip| format!("{round_trip:.1} ms"))
-                .unwrap_or_default(),
-            loss: link
-                .loss
-                .map(|loss| format!("{:.1}%", loss * 100.0))
-                .unwrap_or_default(),
-            overlay: link.overlay.clone(),
-        }
-    };
-    let mut rows: Vec<Row> = nodes
-        .iter()
-        .flat_map(|node| node.links.iter().map(|link| row(node.id, link)))
-        .collect();
+
+    let mut rows = Vec::new();
+    for node in nodes {
+        rows.extend(node.links.iter().map(|link| row(&hostnames, node.id, link)));
+    }
+
     rows.sort_by(|a, b| {
         (Natural(&a.from), Natural(&a.to)).cmp(&(Natural(&b.from), Natural(&b.to)))
     });
     rows
+}
+
+fn row(hostnames: &BTreeMap<NodeId, String>, from: NodeId, link: &PeerLink) -> Row {
+    let mut path = match link.relay {
+        Some(relay) => format!("via {}", hostname_or_id(hostnames, relay)),
+        None => link.path.name().to_owned(),
+    };
+    if let Some(bytes) = link.packet_bytes_max {
+        path += &format!(", MTU {bytes}");
+    }
+
+    let address = link.address.map(|address| address.to_string());
+    let round_trip = link
+        .round_trip_ms
+        .map(|round_trip| format!("{round_trip:.1} ms"));
+    let loss = link.loss.map(|loss| format!("{:.1}%", loss * 100.0));
+    Row {
+        from: hostname_or_id(hostnames, from),
+        to: hostname_or_id(hostnames, link.id),
+        path,
+        address: address.unwrap_or_default(),
+        round_trip: round_trip.unwrap_or_default(),
+        loss: loss.unwrap_or_default(),
+        overlay: link.overlay.clone(),
+    }
+}
+
+fn hostname_or_id(hostnames: &BTreeMap<NodeId, String>, id: NodeId) -> String {
+    match hostnames.get(&id) {
+        Some(hostname) if !hostname.is_empty() => hostname.clone(),
+        Some(_) | None => id.to_string(),
+    }
 }

@@ -36,7 +36,10 @@ struct Row {
 }
 
 const LISTING: Listing = Listing {
-    table: r"{{.ID}} {{if .Self}}*{{else}} {{end}}\t{{.Hostname}}\t{{.Status}}\t{{.Availability}}\t{{.ManagerStatus}}\t{{.EngineVersion}}",
+    table: concat!(
+        r"{{.ID}} {{if .Self}}*{{else}} {{end}}\t{{.Hostname}}\t{{.Status}}\t{{.Availability}}\t",
+        r"{{.ManagerStatus}}\t{{.EngineVersion}}"
+    ),
     headings: &[
         ("ID", "ID"),
         ("Self", ""),
@@ -59,21 +62,28 @@ pub(crate) async fn run(client: &Client, args: LsArgs) -> Result<(), CliError> {
     } else {
         client.get("/info").await?
     };
-    let troubles: Vec<String> = nodes.iter().filter_map(unknown_state_reason).collect();
+
+    let reasons: Vec<String> = nodes.iter().filter_map(unknown_state_reason).collect();
     print(&render(nodes, &info, &args.list)?)?;
-    troubles
-        .iter()
-        .for_each(|trouble| eprintln!("{}", crate::table::printable(trouble)));
+    for reason in reasons {
+        eprintln!("{}", crate::table::printable(&reason));
+    }
     Ok(())
 }
 
-/// Returns why the state of a node is not known, if the daemon says so: its version may be another one.
+/// Returns why the state of a node is unknown, if the daemon gives a reason, such as a version mismatch.
 fn unknown_state_reason(node: &Node) -> Option<String> {
-    let is_told = node.status.state == NodeState::Unknown && !node.status.message.is_empty();
-    let name = Some(&node.description.hostname)
-        .filter(|name| !name.is_empty())
-        .unwrap_or(&node.id);
-    is_told.then(|| format!("{name} {}", node.status.message))
+    if node.status.state != NodeState::Unknown || node.status.message.is_empty() {
+        return None;
+    }
+
+    let hostname = &node.description.hostname;
+    let name = if hostname.is_empty() {
+        &node.id
+    } else {
+        hostname
+    };
+    Some(format!("{name} {}", node.status.message))
 }
 
 fn render(mut nodes: Vec<Node>, info: &Info, args: &ListArgs) -> Result<String, CliError> {
@@ -92,6 +102,7 @@ fn row(node: Node, info: &Info) -> Row {
         None => String::new(),
     };
     let tls_status = tls_status(&node, info);
+
     Row {
         tls_status,
         availability: capital(&variant_name(&node.spec.availability)),
@@ -106,15 +117,15 @@ fn row(node: Node, info: &Info) -> Row {
 
 /// Returns whether a node trusts the cluster's root certificate. Source: docker/cli 28, `node.nodeContext.TLSStatus`.
 fn tls_status(node: &Node, info: &Info) -> &'static str {
-    let wanted = info
+    let cluster_root = info
         .swarm
         .cluster
         .as_ref()
         .map_or("", |cluster| &cluster.tls_info.trust_root);
     match node.description.tls_info.trust_root.as_str() {
         "" => "Unknown",
-        _ if wanted.is_empty() => "Unknown",
-        root if root == wanted => "Ready",
+        _ if cluster_root.is_empty() => "Unknown",
+        root if root == cluster_root => "Ready",
         _ => "Needs Rotation",
     }
 }

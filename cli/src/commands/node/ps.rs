@@ -33,6 +33,7 @@ pub(crate) async fn run(client: &Client, args: PsArgs) -> Result<(), CliError> {
             Err(error) => return Err(error),
         }
     }
+
     if !filters.is_empty() {
         tasks::list(client, &args.list, args.no_resolve, &filters).await?;
     }

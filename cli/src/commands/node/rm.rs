@@ -36,7 +36,10 @@ pub(crate) async fn run(client: &Client, args: RmArgs) -> Result<(), CliError> {
         let has_secret = is_manager && cluster_secret::exists(client).await;
 
         client.delete(&format!("{path}{query}")).await?;
-        warnings.iter().for_each(|warning| eprintln!("{warning}"));
+
+        for warning in warnings {
+            eprintln!("{warning}");
+        }
         if has_secret {
             cluster_secret::warn_of_former_manager(name);
         }

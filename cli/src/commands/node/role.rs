@@ -27,10 +27,12 @@ pub(crate) async fn run(client: &Client, args: RoleArgs, role: Role) -> Result<(
             ))?;
             continue;
         }
-        // A manager that demotes itself can no longer look the secret up afterwards.
+
+        // Check first: a manager that demotes itself can no longer look up the secret afterwards.
         let has_secret = role == Role::Worker && cluster_secret::exists(client).await;
         node.spec.role = role;
         super::write(client, &node).await?;
+
         print(&match role {
             Role::Manager => format!("Node {name} promoted to a manager in the swarm.\n"),
             Role::Worker => format!("Manager {name} demoted in the swarm.\n"),

@@ -16,8 +16,8 @@ use crate::output::print;
 
 /// Interval for polling the tasks of a drained node.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Timeout after which tasks with unprepared successors are reported. Machines without a registry know
-/// that after some 10 s.
+/// Timeout after which tasks whose replacements are not prepared yet are reported. Machines without a registry know
+/// the outcome after about 10 s.
 const DRAIN_REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Flags of `node update`.
@@ -52,10 +52,12 @@ pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliErro
             "key {label} doesn't exist in node's labels"
         )));
     }
+
     set(&mut spec.availability, args.availability);
     set(&mut spec.role, args.role);
     change_labels(&mut spec.labels, &args.label_rm, &args.label_add);
     node::write(client, &node).await?;
+
     if args.availability == Some(Availability::Drain) {
         report_remaining_tasks(client, &node.id).await?;
     }
@@ -64,37 +66,39 @@ pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliErro
 
 /// Waits until the tasks of a drained node are being stopped, and prints which of them keep running and why.
 async fn report_remaining_tasks(client: &Client, node: &str) -> Result<(), CliError> {
-    let path = format!(
-        "/tasks?{}",
-        query(&[
-            Filter::new("node", node),
-            Filter::new("desired-state", "running")
-        ])
-    );
-    let began = Instant::now();
-    let staying = loop {
-        let tasks: Vec<Task> = client.get(&path).await?;
-        if tasks.iter().all(|task| !task.status.err.is_empty())
-            || began.elapsed() >= DRAIN_REPORT_TIMEOUT
-        {
-            break tasks;
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    };
-    for task in staying {
+    for task in wait_for_drain(client, node).await? {
         let service: Service = client
             .get(&format!("/services/{}", task.service_id))
             .await?;
-        let why = match task.status.err.as_str() {
+        let reason = match task.status.err.as_str() {
             "" => "another one is being prepared",
-            why => why,
+            reason => reason,
         };
         eprintln!(
             "{}.{} goes on: {}",
             service.spec.name,
             tasks::slot_name(&task),
-            crate::table::printable(why)
+            crate::table::printable(reason)
         );
     }
     Ok(())
+}
+
+/// Polls until every task that should still run on a node reports why, or the timeout expires. Returns those tasks.
+async fn wait_for_drain(client: &Client, node: &str) -> Result<Vec<Task>, CliError> {
+    let filters = [
+        Filter::new("node", node),
+        Filter::new("desired-state", "running"),
+    ];
+    let path = format!("/tasks?{}", query(&filters));
+
+    let started = Instant::now();
+    loop {
+        let tasks: Vec<Task> = client.get(&path).await?;
+        let is_settled = tasks.iter().all(|task| !task.status.err.is_empty());
+        if is_settled || started.elapsed() >= DRAIN_REPORT_TIMEOUT {
+            return Ok(tasks);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }

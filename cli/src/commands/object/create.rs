@@ -46,29 +46,32 @@ pub(crate) async fn run(client: &Client, kind: Kind, args: CreateArgs) -> Result
         ..FileBody::default()
     };
     change_labels(&mut spec.labels, &[], &args.label);
+
     let created: Created = client.post(&path(kind, "/create"), &spec).await?;
     print(&format!("{}\n", created.id))
 }
 
 /// Reads the data. Stops at the size limit, so that an endless file is refused.
 fn read(kind: Kind, path: &Path) -> Result<Vec<u8>, CliError> {
-    let failed = |error: io::Error| {
+    let data = read_limited(path).map_err(|error| {
         CliError::Failed(format!(
             "error reading content from \"{}\": {error}",
             path.display()
         ))
-    };
+    })?;
+    check_data(kind, data.len()).map_err(|error| CliError::Failed(error.to_string()))?;
+    Ok(data)
+}
+
+/// Reads a file, or standard input for `-`, up to one byte past the size limit.
+fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
     let mut data = Vec::new();
     let limit = DATA_BYTES_LIMIT as u64 + 1;
-    let read = match path.as_os_str() == "-" {
-        true => io::stdin().lock().take(limit).read_to_end(&mut data),
-        false => fs::File::open(path)
-            .map_err(failed)?
-            .take(limit)
-            .read_to_end(&mut data),
-    };
-    read.map_err(failed)?;
-    check_data(kind, data.len()).map_err(|error| CliError::Failed(error.to_string()))?;
+    if path.as_os_str() == "-" {
+        io::stdin().lock().take(limit).read_to_end(&mut data)?;
+    } else {
+        fs::File::open(path)?.take(limit).read_to_end(&mut data)?;
+    }
     Ok(data)
 }
 

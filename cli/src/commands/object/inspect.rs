@@ -33,32 +33,18 @@ pub(crate) struct InspectArgs {
 
 /// Prints all data of secrets or configs. Prints those that exist even if others do not.
 pub(crate) async fn run(client: &Client, kind: Kind, args: InspectArgs) -> Result<(), CliError> {
-    let pretty_wanted = args.pretty || args.format.as_deref() == Some(inspect::PRETTY);
+    let is_pretty = args.pretty || args.format.as_deref() == Some(inspect::PRETTY);
     let mut found: Vec<Value> = Vec::new();
     let outcome = for_each(&args.names, async |name| {
-        found.push(
-            client
-                .get(&path(kind, &format!("/{}", escape(name))))
-                .await?,
-        );
+        let path = path(kind, &format!("/{}", escape(name)));
+        found.push(client.get(&path).await?);
         Ok(())
     })
     .await;
-    if pretty_wanted {
+
+    if is_pretty {
         for value in found {
-            let object: File =
-                read_value(value).map_err(|error| CliError::Failed(error.to_string()))?;
-            let mut text = String::new();
-            pretty(&mut text, kind, &object)
-                .map_err(|error| CliError::Failed(error.to_string()))?;
-            // The lines of a config from Windows keep their ends.
-            print(
-                &text
-                    .split("\r\n")
-                    .map(crate::table::printable)
-                    .collect::<Vec<_>>()
-                    .join("\r\n"),
-            )?;
+            print_pretty(kind, value)?;
         }
     } else {
         print(&inspect::render::<File>(&found, args.format.as_deref())?)?;
@@ -66,8 +52,18 @@ pub(crate) async fn run(client: &Client, kind: Kind, args: InspectArgs) -> Resul
     outcome
 }
 
-/// Writes an object for people. Source: docker/cli, the templates of `secret inspect` and `config inspect`, which pad
-/// differently.
+fn print_pretty(kind: Kind, value: Value) -> Result<(), CliError> {
+    let object: File = read_value(value).map_err(|error| CliError::Failed(error.to_string()))?;
+    let mut text = String::new();
+    pretty(&mut text, kind, &object).map_err(|error| CliError::Failed(error.to_string()))?;
+
+    // Preserve the CRLF line endings of a config from Windows.
+    let lines: Vec<_> = text.split("\r\n").map(crate::table::printable).collect();
+    print(&lines.join("\r\n"))
+}
+
+/// Writes an object in human-readable form. Source: docker/cli, the templates of `secret inspect` and `config inspect`,
+/// which pad differently.
 fn pretty(text: &mut String, kind: Kind, object: &File) -> std::fmt::Result {
     let is_secret = kind == Kind::Secret;
     let (id_gap, gap) = if is_secret {
@@ -75,11 +71,13 @@ fn pretty(text: &mut String, kind: Kind, object: &File) -> std::fmt::Result {
     } else {
         ("\t\t\t", "            \t")
     };
+
     writeln!(
         text,
         "ID:{id_gap}{}\nName:{id_gap}{}",
         object.id, object.spec.name
     )?;
+
     if !object.spec.labels.is_empty() {
         writeln!(text, "Labels:")?;
     }
@@ -87,11 +85,13 @@ fn pretty(text: &mut String, kind: Kind, object: &File) -> std::fmt::Result {
         let equals = if value.is_empty() { "" } else { "=" };
         writeln!(text, " - {name}{equals}{value}")?;
     }
+
     if is_secret {
         writeln!(text, "Driver:            ")?;
     }
     writeln!(text, "Created at:{gap}{}", go_time(&object.created_at))?;
     writeln!(text, "Updated at:{gap}{}", go_time(&object.updated_at))?;
+
     if !is_secret {
         let data = STANDARD
             .decode(object.spec.data.as_deref().unwrap_or_default())

@@ -7,6 +7,7 @@ use shoal_protocol::natural_sort::sort_by_name;
 
 use super::path;
 use crate::client::Client;
+use crate::commands::listed_labels;
 use crate::error::CliError;
 use crate::filter::query;
 use crate::output::{ListArgs, Listing, print};
@@ -75,34 +76,33 @@ fn render(
     if args.is_quiet() {
         return Ok(found.into_iter().map(|object| object.id + "\n").collect());
     }
-    let age = |moment: &str| {
-        time::parse_rfc3339(moment).map_or_else(String::new, |then| {
-            format!("{} ago", time::human_duration(now - then))
-        })
-    };
+
     let rows: Vec<Row> = found
         .into_iter()
         .map(|object| Row {
-            created_at: age(&object.created_at),
+            created_at: age(&object.created_at, now),
             driver: (kind == Kind::Secret).then(String::new),
             id: object.id,
-            labels: object
-                .spec
-                .labels
-                .iter()
-                .map(|(name, value)| format!("{name}={value}"))
-                .collect::<Vec<_>>()
-                .join(","),
+            labels: listed_labels(&object.spec.labels),
             name: object.spec.name,
-            updated_at: age(&object.updated_at),
+            updated_at: age(&object.updated_at, now),
         })
         .collect();
+
     let listing = if kind == Kind::Secret {
         SECRETS
     } else {
         CONFIGS
     };
     listing.render(&rows, &args.format)
+}
+
+/// Returns a text such as "2 hours ago", or an empty string if the timestamp is invalid.
+fn age(timestamp: &str, now: i128) -> String {
+    match time::parse_rfc3339(timestamp) {
+        Some(then) => format!("{} ago", time::human_duration(now - then)),
+        None => String::new(),
+    }
 }
 
 #[cfg(test)]

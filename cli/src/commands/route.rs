@@ -1,4 +1,4 @@
-//! The commands below `shoal route`.
+//! The commands `shoal route …`.
 
 use clap::Subcommand;
 

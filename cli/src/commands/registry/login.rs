@@ -1,6 +1,6 @@
 //! The command `shoal login`.
 
-use std::io::{IsTerminal, Read, stdin};
+use std::io::{self, IsTerminal, Read, stdin};
 
 use serde::Deserialize;
 use shoal_protocol::registry_auth::RegistryAuth;
@@ -11,7 +11,7 @@ use crate::output::print;
 use crate::prompt::{read_hidden, read_shown};
 use crate::registry::{self, credential_store};
 
-/// Upper bound on a password from standard input in bytes. Tokens of clouds have a few thousand.
+/// Maximum size of a password from standard input. Tokens of cloud providers have a few thousand bytes.
 const PASSWORD_BYTES_MAX: u64 = 12 * 1024;
 
 /// Flags of `login`.
@@ -43,7 +43,7 @@ struct Answer {
     identity_token: String,
 }
 
-/// Has the daemon check the credentials at the registry, and stores them.
+/// Has the daemon verify the credentials with the registry, and stores them.
 pub(crate) async fn run(client: &Client, args: LoginArgs) -> Result<(), CliError> {
     let registry = registry::named(args.server.as_deref());
     if args.username.is_none() && args.password.is_none() {
@@ -51,7 +51,7 @@ pub(crate) async fn run(client: &Client, args: LoginArgs) -> Result<(), CliError
         if !stored.is_empty() {
             eprintln!("Authenticating with existing credentials...");
             match client.post::<_, Answer>("/auth", &stored).await {
-                Ok(answer) => return print(&format!("{}\n", answer.status)),
+                Ok(response) => return print(&format!("{}\n", response.status)),
                 Err(error @ CliError::Daemon { status: 401, .. }) => {
                     eprintln!("Login did not succeed, error: {error}")
                 }
@@ -59,13 +59,15 @@ pub(crate) async fn run(client: &Client, args: LoginArgs) -> Result<(), CliError
             }
         }
     }
+
     let mut auth = credentials(args)?;
     registry::key_of(&registry).clone_into(&mut auth.serveraddress);
-    let answer: Answer = client.post("/auth", &auth).await?;
-    if !answer.identity_token.is_empty() {
+    let response: Answer = client.post("/auth", &auth).await?;
+    if !response.identity_token.is_empty() {
         auth.password.clear();
-        auth.identitytoken = answer.identity_token;
+        auth.identitytoken = response.identity_token;
     }
+
     if let Some(file) = credential_store::store(&auth).await? {
         eprintln!(
             "WARNING! Your credentials are stored unencrypted in '{}'.\nDocker's credential helpers store them safely: \
@@ -73,12 +75,11 @@ pub(crate) async fn run(client: &Client, args: LoginArgs) -> Result<(), CliError
             file.display()
         );
     }
-    print(&format!("{}\n", answer.status))
+    print(&format!("{}\n", response.status))
 }
 
-/// Returns the name and the password that the flags give. Asks for what is missing.
+/// Returns the username and password from the flags. Prompts for whichever is missing.
 fn credentials(args: LoginArgs) -> Result<RegistryAuth, CliError> {
-    let failed = |error| CliError::Failed(format!("failed to read standard input: {error}"));
     let is_complete = args.username.is_some() && (args.password.is_some() || args.password_stdin);
     if !is_complete && !stdin().is_terminal() {
         return Err(CliError::Failed(
@@ -86,36 +87,47 @@ fn credentials(args: LoginArgs) -> Result<RegistryAuth, CliError> {
                 .to_owned(),
         ));
     }
+
     let mut auth = RegistryAuth::default();
-    auth.username = args
-        .username
-        .map_or_else(|| read_shown("Username").map_err(failed), Ok)?;
+    auth.username = match args.username {
+        Some(username) => username,
+        None => read_shown("Username").map_err(stdin_error)?,
+    };
     auth.password = match args.password {
         Some(password) => {
             eprintln!("WARNING! Using --password via the CLI is insecure. Use --password-stdin.");
             password
         }
-        None if args.password_stdin => {
-            let mut text = String::new();
-            stdin()
-                .lock()
-                .take(PASSWORD_BYTES_MAX + 1)
-                .read_to_string(&mut text)
-                .map_err(failed)?;
-            if text.len() as u64 > PASSWORD_BYTES_MAX {
-                return Err(CliError::Failed(format!(
-                    "the password is larger than {PASSWORD_BYTES_MAX} bytes"
-                )));
-            }
-            let line = text.strip_suffix('\n').unwrap_or(&text);
-            line.strip_suffix('\r').unwrap_or(line).to_owned()
-        }
-        None => read_hidden("Password").map_err(failed)?,
+        None if args.password_stdin => read_password_from_stdin()?,
+        None => read_hidden("Password").map_err(stdin_error)?,
     };
+
     if auth.username.is_empty() || auth.password.is_empty() {
         return Err(CliError::Failed(
             "a login needs a user name and a password".to_owned(),
         ));
     }
     Ok(auth)
+}
+
+/// Reads all of standard input, without a final line ending.
+fn read_password_from_stdin() -> Result<String, CliError> {
+    let mut text = String::new();
+    stdin()
+        .lock()
+        .take(PASSWORD_BYTES_MAX + 1)
+        .read_to_string(&mut text)
+        .map_err(stdin_error)?;
+    if text.len() as u64 > PASSWORD_BYTES_MAX {
+        return Err(CliError::Failed(format!(
+            "the password is larger than {PASSWORD_BYTES_MAX} bytes"
+        )));
+    }
+
+    let line = text.strip_suffix('\n').unwrap_or(&text);
+    Ok(line.strip_suffix('\r').unwrap_or(line).to_owned())
+}
+
+fn stdin_error(error: io::Error) -> CliError {
+    CliError::Failed(format!("failed to read standard input: {error}"))
 }

@@ -43,10 +43,11 @@ pub(crate) struct ConfigArgs {
     access_log: Option<bool>,
 }
 
-/// Changes the given settings, and prints all.
+/// Changes the given settings, and prints all settings.
 pub(super) async fn run(client: &Client, args: ConfigArgs) -> Result<(), CliError> {
-    // An earlier daemon fails here. It would accept the update and drop the settings.
+    // Fail early on an older daemon, which would accept the update and drop the settings.
     ls::fetch(client).await?;
+
     let mut swarm: Swarm = client.get("/swarm").await?;
     let before = swarm.spec.http.take().unwrap_or_default();
     let settings = args.apply(before.clone())?;
@@ -54,48 +55,56 @@ pub(super) async fn run(client: &Client, args: ConfigArgs) -> Result<(), CliErro
         swarm.spec.http = Some(settings.clone());
         client.update_swarm(&swarm, "").await?;
     }
+
     print(&render(&settings))
 }
 
 impl ConfigArgs {
     fn apply(self, mut settings: HttpSettings) -> Result<HttpSettings, CliError> {
-        let read = |path: String| match path.as_str() {
-            "" => Ok(String::new()),
-            _ => std::fs::read_to_string(&path)
-                .map_err(|error| CliError::Failed(format!("failed to read {path}: {error}"))),
-        };
-        let split = |list: String| {
-            list.replace(',', " ")
-                .split_whitespace()
-                .map(str::to_owned)
-                .collect()
-        };
+        let acme_root = self
+            .acme_root
+            .as_deref()
+            .map(read_certificate)
+            .transpose()?;
+        let trusted_proxies = self.trusted_proxies.as_deref().map(split_list);
+
         set(&mut settings.acme.directory, self.acme_directory);
-        set(
-            &mut settings.acme.root,
-            self.acme_root.map(read).transpose()?,
-        );
+        set(&mut settings.acme.root, acme_root);
         set(&mut settings.acme.email, self.acme_email);
         set(&mut settings.acme.eab_id, self.acme_eab_id);
         set(&mut settings.acme.eab_secret, self.acme_eab_secret);
-        set(
-            &mut settings.trusted_proxies,
-            self.trusted_proxies.map(split),
-        );
+        set(&mut settings.trusted_proxies, trusted_proxies);
         set(&mut settings.proxy_protocol, self.proxy_protocol);
         set(&mut settings.access_log, self.access_log);
         Ok(settings)
     }
 }
 
-fn render(
-    HttpSettings {
+/// Reads a certificate file. An empty path yields an empty value, which restores the default.
+fn read_certificate(path: &str) -> Result<String, CliError> {
+    if path.is_empty() {
+        return Ok(String::new());
+    }
+    std::fs::read_to_string(path)
+        .map_err(|error| CliError::Failed(format!("failed to read {path}: {error}")))
+}
+
+/// Splits a list at commas and whitespace.
+fn split_list(list: &str) -> Vec<String> {
+    list.replace(',', " ")
+        .split_whitespace()
+        .map(str::to_owned)
+        .collect()
+}
+
+fn render(settings: &HttpSettings) -> String {
+    let HttpSettings {
         acme,
         trusted_proxies,
         proxy_protocol,
         access_log,
-    }: &HttpSettings,
-) -> String {
+    } = settings;
+
     let rows = [
         ["acme-directory", acme.directory()],
         ["acme-root", if acme.root.is_empty() { "" } else { "(set)" }],

@@ -13,33 +13,34 @@ use crate::client::Client;
 use crate::output::is_for_people;
 use crate::table::printable;
 
-/// Time for which an application that was just deployed is asked again, as it may listen before it can respond.
+/// How long a newly deployed application is retried, as it may listen before it can respond.
 const WARM_UP: Duration = Duration::from_secs(15);
-/// The same if its route fails the deployment otherwise, and it may still be starting.
+/// The longer retry period for an application that may still be starting, and whose failure would fail the deployment.
 const SLOW_START: Duration = Duration::from_secs(90);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Upper bound on the routes that are checked at once.
+/// Maximum number of routes that are checked concurrently.
 const CHECKS_MAX: usize = 8;
 
 /// The routes of a deployment's services.
 #[derive(Default)]
 pub(crate) struct Routes {
     all: Vec<RouteStatus>,
-    /// The results of the first routes; `None` if a route has no task to ask, or the daemon cannot ask it.
+    /// The results for the first routes; `None` if a route has no task to check, or the daemon cannot check it.
     results: Vec<Option<CheckResult>>,
 }
 
-/// Returns the names of those routes of these services that respond well now.
+/// Returns the names of these services' routes that are currently healthy.
 pub(crate) async fn responding(
     client: &Client,
     specs: impl Iterator<Item = &ServiceSpec>,
 ) -> BTreeSet<String> {
     let routes = Routes::check(client, specs, false, &BTreeSet::new()).await;
-    let good = routes
+    routes
         .checked()
-        .filter(|(_, result)| result.is_some_and(|it| failure(it).is_none()));
-    good.map(|(route, _)| route.name()).collect()
+        .filter(|(_, result)| result.is_some_and(|result| failure(result).is_none()))
+        .map(|(route, _)| route.name())
+        .collect()
 }
 
 impl Routes {
@@ -53,6 +54,7 @@ impl Routes {
     ) -> Self {
         let all = ls::of_services(client, specs).await;
         let started = Instant::now();
+
         let results = stream::iter(all.iter().take(SUMMARY_MAX))
             .map(async |route| {
                 let mut result = request(client, route).await?;
@@ -80,7 +82,7 @@ impl Routes {
         })
     }
 
-    /// Prints the routes to stderr; if it `is_quiet`, only those whose application fails.
+    /// Prints the routes to stderr. If `is_quiet`, prints only those whose application fails.
     pub(crate) fn print(&self, is_quiet: bool) {
         if !is_quiet {
             if !is_for_people() {
@@ -109,7 +111,7 @@ async fn request(client: &Client, route: &RouteStatus) -> Option<CheckResult> {
     client.post("/shoal/routes/check", &request).await.ok()
 }
 
-/// Returns for how long a route with this result is asked again.
+/// Returns how long a route with this result is retried.
 fn retry_period(result: &CheckResult, has_responded: bool) -> Duration {
     match result.status {
         Some(..500) => Duration::ZERO,

@@ -10,7 +10,7 @@ use crate::error::CliError;
 use crate::output::{Listing, TABLE, print};
 use crate::table;
 
-/// Upper bound on the routes that `shoal status` shows.
+/// Maximum number of routes that `shoal status` shows.
 pub(super) const SUMMARY_MAX: usize = 20;
 
 /// Flags of `route ls`.
@@ -58,47 +58,44 @@ pub(super) async fn run(client: &Client, args: LsArgs) -> Result<(), CliError> {
     let mut routes = fetch(client).await?;
     if args.quiet && args.format == TABLE {
         routes.dedup_by(|a, b| a.host == b.host);
-        return print(
-            &routes
-                .into_iter()
-                .map(|route| route.host + "\n")
-                .collect::<String>(),
-        );
+        let hosts: String = routes.into_iter().map(|route| route.host + "\n").collect();
+        return print(&hosts);
     }
-    let row = |route: RouteStatus| {
-        let [name, service, backends, issuer, days_left, problem] = route.cells();
-        Row {
-            backends,
-            days_left,
-            issuer,
-            name,
-            port: route.port.to_string(),
-            problem,
-            service,
-            tls: route.tls,
-        }
-    };
-    print(&LISTING.render(
-        &routes.into_iter().map(row).collect::<Vec<_>>(),
-        &args.format,
-    )?)
+
+    let rows: Vec<Row> = routes.into_iter().map(row).collect();
+    print(&LISTING.render(&rows, &args.format)?)
+}
+
+fn row(route: RouteStatus) -> Row {
+    let [name, service, backends, issuer, days_left, problem] = route.cells();
+    Row {
+        backends,
+        days_left,
+        issuer,
+        name,
+        port: route.port.to_string(),
+        problem,
+        service,
+        tls: route.tls,
+    }
 }
 
 pub(super) async fn fetch(client: &Client) -> Result<Vec<RouteStatus>, CliError> {
     client.get("/shoal/routes").await
 }
 
-/// Renders the routes for `shoal status`, whose warnings have their problems.
+/// Renders the routes for `shoal status`, without their problems, which it prints as warnings.
 pub(crate) fn summary(routes: &[RouteStatus]) -> String {
-    let row = |route: &RouteStatus| {
+    let mut rows = Vec::new();
+    for route in routes.iter().take(SUMMARY_MAX) {
         let [cells @ .., _problem] = route.cells();
-        cells
-    };
-    let rows: Vec<_> = routes.iter().take(SUMMARY_MAX).map(row).collect();
+        rows.push(cells);
+    }
     let table = table::render(
         ["ROUTE", "SERVICE", "BACKENDS", "ISSUER", "DAYS LEFT"],
         &rows,
     );
+
     match routes.len() {
         0 => String::new(),
         1..=SUMMARY_MAX => format!("\n{table}"),
@@ -121,26 +118,19 @@ pub(super) async fn of_services(
     let routed: Vec<&ServiceSpec> = specs
         .filter(|spec| labels::of_routes(&spec.labels).next().is_some())
         .collect();
-    // An earlier daemon has no routes.
-    let all = if routed.is_empty() {
-        Vec::new()
-    } else {
-        fetch(client).await.unwrap_or_default()
-    };
-    all.into_iter()
-        .filter(|route| routed.iter().any(|spec| spec.name == route.service))
-        .collect()
+    if routed.is_empty() {
+        return Vec::new();
+    }
+
+    // An older daemon has no routes.
+    let mut routes = fetch(client).await.unwrap_or_default();
+    routes.retain(|route| routed.iter().any(|spec| spec.name == route.service));
+    routes
 }
 
 pub(super) fn warn(routes: &[RouteStatus]) {
     for route in routes.iter().filter(|route| !route.problem.is_empty()) {
-        eprintln!(
-            "{}",
-            table::printable(&format!(
-                "WARNING: route {}: {}",
-                route.name(),
-                route.problem
-            ))
-        );
+        let warning = format!("WARNING: route {}: {}", route.name(), route.problem);
+        eprintln!("{}", table::printable(&warning));
     }
 }

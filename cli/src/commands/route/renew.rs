@@ -29,46 +29,50 @@ pub(crate) struct RenewArgs {
     names: Vec<String>,
 }
 
-/// Makes keys due.
+/// Marks keys and certificates as due for renewal.
 pub(super) async fn run(client: &Client, args: RenewArgs) -> Result<(), CliError> {
-    let RenewArgs {
-        revoke,
-        new_account,
-        new_root,
-        names,
-    } = args;
-    let send = async |request: RenewRequest| {
-        client
-            .post::<_, Value>("/shoal/routes/renew", &request)
-            .await
-    };
-    if new_account || new_root {
-        send(RenewRequest {
-            new_account,
-            new_root,
+    if args.new_account || args.new_root {
+        let request = RenewRequest {
+            new_account: args.new_account,
+            new_root: args.new_root,
             ..RenewRequest::default()
-        })
-        .await?;
+        };
+        send(client, &request).await?;
     }
-    for_each(&names, async |host| {
-        send(RenewRequest {
-            host: host.to_owned(),
-            revoke,
-            ..RenewRequest::default()
-        })
-        .await?;
-        let (name, _) = labels::parse_name(host).unwrap_or_default();
-        let routes = super::ls::fetch(client).await?;
-        if let Some(route) = routes
-            .iter()
-            .find(|route| route.host == name && !route.order_delay.is_empty())
-        {
-            eprintln!(
-                "WARNING: {name} is not renewed now: {}",
-                printable(&route.order_delay)
-            );
-        }
-        print(&format!("{host}\n"))
+
+    for_each(&args.names, async |host| {
+        renew_host(client, host, args.revoke).await
     })
     .await
+}
+
+/// Requests a new certificate for a host name, and warns if the order is delayed.
+async fn renew_host(client: &Client, host: &str, revoke: bool) -> Result<(), CliError> {
+    let request = RenewRequest {
+        host: host.to_owned(),
+        revoke,
+        ..RenewRequest::default()
+    };
+    send(client, &request).await?;
+
+    let (name, _) = labels::parse_name(host).unwrap_or_default();
+    let routes = super::ls::fetch(client).await?;
+    let delayed = routes
+        .iter()
+        .find(|route| route.host == name && !route.order_delay.is_empty());
+    if let Some(route) = delayed {
+        eprintln!(
+            "WARNING: {name} is not renewed now: {}",
+            printable(&route.order_delay)
+        );
+    }
+
+    print(&format!("{host}\n"))
+}
+
+async fn send(client: &Client, request: &RenewRequest) -> Result<(), CliError> {
+    client
+        .post::<_, Value>("/shoal/routes/renew", request)
+        .await?;
+    Ok(())
 }

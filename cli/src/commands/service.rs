@@ -78,7 +78,8 @@ impl ServiceCommand {
 #[derive(Debug, Clone, Copy, clap::Args)]
 struct WaitArgs {
     /// Exit immediately instead of waiting for the service to converge
-    #[arg(short, long, num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true")]
+    #[arg(short, long, num_args = 0..=1, require_equals = true, default_value = "false",
+        default_missing_value = "true")]
     detach: bool,
     /// Suppress progress output
     #[arg(short, long)]
@@ -103,26 +104,25 @@ pub(crate) fn warn(warnings: &[String]) {
     }
 }
 
-/// Warns if the replicas of a service begin to get a volume each. `old` is its spec up to now.
+/// Warns if a change gives each replica of a service its own volume. `old` is the spec before the change.
 pub(crate) fn warn_of_split_volumes(spec: &ServiceSpec, old: Option<&ServiceSpec>) {
     warn(&split_volume_warnings(spec, old));
 }
 
 pub(crate) fn split_volume_warnings(spec: &ServiceSpec, old: Option<&ServiceSpec>) -> Vec<String> {
     let known = old.map(ServiceSpec::split_volumes).unwrap_or_default();
-    let warning = |volume: &&str| {
-        let name = if spec.name.is_empty() {
-            "the service"
-        } else {
-            &spec.name
-        };
-        format!(
+    let name = if spec.name.is_empty() {
+        "the service"
+    } else {
+        &spec.name
+    };
+
+    let mut warnings = Vec::new();
+    for volume in spec.split_volumes().difference(&known) {
+        warnings.push(format!(
             "replicas of {name} on different nodes each get a volume {volume} with files of its own; the label \
              {VOLUMES}={SHARED} keeps them on one node, and {VOLUMES}={PER_REPLICA} says that this is wanted"
-        )
-    };
-    spec.split_volumes()
-        .difference(&known)
-        .map(warning)
-        .collect()
+        ));
+    }
+    warnings
 }

@@ -10,13 +10,14 @@ use shoal_protocol::natural_sort::Natural;
 use shoal_protocol::spec::PublishMode;
 
 use crate::client::Client;
+use crate::commands::listed_id;
 use crate::error::CliError;
 use crate::filter::{Filter, query};
 use crate::flags::ports;
-use crate::output::{ListArgs, Listing, TABLE, capital, ellipsis, print, short_id};
+use crate::output::{ListArgs, Listing, TABLE, capital, ellipsis, print};
 use crate::time;
 
-/// Number of characters that are shown of the start of a long error, and of its end, which has the cause.
+/// Number of characters shown from the start of a long error, and from its end, which has the cause.
 const ERROR_START_CHARS: usize = 30;
 const ERROR_END_CHARS: usize = 90;
 
@@ -77,8 +78,10 @@ pub(crate) async fn show(
     no_resolve: bool,
 ) -> Result<(), CliError> {
     let services = if no_resolve {
-        // Without a name, the identifier is shown.
-        tasks.iter_mut().for_each(|task| task.node_hostname.clear());
+        // Without a hostname, the node's ID is shown.
+        for task in &mut tasks {
+            task.node_hostname.clear();
+        }
         BTreeMap::new()
     } else {
         let services: Vec<Service> = client.get("/services").await?;
@@ -87,6 +90,7 @@ pub(crate) async fn show(
             .map(|service| (service.id, service.spec.name))
             .collect()
     };
+
     print(&render(&mut tasks, &services, args, time::now_nanos())?)
 }
 
@@ -99,21 +103,15 @@ fn render(
     tasks.sort_by(|a, b| {
         sort_key(name(services, &a.service_id), a).cmp(&sort_key(name(services, &b.service_id), b))
     });
-    let id_of = |task: &Task| {
-        if args.no_trunc {
-            task.id.clone()
-        } else {
-            short_id(&task.id).to_owned()
-        }
-    };
     if args.is_quiet() {
         // Docker's client only shortens IDs in the table.
         return Ok(tasks.iter().map(|task| format!("{}\n", task.id)).collect());
     }
+
     let mut rows: Vec<Row> = tasks
         .iter()
         .map(|task| Row {
-            id: id_of(task),
+            id: listed_id(&task.id, args.no_trunc),
             name: format!("{}.{}", name(services, &task.service_id), slot_name(task)),
             image: image_name(&task.spec.container_spec.image, args.no_trunc),
             node: task.node_name().to_owned(),
@@ -127,6 +125,7 @@ fn render(
             ),
         })
         .collect();
+
     if args.format.starts_with(TABLE) {
         indent_history(&mut rows);
     }
@@ -138,7 +137,7 @@ fn name<'a>(names: &'a BTreeMap<String, String>, id: &'a str) -> &'a str {
     names.get(id).map_or(id, String::as_str)
 }
 
-/// Returns the place of a task in a list: by service, then by slot or node, and the newest first.
+/// Returns the sort key of a task: by service, then by slot or node, then newest first.
 pub(crate) fn sort_key<'a>(service: &'a str, task: &'a Task) -> impl Ord + use<'a> {
     let node = if task.slot.is_none() {
         task.node_id.as_str()
@@ -153,14 +152,14 @@ pub(crate) fn sort_key<'a>(service: &'a str, task: &'a Task) -> impl Ord + use<'
 fn current_state(task: &Task, now: i128) -> String {
     let state = capital(task.status.state.name());
     if task.status.state == TaskState::Orphaned {
-        state
-    } else if task.provisional {
-        format!(
-            "{state} {} (provisional)",
-            time::ago(&task.status.timestamp, now)
-        )
+        return state;
+    }
+
+    let age = time::ago(&task.status.timestamp, now);
+    if task.provisional {
+        format!("{state} {age} (provisional)")
     } else {
-        format!("{state} {}", time::ago(&task.status.timestamp, now))
+        format!("{state} {age}")
     }
 }
 
@@ -178,8 +177,10 @@ fn indent_history(rows: &mut [Row]) {
 
 /// Returns the number of a task's slot, or the identifier of its node for a global service.
 pub(crate) fn slot_name(task: &Task) -> String {
-    task.slot
-        .map_or_else(|| task.node_id.clone(), |slot| slot.to_string())
+    match task.slot {
+        Some(slot) => slot.to_string(),
+        None => task.node_id.clone(),
+    }
 }
 
 /// Returns an image reference without its digest if it has a tag.
@@ -191,10 +192,13 @@ pub(crate) fn image_name(image: &str, no_trunc: bool) -> String {
 }
 
 fn error_text(task: &Task, no_trunc: bool) -> String {
-    match (&task.status.err, no_trunc) {
-        (error, _) if error.is_empty() => String::new(),
-        (error, true) => format!("\"{error}\""),
-        (error, false) => format!("\"{}\"", shorten_error(error)),
+    let error = &task.status.err;
+    if error.is_empty() {
+        String::new()
+    } else if no_trunc {
+        format!("\"{error}\"")
+    } else {
+        format!("\"{}\"", shorten_error(error))
     }
 }
 

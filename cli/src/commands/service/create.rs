@@ -92,6 +92,19 @@ enum ModeName {
     GlobalJob,
 }
 
+impl ModeName {
+    fn to_mode(self) -> Mode {
+        let mut mode = Mode::default();
+        match self {
+            Self::Replicated => mode.replicated = Some(Replicated::default()),
+            Self::Global => mode.global = Some(Global::default()),
+            Self::ReplicatedJob => mode.replicated_job = Some(ReplicatedJob::default()),
+            Self::GlobalJob => mode.global_job = Some(GlobalJob::default()),
+        }
+        mode
+    }
+}
+
 /// Creates a service and waits until it runs.
 pub(crate) async fn run(client: &Client, args: CreateArgs) -> Result<(), CliError> {
     let wait = args.wait;
@@ -115,10 +128,7 @@ pub(crate) async fn run(client: &Client, args: CreateArgs) -> Result<(), CliErro
         .post_as(auth.as_deref(), registry.create_path(), &spec)
         .await?;
 
-    let mut warnings: Vec<String> = unpinned
-        .iter()
-        .filter_map(registry::Unpinned::warning)
-        .collect();
+    let mut warnings = Vec::from_iter(unpinned.as_ref().and_then(registry::Unpinned::warning));
     warnings.extend(created.warnings);
     warn(&warnings);
     warn_of_split_volumes(&spec, None);
@@ -134,29 +144,13 @@ pub(crate) async fn run(client: &Client, args: CreateArgs) -> Result<(), CliErro
 fn build(args: CreateArgs) -> Result<ServiceSpec, CliError> {
     let mut spec = ServiceSpec {
         name: args.name.unwrap_or_default(),
+        mode: args.mode.to_mode(),
         ..ServiceSpec::default()
-    };
-    spec.mode = match args.mode {
-        ModeName::Replicated => Mode {
-            replicated: Some(Replicated::default()),
-            ..Mode::default()
-        },
-        ModeName::Global => Mode {
-            global: Some(Global::default()),
-            ..Mode::default()
-        },
-        ModeName::ReplicatedJob => Mode {
-            replicated_job: Some(ReplicatedJob::default()),
-            ..Mode::default()
-        },
-        ModeName::GlobalJob => Mode {
-            global_job: Some(GlobalJob::default()),
-            ..Mode::default()
-        },
     };
     service::change_ports(&mut spec, &[], &args.publish);
     service::change_labels(&mut spec.labels, &[], &args.label);
     http::change(&mut spec.labels, &[], &args.http)?;
+
     let template = &mut spec.task_template;
     // Docker's client sends these as empty objects, and templates of `service inspect` expect them.
     template.placement = Placement::default().into();
@@ -168,6 +162,7 @@ fn build(args: CreateArgs) -> Result<ServiceSpec, CliError> {
     .into();
     service::change_list(&mut template.placement.constraints, &[], &args.constraint);
     args.placement.apply(template)?;
+
     let container = &mut template.container_spec;
     container.image = args.image;
     container.args = args.args;
@@ -175,6 +170,7 @@ fn build(args: CreateArgs) -> Result<ServiceSpec, CliError> {
     service::change_labels(&mut container.labels, &[], &args.container_label);
     mounts::change(&mut container.mounts, &[], &args.mount)?;
     args.settings.apply(container);
+
     args.spec.apply(&mut spec)?;
     if let Some(job) = &mut spec.mode.replicated_job {
         job.max_concurrent = job.max_concurrent.or(job.total_completions);

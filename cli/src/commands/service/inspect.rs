@@ -8,8 +8,10 @@ use shoal_protocol::docker_api::{Service, UpdateStatus};
 use shoal_protocol::json::read_value;
 use shoal_protocol::spec::container::Ulimit;
 use shoal_protocol::spec::{
-    ContainerSpec, Healthcheck, LogDriver, ModeKind, Reservations, Resources, UpdateConfig,
+    ContainerSpec, Healthcheck, LogDriver, ModeKind, Placement, PortConfig, Reservations,
+    Resources, UpdateConfig,
 };
+use shoal_protocol::units::{bytes_size, cpus, go_duration};
 
 use crate::client::{Client, escape};
 use crate::commands::for_each;
@@ -20,7 +22,6 @@ use crate::inspect;
 use crate::output::print;
 use crate::short_names::{self, Access};
 use crate::time;
-use shoal_protocol::units::{bytes_size, cpus, go_duration};
 
 /// Flags of `service inspect`.
 #[derive(Debug, clap::Args)]
@@ -38,42 +39,59 @@ pub(crate) struct InspectArgs {
 
 /// Prints all data of services. Prints those that exist even if others do not.
 pub(crate) async fn run(client: &Client, args: InspectArgs) -> Result<(), CliError> {
-    let pretty_wanted = args.pretty || args.format.as_deref() == Some(inspect::PRETTY);
+    let is_pretty = args.pretty || args.format.as_deref() == Some(inspect::PRETTY);
     let mut found: Vec<Value> = Vec::new();
     let outcome = for_each(&args.services, async |name| {
-        let answer = short_names::request(client, name, Access::Change, async |name| {
-            let path = format!("/services/{}?insertDefaults={pretty_wanted}", escape(name));
-            client.get(&path).await
-        });
-        let (_, service) = answer.await.map_err(|error| {
-            if error.is_not_found() {
-                CliError::no_such_service("Error: no such service", name)
-            } else {
-                error
-            }
-        })?;
-        found.push(service);
+        found.push(fetch(client, name, is_pretty).await?);
         Ok(())
     })
     .await;
-    if pretty_wanted {
+
+    if is_pretty {
         for value in found {
-            let service: Service =
-                read_value(value).map_err(|error| CliError::Failed(error.to_string()))?;
-            let mut names = Vec::new();
-            for network in service.spec.networks() {
-                let found = networks::find(client, &network.target).await;
-                names.push(found.map_or_else(|_| network.target.clone(), |found| found.name));
-            }
-            let mut text = String::new();
-            pretty(&mut text, &service, &names)
-                .map_err(|error| CliError::Failed(error.to_string()))?;
-            print(&crate::table::printable(&text))?;
+            print_pretty(client, value).await?;
         }
     } else {
         print(&inspect::render::<Service>(&found, args.format.as_deref())?)?;
     }
     outcome
+}
+
+async fn fetch(client: &Client, name: &str, insert_defaults: bool) -> Result<Value, CliError> {
+    let response = short_names::request(client, name, Access::Change, async |name| {
+        let path = format!(
+            "/services/{}?insertDefaults={insert_defaults}",
+            escape(name)
+        );
+        client.get(&path).await
+    })
+    .await;
+
+    match response {
+        Ok((_, service)) => Ok(service),
+        Err(error) if error.is_not_found() => {
+            Err(CliError::no_such_service("Error: no such service", name))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+async fn print_pretty(client: &Client, value: Value) -> Result<(), CliError> {
+    let service: Service =
+        read_value(value).map_err(|error| CliError::Failed(error.to_string()))?;
+
+    let mut network_names = Vec::new();
+    for attachment in service.spec.networks() {
+        match networks::find(client, &attachment.target).await {
+            Ok(network) => network_names.push(network.name),
+            Err(_) => network_names.push(attachment.target.clone()),
+        }
+    }
+
+    let mut text = String::new();
+    pretty(&mut text, &service, &network_names)
+        .map_err(|error| CliError::Failed(error.to_string()))?;
+    print(&crate::table::printable(&text))
 }
 
 fn pretty(text: &mut String, service: &Service, networks: &[String]) -> std::fmt::Result {
@@ -85,63 +103,83 @@ fn pretty(text: &mut String, service: &Service, networks: &[String]) -> std::fmt
             writeln!(text, " {name}={value}")?;
         }
     }
-    match spec.mode.kind() {
-        ModeKind::Replicated { replicas } => {
-            writeln!(text, "Service Mode:\tReplicated\n Replicas:\t{replicas}")?
-        }
-        ModeKind::Global => writeln!(text, "Service Mode:\tGlobal")?,
-        // Docker's client does not print the mode of a job.
-        ModeKind::ReplicatedJob {
-            completions,
-            concurrent,
-        } => {
-            writeln!(
-                text,
-                "Service Mode:\tReplicated Job\n Completions:\t{completions}\n Concurrent:\t{concurrent}"
-            )?;
-        }
-        ModeKind::GlobalJob => writeln!(text, "Service Mode:\tGlobal Job")?,
-    }
+    mode(text, spec.mode.kind())?;
+
     if let Some(status) = &service.update_status {
         update_status(text, status)?;
     }
-    writeln!(text, "Placement:")?;
-    let placement = &spec.task_template.placement;
-    if !placement.constraints.is_empty() {
-        writeln!(text, " Constraints:\t[{}]", placement.constraints.join(" "))?;
-    }
-    let spreads = placement
-        .preferences
-        .iter()
-        .filter_map(|preference| preference.spread.as_ref());
-    let spreads: Vec<String> = spreads
-        .map(|spread| format!("spread={}", spread.spread_descriptor))
-        .collect();
-    if !spreads.is_empty() {
-        writeln!(text, " Preferences:   [{}]", spreads.join(" "))?;
-    }
-    if placement.max_replicas > 0 {
-        writeln!(text, " Max Replicas Per Node:   {}", placement.max_replicas)?;
-    }
+    placement(text, &spec.task_template.placement)?;
     if let Some(config) = &spec.update_config {
         policy(text, "Update", config)?;
     }
     if let Some(config) = &spec.rollback_config {
         policy(text, "Rollback", config)?;
     }
+
     container(text, &spec.task_template.container_spec)?;
     if let Some(driver) = &spec.task_template.log_driver {
         log_driver(text, driver)?;
     }
     resources(text, &spec.task_template.resources)?;
+
     if !networks.is_empty() {
         writeln!(text, "Networks: {} ", networks.join(" "))?;
     }
     writeln!(text, "Endpoint Mode:\t{}", spec.endpoint_spec.mode.name())?;
-    if !service.endpoint.ports.is_empty() {
+    ports(text, &service.endpoint.ports)?;
+
+    if let Some(check) = &spec.task_template.container_spec.healthcheck {
+        healthcheck(text, check)?;
+    }
+    writeln!(text)
+}
+
+fn mode(text: &mut String, kind: ModeKind) -> std::fmt::Result {
+    match kind {
+        ModeKind::Replicated { replicas } => {
+            writeln!(text, "Service Mode:\tReplicated\n Replicas:\t{replicas}")
+        }
+        ModeKind::Global => writeln!(text, "Service Mode:\tGlobal"),
+        // Docker's client does not print the mode of a job.
+        ModeKind::ReplicatedJob {
+            completions,
+            concurrent,
+        } => writeln!(
+            text,
+            "Service Mode:\tReplicated Job\n Completions:\t{completions}\n Concurrent:\t{concurrent}"
+        ),
+        ModeKind::GlobalJob => writeln!(text, "Service Mode:\tGlobal Job"),
+    }
+}
+
+fn placement(text: &mut String, placement: &Placement) -> std::fmt::Result {
+    writeln!(text, "Placement:")?;
+    if !placement.constraints.is_empty() {
+        writeln!(text, " Constraints:\t[{}]", placement.constraints.join(" "))?;
+    }
+
+    let spreads: Vec<String> = placement
+        .preferences
+        .iter()
+        .filter_map(|preference| preference.spread.as_ref())
+        .map(|spread| format!("spread={}", spread.spread_descriptor))
+        .collect();
+    if !spreads.is_empty() {
+        writeln!(text, " Preferences:   [{}]", spreads.join(" "))?;
+    }
+
+    if placement.max_replicas > 0 {
+        writeln!(text, " Max Replicas Per Node:   {}", placement.max_replicas)?;
+    }
+    Ok(())
+}
+
+fn ports(text: &mut String, ports: &[PortConfig]) -> std::fmt::Result {
+    if !ports.is_empty() {
         writeln!(text, "Ports:")?;
     }
-    for port in &service.endpoint.ports {
+
+    for port in ports {
         let mode = port.publish_mode.name();
         writeln!(
             text,
@@ -154,10 +192,7 @@ fn pretty(text: &mut String, service: &Service, networks: &[String]) -> std::fmt
             port.target_port
         )?;
     }
-    if let Some(check) = &spec.task_template.container_spec.healthcheck {
-        healthcheck(text, check)?;
-    }
-    writeln!(text)
+    Ok(())
 }
 
 fn healthcheck(text: &mut String, check: &Healthcheck) -> std::fmt::Result {
@@ -169,6 +204,7 @@ fn healthcheck(text: &mut String, check: &Healthcheck) -> std::fmt::Result {
     )?;
     writeln!(text, "  StartPeriod =\t{}", go_duration(check.start_period))?;
     writeln!(text, "  Timeout =\t{}", go_duration(check.timeout))?;
+
     if !check.test.is_empty() {
         let tests: Vec<String> = check
             .test
@@ -184,9 +220,9 @@ fn update_status(text: &mut String, status: &UpdateStatus) -> std::fmt::Result {
     let now = time::now_nanos();
     writeln!(text, "UpdateStatus:\n State:\t\t{}", status.state.name())?;
     let completed = status.completed_at.as_deref().unwrap_or_default();
-    for (name, moment) in [("Started", &*status.started_at), ("Completed", completed)] {
-        if !moment.is_empty() {
-            writeln!(text, " {name}:\t{}", time::ago(moment, now))?;
+    for (name, timestamp) in [("Started", &*status.started_at), ("Completed", completed)] {
+        if !timestamp.is_empty() {
+            writeln!(text, " {name}:\t{}", time::ago(timestamp, now))?;
         }
     }
     writeln!(text, " Message:\t{}", status.message)
@@ -224,10 +260,17 @@ fn container(text: &mut String, spec: &ContainerSpec) -> std::fmt::Result {
     if !spec.user.is_empty() {
         writeln!(text, " User: {}", spec.user)?;
     }
+
     settings(text, spec)?;
+    mounts(text, spec)?;
+    files(text, spec)
+}
+
+fn mounts(text: &mut String, spec: &ContainerSpec) -> std::fmt::Result {
     if !spec.mounts.is_empty() {
         writeln!(text, "Mounts:")?;
     }
+
     for mount in &spec.mounts {
         writeln!(
             text,
@@ -240,14 +283,16 @@ fn container(text: &mut String, spec: &ContainerSpec) -> std::fmt::Result {
             mount.read_only,
             mount.kind.name()
         )?;
-        if let Some(tmpfs) = mount
-            .tmpfs_options
-            .as_ref()
-            .filter(|tmpfs| !tmpfs.options.is_empty())
+        if let Some(tmpfs) = &mount.tmpfs_options
+            && !tmpfs.options.is_empty()
         {
             writeln!(text, "  Options:\t{}", tmpfs.mount_options().join(","))?;
         }
     }
+    Ok(())
+}
+
+fn files(text: &mut String, spec: &ContainerSpec) -> std::fmt::Result {
     for (kind, heading) in [(Kind::Config, "Configs:"), (Kind::Secret, "Secrets:")] {
         let files: Vec<_> = spec.files().filter(|file| file.kind == kind).collect();
         if !files.is_empty() {
@@ -265,12 +310,14 @@ fn settings(text: &mut String, settings: &ContainerSpec) -> std::fmt::Result {
     if settings.privileged {
         writeln!(text, " Privileged:\ttrue")?;
     }
+
     if !settings.devices.is_empty() {
         writeln!(text, "Devices:")?;
     }
     for device in &settings.devices {
         writeln!(text, " {device}")?;
     }
+
     let add = &settings.capability_add;
     let drop = &settings.capability_drop;
     if !add.is_empty() || !drop.is_empty() {
@@ -281,16 +328,15 @@ fn settings(text: &mut String, settings: &ContainerSpec) -> std::fmt::Result {
             writeln!(text, " {name}: {}", list.join(", "))?;
         }
     }
+
     if !settings.sysctls.is_empty() {
         writeln!(text, "SysCtls:")?;
     }
     for (name, value) in &settings.sysctls {
-        writeln!(
-            text,
-            " {name}{}{value}",
-            if value.is_empty() { "" } else { ": " }
-        )?;
+        let separator = if value.is_empty() { "" } else { ": " };
+        writeln!(text, " {name}{separator}{value}")?;
     }
+
     if !settings.ulimits.is_empty() {
         writeln!(text, "Ulimits:")?;
     }
@@ -305,21 +351,20 @@ fn log_driver(text: &mut String, driver: &LogDriver) -> std::fmt::Result {
     if !driver.name.is_empty() {
         writeln!(text, " Name:\t\t{}", driver.name)?;
     }
+
     if !driver.options.is_empty() {
         writeln!(text, " LogOpts:")?;
     }
     for (name, value) in &driver.options {
-        writeln!(
-            text,
-            "  {name}{}{value}",
-            if value.is_empty() { "" } else { ":       " }
-        )?;
+        let separator = if value.is_empty() { "" } else { ":       " };
+        writeln!(text, "  {name}{separator}{value}")?;
     }
     writeln!(text)
 }
 
 fn resources(text: &mut String, resources: &Resources) -> std::fmt::Result {
     writeln!(text, "Resources:")?;
+
     let reserved = &resources.reservations;
     if **reserved != Reservations::default() {
         writeln!(text, " Reservations:")?;
@@ -329,6 +374,7 @@ fn resources(text: &mut String, resources: &Resources) -> std::fmt::Result {
         // Docker's client does not show generic resources.
         writeln!(text, "  Generic:\t{}", generic(&reserved.generic_resources))?;
     }
+
     let limits = &resources.limits;
     if limits.nano_cpus > 0 || limits.memory_bytes > 0 || limits.pids > 0 {
         writeln!(text, " Limits:")?;

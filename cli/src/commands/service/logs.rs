@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use self::reorder::ReorderBuffer;
 use futures::{StreamExt, stream};
 use http_body_util::BodyExt;
 use shoal_protocol::WallTime;
@@ -11,27 +10,28 @@ use shoal_protocol::docker_api::{Node, Service, Task};
 use tokio::sync::mpsc::{self, Receiver, Sender};
 use tokio::time::{Instant, timeout_at};
 
+use self::reorder::ReorderBuffer;
 use crate::client::{Client, escape};
+use crate::commands::listed_id;
 use crate::commands::tasks::slot_name;
 use crate::error::CliError;
 use crate::multiplex::{FrameDecoder, Stream};
-use crate::output::short_id;
 use crate::short_names;
 use crate::table::printable;
 use crate::time;
 
 mod reorder;
 
-/// Time for which a followed log is held back at its start, so that the earlier lines of all nodes can arrive.
+/// How long a followed log is buffered at its start, so that the backlog of all nodes can arrive.
 const BACKLOG_WINDOW: Duration = Duration::from_secs(1);
-/// Time for which later lines are held back.
+/// How long later lines are buffered.
 const LIVE_WINDOW: Duration = Duration::from_millis(100);
-/// Upper bound on the logs that are read at once, unless they are followed. Others wait for their turn. Over ssh each
-/// takes one of the ten sessions that sshd allows by default.
+/// Maximum number of logs that are read concurrently, unless they are followed. Over ssh, each uses one of the ten
+/// sessions that sshd allows by default.
 const READS_MAX: usize = 4;
-/// Upper bound on the logs that are followed, each on a connection of its own. More are refused.
+/// Maximum number of logs that are followed, each on its own connection. More are refused.
 const FOLLOWED_MAX: usize = 64;
-/// Upper bound on the lines that wait for their prefix. While the queue is full, no answer is read.
+/// Maximum number of lines that wait for their prefix. While the queue is full, no response is read.
 const QUEUED_LINES_MAX: usize = 1024;
 
 /// Flags of `service logs`.
@@ -93,7 +93,7 @@ fn tail(text: &str) -> Result<String, String> {
 
 /// The log of a service or task.
 pub(crate) struct Source {
-    /// The name by which an error refers to it.
+    /// The name of the source in error messages.
     name: String,
     path: String,
 }
@@ -114,9 +114,9 @@ impl Source {
     }
 }
 
-/// What the readers of logs pass on for printing.
+/// What the log readers send to the printer.
 enum Item {
-    /// An answer has begun, so earlier lines are about to arrive.
+    /// A response has started, so its backlog is about to arrive.
     Opened,
     Line(Stream, Vec<u8>),
 }
@@ -124,30 +124,31 @@ enum Item {
 /// Prints the output of a service or task.
 pub(crate) async fn run(client: &Client, args: LogsArgs) -> Result<(), CliError> {
     let name = short_names::resolve(client, &args.name).await?;
-    let source = match client
-        .get::<Service>(&format!("/services/{}", escape(&name)))
-        .await
-    {
-        Ok(service) => Source::of_service(&service),
-        Err(error) if error.is_not_found() => match client
-            .get::<Task>(&format!("/tasks/{}", escape(&name)))
-            .await
-        {
-            Ok(task) => Source::of_task(&task),
-            Err(error) if error.is_not_found() => {
-                return Err(CliError::no_such_service(
-                    "no such task or service",
-                    &args.name,
-                ));
-            }
-            Err(error) => return Err(error),
-        },
-        Err(error) => return Err(error),
+    let Some(source) = find_source(client, &name).await? else {
+        return Err(CliError::no_such_service(
+            "no such task or service",
+            &args.name,
+        ));
     };
     show(client, &[source], &args.options).await
 }
 
-/// Prints the lines of all sources in the order of time.
+/// Looks up a name as a service, and then as a task.
+async fn find_source(client: &Client, name: &str) -> Result<Option<Source>, CliError> {
+    match client.get(&format!("/services/{}", escape(name))).await {
+        Ok(service) => return Ok(Some(Source::of_service(&service))),
+        Err(error) if error.is_not_found() => {}
+        Err(error) => return Err(error),
+    }
+
+    match client.get(&format!("/tasks/{}", escape(name))).await {
+        Ok(task) => Ok(Some(Source::of_task(&task))),
+        Err(error) if error.is_not_found() => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Prints the lines of all sources in chronological order.
 pub(crate) async fn show(
     client: &Client,
     sources: &[Source],
@@ -160,7 +161,7 @@ pub(crate) async fn show(
         )));
     }
 
-    // Reading continues while a prefix is looked up, as that request may wait for its turn behind those for logs.
+    // Reading continues while a prefix is looked up, as that request may be queued behind the requests for logs.
     let (sender, receiver) = mpsc::channel(QUEUED_LINES_MAX);
     let reading = async { Ok(read_all(client, sources, args, sender).await) };
     let (outcome, ()) = tokio::try_join!(reading, print_lines(client, args, receiver))?;
@@ -210,7 +211,10 @@ async fn read_source(
     );
 
     let archived = if path.starts_with("/services/") && args.includes_removed_tasks() {
-        let until = args.until.map_or_else(|| "0".to_owned(), time::api_seconds);
+        let until = match args.until {
+            Some(until) => time::api_seconds(until),
+            None => "0".to_owned(),
+        };
         match read(client, &format!("/shoal{path}&until={until}"), items).await {
             Err(error) if error.is_unknown_route() => Ok(()),
             result => result,
@@ -222,10 +226,10 @@ async fn read_source(
     read(client, &path, items).await.and(archived)
 }
 
-/// Passes on the lines of one answer until it ends.
+/// Forwards the lines of one response until it ends.
 async fn read(client: &Client, path: &str, items: &Sender<Item>) -> Result<(), CliError> {
     let mut body = client.stream(path).await?;
-    // Sending only fails after printing has, which ends the command.
+    // Sending fails only after printing has failed, which ends the command.
     let _ = items.send(Item::Opened).await;
 
     let mut frames = FrameDecoder::default();
@@ -240,7 +244,7 @@ async fn read(client: &Client, path: &str, items: &Sender<Item>) -> Result<(), C
     frames.finish()
 }
 
-/// Collects lines until all readers have ended. Prints them whenever the buffer is full or its time is up.
+/// Collects lines until all readers have finished. Prints them whenever the buffer is full or its deadline passes.
 async fn print_lines(
     client: &Client,
     args: &LogOptions,
@@ -270,7 +274,9 @@ async fn print_lines(
             Ok(Some(Item::Opened)) => due = args.follow.then(|| Instant::now() + BACKLOG_WINDOW),
             Ok(Some(Item::Line(stream, line))) => {
                 add_line(&mut buffer, &mut prefixes, stream, line).await;
-                due = due.or_else(|| args.follow.then(|| Instant::now() + LIVE_WINDOW));
+                if args.follow && due.is_none() {
+                    due = Some(Instant::now() + LIVE_WINDOW);
+                }
             }
         }
     }
@@ -295,15 +301,17 @@ async fn add_line(
 }
 
 fn flush(buffer: &mut ReorderBuffer) -> Result<(), CliError> {
-    buffer
-        .drain()
-        .try_for_each(|(stream, line)| stream.write(&line))
+    for (stream, line) in buffer.drain() {
+        stream.write(&line)?;
+    }
+    Ok(())
 }
 
-/// The prefixes that tell which task wrote a line. Each task is looked up once.
+/// The prefixes that show which task wrote a line. Each task is looked up once.
 struct Prefixes<'a> {
     client: &'a Client,
     args: &'a LogOptions,
+    /// The prefix of each task, by the details of its lines.
     known: BTreeMap<String, String>,
     /// The names of the service and of the node, by their IDs.
     names: BTreeMap<(String, String), (String, String)>,
@@ -320,6 +328,7 @@ impl Prefixes<'_> {
         if self.args.raw {
             return [time.as_bytes(), text].concat();
         }
+
         if !self.known.contains_key(details) {
             let prefix = self.look_up(details).await;
             self.known.insert(details.to_owned(), prefix);
@@ -334,60 +343,63 @@ impl Prefixes<'_> {
     }
 
     async fn look_up(&mut self, details: &str) -> String {
-        let detail = |name: &str| {
-            let mut pairs = details.split(',').filter_map(|pair| pair.split_once('='));
-            pairs
-                .find(|(key, _)| *key == name)
-                .map_or("", |(_, value)| value)
-        };
-        let node_id = detail("com.docker.swarm.node.id");
-        let service_id = detail("com.docker.swarm.service.id");
-        let task_id = detail("com.docker.swarm.task.id");
-        let shown = |id: &str| {
-            if self.args.no_trunc {
-                id.to_owned()
-            } else {
-                short_id(id).to_owned()
-            }
-        };
-        let ids = (service_id.to_owned(), node_id.to_owned());
-        // An object that no longer exists is shown by its ID, because the line itself matters more.
-        let (service, node) = if self.args.no_resolve {
-            ids.clone()
-        } else if let Some(names) = self.names.get(&ids) {
-            names.clone()
-        } else {
-            let service = self
-                .client
-                .get::<Service>(&format!("/services/{}", escape(service_id)))
-                .await;
-            let node = self
-                .client
-                .get::<Node>(&format!("/nodes/{}", escape(node_id)))
-                .await;
-            (
-                service.map_or_else(|_| shown(service_id), |service| service.spec.name),
-                node.map_or_else(|_| shown(node_id), |node| node.description.hostname),
-            )
-        };
-        self.names.insert(ids, (service.clone(), node.clone()));
+        let node_id = detail(details, "com.docker.swarm.node.id");
+        let service_id = detail(details, "com.docker.swarm.service.id");
+        let task_id = detail(details, "com.docker.swarm.task.id");
+        let (service, node) = self.resolve_names(service_id, node_id).await;
 
-        // A removed task cannot be looked up, so its lines name its slot.
-        let slot = match detail("slot") {
+        // A removed task cannot be looked up, so its lines include its slot.
+        let slot = match detail(details, "slot") {
             "" => {
                 let path = format!("/tasks/{}", escape(task_id));
                 self.client.get(&path).await.ok().as_ref().map(slot_name)
             }
             slot => Some(slot.to_owned()),
         };
-        let slot = slot.map_or_else(String::new, |slot| format!(".{}", shown(&slot)));
-        let task = if self.args.no_task_ids {
-            String::new()
-        } else {
-            format!(".{}", shown(task_id))
-        };
-        format!("{service}{slot}{task}@{node}")
+
+        let mut prefix = service;
+        if let Some(slot) = slot {
+            prefix += &format!(".{}", listed_id(&slot, self.args.no_trunc));
+        }
+        if !self.args.no_task_ids {
+            prefix += &format!(".{}", listed_id(task_id, self.args.no_trunc));
+        }
+        format!("{prefix}@{node}")
     }
+
+    /// Returns the names of a service and a node, or their IDs with `--no-resolve`.
+    async fn resolve_names(&mut self, service_id: &str, node_id: &str) -> (String, String) {
+        let ids = (service_id.to_owned(), node_id.to_owned());
+        if self.args.no_resolve {
+            return ids;
+        }
+        if let Some(names) = self.names.get(&ids) {
+            return names.clone();
+        }
+
+        // An object that no longer exists is shown by its ID, because the line itself matters more.
+        let service_path = format!("/services/{}", escape(service_id));
+        let service = match self.client.get::<Service>(&service_path).await {
+            Ok(service) => service.spec.name,
+            Err(_) => listed_id(service_id, self.args.no_trunc),
+        };
+        let node_path = format!("/nodes/{}", escape(node_id));
+        let node = match self.client.get::<Node>(&node_path).await {
+            Ok(node) => node.description.hostname,
+            Err(_) => listed_id(node_id, self.args.no_trunc),
+        };
+
+        self.names.insert(ids, (service.clone(), node.clone()));
+        (service, node)
+    }
+}
+
+/// Returns a value from comma-separated `NAME=VALUE` details, or an empty string if it is absent.
+fn detail<'a>(details: &'a str, name: &str) -> &'a str {
+    let mut pairs = details.split(',').filter_map(|pair| pair.split_once('='));
+    pairs
+        .find(|(key, _)| *key == name)
+        .map_or("", |(_, value)| value)
 }
 
 /// Splits a line into timestamp, details and text. Returns `None` if the line has no details.

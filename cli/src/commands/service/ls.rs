@@ -1,16 +1,17 @@
 //! The command `shoal service ls`, and the list of `shoal stack services`.
 
 use serde::Serialize;
-use shoal_protocol::docker_api::{ScheduleStatus, Service};
+use shoal_protocol::docker_api::Service;
 use shoal_protocol::natural_sort::sort_by_name;
 use shoal_protocol::spec::{ModeKind, PublishMode};
 
 use crate::client::Client;
+use crate::commands::listed_id;
 use crate::commands::tasks::image_name;
 use crate::error::CliError;
 use crate::filter::{Filter, query};
 use crate::flags::ports;
-use crate::output::{ListArgs, Listing, print, short_id};
+use crate::output::{ListArgs, Listing, print};
 use crate::time;
 
 /// Flags of `service ls`.
@@ -43,8 +44,11 @@ struct RunColumns {
     next_run: String,
 }
 
-/// The table of a listing that has a scheduled job. Other listings have Docker's columns alone.
-const TABLE_WITH_RUNS: &str = r"{{.ID}}\t{{.Name}}\t{{.Mode}}\t{{.Replicas}}\t{{.Image}}\t{{.Ports}}\t{{.LastRun}}\t{{.NextRun}}";
+/// The table for a listing that includes a scheduled job. Other listings have only Docker's columns.
+const TABLE_WITH_RUNS: &str = concat!(
+    r"{{.ID}}\t{{.Name}}\t{{.Mode}}\t{{.Replicas}}\t{{.Image}}\t{{.Ports}}\t",
+    r"{{.LastRun}}\t{{.NextRun}}"
+);
 
 const LISTING: Listing = Listing {
     table: r"{{.ID}}\t{{.Name}}\t{{.Mode}}\t{{.Replicas}}\t{{.Image}}\t{{.Ports}}",
@@ -85,29 +89,21 @@ pub(crate) fn show(services: Vec<Service>, args: &ListArgs) -> Result<(), CliErr
 
 fn render(mut services: Vec<Service>, args: &ListArgs) -> Result<String, CliError> {
     sort_by_name(&mut services, |service| &service.spec.name);
-    let id_of = |service: &Service| {
-        if args.no_trunc {
-            service.id.clone()
-        } else {
-            short_id(&service.id).to_owned()
-        }
-    };
     if args.is_quiet() {
         return Ok(services
             .iter()
-            .map(|service| id_of(service) + "\n")
+            .map(|service| listed_id(&service.id, args.no_trunc) + "\n")
             .collect());
     }
+
     let has_schedules = services.iter().any(|service| service.schedule().is_some());
-    let shows_runs = has_schedules
-        || [".LastRun", ".NextRun"]
-            .iter()
-            .any(|field| args.format.contains(field));
+    let shows_runs =
+        has_schedules || args.format.contains(".LastRun") || args.format.contains(".NextRun");
     let now = time::now_nanos();
     let rows: Vec<Row> = services
         .iter()
         .map(|service| Row {
-            id: id_of(service),
+            id: listed_id(&service.id, args.no_trunc),
             image: image_name(
                 &service.spec.task_template.container_spec.image,
                 args.no_trunc,
@@ -120,14 +116,10 @@ fn render(mut services: Vec<Service>, args: &ListArgs) -> Result<String, CliErro
                 &service.spec.labels,
             ),
             replicas: replicas(service),
-            runs: shows_runs.then(|| {
-                service
-                    .schedule()
-                    .map(|runs| run_columns(runs, now))
-                    .unwrap_or_default()
-            }),
+            runs: shows_runs.then(|| run_columns(service, now)),
         })
         .collect();
+
     let table = if has_schedules {
         TABLE_WITH_RUNS
     } else {
@@ -136,44 +128,51 @@ fn render(mut services: Vec<Service>, args: &ListArgs) -> Result<String, CliErro
     Listing { table, ..LISTING }.render(&rows, &args.format)
 }
 
-fn run_columns(runs: &ScheduleStatus, now: i128) -> RunColumns {
-    let ago = |moment: &str| {
-        if moment.is_empty() {
-            "never".to_owned()
-        } else {
-            time::ago(moment, now)
-        }
+/// Returns the last and the next run of a scheduled job. Both are empty for any other service.
+fn run_columns(service: &Service, now: i128) -> RunColumns {
+    let Some(runs) = service.schedule() else {
+        return RunColumns::default();
     };
+
     let last_run = if runs.running {
-        format!("Started {}", ago(&runs.last_run))
+        format!("Started {}", ago_or_never(&runs.last_run, now))
     } else if runs.failing {
         format!(
             "Failed {} (last success: {})",
-            ago(&runs.last_failure),
-            ago(&runs.last_success)
+            ago_or_never(&runs.last_failure, now),
+            ago_or_never(&runs.last_success, now)
         )
     } else if runs.last_success.is_empty() {
         "Never".to_owned()
     } else {
-        format!("Complete {}", ago(&runs.last_success))
+        format!("Complete {}", ago_or_never(&runs.last_success, now))
     };
+
     let next_run = match time::parse_rfc3339(&runs.next_run) {
         None => "Suspended".to_owned(),
-        Some(next) if next < now => format!("Due {}", ago(&runs.next_run)),
+        Some(next) if next < now => format!("Due {}", ago_or_never(&runs.next_run, now)),
         Some(next) => format!("In {}", time::human_duration(next - now).to_lowercase()),
     };
     RunColumns { last_run, next_run }
 }
 
+fn ago_or_never(timestamp: &str, now: i128) -> String {
+    if timestamp.is_empty() {
+        "never".to_owned()
+    } else {
+        time::ago(timestamp, now)
+    }
+}
+
 fn replicas(service: &Service) -> String {
-    let (running, desired, completed) =
-        service.service_status.as_ref().map_or((0, 0, 0), |status| {
-            (
-                status.running_tasks,
-                status.desired_tasks,
-                status.completed_tasks,
-            )
-        });
+    let (running, desired, completed) = match &service.service_status {
+        Some(status) => (
+            status.running_tasks,
+            status.desired_tasks,
+            status.completed_tasks,
+        ),
+        None => (0, 0, 0),
+    };
     let total = match service.spec.mode.kind() {
         ModeKind::Replicated { .. } | ModeKind::Global => {
             service.completed_replicas().map(|_| desired.max(completed))
@@ -181,10 +180,11 @@ fn replicas(service: &Service) -> String {
         ModeKind::ReplicatedJob { completions, .. } => Some(completions),
         ModeKind::GlobalJob => Some(desired + completed),
     };
+
     match (total, service.spec.task_template.placement.max_replicas) {
         (Some(total), _) => format!("{running}/{desired} ({completed}/{total} completed)"),
         (None, 0) => format!("{running}/{desired}"),
-        (None, most) => format!("{running}/{desired} (max {most} per node)"),
+        (None, max) => format!("{running}/{desired} (max {max} per node)"),
     }
 }
 

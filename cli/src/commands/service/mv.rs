@@ -36,25 +36,28 @@ pub(crate) async fn run(client: &Client, args: MoveArgs) -> Result<(), CliError>
         .get(&format!("/nodes/{}", escape(&args.node)))
         .await?;
     let (name, service) = short_names::service(client, &args.service, Access::Change).await?;
+
     let path = format!("/shoal/services/{}/move", escape(&service.id));
     let body = json!({"To": node.id, "LeaveData": args.leave_data});
-    if volume::follow(client, &path, &body, args.wait.quiet).await? {
+    let has_moved_volumes = volume::follow(client, &path, &body, args.wait.quiet).await?;
+    if has_moved_volumes {
         print(&format!("{name}\n"))?;
-        let wait = args.wait;
-        return match wait.detach {
-            true => Ok(()),
-            false => progress::wait(client, &service.id, &name, Intent::Update, wait.quiet).await,
-        };
+        if args.wait.detach {
+            return Ok(());
+        }
+        return progress::wait(client, &service.id, &name, Intent::Update, args.wait.quiet).await;
     }
+
+    // There were no volumes to move, so a forced update moves the tasks to the target node.
     let mut spec = service.spec.clone();
     spec.labels.insert(NODE.to_owned(), node.id);
     spec.task_template.force_update = spec.task_template.force_update.wrapping_add(1);
-    let sent = UpdateRequest {
+    let request = UpdateRequest {
         service: Service { spec, ..service },
         intent: Intent::Update,
         auth: None,
         unpinned: None,
         resolves: false,
     };
-    send(client, sent, &name, args.wait).await
+    send(client, request, &name, args.wait).await
 }

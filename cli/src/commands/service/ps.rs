@@ -34,6 +34,7 @@ pub(crate) async fn run(client: &Client, args: PsArgs) -> Result<(), CliError> {
             Err(error) => return Err(error),
         }
     }
+
     if !services.is_empty() {
         let filters: Vec<_> = services
             .iter()

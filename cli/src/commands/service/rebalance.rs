@@ -30,7 +30,7 @@ pub(crate) struct RebalanceArgs {
     services: Vec<String>,
 }
 
-/// Spreads the tasks of services again, one service after the other.
+/// Rebalances the tasks of services, one service after the other.
 pub(crate) async fn run(client: &Client, args: RebalanceArgs) -> Result<(), CliError> {
     let names = if args.services.is_empty() {
         with_several_replicas(client).await?
@@ -40,6 +40,7 @@ pub(crate) async fn run(client: &Client, args: RebalanceArgs) -> Result<(), CliE
     if names.is_empty() {
         eprintln!("no service has several replicas");
     }
+
     let access = if args.dry_run {
         Access::Use
     } else {
@@ -50,32 +51,35 @@ pub(crate) async fn run(client: &Client, args: RebalanceArgs) -> Result<(), CliE
             client.get::<RebalanceStatus>(&path_of(name)).await
         })
         .await?;
-        let path = path_of(&name);
+
         if !status.refusal.is_empty() {
             let text = format!("{name} is not rebalanced: {}", status.refusal);
+            // A refusal is an error only for a service that the user has named.
             if !args.services.is_empty() {
                 return Err(CliError::Failed(text));
             }
             warn(&[text]);
-        } else if !args.dry_run {
-            follow(
-                client,
-                &path,
-                &name,
-                client.post(&path, &()).await?,
-                args.wait,
-            )
-            .await?;
-        } else if status.active {
-            print(&format!("{name} is being rebalanced\n"))?;
-        } else if status.moves.is_empty() {
-            print(&summary(&name, 0))?;
+        } else if args.dry_run {
+            print_plan(&name, &status)?;
         } else {
-            status
-                .moves
-                .iter()
-                .try_for_each(|planned| print(&format!("{}\n", describe(planned, "would move"))))?;
+            let path = path_of(&name);
+            let started = client.post(&path, &()).await?;
+            follow(client, &path, &name, started, args.wait).await?;
         }
+    }
+    Ok(())
+}
+
+fn print_plan(name: &str, status: &RebalanceStatus) -> Result<(), CliError> {
+    if status.active {
+        return print(&format!("{name} is being rebalanced\n"));
+    }
+    if status.moves.is_empty() {
+        return print(&summary(name, 0));
+    }
+
+    for planned in &status.moves {
+        print(&format!("{}\n", describe(planned, "would move")))?;
     }
     Ok(())
 }
@@ -92,6 +96,7 @@ async fn with_several_replicas(client: &Client) -> Result<Vec<String>, CliError>
             ModeKind::Replicated { replicas: 2.. }
         )
     });
+
     sort_by_name(&mut services, |service| &service.spec.name);
     Ok(services
         .into_iter()
@@ -99,7 +104,7 @@ async fn with_several_replicas(client: &Client) -> Result<Vec<String>, CliError>
         .collect())
 }
 
-/// Shows the moves of a rebalancing until it has ended. It goes on if this command is interrupted.
+/// Shows the moves of a rebalancing until it finishes. The rebalancing continues if this command is interrupted.
 async fn follow(
     client: &Client,
     path: &str,
@@ -110,12 +115,12 @@ async fn follow(
     if wait.detach {
         return print(&format!("{name}\n"));
     }
+
     let mut shown = None;
     while status.active {
-        if let Some(current) = status
-            .moves
-            .pop()
-            .filter(|current| !wait.quiet && shown.as_ref() != Some(current))
+        if let Some(current) = status.moves.pop()
+            && !wait.quiet
+            && shown.as_ref() != Some(&current)
         {
             eprintln!("{}", describe(&current, "moves"));
             shown = Some(current);
@@ -123,6 +128,7 @@ async fn follow(
         tokio::time::sleep(POLL_INTERVAL).await;
         status = client.get(path).await?;
     }
+
     match status.moved {
         Some(moved) if status.error.is_empty() => print(&summary(name, moved)),
         Some(_) => Err(CliError::Failed(format!(

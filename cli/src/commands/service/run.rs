@@ -21,7 +21,7 @@ pub(crate) struct RunArgs {
     service: String,
 }
 
-/// Starts a run of a scheduled job and waits for its end.
+/// Starts a run of a scheduled job and waits for it to finish.
 pub(crate) async fn run(client: &Client, args: RunArgs) -> Result<(), CliError> {
     let (name, started) =
         short_names::request(client, &args.service, Access::Change, async |name| {
@@ -33,26 +33,32 @@ pub(crate) async fn run(client: &Client, args: RunArgs) -> Result<(), CliError> 
     if args.wait.detach {
         return Ok(());
     }
-    let time = runs(&started)?.last_run.clone();
+
+    let start_time = runs(&started)?.last_run.clone();
     let job = Changed {
         id: started.id,
         name,
         intent: Intent::Update,
     };
+    wait_for_run(client, &job, &start_time, args.wait.quiet).await
+}
+
+/// Polls the run that began at `start_time` until it completes or fails, and prints changes of its state.
+async fn wait_for_run(
+    client: &Client,
+    job: &Changed,
+    start_time: &str,
+    quiet: bool,
+) -> Result<(), CliError> {
     let mut shown = String::new();
     loop {
-        let (service, tasks) = progress::read(client, &job).await?;
+        let (service, tasks) = progress::read(client, job).await?;
         let runs = runs(&service)?;
-        if runs.last_failure == time {
-            let task = &runs.failed_task;
-            let log = if task.is_empty() {
-                String::new()
-            } else {
-                format!("; see 'shoal service logs {task}'")
-            };
-            return Err(CliError::Failed(format!("job failed: {}{log}", runs.error)));
+        if runs.last_failure == start_time {
+            return Err(failure(runs));
         }
-        let is_complete = !runs.running || runs.last_run != time;
+
+        let is_complete = !runs.running || runs.last_run != start_time;
         let remark = tasks
             .iter()
             .map(progress::remark)
@@ -62,15 +68,26 @@ pub(crate) async fn run(client: &Client, args: RunArgs) -> Result<(), CliError> 
         } else {
             remark.unwrap_or("job running")
         };
-        if line != shown && !args.wait.quiet {
+        if line != shown && !quiet {
             line.clone_into(&mut shown);
             warn(std::slice::from_ref(&shown));
         }
+
         if is_complete {
             return Ok(());
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+fn failure(runs: &ScheduleStatus) -> CliError {
+    let task = &runs.failed_task;
+    let hint = if task.is_empty() {
+        String::new()
+    } else {
+        format!("; see 'shoal service logs {task}'")
+    };
+    CliError::Failed(format!("job failed: {}{hint}", runs.error))
 }
 
 fn runs(service: &Service) -> Result<&ScheduleStatus, CliError> {

@@ -56,6 +56,7 @@ pub(crate) async fn run(client: &Client, args: ScaleArgs) -> Result<(), CliError
             Err(error) => failures.push(format!("{}: {error}", scale.service)),
         }
     }
+
     if !args.wait.detach {
         for (id, intent, name) in scaled {
             if let Err(error) = progress::wait(client, &id, &name, intent, args.wait.quiet).await {
@@ -63,6 +64,7 @@ pub(crate) async fn run(client: &Client, args: ScaleArgs) -> Result<(), CliError
             }
         }
     }
+
     if failures.is_empty() {
         Ok(())
     } else {
@@ -80,12 +82,14 @@ async fn scale_one(client: &Client, scale: &Scale) -> Result<(String, Intent, St
             "scale can only be used with replicated or replicated-job mode".to_owned(),
         ));
     }
+
     let path = format!(
         "/services/{}/update?version={}&resolveImage=false",
         escape(&service.id),
         service.version.index
     );
     let updated: Updated = client.post(&path, &service.spec).await?;
+
     warn(&updated.warnings.unwrap_or_default());
     warn_of_split_volumes(&service.spec, Some(&old));
     Ok((service.id, intent, name))

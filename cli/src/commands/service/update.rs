@@ -125,36 +125,19 @@ pub(crate) struct SingleServiceArgs {
 pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliError> {
     let (name, service) = short_names::service(client, &args.service, Access::Change).await?;
     let mut spec = service.spec.clone();
-    let networks = spec.networks().to_vec();
-    let template = &mut spec.task_template;
-    let secrets = secrets::resolve(client, Kind::Secret, &args.secret_add).await?;
-    secrets::change_secrets(&mut template.container_spec, &args.secret_rm, secrets);
-    let configs = secrets::resolve(client, Kind::Config, &args.config_add).await?;
-    secrets::change_configs(&mut template.container_spec, &args.config_rm, configs);
-    if !args.network_rm.is_empty() || !args.network_add.is_empty() {
-        let mut gone = Vec::new();
-        for name in &args.network_rm {
-            gone.push(networks::find(client, name).await?.id);
-        }
-        // The networks of the service as a whole only count if the task template names none.
-        template.networks = networks;
-        spec.networks.clear();
-        networks::change(
-            &mut template.networks,
-            &gone,
-            networks::resolve(client, &args.network_add).await?,
-        )?;
-    }
+    change_references(client, &mut spec, &args).await?;
     change(&mut spec, &args)?;
     check_schedule(client, &spec, Some(&service.spec)).await?;
-    let has_others = spec != service.spec
+
+    let has_other_flags = spec != service.spec
         || args.spec != SpecArgs::default()
         || args.registry.with_registry_auth;
-    if args.rollback && has_others {
+    if args.rollback && has_other_flags {
         return Err(CliError::Misused(
             "other flags may not be combined with --rollback".to_owned(),
         ));
     }
+
     let template = &mut spec.task_template;
     let auth = registry::header(&template.container_spec.image, args.registry).await?;
     let unpinned = match args.image {
@@ -165,8 +148,10 @@ pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliErro
         }
         None => None,
     };
+
     warn_of_split_volumes(&spec, Some(&service.spec));
     estimate_pause(client, &spec, Some(&service.spec)).await;
+
     let resolves = args.image.is_some() && !args.registry.no_resolve_image;
     let intent = match Intent::of_write(&spec, &service) {
         _ if args.rollback => Intent::Rollback,
@@ -175,27 +160,27 @@ pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliErro
         }
         intent => intent,
     };
-    let sent = UpdateRequest {
+    let request = UpdateRequest {
         service: Service { spec, ..service },
         intent,
         auth,
         unpinned,
         resolves,
     };
-    send(client, sent, &name, args.wait).await
+    send(client, request, &name, args.wait).await
 }
 
 /// Restores a service's previous spec and waits until the service has converged.
 pub(crate) async fn run_rollback(client: &Client, args: SingleServiceArgs) -> Result<(), CliError> {
     let (name, service) = short_names::service(client, &args.service, Access::Change).await?;
-    let sent = UpdateRequest {
+    let request = UpdateRequest {
         service,
         intent: Intent::Rollback,
         auth: None,
         unpinned: None,
         resolves: false,
     };
-    send(client, sent, &name, args.wait).await
+    send(client, request, &name, args.wait).await
 }
 
 /// Replaces all tasks of a service, as an update does, and waits until the service has converged.
@@ -203,19 +188,15 @@ pub(crate) async fn run_restart(client: &Client, args: SingleServiceArgs) -> Res
     let (name, mut service) = short_names::service(client, &args.service, Access::Change).await?;
     let template = &mut service.spec.task_template;
     template.force_update = template.force_update.wrapping_add(1);
-    send(
-        client,
-        UpdateRequest {
-            service,
-            intent: Intent::Update,
-            auth: None,
-            unpinned: None,
-            resolves: false,
-        },
-        &name,
-        args.wait,
-    )
-    .await
+
+    let request = UpdateRequest {
+        service,
+        intent: Intent::Update,
+        auth: None,
+        unpinned: None,
+        resolves: false,
+    };
+    send(client, request, &name, args.wait).await
 }
 
 /// The content of an update request.
@@ -233,7 +214,7 @@ pub(super) struct UpdateRequest {
 
 pub(super) async fn send(
     client: &Client,
-    sent: UpdateRequest,
+    request: UpdateRequest,
     name: &str,
     wait: WaitArgs,
 ) -> Result<(), CliError> {
@@ -243,7 +224,8 @@ pub(super) async fn send(
         auth,
         unpinned,
         resolves,
-    } = sent;
+    } = request;
+
     let id = &service.id;
     let query = match (intent, &auth) {
         (Intent::Rollback, _) => "&rollback=previous",
@@ -258,14 +240,12 @@ pub(super) async fn send(
     let updated: Updated = client
         .post_as(auth.as_deref(), &path, &service.spec)
         .await?;
-    warn(
-        &unpinned
-            .iter()
-            .filter_map(registry::Unpinned::warning)
-            .chain(updated.warnings.into_iter().flatten())
-            .collect::<Vec<_>>(),
-    );
+
+    let mut warnings = Vec::from_iter(unpinned.as_ref().and_then(registry::Unpinned::warning));
+    warnings.extend(updated.warnings.unwrap_or_default());
+    warn(&warnings);
     print(&format!("{name}\n"))?;
+
     if wait.detach {
         Ok(())
     } else {
@@ -273,15 +253,44 @@ pub(super) async fn send(
     }
 }
 
+/// Applies the flags for secrets, configs and networks, whose names the daemon has to resolve.
+async fn change_references(
+    client: &Client,
+    spec: &mut ServiceSpec,
+    args: &UpdateArgs,
+) -> Result<(), CliError> {
+    let container = &mut spec.task_template.container_spec;
+    let secrets = secrets::resolve(client, Kind::Secret, &args.secret_add).await?;
+    secrets::change_secrets(container, &args.secret_rm, secrets);
+    let configs = secrets::resolve(client, Kind::Config, &args.config_add).await?;
+    secrets::change_configs(container, &args.config_rm, configs);
+
+    if args.network_rm.is_empty() && args.network_add.is_empty() {
+        return Ok(());
+    }
+    let mut removed = Vec::new();
+    for name in &args.network_rm {
+        removed.push(networks::find(client, name).await?.id);
+    }
+    let added = networks::resolve(client, &args.network_add).await?;
+
+    // Service-level networks apply only while the task template has none, so move them into the template.
+    spec.task_template.networks = spec.networks().to_vec();
+    spec.networks.clear();
+    networks::change(&mut spec.task_template.networks, &removed, added)
+}
+
+/// Applies the flags that need no request to the daemon.
 fn change(spec: &mut ServiceSpec, args: &UpdateArgs) -> Result<(), CliError> {
-    let gone: Vec<PortConfig> = args
+    let removed_ports: Vec<PortConfig> = args
         .publish_rm
         .iter()
         .flat_map(|publish| publish.0.clone())
         .collect();
-    service::change_ports(spec, &gone, &args.publish_add);
+    service::change_ports(spec, &removed_ports, &args.publish_add);
     service::change_labels(&mut spec.labels, &args.label_rm, &args.label_add);
     http::change(&mut spec.labels, &args.http_rm, &args.http_add)?;
+
     let template = &mut spec.task_template;
     service::change_list(
         &mut template.placement.constraints,
@@ -290,17 +299,15 @@ fn change(spec: &mut ServiceSpec, args: &UpdateArgs) -> Result<(), CliError> {
     );
     args.placement.apply(template)?;
     template.force_update = template.force_update.wrapping_add(u64::from(args.force));
+
     let container = &mut template.container_spec;
     set(&mut container.image, args.image.clone());
     if let Some(text) = &args.args {
         container.args = words::split(text, Dialect::Flag)
             .map_err(|reason| CliError::Misused(format!("--args '{text}': {reason}")))?;
     }
-    service::change_env(
-        &mut container.env,
-        &args.env_rm,
-        &service::env_from_flags(&args.env_add)?,
-    );
+    let added_env = service::env_from_flags(&args.env_add)?;
+    service::change_env(&mut container.env, &args.env_rm, &added_env);
     service::change_labels(
         &mut container.labels,
         &args.container_label_rm,
@@ -308,6 +315,7 @@ fn change(spec: &mut ServiceSpec, args: &UpdateArgs) -> Result<(), CliError> {
     );
     mounts::change(&mut container.mounts, &args.mount_rm, &args.mount_add)?;
     args.settings.apply(container);
+
     args.spec.apply(spec)
 }
 

@@ -6,7 +6,7 @@ use shoal_protocol::WallTime;
 
 use crate::multiplex::Stream;
 
-/// Upper bound on the buffered bytes. A longer log is sorted in sections of this size.
+/// Maximum number of buffered bytes. A longer log is sorted in chunks of this size.
 const BYTES_MAX: usize = 128 << 20;
 
 type Line = (WallTime, Stream, Vec<u8>);

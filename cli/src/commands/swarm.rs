@@ -1,4 +1,4 @@
-//! The commands for membership, keys and settings, which `shoal swarm …` has.
+//! The commands of `shoal swarm …`, for membership, keys and settings.
 
 pub(super) mod ca;
 pub(super) mod cluster_secret;

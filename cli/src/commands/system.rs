@@ -44,53 +44,64 @@ pub(crate) struct PruneArgs {
 impl SystemCommand {
     /// Executes the command.
     pub(crate) async fn run(self, client: &Client) -> Result<(), CliError> {
-        let args = match self {
-            Self::Prune(args) => args,
-            Self::DialStdio => return dial_stdio(client).await,
-        };
-        if !args.force && !is_confirmed(&warning(&args))? {
-            return Err(CliError::Failed(
-                "system prune has been cancelled".to_owned(),
-            ));
+        match self {
+            Self::Prune(args) => prune(client, args).await,
+            Self::DialStdio => dial_stdio(client).await,
         }
-        let bytes = prune(client, "Containers", &args.filter).await?;
-        // With a time, the daemon spares the cluster's networks, which are not this node's to remove.
-        let mut local = args.filter.clone();
-        local.extend(
-            (!local.iter().any(|filter| filter.key == "until")).then(|| Filter::new("until", "0s")),
-        );
-        prune(client, "Networks", &local).await?;
-        let (images, of_images) = image::prune::prune(client, args.filter, args.all).await?;
-        print(&format!(
-            "{images}Total reclaimed space: {}\n",
-            human_size(bytes + of_images)
-        ))
     }
 }
 
-/// Relays one connection until the daemon ends it. Output may follow the end of the input.
+async fn prune(client: &Client, args: PruneArgs) -> Result<(), CliError> {
+    if !args.force && !is_confirmed(&warning(&args))? {
+        return Err(CliError::Failed(
+            "system prune has been cancelled".to_owned(),
+        ));
+    }
+
+    let container_bytes = prune_kind(client, "Containers", &args.filter).await?;
+
+    // With an `until` filter, the daemon skips the cluster's networks, which this node must not remove.
+    let mut network_filters = args.filter.clone();
+    if !network_filters.iter().any(|filter| filter.key == "until") {
+        network_filters.push(Filter::new("until", "0s"));
+    }
+    prune_kind(client, "Networks", &network_filters).await?;
+
+    let (images, image_bytes) = image::prune::prune(client, args.filter, args.all).await?;
+    print(&format!(
+        "{images}Total reclaimed space: {}\n",
+        human_size(container_bytes + image_bytes)
+    ))
+}
+
+/// Relays one connection until the daemon closes it. Output may follow the end of the input.
 async fn dial_stdio(client: &Client) -> Result<(), CliError> {
-    let failed = |error| CliError::Failed(format!("failed to relay the connection: {error}"));
-    let open = |stream: BorrowedFd<'_>| {
-        stream
-            .try_clone_to_owned()
-            .map(|owned| File::from_std(owned.into()))
-    };
-    let mut input = open(io::stdin().as_fd()).map_err(failed)?;
-    let mut output = open(io::stdout().as_fd()).map_err(failed)?;
-    let (mut from, mut to) = split(client.connect().await?);
+    let mut input = duplicate(io::stdin().as_fd()).map_err(relay_error)?;
+    let mut output = duplicate(io::stdout().as_fd()).map_err(relay_error)?;
+    let (mut from_daemon, mut to_daemon) = split(client.connect().await?);
+
     tokio::spawn(async move {
-        // A daemon that stops reading says why in its answer.
-        let _ = copy(&mut input, &mut to).await;
-        let _ = to.shutdown().await;
+        // A daemon that stops reading gives the reason in its response.
+        let _ = copy(&mut input, &mut to_daemon).await;
+        let _ = to_daemon.shutdown().await;
     });
+
     tokio::select! {
-        copied = copy(&mut from, &mut output) => copied.map(drop).map_err(failed),
+        copied = copy(&mut from_daemon, &mut output) => copied.map(drop).map_err(relay_error),
         Ok(true) = tokio::task::spawn_blocking(wait_for_hangup) => Ok(()),
     }
 }
 
-/// Returns true once nobody reads the output any more. sshd sends no signal then, and a silent stream would stay open.
+fn duplicate(stream: BorrowedFd<'_>) -> io::Result<File> {
+    let owned = stream.try_clone_to_owned()?;
+    Ok(File::from_std(owned.into()))
+}
+
+fn relay_error(error: io::Error) -> CliError {
+    CliError::Failed(format!("failed to relay the connection: {error}"))
+}
+
+/// Returns true once standard output has no reader. sshd sends no signal then, and an idle stream would stay open.
 fn wait_for_hangup() -> bool {
     let output = io::stdout();
     let mut watched = [PollFd::new(&output, PollFlags::empty())];
@@ -113,13 +124,10 @@ fn warning(args: &PruneArgs) -> String {
 }
 
 /// Removes the unused objects of a kind, and lists them. Returns their size in bytes.
-async fn prune(client: &Client, kind: &str, filters: &[Filter]) -> Result<u64, CliError> {
-    let pruned: Value = client
-        .post(
-            &format!("/{}/prune?{}", kind.to_lowercase(), query(filters)),
-            &json!({}),
-        )
-        .await?;
+async fn prune_kind(client: &Client, kind: &str, filters: &[Filter]) -> Result<u64, CliError> {
+    let path = format!("/{}/prune?{}", kind.to_lowercase(), query(filters));
+    let pruned: Value = client.post(&path, &json!({})).await?;
+
     let names: Vec<&str> = pruned[format!("{kind}Deleted")]
         .as_array()
         .into_iter()

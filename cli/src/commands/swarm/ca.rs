@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 use shoal_protocol::docker_api::{Node, Swarm};
+use shoal_protocol::units::Nanos;
 
 use crate::client::Client;
 use crate::error::CliError;
 use crate::flags::optional::set;
 use crate::output::print;
-use shoal_protocol::units::Nanos;
 
-/// Time between two requests for the progress.
+/// Interval at which the progress of a rotation is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Flags of `ca`.
@@ -35,58 +35,72 @@ pub(crate) struct CaArgs {
 /// Prints the root certificate. With `--rotate`, replaces it first.
 pub(crate) async fn run(client: &Client, args: CaArgs) -> Result<(), CliError> {
     if args.rotate {
-        let mut swarm: Swarm = client.get("/swarm").await?;
-        let ca = &mut swarm.spec.ca_config;
-        ca.force_rotate = ca.force_rotate.wrapping_add(1);
-        set(
-            &mut ca.node_cert_expiry,
-            args.cert_expiry.map(|expiry| expiry.0),
-        );
-        let wanted = ca.force_rotate;
-        client.update_swarm(&swarm, "").await?;
+        let rotation = start_rotation(client, args.cert_expiry).await?;
         if args.detach {
             return Ok(());
         }
-        let display = match args.quiet || !std::io::stderr().is_terminal() {
-            true => ProgressBar::hidden(),
-            false => ProgressBar::new(0).with_style(style()),
-        };
+
+        let bar = progress_bar(args.quiet);
         let interrupted = tokio::select! {
-            result = converge(client, wanted, &display) => { result?; false }
+            result = converge(client, rotation, &bar) => { result?; false }
             _ = tokio::signal::ctrl_c() => true,
         };
-        display.finish_and_clear();
+        bar.finish_and_clear();
         if interrupted {
             eprintln!(
-                "Operation continuing in background.\nUse `shoal node ls --format '{{{{.Hostname}}}} {{{{.TLSStatus}}}}'` to check progress."
+                "Operation continuing in background.\n\
+                 Use `shoal node ls --format '{{{{.Hostname}}}} {{{{.TLSStatus}}}}'` to check progress."
             );
             return Ok(());
         }
     }
+
     let swarm: Swarm = client.get("/swarm").await?;
     print(&swarm.tls_info.trust_root)
 }
 
+/// Requests a new root certificate. Returns the value of the rotation counter that identifies the request.
+async fn start_rotation(client: &Client, cert_expiry: Option<Nanos>) -> Result<u64, CliError> {
+    let mut swarm: Swarm = client.get("/swarm").await?;
+    let ca = &mut swarm.spec.ca_config;
+    let rotation = ca.force_rotate.wrapping_add(1);
+    ca.force_rotate = rotation;
+    set(&mut ca.node_cert_expiry, cert_expiry.map(|expiry| expiry.0));
+
+    client.update_swarm(&swarm, "").await?;
+    Ok(rotation)
+}
+
 /// Waits until all nodes that are not down have a certificate from the new root.
-async fn converge(client: &Client, wanted: u64, display: &ProgressBar) -> Result<(), CliError> {
+async fn converge(client: &Client, rotation: u64, bar: &ProgressBar) -> Result<(), CliError> {
     loop {
         let swarm: Swarm = client.get("/swarm").await?;
-        let is_made = swarm.spec.ca_config.force_rotate >= wanted;
-        if is_made && !swarm.root_rotation_in_progress {
+        let has_new_root = swarm.spec.ca_config.force_rotate >= rotation;
+        if has_new_root && !swarm.root_rotation_in_progress {
             return Ok(());
         }
+
         let nodes: Vec<Node> = client.get("/nodes").await?;
         let root = &swarm.tls_info.trust_root;
-        let has_it = |node: &&Node| is_made && node.description.tls_info.trust_root == *root;
-        display.set_length(nodes.len() as u64);
-        display.set_position(nodes.iter().filter(has_it).count() as u64);
+        let rotated = nodes
+            .iter()
+            .filter(|node| has_new_root && node.description.tls_info.trust_root == *root)
+            .count();
+        bar.set_length(nodes.len() as u64);
+        bar.set_position(rotated as u64);
+
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-fn style() -> ProgressStyle {
+fn progress_bar(quiet: bool) -> ProgressBar {
+    if quiet || !std::io::stderr().is_terminal() {
+        return ProgressBar::hidden();
+    }
+
     let template = "  rotated TLS certificates:  {pos}/{len} nodes [{bar:40}]";
-    ProgressStyle::with_template(template)
+    let style = ProgressStyle::with_template(template)
         .unwrap_or_else(|_| ProgressStyle::default_bar())
-        .progress_chars("=> ")
+        .progress_chars("=> ");
+    ProgressBar::new(0).with_style(style)
 }

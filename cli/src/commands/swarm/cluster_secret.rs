@@ -36,30 +36,33 @@ pub(crate) async fn run(client: &Client, args: ClusterSecretArgs) -> Result<(), 
     } else {
         read(client).await?
     };
-    let secret = secret.ok_or_else(|| {
-        CliError::Failed(
+    let Some(secret) = secret else {
+        return Err(CliError::Failed(
             "this cluster has no cluster secret; 'shoal cluster-secret --rotate' gives it one"
                 .to_owned(),
-        )
-    })?;
+        ));
+    };
+
     print(&format!("{secret}\n"))
 }
 
 /// Returns the secret; `None` unless this is a cluster of peers.
 pub(crate) async fn read(client: &Client) -> Result<Option<String>, CliError> {
     match client.get::<Answer>(PATH).await {
+        Ok(Answer { secret }) if secret.is_empty() => Ok(None),
+        Ok(Answer { secret }) => Ok(Some(secret)),
         Err(error) if error.is_not_found() => Ok(None),
-        answer => Ok(Some(answer?.secret).filter(|secret| !secret.is_empty())),
+        Err(error) => Err(error),
     }
 }
 
-/// Returns true if the cluster is known to have a secret. For callers that must not fail because of this question.
+/// Returns true if the cluster is known to have a secret. For callers that must not fail if the lookup does.
 pub(crate) async fn exists(client: &Client) -> bool {
     matches!(read(client).await, Ok(Some(_)))
 }
 
-/// Tells the user that a former manager knows the cluster secret. It is not replaced unasked, because machines that
-/// are provisioned with it could no longer join.
+/// Warns that a former manager knows the cluster secret. The secret is not rotated automatically, because machines
+/// that are provisioned with it could no longer join.
 pub(crate) fn warn_of_former_manager(name: &str) {
     eprintln!(
         "Note: {name} has had the cluster secret, with which any machine can join as a manager. Unless you still \
@@ -70,5 +73,6 @@ pub(crate) fn warn_of_former_manager(name: &str) {
 /// Gives the cluster a new secret, and returns it.
 pub(crate) async fn rotate(client: &Client) -> Result<String, CliError> {
     upgrade::require_level(client, Level::PEERS, "a cluster secret").await?;
-    Ok(client.post::<_, Answer>(PATH, &json!({})).await?.secret)
+    let response: Answer = client.post(PATH, &json!({})).await?;
+    Ok(response.secret)
 }

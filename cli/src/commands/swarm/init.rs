@@ -4,8 +4,7 @@ use std::io::Cursor;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use shoal_protocol::docker_api::KnownError;
-use shoal_protocol::docker_api::{Node, Swarm};
+use shoal_protocol::docker_api::{KnownError, Node, Swarm};
 use shoal_protocol::spec::cluster::{ClusterSpec, InitRequest};
 use tokio::io::AsyncReadExt;
 
@@ -46,7 +45,8 @@ pub(crate) struct InitArgs {
     #[arg(long)]
     force_new_cluster: bool,
     /// Restore a cluster from a backup (see 'shoal backup')
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["advertise_addr", "listen_addr", "autolock", "default_addr_pool"])]
+    #[arg(long, value_name = "FILE",
+        conflicts_with_all = ["advertise_addr", "listen_addr", "autolock", "default_addr_pool"])]
     restore: Option<PathBuf>,
     #[command(flatten)]
     passphrase: PassphraseArgs,
@@ -59,6 +59,7 @@ pub(crate) async fn run(client: &Client, args: InitArgs) -> Result<(), CliError>
     if let Some(file) = &args.restore {
         return restore(client, file, &args).await;
     }
+
     let mut spec = ClusterSpec::default();
     spec.encryption_config.auto_lock_managers = Some(args.autolock);
     args.settings.apply(&mut spec);
@@ -76,6 +77,7 @@ pub(crate) async fn run(client: &Client, args: InitArgs) -> Result<(), CliError>
         ..InitRequest::default()
     };
     let id: String = client.post("/swarm/init", &request).await?;
+
     let node: Node = client.get(&format!("/nodes/{}", escape(&id))).await?;
     let swarm: Swarm = client.get("/swarm").await?;
     let address = manager_address(&node);
@@ -86,7 +88,8 @@ pub(crate) async fn run(client: &Client, args: InitArgs) -> Result<(), CliError>
          To add a manager to this swarm, run 'shoal join-token manager' and follow the instructions.\n",
         swarm.join_tokens.unwrap_or_default().worker
     ))?;
-    if let Some(hint) = nat_hint(&address).filter(|_| !is_address_chosen) {
+
+    if !is_address_chosen && let Some(hint) = nat_hint(&address) {
         eprintln!("\n{hint}");
     }
     if args.autolock {
@@ -97,8 +100,7 @@ pub(crate) async fn run(client: &Client, args: InitArgs) -> Result<(), CliError>
 
 /// Restores a cluster from a backup.
 async fn restore(client: &Client, file: &Path, args: &InitArgs) -> Result<(), CliError> {
-    let failed = |error| CliError::Failed(format!("failed to read {}: {error}", file.display()));
-    let mut backup = tokio::fs::File::open(file).await.map_err(failed)?;
+    let mut backup = open_backup(file).await?;
     let mut passphrases = args.passphrase.for_opening()?.into_iter().peekable();
     let force = if args.force_new_cluster {
         "&force=1"
@@ -106,22 +108,22 @@ async fn restore(client: &Client, file: &Path, args: &InitArgs) -> Result<(), Cl
         ""
     };
     let path = format!("/shoal/restore?availability={}{force}", args.availability);
-    let answer = loop {
+
+    let response = loop {
         let passphrase = Cursor::new(format!("{}\n", passphrases.next().expect("one is left")));
-        match client
-            .upload(hyper::Method::POST, &path, passphrase.chain(backup))
-            .await
-        {
+        let body = passphrase.chain(backup);
+        match client.upload(hyper::Method::POST, &path, body).await {
             Err(error) if passphrases.peek().is_some() && error.is(KnownError::WrongPassphrase) => {
-                backup = tokio::fs::File::open(file).await.map_err(failed)?;
+                backup = open_backup(file).await?;
             }
-            answer => break answer?,
+            response => break response?,
         }
     };
-    let made: String = decode(&answer)?;
+
+    let backup_time: String = decode(&response)?;
     let nodes: Vec<Node> = client.get("/nodes").await?;
     print(&format!(
-        "Swarm restored from a backup of {made}: this node is now its manager.\n\n\
+        "Swarm restored from a backup of {backup_time}: this node is now its manager.\n\n\
          Services, secrets, configs, networks and settings are restored. Volumes are not part of a backup.\n\
          The backup lists {} other nodes. Those that still run rejoin automatically; remove the others with 'shoal node rm' \
          once they are down, and run 'shoal leave --force' on those that come back: a majority of the old managers would go on as a second cluster.\n",
@@ -129,26 +131,35 @@ async fn restore(client: &Client, file: &Path, args: &InitArgs) -> Result<(), Cl
     ))
 }
 
-/// Returns the address at which a manager accepts new nodes.
-pub(crate) fn manager_address(node: &Node) -> String {
-    node.manager_status
-        .as_ref()
-        .map_or_else(|| node.status.addr.clone(), |status| status.addr.clone())
+async fn open_backup(file: &Path) -> Result<tokio::fs::File, CliError> {
+    tokio::fs::File::open(file)
+        .await
+        .map_err(|error| CliError::Failed(format!("failed to read {}: {error}", file.display())))
 }
 
-/// Returns what to change in a join command with a private address. A machine behind 1:1 NAT does not know its public
-/// one.
+/// Returns the address at which a manager accepts new nodes.
+pub(crate) fn manager_address(node: &Node) -> String {
+    match &node.manager_status {
+        Some(status) => status.addr.clone(),
+        None => node.status.addr.clone(),
+    }
+}
+
+/// Returns a hint for a join command that has a private address. A machine behind 1:1 NAT does not know its public
+/// address.
 pub(crate) fn nat_hint(address: &str) -> Option<String> {
     let SocketAddr::V4(address) = address.parse().ok()? else {
         return None;
     };
     let ip = address.ip();
     let is_shared = matches!(ip.octets(), [100, 64..128, ..]); // RFC 6598
-    (ip.is_private() || is_shared).then(|| {
-        format!(
-            "Note: {ip} is a private address. On a machine in another network, replace it with this node's public \
-             address or DNS name, at which TCP port {} has to be open.",
-            address.port()
-        )
-    })
+    if !ip.is_private() && !is_shared {
+        return None;
+    }
+
+    Some(format!(
+        "Note: {ip} is a private address. On a machine in another network, replace it with this node's public \
+         address or DNS name, at which TCP port {} has to be open.",
+        address.port()
+    ))
 }

@@ -38,7 +38,7 @@ pub(crate) async fn run(client: &Client, args: JoinArgs) -> Result<(), CliError>
         .iter()
         .map(|address| with_port(address))
         .collect();
-    let malformed = args.token.parse::<shoal_protocol::token::JoinToken>().err();
+    let token_error = args.token.parse::<shoal_protocol::token::JoinToken>().err();
     let request = JoinRequest {
         listen_addr: args.listen_addr.unwrap_or_default(),
         advertise_addr: args.advertise_addr.unwrap_or_default(),
@@ -47,17 +47,17 @@ pub(crate) async fn run(client: &Client, args: JoinArgs) -> Result<(), CliError>
         join_token: args.token,
         ..JoinRequest::default()
     };
-    match (
-        client.post::<_, Value>("/swarm/join", &request).await,
-        malformed,
-    ) {
-        (Err(error @ CliError::Daemon { status: 400, .. }), Some(why)) => {
-            return Err(CliError::Failed(format!(
-                "{error}\n{why}; copy it again, without quotes"
-            )));
-        }
-        (answer, _) => drop(answer?),
+
+    let joined = client.post::<_, Value>("/swarm/join", &request).await;
+    if let Err(error @ CliError::Daemon { status: 400, .. }) = &joined
+        && let Some(token_error) = token_error
+    {
+        return Err(CliError::Failed(format!(
+            "{error}\n{token_error}; copy it again, without quotes"
+        )));
     }
+    joined?;
+
     let info: Info = client.get("/info").await?;
     let role = if info.swarm.control_available {
         "manager"

@@ -51,24 +51,26 @@ pub(crate) async fn run(client: &Client, args: JoinTokenArgs) -> Result<(), CliE
             Role::Worker => "&rotateWorkerToken=true",
             Role::Manager => "&rotateManagerToken=true",
         };
-        client
-            .update_swarm(&client.get("/swarm").await?, flag)
-            .await?;
+        let swarm: Swarm = client.get("/swarm").await?;
+        client.update_swarm(&swarm, flag).await?;
         if !args.quiet {
             print(&format!("Successfully rotated {role} join token.\n\n"))?;
         }
     }
+
     let swarm: Swarm = client.get("/swarm").await?;
     let tokens = swarm.join_tokens.unwrap_or_default();
     let token = args.role.token(&tokens);
     if args.quiet {
         return print(&format!("{token}\n"));
     }
+
     let info: Info = client.get("/info").await?;
     let node: Node = client
         .get(&format!("/nodes/{}", escape(&info.swarm.node_id)))
         .await?;
     let address = manager_address(&node);
+
     print(&format!(
         "To add a {role} to this swarm, run the following command:\n\n    shoal join --token {token} {address}\n\n"
     ))?;

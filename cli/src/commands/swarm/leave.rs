@@ -9,7 +9,7 @@ use crate::commands::volume::left_behind;
 use crate::error::CliError;
 use crate::output::print;
 
-/// Timeout for leaving. The daemon answers when its containers have ended, for which it waits up to eight minutes.
+/// Timeout for leaving. The daemon responds once its containers have stopped, for which it waits up to eight minutes.
 pub(crate) const LEAVE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// Flags of `leave`.
@@ -31,7 +31,11 @@ pub(crate) async fn run(client: &Client, args: LeaveArgs) -> Result<(), CliError
         Ok(info) => left_behind(client, info["Swarm"]["NodeID"].as_str().unwrap_or_default()).await,
         Err(_) => Vec::new(), // leaving reports what is wrong
     };
+
     client.post_and_wait(path, LEAVE_TIMEOUT).await?;
-    warnings.iter().for_each(|warning| eprintln!("{warning}"));
+
+    for warning in warnings {
+        eprintln!("{warning}");
+    }
     print("Node left the swarm.\n")
 }

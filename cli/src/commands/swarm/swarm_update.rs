@@ -4,6 +4,7 @@ use shoal_protocol::Level;
 use shoal_protocol::docker_api::Swarm;
 use shoal_protocol::spec::cluster::{ClusterSpec, Dispatcher};
 use shoal_protocol::spec::node_loss::{RESCHEDULE, WAIT};
+use shoal_protocol::units::Nanos;
 
 use super::unlock_key;
 use crate::client::Client;
@@ -11,7 +12,6 @@ use crate::commands::cluster::upgrade;
 use crate::error::CliError;
 use crate::flags::optional::set;
 use crate::output::print;
-use shoal_protocol::units::Nanos;
 
 /// Settings of a cluster.
 #[derive(Debug, clap::Args)]
@@ -40,15 +40,13 @@ pub(crate) struct SettingsArgs {
 impl SettingsArgs {
     /// Copies the given settings into a spec.
     pub(crate) fn apply(&self, spec: &mut ClusterSpec) {
-        set(
-            &mut spec.ca_config.node_cert_expiry,
-            self.cert_expiry.map(|expiry| expiry.0),
-        );
-        set(
-            &mut spec.dispatcher,
-            self.dispatcher_heartbeat
-                .map(|period| Dispatcher::choose(period.0)),
-        );
+        let cert_expiry = self.cert_expiry.map(|expiry| expiry.0);
+        let dispatcher = self
+            .dispatcher_heartbeat
+            .map(|period| Dispatcher::choose(period.0));
+
+        set(&mut spec.ca_config.node_cert_expiry, cert_expiry);
+        set(&mut spec.dispatcher, dispatcher);
         set(&mut spec.on_node_loss, self.on_node_loss.clone());
         spec.provisional_tasks = self.provisional_tasks;
         let limit = &mut spec.orchestration.task_history_retention_limit;
@@ -81,6 +79,7 @@ pub(crate) struct UpdateArgs {
 pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliError> {
     let mut swarm: Swarm = client.get("/swarm").await?;
     args.settings.apply(&mut swarm.spec);
+
     if args.alert_delay.is_some() || args.alert_heartbeat.is_some() || args.alert_webhook.is_some()
     {
         upgrade::require_level(client, Level::ALERTS, "sending alerts").await?;
@@ -88,13 +87,16 @@ pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliErro
     if args.settings.provisional_tasks.is_some() {
         upgrade::require_level(client, Level::PEERS, "running provisional tasks").await?;
     }
-    // The API takes 0 for "as before", and refuses 1 ns with the range.
+
+    // The API treats 0 as "unchanged". A delay of 0 is sent as 1 ns, which it rejects, naming the valid range.
     swarm.spec.alert_delay = args.alert_delay.map_or(0, |delay| delay.0.max(1));
     swarm.spec.alert_heartbeat = args.alert_heartbeat;
     swarm.spec.alert_webhook = args.alert_webhook;
+
     let lock = &mut swarm.spec.encryption_config.auto_lock_managers;
     let was_locked = *lock == Some(true);
     *lock = args.autolock.or(*lock);
+
     client.update_swarm(&swarm, "").await?;
     print("Swarm updated.\n")?;
     if args.autolock == Some(true) && !was_locked {

@@ -26,6 +26,7 @@ pub(crate) async fn run(client: &Client, _: UnlockArgs) -> Result<(), CliError> 
             return Err(CliError::Failed("Error: swarm is not locked".to_owned()));
         }
     }
+
     let key = read_hidden("Enter unlock key")
         .map_err(|error| CliError::Failed(format!("failed to read the unlock key: {error}")))?;
     client

@@ -18,7 +18,7 @@ pub(crate) struct UnlockKeyArgs {
     rotate: bool,
 }
 
-/// The answer of `GET /swarm/unlockkey`.
+/// The response to `GET /swarm/unlockkey`.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct UnlockKey {
@@ -34,6 +34,7 @@ pub(crate) async fn run(client: &Client, args: UnlockKeyArgs) -> Result<(), CliE
                 "cannot rotate because autolock is not turned on".to_owned(),
             ));
         }
+
         client
             .update_swarm(&swarm, "&rotateManagerUnlockKey=true")
             .await?;
@@ -41,6 +42,7 @@ pub(crate) async fn run(client: &Client, args: UnlockKeyArgs) -> Result<(), CliE
             print("Successfully rotated manager unlock key.\n\n")?;
         }
     }
+
     let key = fetch(client).await?;
     if args.quiet {
         return print(&format!("{key}\n"));
@@ -67,8 +69,9 @@ pub(crate) async fn print_key(client: &Client) -> Result<(), CliError> {
 
 fn show(key: &str) -> Result<(), CliError> {
     print(&format!(
-        "To unlock a swarm manager after it restarts, run the `shoal swarm unlock`\ncommand and provide the following \
-         key:\n\n    {key}\n\nRemember to store this key in a password manager, since without it you\nwill not be able to \
-         restart the manager.\n"
+        "To unlock a swarm manager after it restarts, run the `shoal swarm unlock`\n\
+         command and provide the following key:\n\n    {key}\n\n\
+         Remember to store this key in a password manager, since without it you\n\
+         will not be able to restart the manager.\n"
     ))
 }

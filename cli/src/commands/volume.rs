@@ -68,37 +68,39 @@ impl VolumeCommand {
 
 /// Returns the table of standby copies for `shoal status`; empty if there are none.
 pub(super) fn standby_table(copies: &[StandbyStatus]) -> String {
-    let row = |copy: &StandbyStatus| {
-        let last = match (copy.error.as_str(), copy.age_seconds) {
-            ("", Some(_)) => format!(
-                "paused {} ms, sent {}",
-                copy.pause_ms,
-                human_size(copy.sent_bytes)
-            ),
-            (error, _) => error.to_owned(),
-        };
-        [
-            copy.volume.clone(),
-            copy.primary.clone(),
-            copy.node.clone(),
-            copy.age(),
-            last,
-        ]
-    };
-    let rows: Vec<[String; 5]> = copies.iter().map(row).collect();
-    let headings = ["VOLUME", "NODE", "STANDBY", "COPY AGE", "LAST ROUND"];
-    if rows.is_empty() {
-        String::new()
-    } else {
-        format!("\n{}\n", crate::table::render(headings, &rows))
+    if copies.is_empty() {
+        return String::new();
     }
+    let rows: Vec<_> = copies.iter().map(standby_row).collect();
+    let headings = ["VOLUME", "NODE", "STANDBY", "COPY AGE", "LAST ROUND"];
+    format!("\n{}\n", crate::table::render(headings, &rows))
 }
 
-/// Returns a warning for each volume of a node that holds the data of a service, for when that node goes.
+fn standby_row(copy: &StandbyStatus) -> [String; 5] {
+    let last_cycle = if copy.error.is_empty() && copy.age_seconds.is_some() {
+        format!(
+            "paused {} ms, sent {}",
+            copy.pause_ms,
+            human_size(copy.sent_bytes)
+        )
+    } else {
+        copy.error.clone()
+    };
+
+    [
+        copy.volume.clone(),
+        copy.primary.clone(),
+        copy.node.clone(),
+        copy.age(),
+        last_cycle,
+    ]
+}
+
+/// Returns a warning for each volume with a service's data on a node that is about to leave the cluster.
 pub(super) async fn left_behind(client: &Client, node_id: &str) -> Vec<String> {
     let known: Vec<KnownVolume> = match client.get("/shoal/data").await {
         Ok(known) => known,
-        // An older daemon lacks the route, and one that is in no cluster or locked has nothing to tell.
+        // An older daemon lacks the route, and one that is locked or in no cluster has nothing to report.
         Err(CliError::Daemon {
             status: 404 | 501 | 503,
             ..
@@ -111,26 +113,30 @@ pub(super) async fn left_behind(client: &Client, node_id: &str) -> Vec<String> {
         }
     };
 
-    let is_data = |volume: &&KnownVolume| volume.node_id == node_id && !volume.services.is_empty();
-    let warning = |volume: &KnownVolume| {
-        let KnownVolume { name, hostname, .. } = volume;
-        printable(&format!(
-            "WARNING: volume {name} stays on the disk of {hostname}, and {} will not start without it; keep that \
-             machine and join it again, or see 'shoal status' for other ways to go on",
-            volume.services.join(", ")
-        ))
-        .to_string()
-    };
-    known.iter().filter(is_data).map(warning).collect()
+    known
+        .iter()
+        .filter(|volume| volume.node_id == node_id && !volume.services.is_empty())
+        .map(left_behind_warning)
+        .collect()
 }
 
-/// Lists the volumes of all nodes, ordered by host name. With `sizes`, the files are counted. Prints a warning for each
-/// node that does not answer.
+fn left_behind_warning(volume: &KnownVolume) -> String {
+    let KnownVolume { name, hostname, .. } = volume;
+    printable(&format!(
+        "WARNING: volume {name} stays on the disk of {hostname}, and {} will not start without it; keep that \
+         machine and join it again, or see 'shoal status' for other ways to go on",
+        volume.services.join(", ")
+    ))
+}
+
+/// Lists the volumes of all nodes, ordered by hostname. With `sizes`, their sizes are computed. Prints a warning for
+/// each node that does not respond.
 async fn list_on_all_nodes(client: &Client, sizes: bool) -> Result<Vec<NodeVolumes>, CliError> {
     let mut nodes: Vec<NodeVolumes> = client
         .get(&format!("/shoal/volumes?size={}", u8::from(sizes)))
         .await?;
     sort_by_name(&mut nodes, |node| &node.hostname);
+
     for node in nodes.iter().filter(|node| !node.error.is_empty()) {
         let warning = format!(
             "WARNING: failed to list the volumes of node {}: {}",
@@ -143,25 +149,24 @@ async fn list_on_all_nodes(client: &Client, sizes: bool) -> Result<Vec<NodeVolum
 
 /// Returns the node that has a volume. Without `node`, searches all nodes for it.
 async fn owning_node(client: &Client, name: &str, node: Option<&str>) -> Result<String, CliError> {
-    match node {
-        Some(node) => Ok(node.to_owned()),
-        None => Ok(find(&list_on_all_nodes(client, false).await?, name)?
-            .0
-            .id
-            .clone()),
+    if let Some(node) = node {
+        return Ok(node.to_owned());
     }
+    let nodes = list_on_all_nodes(client, false).await?;
+    let (owner, _) = find(&nodes, name)?;
+    Ok(owner.id.clone())
 }
 
-/// Returns the API path of a volume on a node, with `what` appended to its name.
-pub(crate) fn path(name: &str, what: &str, node: &str) -> String {
+/// Returns the API path of a volume on a node, with `suffix` appended to its name.
+pub(crate) fn path(name: &str, suffix: &str, node: &str) -> String {
     format!(
-        "/shoal/volumes/{}{what}?node={}",
+        "/shoal/volumes/{}{suffix}?node={}",
         escape(name),
         escape(node)
     )
 }
 
-/// Returns the volume of a name with its node. Fails if no node or more than one has such a volume.
+/// Returns the named volume and its node. Fails unless exactly one node has such a volume.
 fn find<'a>(
     nodes: &'a [NodeVolumes],
     name: &str,
@@ -170,6 +175,7 @@ fn find<'a>(
         .iter()
         .flat_map(|node| node.volumes.iter().map(move |volume| (node, volume)));
     let found: Vec<_> = all.filter(|(_, volume)| volume.name == name).collect();
+
     match found[..] {
         [one] => Ok(one),
         [] => Err(CliError::Failed(format!("get {name}: no such volume"))),

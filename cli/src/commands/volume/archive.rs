@@ -39,6 +39,7 @@ pub(crate) async fn back_up(client: &Client, args: BackupArgs) -> Result<(), Cli
         let text = "an archive cannot be written to a terminal; redirect it to a file: shoal volume backup VOLUME > FILE";
         return Err(CliError::Failed(text.to_owned()));
     }
+
     let node = owning_node(client, &args.volume, args.node.as_deref()).await?;
     // A standby copy does not change while it is read.
     let source = if args.live || args.volume.ends_with(COPY_SUFFIX) {
@@ -46,19 +47,17 @@ pub(crate) async fn back_up(client: &Client, args: BackupArgs) -> Result<(), Cli
     } else {
         copy(client, &args.volume, &node).await?
     };
+
     let bar = progress(&args.volume);
-    let bytes = client
-        .get_to(
-            &path(&source, "/archive", &node),
-            &mut bar.wrap_write(stdout()),
-        )
-        .await?;
+    let path = path(&source, "/archive", &node);
+    let bytes = client.get_to(&path, &mut bar.wrap_write(stdout())).await?;
     bar.finish_and_clear();
+
     eprintln!("{} written", human_size(bytes));
     Ok(())
 }
 
-/// Asks a node to copy a volume, and returns the name of the copy. The node removes it once it was read.
+/// Asks a node to copy a volume, and returns the name of the copy. The node removes the copy once it has been read.
 async fn copy(client: &Client, volume: &str, node: &str) -> Result<String, CliError> {
     let copied = wait_for_transfers(client, &path(volume, "/copy", node), &(), false).await?;
     let copy = copied

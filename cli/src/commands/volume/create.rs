@@ -25,12 +25,13 @@ pub(crate) struct CreateArgs {
     volume: String,
 }
 
-/// Creates an empty volume, or with options one that mounts other storage.
+/// Creates an empty volume or, with options, one that mounts other storage.
 pub(crate) async fn run(client: &Client, args: CreateArgs) -> Result<(), CliError> {
     let mut labels = BTreeMap::new();
     change_labels(&mut labels, &[], &args.label);
     let mut options = BTreeMap::new();
     change_labels(&mut options, &[], &args.opt);
+
     let node = escape(&args.node.unwrap_or_default());
     let body = json!({"Name": args.volume, "Labels": labels, "Options": options});
     let _: Value = client

@@ -37,11 +37,10 @@ struct InspectedVolume {
 /// Prints all fields of volumes. Volumes that are found are printed even if others are missing.
 pub(crate) async fn run(client: &Client, args: InspectArgs) -> Result<(), CliError> {
     let mut nodes = list_on_all_nodes(client, true).await?;
-    nodes.retain(|node| {
-        args.node
-            .as_ref()
-            .is_none_or(|wanted| *wanted == node.hostname || *wanted == node.id)
-    });
+    if let Some(wanted) = &args.node {
+        nodes.retain(|node| node.hostname == *wanted || node.id == *wanted);
+    }
+
     let mut found: Vec<Value> = Vec::new();
     let outcome = for_each(&args.volumes, async |name| {
         let (node, volume) = find(&nodes, name)?;
@@ -49,15 +48,14 @@ pub(crate) async fn run(client: &Client, args: InspectArgs) -> Result<(), CliErr
             node: node.hostname.clone(),
             volume: volume.clone(),
         };
-        found.push(
-            serde_json::to_value(shown).map_err(|error| CliError::Failed(error.to_string()))?,
-        );
+        let value =
+            serde_json::to_value(shown).map_err(|error| CliError::Failed(error.to_string()))?;
+        found.push(value);
         Ok(())
     })
     .await;
-    print(&inspect::render::<InspectedVolume>(
-        &found,
-        args.format.as_deref(),
-    )?)?;
+
+    let text = inspect::render::<InspectedVolume>(&found, args.format.as_deref())?;
+    print(&text)?;
     outcome
 }

@@ -1,12 +1,13 @@
 //! `shoal volume ls`.
 
 use serde::Serialize;
-use shoal_protocol::docker_api::{NodeVolumes, Service, age_text};
+use shoal_protocol::docker_api::{NodeVolume, NodeVolumes, Service, age_text};
 use shoal_protocol::natural_sort::sort_by_name;
 use shoal_protocol::units::human_size;
 
 use super::{list_on_all_nodes, replace};
 use crate::client::Client;
+use crate::commands::listed_labels;
 use crate::error::CliError;
 use crate::filter::Filter;
 use crate::output::{Listing, TABLE, print};
@@ -78,7 +79,7 @@ pub(crate) async fn run(client: &Client, args: LsArgs) -> Result<(), CliError> {
     print(&render(&nodes, &args)?)
 }
 
-/// Keeps the volumes that the services of some stacks mount. Fails if the list would lack one, as backups rely on it.
+/// Keeps the volumes that the services of `stacks` mount. Fails if the list would be incomplete, as backups rely on it.
 async fn keep_volumes_of(
     client: &Client,
     stacks: &[&str],
@@ -102,13 +103,13 @@ async fn keep_volumes_of(
     wanted.retain(|volume| {
         services
             .iter()
-            .any(|it| volume.mounted_by.contains(&it.spec.name))
+            .any(|service| volume.mounted_by.contains(&service.spec.name))
     });
     for volume in &wanted {
-        if !nodes
+        let is_listed = nodes
             .iter()
-            .any(|node| node.id == volume.node_id && node.error.is_empty())
-        {
+            .any(|node| node.id == volume.node_id && node.error.is_empty());
+        if !is_listed {
             return Err(CliError::Failed(format!(
                 "volume {} is on node {}, which does not answer",
                 volume.name, volume.hostname
@@ -118,8 +119,11 @@ async fn keep_volumes_of(
 
     for node in nodes {
         let id = &node.id;
-        node.volumes
-            .retain(|volume| wanted.iter().any(|it| replace::is_at(it, &volume.name, id)));
+        node.volumes.retain(|volume| {
+            wanted
+                .iter()
+                .any(|known| replace::is_at(known, &volume.name, id))
+        });
     }
     Ok(())
 }
@@ -128,29 +132,14 @@ fn render(nodes: &[NodeVolumes], args: &LsArgs) -> Result<String, CliError> {
     let mut rows = Vec::new();
     for node in nodes {
         for volume in &node.volumes {
-            let labels = volume
-                .labels
-                .iter()
-                .map(|(name, value)| format!("{name}={value}"));
-            let row = Row {
-                copy_age: volume.copy_age_seconds.map(age_text).unwrap_or_default(),
-                is_dangling: volume.is_dangling(),
-                created_at: volume.created_at.clone(),
-                driver: "local",
-                labels: labels.collect::<Vec<_>>().join(","),
-                mountpoint: volume.mountpoint.clone(),
-                name: volume.name.clone(),
-                node: node.hostname.clone(),
-                scope: "local",
-                size: volume.size.map_or_else(|| "N/A".to_owned(), human_size),
-                users: volume.users.join(", "),
-            };
+            let row = row(node, volume);
             if matches_filters(&row, &args.filter)? {
                 rows.push(row);
             }
         }
     }
     sort_by_name(&mut rows, |row| &row.name);
+
     if args.quiet && args.format == TABLE {
         return Ok(rows.iter().map(|row| format!("{}\n", row.name)).collect());
     }
@@ -162,31 +151,52 @@ fn render(nodes: &[NodeVolumes], args: &LsArgs) -> Result<String, CliError> {
     listing.render(&rows, &args.format)
 }
 
-/// Returns whether a volume matches the filters. As with Docker, one value of each key has to match.
+fn row(node: &NodeVolumes, volume: &NodeVolume) -> Row {
+    Row {
+        copy_age: volume.copy_age_seconds.map(age_text).unwrap_or_default(),
+        is_dangling: volume.is_dangling(),
+        created_at: volume.created_at.clone(),
+        driver: "local",
+        labels: listed_labels(&volume.labels),
+        mountpoint: volume.mountpoint.clone(),
+        name: volume.name.clone(),
+        node: node.hostname.clone(),
+        scope: "local",
+        size: match volume.size {
+            Some(bytes) => human_size(bytes),
+            None => "N/A".to_owned(),
+        },
+        users: volume.users.join(", "),
+    }
+}
+
+/// Reports whether a volume matches the filters. As with Docker, one value of each key has to match.
 fn matches_filters(row: &Row, filters: &[Filter]) -> Result<bool, CliError> {
-    let is_met = |filter: &Filter| match (filter.key(), filter.value()) {
-        ("name", value) => Ok(row.name.contains(value)),
-        ("stack", _) => Ok(true), // applied to the nodes' lists
-        ("node", value) => Ok(row.node == value),
-        ("label", value) => Ok(row
-            .labels
-            .split(',')
-            .any(|label| label == value || label.split('=').next() == Some(value))),
-        ("dangling", value @ ("true" | "1" | "false" | "0")) => {
-            Ok(row.is_dangling == matches!(value, "true" | "1"))
-        }
-        (key, value) => Err(CliError::Misused(format!("invalid filter '{key}={value}'"))),
-    };
     for filter in filters {
         let mut is_any_met = false;
         for other in filters.iter().filter(|other| other.key() == filter.key()) {
-            is_any_met |= is_met(other)?;
+            is_any_met |= matches_filter(row, other)?;
         }
         if !is_any_met {
             return Ok(false);
         }
     }
     Ok(true)
+}
+
+fn matches_filter(row: &Row, filter: &Filter) -> Result<bool, CliError> {
+    match (filter.key(), filter.value()) {
+        ("name", value) => Ok(row.name.contains(value)),
+        ("stack", _) => Ok(true), // already applied by `keep_volumes_of`
+        ("node", value) => Ok(row.node == value),
+        ("label", value) => Ok(row
+            .labels
+            .split(',')
+            .any(|label| label == value || label.split('=').next() == Some(value))),
+        ("dangling", "true" | "1") => Ok(row.is_dangling),
+        ("dangling", "false" | "0") => Ok(!row.is_dangling),
+        (key, value) => Err(CliError::Misused(format!("invalid filter '{key}={value}'"))),
+    }
 }
 
 #[cfg(test)]

@@ -34,15 +34,15 @@ pub(crate) struct MoveArgs {
     node: String,
 }
 
-/// Moves a volume and waits until the move has ended.
+/// Moves a volume and waits until the move has finished.
 pub(crate) async fn run(client: &Client, args: MoveArgs) -> Result<(), CliError> {
     let path = format!("/shoal/volumes/{}/move", escape(&args.volume));
     let body = json!({"To": args.node, "From": args.from.unwrap_or_default()});
     follow(client, &path, &body, args.quiet).await.map(drop)
 }
 
-/// Sends a request that moves volumes, and shows their progress until the move has ended. Returns false if there was
-/// nothing to move.
+/// Sends a request that moves volumes, and shows their progress until the move has finished. Returns false if there
+/// was nothing to move.
 pub(crate) async fn follow<B: Serialize>(
     client: &Client,
     path: &str,
@@ -72,21 +72,20 @@ pub(super) async fn wait_for_transfers<B: Serialize>(
         bars: MultiProgress::new(),
         quiet,
     };
-    let answered = client.post_to(path, body, &mut tracker).await;
-    tracker
-        .volumes
-        .values()
-        .for_each(|volume| volume.bar.finish_and_clear());
-    answered?;
+    let response = client.post_to(path, body, &mut tracker).await;
+    for transfer in tracker.volumes.values() {
+        transfer.bar.finish_and_clear();
+    }
+
+    response?;
     if let Some(failure) = tracker.failure {
         return Err(CliError::Failed(failure));
     }
-    if let Some(name) = tracker
+    let unfinished = tracker
         .volumes
         .iter()
-        .find(|(_, volume)| volume.arrived.is_none())
-        .map(|(name, _)| name)
-    {
+        .find(|(_, transfer)| transfer.arrived.is_none());
+    if let Some((name, _)) = unfinished {
         return Err(CliError::Failed(format!(
             "the progress of volume {name} ended without a result; see 'shoal volume ls'"
         )));
@@ -94,7 +93,7 @@ pub(super) async fn wait_for_transfers<B: Serialize>(
     Ok(tracker.volumes)
 }
 
-/// The progress of volumes, read from the lines of an answer.
+/// The progress of volumes, parsed from the lines of a response.
 struct Tracker {
     /// The beginning of a line that has not arrived completely.
     rest: Vec<u8>,
@@ -116,6 +115,25 @@ pub(super) struct Transfer {
 }
 
 impl Transfer {
+    /// Starts the clock and, unless `quiet`, adds a spinner to `bars`.
+    fn start(bars: &MultiProgress, quiet: bool) -> Self {
+        let bar = if quiet {
+            ProgressBar::hidden()
+        } else {
+            bars.add(ProgressBar::new_spinner())
+        };
+        bar.set_style(ProgressStyle::default_spinner());
+        bar.enable_steady_tick(Duration::from_millis(100));
+
+        Self {
+            bar,
+            bytes: 0,
+            began: Instant::now(),
+            arrived: None,
+            copy: String::new(),
+        }
+    }
+
     fn describe(&self, name: &str) -> String {
         let arrived = self.arrived.unwrap_or_else(Instant::now);
         format!(
@@ -133,33 +151,20 @@ impl Tracker {
             self.failure = Some(progress.error);
             return Ok(());
         }
-        let bars = &self.bars;
+
         let quiet = self.quiet || !stderr().is_terminal();
-        let moving = self
+        let transfer = self
             .volumes
             .entry(progress.volume.clone())
-            .or_insert_with(|| {
-                let bar = if quiet {
-                    ProgressBar::hidden()
-                } else {
-                    bars.add(ProgressBar::new_spinner())
-                };
-                bar.set_style(ProgressStyle::default_spinner());
-                bar.enable_steady_tick(Duration::from_millis(100));
-                Transfer {
-                    bar,
-                    bytes: 0,
-                    began: Instant::now(),
-                    arrived: None,
-                    copy: String::new(),
-                }
-            });
-        moving.bytes = progress.bytes;
+            .or_insert_with(|| Transfer::start(&self.bars, quiet));
+        transfer.bytes = progress.bytes;
         if progress.is_finished() {
-            (moving.arrived, moving.copy) = (Some(Instant::now()), progress.copy);
+            transfer.arrived = Some(Instant::now());
+            transfer.copy = progress.copy;
         }
+
         let bytes = human_size(progress.bytes);
-        moving
+        transfer
             .bar
             .set_message(format!("{}: {} ({bytes})", progress.volume, progress.stage));
         Ok(())

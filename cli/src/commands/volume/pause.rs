@@ -1,4 +1,4 @@
-//! Tells a user who asks for a standby for how long its rounds will freeze the service.
+//! Tells a user who requests a standby how long each replication cycle will freeze the service.
 
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use super::path;
 use crate::client::Client;
 use crate::error::CliError;
 
-/// Upper bound on the wait for the nodes of the volumes.
+/// Timeout for the estimates from the nodes that have the volumes.
 const ESTIMATE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Prints an estimate if a service gets a standby, or another one than in `old`, and has large busy files.
+/// Prints an estimate if a service's standby policy is new or differs from `old`, and it has large, busy files.
 pub(crate) async fn estimate_pause(client: &Client, spec: &ServiceSpec, old: Option<&ServiceSpec>) {
     let Some(policy) = spec.standby() else { return };
     if old.and_then(ServiceSpec::standby) == Some(policy) {
@@ -22,21 +22,23 @@ pub(crate) async fn estimate_pause(client: &Client, spec: &ServiceSpec, old: Opt
     }
 
     // An older daemon has no estimate, and a node may be down. `status` shows the real pause in any case.
-    if let Ok(Ok(estimate)) = tokio::time::timeout(ESTIMATE_TIMEOUT, ask(client, spec)).await
+    if let Ok(Ok(estimate)) =
+        tokio::time::timeout(ESTIMATE_TIMEOUT, fetch_estimate(client, spec)).await
         && estimate.busy_bytes > 0
     {
         eprintln!("{}", describe(&spec.name, estimate, policy.max_pause));
     }
 }
 
-async fn ask(client: &Client, spec: &ServiceSpec) -> Result<PauseEstimate, CliError> {
+/// Returns the sum of the estimates for a service's volumes.
+async fn fetch_estimate(client: &Client, spec: &ServiceSpec) -> Result<PauseEstimate, CliError> {
     let mut known: Vec<KnownVolume> = client.get("/shoal/data").await?;
     known.retain(|volume| volume.outage.is_empty());
 
     let mut sum = PauseEstimate::default();
     for mount in spec.common_mounts() {
-        let namesakes = known.iter().filter(|volume| volume.name == mount.source);
-        if let Some(volume) = namesakes.max_by_key(|volume| volume.services.len()) {
+        let candidates = known.iter().filter(|volume| volume.name == mount.source);
+        if let Some(volume) = candidates.max_by_key(|volume| volume.services.len()) {
             let estimate: PauseEstimate = client
                 .get(&path(&volume.name, "/pause", &volume.node_id))
                 .await?;
@@ -54,7 +56,7 @@ fn describe(service: &str, estimate: PauseEstimate, max_pause: Duration) -> Stri
         human_size(estimate.busy_bytes)
     );
 
-    // On a busy node it takes longer than in the measurement.
+    // Leave a margin: on a busy node, the pause is longer than measured.
     if pause * 2 < max_pause {
         return format!("Note: {text}");
     }

@@ -15,7 +15,7 @@ use crate::progress::{self, Intent};
 use crate::prompt::confirm;
 use crate::table::printable;
 
-/// Time in which the managers have to give up the tasks on the former node, and the interval at which that is checked.
+/// Timeout for the managers to give up the tasks on the former node, and the polling interval.
 const REPLAN_TIMEOUT: Duration = Duration::from_secs(30);
 const REPLAN_POLL: Duration = Duration::from_millis(100);
 
@@ -56,27 +56,27 @@ pub(crate) struct PromoteArgs {
     volume: Option<String>,
 }
 
-/// A promotion that the managers have planned, and the volume by which it was asked for.
+/// A promotion that the managers have planned, and the volume for which it was requested.
 struct Planned {
     volume: String,
     promotion: Promotion,
 }
 
-/// Shows which copies or volumes would become the data, promotes them, and waits until their services run there.
+/// Shows which copies or volumes would become the primary, promotes them, and waits until their services run there.
 pub(crate) async fn run(client: &Client, args: PromoteArgs) -> Result<(), CliError> {
     let names = match &args.from {
         Some(node) => volumes_of(client, node).await?,
         None => Vec::from_iter(args.volume.clone()),
     };
 
-    // One volume that cannot be promoted keeps no other application down.
+    // A volume that cannot be promoted must not keep other applications down.
     let mut errors = Vec::new();
     let mut all: Vec<Planned> = Vec::new();
     for name in names {
-        if all
+        let is_planned = all
             .iter()
-            .any(|planned| planned.promotion.volumes.contains(&name))
-        {
+            .any(|planned| planned.promotion.volumes.contains(&name));
+        if is_planned {
             continue;
         }
         match plan(client, &name, &args).await {
@@ -131,7 +131,7 @@ async fn volumes_of(client: &Client, node: &str) -> Result<Vec<String>, CliError
     Ok(standbys.into_iter().map(|copy| copy.volume).collect())
 }
 
-/// Asks what the promotion of a volume would do, and prints that.
+/// Requests a dry run of a volume's promotion, and prints the result.
 async fn plan(client: &Client, name: &str, args: &PromoteArgs) -> Result<Planned, CliError> {
     let volume = name.strip_suffix(COPY_SUFFIX).unwrap_or(name).to_owned();
     let node = args.node.as_deref().unwrap_or_default();
@@ -145,7 +145,7 @@ async fn plan(client: &Client, name: &str, args: &PromoteArgs) -> Result<Planned
     Ok(Planned { volume, promotion })
 }
 
-/// Promotes all before it waits for any, as their services may need each other. Returns the failures.
+/// Promotes all volumes before it waits for any, as their services may depend on each other. Returns the failures.
 async fn promote_all(client: &Client, all: &[Planned], args: &PromoteArgs) -> Vec<CliError> {
     let mut errors = Vec::new();
     let mut started = Vec::new();
@@ -158,17 +158,15 @@ async fn promote_all(client: &Client, all: &[Planned], args: &PromoteArgs) -> Ve
     }
 
     for (promotion, former) in started {
-        errors.extend(
-            wait_for_services(client, promotion, &former, args.quiet)
-                .await
-                .err(),
-        );
+        if let Err(error) = wait_for_services(client, promotion, &former, args.quiet).await {
+            errors.push(error);
+        }
     }
     errors
 }
 
-/// Carries a plan out. Returns the tasks that it replaces: if the copy is beside the volume, only their identifiers
-/// tell them from the new ones.
+/// Executes a plan. Returns the IDs of the tasks that it replaces: if the copy is on the same node as the volume, only
+/// these distinguish the old tasks from the new ones.
 async fn promote(
     client: &Client,
     planned: &Planned,
@@ -197,8 +195,10 @@ async fn wait_for_services(
 ) -> Result<(), CliError> {
     for name in &promotion.services {
         let service: Service = client.get(&format!("/services/{}", escape(name))).await?;
-        let is_former = |task: &Task| task.node_id != promotion.to_id || former.contains(&task.id);
-        wait_for_replan(client, &service.id, is_former).await?;
+        wait_for_replan(client, &service.id, |task| {
+            task.node_id != promotion.to_id || former.contains(&task.id)
+        })
+        .await?;
         if !service.spec.mode.is_job() {
             progress::wait(client, &service.id, name, Intent::Update, quiet).await?;
         }
@@ -210,7 +210,7 @@ fn path(volume: &str) -> String {
     format!("/shoal/volumes/{}/promote", escape(volume))
 }
 
-/// Says what a promotion would go on with, and what it would leave.
+/// Describes the data that a promotion would use, and the data that it would leave behind.
 fn describe(planned: &Promotion) -> String {
     let Promotion { from, to, .. } = planned;
     let volumes = planned.volumes.join(", ");
@@ -242,15 +242,15 @@ async fn placed_tasks(client: &Client, service: &str) -> Result<Vec<Task>, CliEr
     Ok(tasks)
 }
 
-/// Waits until a service wants none of its former tasks. Before that, it may look as if it had converged.
+/// Waits until none of a service's former tasks should run any more. Until then, it may appear to have converged.
 async fn wait_for_replan(
     client: &Client,
     service: &str,
     is_former: impl Fn(&Task) -> bool,
 ) -> Result<(), CliError> {
-    let began = Instant::now();
+    let started = Instant::now();
     while placed_tasks(client, service).await?.iter().any(&is_former) {
-        if began.elapsed() > REPLAN_TIMEOUT {
+        if started.elapsed() > REPLAN_TIMEOUT {
             return Err(CliError::Failed(
                 "the copy is promoted, but no task has moved: see 'shoal status'".to_owned(),
             ));

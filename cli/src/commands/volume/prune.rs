@@ -1,5 +1,6 @@
 //! `shoal volume prune`.
 
+use shoal_protocol::docker_api::{NodeVolume, NodeVolumes};
 use shoal_protocol::units::human_size;
 
 use super::{list_on_all_nodes, path, replace};
@@ -25,17 +26,9 @@ pub(crate) async fn run(client: &Client, args: PruneArgs) -> Result<(), CliError
         .flat_map(|node| node.volumes.iter().map(move |volume| (node, volume)));
     let unused: Vec<_> = all.filter(|(_, volume)| volume.is_dangling()).collect();
     if !args.force && !unused.is_empty() {
-        let mut text =
-            "WARNING! This will remove all volumes not used by at least one container, with their data:\n".to_owned();
-        for (node, volume) in &unused {
-            text.push_str(&format!("  {} on {}\n", volume.name, node.hostname));
-        }
-        if !is_confirmed(&text)? {
-            return Err(CliError::Failed(
-                "volume prune has been cancelled".to_owned(),
-            ));
-        }
+        confirm_removal(&unused)?;
     }
+
     let unlisted = nodes.iter().find(|node| !node.error.is_empty());
     let mut failed = unlisted.map(|node| {
         CliError::Failed(format!(
@@ -43,6 +36,7 @@ pub(crate) async fn run(client: &Client, args: PruneArgs) -> Result<(), CliError
             node.hostname
         ))
     });
+
     let mut deleted = String::new();
     let mut bytes = 0;
     for (node, volume) in unused {
@@ -51,13 +45,14 @@ pub(crate) async fn run(client: &Client, args: PruneArgs) -> Result<(), CliError
                 deleted.push_str(&format!("{} on {}\n", volume.name, node.hostname));
                 bytes += volume.size.unwrap_or_default();
             }
-            // The volume is gone, or a container refers to it. As with Docker, that is no error.
+            // The volume is gone, or a container refers to it. As with Docker, that is not an error.
             Err(CliError::Daemon {
                 status: 404 | 409, ..
             }) => {}
             Err(error) => failed = Some(error),
         }
     }
+
     if !deleted.is_empty() {
         print(&format!("Deleted Volumes:\n{deleted}\n"))?;
     }
@@ -66,7 +61,22 @@ pub(crate) async fn run(client: &Client, args: PruneArgs) -> Result<(), CliError
     failed.map_or(Ok(()), Err)
 }
 
-/// Names the volumes that stay although no service mounts them. A daemon that cannot tell has kept none for that reason.
+fn confirm_removal(unused: &[(&NodeVolumes, &NodeVolume)]) -> Result<(), CliError> {
+    let mut text =
+        "WARNING! This will remove all volumes not used by at least one container, with their data:\n".to_owned();
+    for (node, volume) in unused {
+        text.push_str(&format!("  {} on {}\n", volume.name, node.hostname));
+    }
+
+    if !is_confirmed(&text)? {
+        return Err(CliError::Failed(
+            "volume prune has been cancelled".to_owned(),
+        ));
+    }
+    Ok(())
+}
+
+/// Lists the volumes that are kept although no service mounts them. A daemon that cannot report them keeps none.
 async fn left_over(client: &Client) -> Vec<String> {
     let known = replace::known(client).await.unwrap_or_default();
     let kept = known.iter().filter(|volume| !volume.left_by.is_empty());

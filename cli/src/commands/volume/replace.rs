@@ -1,7 +1,7 @@
 //! Replaces the files of a volume as a whole.
 //!
-//! The new files are first completed in a volume that is named as if it had been set aside. Its promotion then stops the
-//! services, exchanges the two directories and keeps the old files, and the standby copy follows.
+//! The new files are first written to a staging volume, which is named as if it had been set aside. Promoting it stops
+//! the services, swaps the two directories and keeps the old files. The standby copy then catches up.
 
 use std::time::{Duration, Instant};
 
@@ -12,10 +12,10 @@ use shoal_protocol::volume::SET_ASIDE_INFIX;
 use crate::client::{Client, escape};
 use crate::error::CliError;
 
-/// Time in which a node has to report a new volume.
+/// Timeout for a node to report a new volume.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Time in which the services of a volume have to stop, and its node has to exchange the files.
+/// Timeout for the services of a volume to stop, and for its node to swap the files.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -25,7 +25,7 @@ pub(crate) async fn known(client: &Client) -> Result<Vec<KnownVolume>, CliError>
     client.get("/shoal/data").await
 }
 
-/// Returns a free name for the new files of a volume. No other volume has its ending, or it would be promoted too.
+/// Returns an unused name for a staging volume. No other volume may have the same suffix, or it would be promoted too.
 pub(crate) async fn staging_name(client: &Client, volume: &str) -> Result<String, CliError> {
     let mut last: u32 = 0;
     for other in known(client).await? {
@@ -39,24 +39,26 @@ pub(crate) async fn staging_name(client: &Client, volume: &str) -> Result<String
     ))
 }
 
-/// Waits until the managers know that a node, by name or identifier, has a volume. Returns all volumes then.
+/// Waits until the managers know that a node, given by name or ID, has a volume. Returns all known volumes.
 pub(crate) async fn wait_until_known(
     client: &Client,
     volume: &str,
     node: &str,
 ) -> Result<Vec<KnownVolume>, CliError> {
-    let is_known = |known: &[KnownVolume]| known.iter().any(|it| is_at(it, volume, node));
-    wait(client, REPORT_TIMEOUT, is_known)
-        .await?
-        .ok_or_else(|| {
-            CliError::Failed(format!(
-                "volume {volume} is complete, but its node has not reported it; see 'shoal status'"
-            ))
-        })
+    let reported = wait(client, REPORT_TIMEOUT, |volumes| {
+        volumes.iter().any(|known| is_at(known, volume, node))
+    })
+    .await?;
+
+    reported.ok_or_else(|| {
+        CliError::Failed(format!(
+            "volume {volume} is complete, but its node has not reported it; see 'shoal status'"
+        ))
+    })
 }
 
-/// Makes a volume from [`staging_name`] the data, and waits until its node has exchanged the files. Returns the names
-/// of the services that start again with them.
+/// Promotes a volume from [`staging_name`], and waits until its node has swapped the files. Returns the names of the
+/// services that restart with them.
 pub(crate) async fn adopt(
     client: &Client,
     staged: &str,
@@ -70,14 +72,14 @@ pub(crate) async fn adopt(
         ))
     })?;
 
-    let is_exchanged = |known: &[KnownVolume]| {
-        let is_pending =
-            |it: &KnownVolume| promotion.volumes.contains(&it.name) && !it.outage.is_empty();
-        !known
+    let swapped = wait(client, EXCHANGE_TIMEOUT, |volumes| {
+        !volumes
             .iter()
-            .any(|it| is_at(it, staged, node) || is_pending(it))
-    };
-    match wait(client, EXCHANGE_TIMEOUT, is_exchanged).await? {
+            .any(|known| is_at(known, staged, node) || is_pending(known, &promotion))
+    })
+    .await?;
+
+    match swapped {
         Some(_) => Ok(promotion.services),
         None => Err(CliError::Failed(format!(
             "volume {staged} has not replaced the data yet, which it does once their containers have stopped; see \
@@ -86,18 +88,23 @@ pub(crate) async fn adopt(
     }
 }
 
+/// Reports whether a volume is part of a promotion and still unavailable.
+fn is_pending(known: &KnownVolume, promotion: &Promotion) -> bool {
+    promotion.volumes.contains(&known.name) && !known.outage.is_empty()
+}
+
 pub(super) fn is_at(known: &KnownVolume, volume: &str, node: &str) -> bool {
     known.name == volume && (known.node_id == node || known.hostname == node)
 }
 
-/// Returns the known volumes once they meet a condition; `None` if they do not in time.
+/// Returns the known volumes once they meet a condition, or `None` after the timeout.
 async fn wait(
     client: &Client,
     timeout: Duration,
     is_met: impl Fn(&[KnownVolume]) -> bool,
 ) -> Result<Option<Vec<KnownVolume>>, CliError> {
-    let began = Instant::now();
-    while began.elapsed() < timeout {
+    let started = Instant::now();
+    while started.elapsed() < timeout {
         let volumes = known(client).await?;
         if is_met(&volumes) {
             return Ok(Some(volumes));

@@ -1,6 +1,6 @@
 //! `shoal volume restore`.
 
-use std::io::{self, IsTerminal, stdin};
+use std::io::{IsTerminal, stdin};
 use std::os::fd::AsFd;
 
 use serde::Deserialize;
@@ -46,14 +46,10 @@ pub(crate) async fn run(client: &Client, args: RestoreArgs) -> Result<(), CliErr
         }
     }
 
-    upload(
-        client,
-        &args.volume,
-        args.node.as_deref().unwrap_or_default(),
-    )
-    .await?;
+    let node = args.node.as_deref().unwrap_or_default();
+    upload(client, &args.volume, node).await?;
 
-    // The volume is complete, so a daemon that cannot tell who uses it, such as a worker's, fails nothing.
+    // The volume is complete, so it is not an error if the daemon cannot report its users, as on a worker.
     if let Ok(Some(warning)) = check_use(client, &args).await {
         warn(&[format!("WARNING: {warning}")]);
     }
@@ -61,12 +57,13 @@ pub(crate) async fn run(client: &Client, args: RestoreArgs) -> Result<(), CliErr
 }
 
 async fn upload(client: &Client, volume: &str, node: &str) -> Result<(), CliError> {
-    let failed =
-        |error: io::Error| CliError::Failed(format!("failed to read standard input: {error}"));
-    let input = std::fs::File::from(stdin().as_fd().try_clone_to_owned().map_err(failed)?);
+    let input = stdin()
+        .as_fd()
+        .try_clone_to_owned()
+        .map_err(|error| CliError::Failed(format!("failed to read standard input: {error}")))?;
 
     let bar = progress(volume);
-    let body = bar.wrap_async_read(tokio::fs::File::from_std(input));
+    let body = bar.wrap_async_read(tokio::fs::File::from_std(input.into()));
     let uploaded = client
         .upload(hyper::Method::POST, &path(volume, "/archive", node), body)
         .await;
@@ -88,10 +85,10 @@ async fn node_id(client: &Client, node: Option<&str>) -> Result<String, CliError
     }
 
     match node {
-        Some(node) => Ok(client
-            .get::<Node>(&format!("/nodes/{}", escape(node)))
-            .await?
-            .id),
+        Some(name) => {
+            let node: Node = client.get(&format!("/nodes/{}", escape(name))).await?;
+            Ok(node.id)
+        }
         None => Ok(client.get::<Info>("/info").await?.swarm.node_id),
     }
 }
@@ -131,15 +128,16 @@ async fn replace_data(
     Ok(())
 }
 
-/// Returns the node whose volume is the data, if that answers.
+/// Returns the node that has the volume in use, if that node responds.
 fn live_holder(
     name: &str,
     known: &[KnownVolume],
     nodes: &[NodeVolumes],
 ) -> Result<Option<String>, CliError> {
-    let mut holders: Vec<&KnownVolume> = known.iter().filter(|it| it.name == name).collect();
-    if holders.iter().any(|it| !it.services.is_empty()) {
-        holders.retain(|it| !it.services.is_empty());
+    let mut holders: Vec<&KnownVolume> =
+        known.iter().filter(|volume| volume.name == name).collect();
+    if holders.iter().any(|volume| !volume.services.is_empty()) {
+        holders.retain(|volume| !volume.services.is_empty());
     }
 
     match holders[..] {
@@ -155,22 +153,24 @@ fn live_holder(
     }
 }
 
-/// Fails if containers use the volume that the cluster would not stop for the exchange.
+/// Fails if the volume is used by containers that the cluster would not stop for the swap.
 fn check_stoppable(
     name: &str,
     node: &str,
     known: &[KnownVolume],
     nodes: &[NodeVolumes],
 ) -> Result<(), CliError> {
-    let recorded = known.iter().filter(|it| it.name == name);
-    if recorded.flat_map(|it| &it.services).next().is_some() {
+    let has_services = known
+        .iter()
+        .any(|volume| volume.name == name && !volume.services.is_empty());
+    if has_services {
         return Ok(());
     }
 
     let volumes = nodes
         .iter()
-        .filter(|it| it.id == node)
-        .flat_map(|it| &it.volumes);
+        .filter(|listed| listed.id == node)
+        .flat_map(|listed| &listed.volumes);
     let users: Vec<&str> = volumes
         .filter(|volume| volume.name == name)
         .flat_map(|volume| volume.users.iter().map(String::as_str))
@@ -198,13 +198,17 @@ fn unused_warning(
     known: &[KnownVolume],
     services: &[Service],
 ) -> Option<String> {
-    let restored = known.iter().find(|it| replace::is_at(it, name, node))?;
+    let restored = known
+        .iter()
+        .find(|volume| replace::is_at(volume, name, node))?;
     if !restored.mounted_by.is_empty() {
         return None;
     }
 
-    let mut others = known.iter().filter(|it| it.name == name);
-    if let Some(other) = others.find(|it| !it.mounted_by.is_empty()) {
+    let mounted_elsewhere = known
+        .iter()
+        .find(|volume| volume.name == name && !volume.mounted_by.is_empty());
+    if let Some(other) = mounted_elsewhere {
         return Some(format!(
             "{} stays with the volume {name} of node {}; run 'shoal volume promote --node {} {name}' to use the \
              restored one",
@@ -214,11 +218,16 @@ fn unused_warning(
         ));
     }
 
-    let mounts = services.iter().flat_map(|it| it.spec.common_mounts());
-    let mounted: Vec<&String> = mounts.map(|mount| &mount.source).collect();
+    let mounts = services
+        .iter()
+        .flat_map(|service| service.spec.common_mounts());
+    let mounted: Vec<&str> = mounts.map(|mount| mount.source.as_str()).collect();
+    if mounted.contains(&name) {
+        return None;
+    }
+
     let suffix = format!("_{name}");
     let advice = match mounted.iter().find(|other| other.ends_with(&suffix)) {
-        _ if mounted.iter().any(|other| *other == name) => return None,
         Some(other) => format!("did you mean {other}?"),
         None => "the volumes of a stack are named STACK_VOLUME".to_owned(),
     };

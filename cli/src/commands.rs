@@ -75,7 +75,7 @@ pub(crate) enum Command {
     /// Manage images
     #[command(subcommand)]
     Image(image::ImageCommand),
-    /// Try the alerts of the cluster
+    /// Test the cluster's alerts
     #[command(subcommand)]
     Alert(alert::AlertCommand),
     /// Manage the disk of this node
@@ -95,7 +95,7 @@ pub(crate) enum Command {
     Save(image::save::SaveArgs),
     /// Create a tag TARGET_IMAGE that refers to SOURCE_IMAGE on this node
     Tag(image::tag::TagArgs),
-    /// Run a program once on any node, and exit with its status
+    /// Run a container once on any node, and exit with its status
     Run(Box<run::RunArgs>),
     /// List the tasks of all nodes
     Ps(ps::PsArgs),
@@ -280,7 +280,7 @@ where
 
 /// Returns the error for a response of the daemon that is not the expected JSON.
 fn decode_error(error: serde_json::Error) -> CliError {
-    CliError::Failed(format!("failed to decode the daemon's answer: {error}"))
+    CliError::Failed(format!("failed to decode the daemon's response: {error}"))
 }
 
 /// Returns an ID as listings show it: shortened, unless `--no-trunc` is given.

@@ -154,7 +154,7 @@ async fn create(
             spec["IPAM"] = Value::Null;
             client.post::<_, Value>(&path, &spec).await?;
             warn(&[format!(
-                "network {} has other addresses than in the swarm: {refusal}",
+                "network {} has different addresses than in the swarm: {refusal}",
                 text(&spec["Name"])
             )]);
         }

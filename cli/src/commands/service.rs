@@ -120,8 +120,8 @@ pub(crate) fn split_volume_warnings(spec: &ServiceSpec, old: Option<&ServiceSpec
     let mut warnings = Vec::new();
     for volume in spec.split_volumes().difference(&known) {
         warnings.push(format!(
-            "replicas of {name} on different nodes each get a volume {volume} with files of its own; the label \
-             {VOLUMES}={SHARED} keeps them on one node, and {VOLUMES}={PER_REPLICA} says that this is wanted"
+            "replicas of {name} on different nodes each get a separate volume {volume}; set the label \
+             {VOLUMES}={SHARED} to keep them on one node, or {VOLUMES}={PER_REPLICA} if this is intended"
         ));
     }
     warnings

@@ -38,7 +38,7 @@ pub(crate) enum VolumeCommand {
     Ls(ls::LsArgs),
     /// Move a volume and the tasks that use it to another node
     Move(mv::MoveArgs),
-    /// Go on with the standby copy of a volume, or with a volume that was set aside
+    /// Fail over to the standby copy of a volume, or to a volume that was set aside
     Promote(promote::PromoteArgs),
     /// Remove unused volumes on all nodes, named ones as well
     Prune(prune::PruneArgs),
@@ -107,7 +107,7 @@ pub(super) async fn left_behind(client: &Client, node_id: &str) -> Vec<String> {
         }) => return Vec::new(),
         Err(error) => {
             return vec![format!(
-                "WARNING: failed to ask which volumes stay on that node: {error}; 'shoal status' names those that \
+                "WARNING: failed to list the volumes that stay on that node: {error}; 'shoal status' names those that \
                  services wait for"
             )];
         }
@@ -124,7 +124,7 @@ fn left_behind_warning(volume: &KnownVolume) -> String {
     let KnownVolume { name, hostname, .. } = volume;
     printable(&format!(
         "WARNING: volume {name} stays on the disk of {hostname}, and {} will not start without it; keep that \
-         machine and join it again, or see 'shoal status' for other ways to go on",
+         machine and join it again, or see 'shoal status' for other options",
         volume.services.join(", ")
     ))
 }
@@ -182,7 +182,7 @@ fn find<'a>(
         _ => {
             let hosts: Vec<&str> = found.iter().map(|(node, _)| &*node.hostname).collect();
             Err(CliError::Failed(format!(
-                "several nodes have a volume {name}: {}; say which with --node",
+                "several nodes have a volume {name}: {}; choose one with --node",
                 hosts.join(", ")
             )))
         }
@@ -215,7 +215,7 @@ mod tests {
         assert_eq!(found("a"), Ok("n1"));
         assert_eq!(
             found("b"),
-            Err("several nodes have a volume b: n1, n2; say which with --node".to_owned())
+            Err("several nodes have a volume b: n1, n2; choose one with --node".to_owned())
         );
         assert_eq!(found("c"), Err("get c: no such volume".to_owned()));
     }

@@ -12,9 +12,9 @@ use crate::prompt::PassphraseArgs;
 #[derive(Debug, clap::Args)]
 #[command(
     after_long_help = "Redirect the backup to a file: shoal backup > cluster.backup\n\n\
-                        It contains services, secrets, configs, networks, nodes, settings and the keys of the cluster, encrypted with a \
-                        passphrase. It does not contain volumes, images and logs.\n\n\
-                        'shoal init --restore cluster.backup' restores the cluster."
+                       It contains services, secrets, configs, networks, nodes, settings and the keys of the cluster, \
+                       encrypted with a passphrase. It does not contain volumes, images and logs.\n\n\
+                       'shoal init --restore cluster.backup' restores the cluster."
 )]
 pub(crate) struct BackupArgs {
     #[command(flatten)]

@@ -36,7 +36,7 @@ pub(crate) async fn run(client: &Client, node: &str, format: &str) -> Result<(),
     let values: Vec<Value> = match client.get(&format!("{PATH}{query}")).await {
         Err(error) if error.is_not_found() && node.is_empty() => {
             return Err(CliError::Failed(
-                "the daemon makes no forecasts: upgrade it".to_owned(),
+                "the daemon does not support --if-lost; upgrade it".to_owned(),
             ));
         }
         response => response?,

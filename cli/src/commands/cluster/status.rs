@@ -26,16 +26,16 @@ const SYNC_POLL: Duration = Duration::from_millis(100);
 /// Flags of `status`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_long_help = "Exit status: 0 if the cluster is well, 1 if it is not or does not answer.\n\
-                        Services that lack tasks are listed with the reason. They change the exit status only with --services: to 3 if the \
-                        cluster is well."
+    after_long_help = "Exit status: 0 if the cluster is healthy, 1 if it is not or does not respond.\n\
+                       Services that lack tasks are listed with the reason. They change the exit status only with \
+                       --services: to 3 if the cluster is healthy."
 )]
 pub(crate) struct StatusArgs {
     /// Exit with status 3 if a service lacks tasks, or runs on one of two volumes of a name
     #[arg(long)]
     services: bool,
-    /// Say what the loss of a node would do to each service, or of every node in turn; exit with status 3 if one would
-    /// stop
+    /// Show how the loss of a node, or of every node in turn, would affect each service; exit with status 3 if a
+    /// service would stop
     #[arg(long, value_name = "NODE", num_args = 0..=1, default_missing_value = "", conflicts_with = "services")]
     if_lost: Option<String>,
     /// Format output: 'table', 'json', or a Go template
@@ -68,7 +68,7 @@ pub(crate) async fn run(client: &Client, args: StatusArgs) -> Result<(), CliErro
     match (status.is_healthy(), &status.services) {
         (false, _) => Err(CliError::Failed(String::new())),
         (true, None) if args.services => Err(CliError::Failed(
-            "the daemon does not tell about services: upgrade it".to_owned(),
+            "the daemon does not report the health of services; upgrade it".to_owned(),
         )),
         (true, Some(under_replicated)) if args.services && !under_replicated.is_empty() => {
             Err(CliError::Exited(EXIT_UNDER_REPLICATED))

@@ -110,7 +110,7 @@ async fn show(
             }
             _ = tick.tick() => state.tick(now_nanos()),
             _ = interrupt.recv() => return Ok(()),
-            _ = terminate.recv() => return Err(CliError::Failed("ended by a signal".to_owned())),
+            _ = terminate.recv() => return Err(CliError::Failed("terminated by a signal".to_owned())),
             _ = hangup.recv() => return Err(CliError::Failed(String::new())),
         }
     }

@@ -17,8 +17,8 @@ use crate::table;
 #[derive(Debug, clap::Args)]
 #[command(
     args_conflicts_with_subcommands = true,
-    after_long_help = "Install the new version on one node after the other, in any order. Tasks keep running. Until the upgrade is finished, \
-                       the older version can be installed again on any node."
+    after_long_help = "Install the new version on one node after the other, in any order. Tasks keep running. Until \
+                       the upgrade is finished, the older version can be installed again on any node."
 )]
 pub(crate) struct UpgradeArgs {
     #[command(subcommand)]
@@ -30,7 +30,7 @@ pub(crate) struct UpgradeArgs {
 
 #[derive(Debug, Subcommand)]
 enum UpgradeCommand {
-    /// Turn on what the new version adds, once all nodes run it; they cannot go back then
+    /// Enable the new version's features once all nodes run it; this prevents a downgrade
     Finish,
 }
 
@@ -97,8 +97,8 @@ fn render(mut upgrade: Upgrade) -> String {
             format!("No upgrade is under way. No node can go back to a version before {level}.")
         }
         (next, []) => format!(
-            "All nodes run {next}, and every one can still go back to {level}. 'shoal upgrade finish' turns on what is new \
-             and ends that."
+            "All nodes run {next}, and every one can still go back to {level}. Run 'shoal upgrade finish' to \
+             enable the new features, which prevents a downgrade."
         ),
         (next, behind) => format!(
             "The upgrade from {level} to {next} is under way, and every node can go back. Still to be upgraded: {}.",
@@ -161,7 +161,7 @@ mod tests {
                     The upgrade from 0.1 to 0.2 is under way, and every node can go back. Still to be upgraded: n2, n10.\n";
         assert_eq!(upgrade("0.2", mixed), want);
         let all = || vec![node("n1", "0.2.0", false)];
-        assert!(upgrade("0.2", all()).contains("'shoal upgrade finish' turns on"));
+        assert!(upgrade("0.2", all()).contains("Run 'shoal upgrade finish'"));
         assert!(upgrade("", all()).contains("No upgrade is under way"));
     }
 }

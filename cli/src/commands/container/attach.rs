@@ -11,7 +11,7 @@ use crate::short_names;
 /// Flags of `attach`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct AttachArgs {
-    /// Override the key sequence for detaching from the program [default: ctrl-p,ctrl-q]
+    /// Override the key sequence for detaching from the container [default: ctrl-p,ctrl-q]
     #[arg(long, value_name = "KEYS")]
     detach_keys: Option<DetachKeys>,
     /// Do not attach STDIN

@@ -28,12 +28,13 @@ const DIRECTORY: u32 = 1 << 31;
 /// Flags of `cp`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_long_help = "TASK is a task's name (SERVICE.SLOT) or ID, or the name of a service with one task. Use '-' as the \
-                             source to unpack a tar archive from STDIN in a directory of the task, or as the destination to \
-                             write one to STDOUT. A source that ends with '/.' stands for the content of that directory."
+    after_long_help = "TASK is a task's name (SERVICE.SLOT) or ID, or the name of a service with one task. Use '-' as \
+                       the source to unpack a tar archive from STDIN in a directory of the task, or as the \
+                       destination to write one to STDOUT. A source that ends with '/.' stands for the content of \
+                       that directory."
 )]
 pub(crate) struct CpArgs {
-    /// Archive mode: files keep their owners here, and belong to the container's user there
+    /// Archive mode: files copied out keep their owners, and files copied in belong to the container's user
     #[arg(short, long)]
     archive: bool,
     /// Always follow symbol link in SOURCE
@@ -152,9 +153,7 @@ impl<'a> ContainerFiles<'a> {
             .ok()
             .and_then(|json| serde_json::from_slice(&json).ok());
         stat.ok_or_else(|| {
-            CliError::Failed(format!(
-                "failed to decode what the daemon says about {path}"
-            ))
+            CliError::Failed(format!("failed to decode the daemon's response for {path}"))
         })
     }
 

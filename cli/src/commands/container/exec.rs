@@ -79,7 +79,7 @@ pub(crate) async fn run(client: &Client, args: ExecArgs) -> Result<(), CliError>
     let created: Value = client.post(&path, &config).await?;
     let id = created["Id"]
         .as_str()
-        .ok_or_else(|| CliError::Failed("the daemon's answer has no ID".to_owned()))?;
+        .ok_or_else(|| CliError::Failed("the daemon's response has no ID".to_owned()))?;
 
     let path = format!("{path}/{}", escape(id));
     let start = json!({"Detach": args.detach, "Tty": args.tty, "ConsoleSize": size});

@@ -21,7 +21,7 @@ const CONNECTIONS_MAX: usize = 64;
 /// Flags of `port-forward`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct PortForwardArgs {
-    /// Local address to listen on; all who reach it reach the task
+    /// Local address to listen on; anyone who can connect to it can reach the task
     #[arg(long, default_value = "127.0.0.1", value_name = "IP")]
     address: IpAddr,
     /// Name of a service for its first running task, or a task (e.g. shop_db, db or db.1)

@@ -35,16 +35,16 @@ pub(crate) struct RunArgs {
     /// Name of the job
     #[arg(long, default_value = "", hide_default_value = true)]
     name: String,
-    /// Remove the job when its program has ended
+    /// Remove the job when its container exits
     #[arg(long, conflicts_with = "detach")]
     rm: bool,
     /// Print the job's ID and do not wait
     #[arg(short, long)]
     detach: bool,
-    /// Override the key sequence for detaching from the program [default: ctrl-p,ctrl-q]
+    /// Override the key sequence for detaching from the container [default: ctrl-p,ctrl-q]
     #[arg(long, value_name = "KEYS")]
     detach_keys: Option<DetachKeys>,
-    /// Give the program this command's input
+    /// Forward STDIN to the container
     #[arg(short, long)]
     interactive: bool,
     /// Allocate a pseudo-TTY
@@ -63,14 +63,14 @@ pub(crate) struct RunArgs {
     /// Placement constraints (e.g. node.labels.zone==a)
     #[arg(long, value_name = "EXPRESSION")]
     constraint: Vec<String>,
-    /// Attach a filesystem mount (type=bind|volume|tmpfs,source=…,target=…,readonly). The program runs where its
-    /// volumes are
+    /// Attach a filesystem mount (type=bind|volume|tmpfs,source=…,target=…,readonly). The container runs where
+    /// its volumes are
     #[arg(long, value_name = "MOUNT")]
     mount: Vec<MountFlag>,
-    /// Specify secrets to expose to the program (NAME, or source=…,target=…,uid=…,gid=…,mode=…)
+    /// Specify secrets to expose to the container (NAME, or source=…,target=…,uid=…,gid=…,mode=…)
     #[arg(long, value_parser = secrets::secret, value_name = "SECRET")]
     secret: Vec<FileFlag>,
-    /// Specify configurations to expose to the program (NAME, or source=…,target=…,uid=…,gid=…,mode=…)
+    /// Specify configurations to expose to the container (NAME, or source=…,target=…,uid=…,gid=…,mode=…)
     #[arg(long, value_parser = secrets::config, value_name = "CONFIG")]
     config: Vec<FileFlag>,
     /// Network attachments (NAME, or name=…,alias=…)
@@ -114,7 +114,10 @@ pub(crate) async fn run(client: &Client, args: RunArgs) -> Result<(), CliError> 
             // Remove a job that failed to start, or nodes would keep retrying it.
             Ok(outcome) => (outcome.report(), !args.rm && matches!(outcome, Outcome::Exited(_))),
             Err(CliError::Detached) => {
-                eprintln!("\nthe program goes on: 'shoal attach {job}' returns to it, 'shoal service rm {job}' ends it");
+                eprintln!(
+                    "\nthe container keeps running; run 'shoal attach {job}' to reattach, or \
+                     'shoal service rm {job}' to stop it"
+                );
                 (Ok(()), true)
             }
             Err(interrupted @ CliError::Exited(_)) => (Err(interrupted), false),

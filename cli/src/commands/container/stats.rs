@@ -131,7 +131,7 @@ pub(crate) async fn run(client: &Client, mut args: StatsArgs) -> Result<(), CliE
 
 fn warning(node: &NodeUsage) -> String {
     format!(
-        "WARNING: node {} did not answer: {}",
+        "WARNING: node {} did not respond: {}",
         node.hostname, node.error
     )
 }

@@ -11,7 +11,8 @@ use crate::table::printable;
 /// Flags of `context create`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_long_help = "A machine that does not answer is left out with a warning. Run the command again to add machines."
+    after_long_help = "A machine that does not respond is skipped with a warning. Run the command again to add \
+                       machines."
 )]
 pub(crate) struct CreateArgs {
     /// Name of the context
@@ -51,7 +52,8 @@ pub(super) async fn run(store: &ContextStore, args: CreateArgs) -> Result<(), Cl
 
     let Some((cluster, nodes)) = cluster else {
         return Err(CliError::Failed(
-            "none of these machines answers as a manager; name one, or start a cluster with 'shoal machine init'".to_owned(),
+            "none of these machines responds as a manager; name one, or run 'shoal machine init' to start a cluster"
+                .to_owned(),
         ));
     };
     for KnownMachine { node: id, host, .. } in &machines {
@@ -63,7 +65,7 @@ pub(super) async fn run(store: &ContextStore, args: CreateArgs) -> Result<(), Cl
     }
     if store.is_taken(name) && store.load(name)?.cluster != cluster {
         return Err(CliError::Failed(format!(
-            "the context '{name}' leads to another cluster; choose another name, or run 'shoal context rm {name}'"
+            "the context '{name}' refers to another cluster; choose another name, or run 'shoal context rm {name}'"
         )));
     }
 

@@ -43,7 +43,7 @@ pub(crate) async fn run(client: &Client, args: PullArgs) -> Result<(), CliError>
     .await?;
     if !is_complete {
         return Err(CliError::Failed(format!(
-            "the daemon ended before {image} was pulled: try again"
+            "the daemon's response ended before {image} was pulled; try again"
         )));
     }
 

@@ -25,7 +25,7 @@ pub(crate) struct PushArgs {
 pub(crate) async fn run(client: &Client, args: PushArgs) -> Result<(), CliError> {
     let Some(given) = Reference::parse(&args.image).filter(|given| given.digest.is_none()) else {
         return Err(CliError::Misused(format!(
-            "invalid reference format: '{}' is no NAME[:TAG]",
+            "invalid reference format: '{}' is not NAME[:TAG]",
             args.image
         )));
     };
@@ -53,7 +53,7 @@ pub(crate) async fn run(client: &Client, args: PushArgs) -> Result<(), CliError>
     .await?;
     if !is_complete {
         return Err(CliError::Failed(format!(
-            "the daemon ended before {image} was pushed: try again"
+            "the daemon's response ended before {image} was pushed; try again"
         )));
     }
 

@@ -8,7 +8,7 @@ use crate::output::print;
 /// Flags of `image rm`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RmArgs {
-    /// Force removal of the image, also if containers that have stopped use it
+    /// Force removal of the image, even if stopped containers use it
     #[arg(short, long)]
     force: bool,
     /// Image names or IDs

@@ -37,7 +37,7 @@ pub(crate) async fn run(client: &Client, args: SaveArgs) -> Result<(), CliError>
     };
     if fs::metadata(&file).is_ok_and(|metadata| !metadata.is_file()) {
         return Err(CliError::Misused(format!(
-            "{} is no regular file: leave out -o to write to STDOUT",
+            "{} is not a regular file; omit -o to write to STDOUT",
             file.display()
         )));
     }

@@ -11,7 +11,7 @@ pub(crate) struct TagArgs {
     /// Image name or ID
     #[arg(value_name = "SOURCE_IMAGE[:TAG]")]
     source: String,
-    /// Its further name
+    /// Additional name for the image
     #[arg(value_name = "TARGET_IMAGE[:TAG]")]
     target: String,
 }

@@ -16,7 +16,7 @@ pub(super) fn secrets(source: &Source, secrets: &[&Value]) -> Option<String> {
         .map(|secret| create_secret_command(source, secret))
         .collect();
     Some(format!(
-        "Swarm does not give out secrets. Create them:\n{commands}"
+        "Swarm does not expose the data of secrets. Create them:\n{commands}"
     ))
 }
 
@@ -30,7 +30,7 @@ fn create_secret_command(source: &Source, secret: &Value) -> String {
 
     match read_secret_command(source, secret) {
         Some(read) => format!("  {read} | {create} -\n"),
-        None => format!("  {create} FILE    # no running task has it as it was created\n"),
+        None => format!("  {create} FILE    # no running task has its original data\n"),
     }
 }
 
@@ -68,7 +68,7 @@ pub(super) fn labels(source: &Source, existing: &Existing) -> Option<String> {
             let labels = flags("--label-add", &node["Spec"]["Labels"]);
             let name = text(&node["Description"]["Hostname"]);
             commands += &format!(
-                "  shoal node update {labels}NODE    # in the place of {}\n",
+                "  shoal node update {labels}NODE    # the node that replaces {}\n",
                 shell_quote(name)
             );
         }
@@ -119,7 +119,7 @@ pub(super) fn constraints(spec: &Value) -> Option<String> {
 pub(super) fn move_data(source: &Source, service: &Value, replicas: u64) -> String {
     let name = text(&service["Spec"]["Name"]);
     format!(
-        "Service {name} keeps data, so it has no replicas here yet. To move it:\n  \
+        "Service {name} is stateful, so it has no replicas here yet. To move it:\n  \
          shoal service update -d --on-node-loss wait {name}    # for a database; say so in its stack file, too\n  \
          docker service scale -d {name}=0    # on a manager of the swarm\n{}",
         copy_commands(
@@ -136,7 +136,7 @@ pub(super) fn explain_skipped(source: &Source, service: &Value, is_job: bool) ->
     let why = if is_job {
         "is a job, which would run again"
     } else {
-        "is global and keeps data, and would start at once"
+        "is global and stateful, and would start at once"
     };
     let steps = copy_commands(source, service, &format!("shoal import --from URL {name}"));
     format!("Service {name} {why}. To import it:\n{steps}")
@@ -168,7 +168,7 @@ fn copy_commands(source: &Source, service: &Value, start: &str) -> String {
             );
         } else if name.contains("{{") {
             by_hand += &format!(
-                "  # bring each volume of the template {} with 'shoal volume restore'\n",
+                "  # copy each volume of the template {} with 'shoal volume restore'\n",
                 shell_quote(name)
             );
         } else {

@@ -93,7 +93,7 @@ fn services_without_data_start_and_the_rest_is_explained() {
         "shoal node update --label-add 'disk=fast ssd' NODE",
         "Service shop_db waits for its secrets: key",
         "Service migrate is a job",
-        "Service agent is global and keeps data",
+        "Service agent is global and stateful",
     ] {
         assert!(advice.contains(want), "{want}\n{advice}");
     }

@@ -26,8 +26,8 @@ use crate::table::printable;
     after_long_help = "A machine that is a member already keeps its version; it is checked and remembered."
 )]
 pub(crate) struct AddArgs {
-    /// Address at which other nodes reach the machine [default: that in the managers' private network, or that of its
-    /// default route]
+    /// Address at which other nodes reach the machine [default: its address in the managers' private network, or that
+    /// of its default route]
     #[arg(long, value_name = "IP|INTERFACE[:PORT]")]
     advertise_addr: Option<String>,
     /// Join as a manager, which is the default in a cluster of peers
@@ -41,7 +41,7 @@ pub(crate) struct AddArgs {
     outbound_only: bool,
     #[command(flatten)]
     packages: PackageArgs,
-    /// The machines, as ssh reaches them; the user is root or may use sudo
+    /// ssh addresses of the machines; the user is root or may use sudo
     #[arg(required = true, value_name = "[USER@]HOST[:PORT]")]
     machines: Vec<Remote>,
 }
@@ -122,8 +122,8 @@ async fn add(
     let cluster = Cluster::read(client).await?;
     if host.facts.is_member() && cluster.node(&host.facts.node).is_none() {
         return Err(host.shell.error(
-            "it is a member of another cluster, or was removed from this one, and was not changed; to end its tasks \
-             and its membership, run 'shoal leave --force' on it, then add it again",
+            "it is a member of another cluster, or was removed from this one, and was not changed; to stop its \
+             tasks and end its membership, run 'shoal leave --force' on it, then add it again",
         ));
     }
 
@@ -221,7 +221,7 @@ async fn mention_former_nodes(
 
     for Node { id, .. } in former {
         host.shell.report(format!(
-            "it seems to be reinstalled: its former node {id} is still listed"
+            "it seems to have been reinstalled: its former node {id} is still listed"
         ));
 
         let volumes: Vec<KnownVolume> = match client.get("/shoal/data").await {

@@ -36,7 +36,7 @@ pub(crate) struct InitArgs {
     name: String,
     #[command(flatten)]
     packages: PackageArgs,
-    /// The machines, as ssh reaches them; the user is root or may use sudo
+    /// ssh addresses of the machines; the user is root or may use sudo
     #[arg(required = true, value_name = "[USER@]HOST[:PORT]")]
     machines: Vec<Remote>,
 }

@@ -23,8 +23,8 @@ const ARCHITECTURES: [[&str; 2]; 2] = [["x86_64", "amd64"], ["aarch64", "arm64"]
 #[derive(Debug, clap::Args)]
 pub(super) struct PackageArgs {
     /// A .deb, .rpm or .tar.gz of shoal, or a directory or https:// URL with a release and its SHA256SUMS; if repeated,
-    /// each machine gets the first that fits it [default: the archive that scripts/archive has built, this program and
-    /// the shoald beside it, or this program's release]
+    /// each machine gets the first that fits it [default: the archive that scripts/archive has built, this binary and
+    /// the shoald next to it, or this binary's release]
     #[arg(long = "package", value_name = "FILE|DIR|URL", value_parser = Source::parse)]
     sources: Vec<Source>,
 }
@@ -73,11 +73,11 @@ pub(super) enum PackageError {
     ReadFile(io::Error),
     #[error("{0}; name a --package")]
     PackBinaries(io::Error),
-    #[error("{0}; name the place of a release's files, or one package file")]
+    #[error("{0}; name the location of a release's files, or a single package file")]
     ListRelease(ReleaseError),
     #[error(transparent)]
     ReadRelease(ReleaseError),
-    #[error("{name} does not have the checksum that SHA256SUMS lists; get both again")]
+    #[error("{name} does not have the checksum that SHA256SUMS lists; download both again")]
     ChecksumMismatch { name: String },
     /// Has one reason for each `--package`.
     #[error("{}; name a package that fits with --package", reasons.join("; "))]
@@ -120,7 +120,7 @@ impl PackageArgs {
                 Ok(Package::new(
                     Format::Archive,
                     bytes,
-                    "the programs beside this client",
+                    "the binaries next to this client",
                 ))
             }
             Choice::File(file) => {
@@ -231,7 +231,7 @@ impl Source {
         if text.starts_with("https://") {
             Ok(Self::Release(Release::Url(text.to_owned())))
         } else if text.contains("://") {
-            Err("a URL has to begin with https://, as root will run what it leads to")
+            Err("a URL must begin with https://, because the download is run as root")
         } else if Path::new(text).is_dir() {
             Ok(Self::Release(Release::Directory(text.into())))
         } else {

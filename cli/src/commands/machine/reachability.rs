@@ -111,7 +111,7 @@ pub(super) async fn check_inbound(
     let others = others.filter_map(|other| Some((other, cluster.logins.get(&other.id)?)));
     let Some((other, login)) = others.min_by_key(|(other, _)| other.id != cluster.manager) else {
         host.shell
-            .report("its port was not tried, as the ssh address of no other node is known");
+            .report("its port was not probed, because no other node's ssh address is known");
         return Ok(());
     };
 
@@ -131,7 +131,8 @@ pub(super) async fn check_inbound(
     let mut advice = vec![opening.explain_shut(&other.description.hostname, address)];
     advice.extend(openings.remedies(std::slice::from_ref(&opening.name)));
     Err(CliError::Failed(format!(
-        "{}\nThe machine has joined. Run the same command again to check it, or with --outbound-only if it is behind NAT.",
+        "{}\nThe machine has joined. Run the same command again to check it, or with --outbound-only if it is \
+         behind NAT.",
         advice.join("\n")
     )))
 }

@@ -106,7 +106,7 @@ async fn download(url: &str, bytes_max: u64, shows_progress: bool) -> io::Result
     let bytes = read_limited(curl.stdout.take().expect("it is a pipe"), bytes_max).await?;
     let status = curl.wait().await?;
     if !status.success() {
-        return Err(io::Error::other(format!("curl ended with {status}")));
+        return Err(io::Error::other(format!("curl failed with {status}")));
     }
     Ok(bytes)
 }

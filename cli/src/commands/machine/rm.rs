@@ -28,13 +28,13 @@ pub(crate) struct RmArgs {
     /// Delete the standby copies, and the volumes that are left in /var/lib/shoal
     #[arg(long)]
     delete_data: bool,
-    /// Go on although tasks or volumes cannot move; on the last machine, end the cluster
+    /// Continue even if tasks or volumes cannot move; on the last machine, delete the cluster
     #[arg(short, long)]
     force: bool,
-    /// Node that gets the volumes [default: the one with the most free disk that takes their tasks]
+    /// Node that gets the volumes [default: the one with the most free disk space that accepts their tasks]
     #[arg(long, value_name = "NODE")]
     to: Option<String>,
-    /// The machine, as ssh reaches it; the user is root or may use sudo
+    /// ssh address of the machine; the user is root or may use sudo
     #[arg(value_name = "[USER@]HOST[:PORT]")]
     machine: Remote,
 }
@@ -82,7 +82,7 @@ async fn remove_from_cluster(
     if cluster.nodes.len() == 1 {
         if !args.force {
             return Err(host.shell.error(
-                "it is the last machine; add --force to end the cluster with its services and secrets",
+                "it is the last machine; add --force to delete the cluster with its services and secrets",
             ));
         }
         return leave(host, "/swarm/leave?force=1").await;
@@ -119,7 +119,7 @@ fn other_manager(cluster: &Cluster, host: &Host) -> Result<Client, CliError> {
             "no other manager is ready; make one with 'shoal node promote', or remove the other nodes first",
         )),
         None => Err(host.shell.error(
-            "the ssh address of no other manager is known; add one with 'shoal context create'",
+            "no other manager's ssh address is known; run 'shoal context create' to add one",
         )),
     }
 }

@@ -124,7 +124,7 @@ impl Shell {
             Ok(Ok(Ok(output))) => return Ok(output),
             Ok(Ok(Err(output))) => output,
             Ok(Err(_)) => "the connection broke; run the same command again to continue".to_owned(),
-            Err(_) => format!("no answer within {} minutes", STEP_TIMEOUT.as_secs() / 60),
+            Err(_) => format!("no response within {} minutes", STEP_TIMEOUT.as_secs() / 60),
         };
         Err(self.error(format!("failed to {purpose}: {cause}")))
     }

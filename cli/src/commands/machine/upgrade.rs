@@ -18,18 +18,18 @@ mod baseline;
 /// Flags of `machine upgrade`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_long_help = "Tasks keep running. Until 'shoal upgrade finish', the older package takes the cluster back."
+    after_long_help = "Tasks keep running. Until 'shoal upgrade finish', the older package rolls the cluster back."
 )]
 pub(crate) struct UpgradeArgs {
     /// Skip the checks of the cluster's version and health, as when no manager starts
     #[arg(long, requires = "machines")]
     force: bool,
-    /// Go on although the cluster is less healthy than before an upgrade that has stopped
+    /// Continue even if the cluster is less healthy than before an interrupted upgrade
     #[arg(long, conflicts_with = "force")]
     accept_problems: bool,
     #[command(flatten)]
     packages: PackageArgs,
-    /// The machines, as ssh reaches them [default: all of the cluster]
+    /// ssh addresses of the machines [default: all of the cluster]
     #[arg(value_name = "[USER@]HOST[:PORT]")]
     machines: Vec<Remote>,
 }
@@ -68,10 +68,10 @@ pub(super) async fn run(client: &Client, args: UpgradeArgs) -> Result<(), CliErr
 
 fn resume_hint(has_unproven_baseline: bool) -> &'static str {
     if has_unproven_baseline {
-        "The upgrade has stopped. Mend the cause and run it again, go back with the older --package, or \
-         go on with --accept-problems."
+        "The upgrade has stopped. Fix the cause and run it again, roll back with the older --package, or \
+         continue with --accept-problems."
     } else {
-        "The upgrade has stopped. Run it again to continue, or name the machines to go on with."
+        "The upgrade has stopped. Run it again to continue, or name the machines to upgrade."
     }
 }
 
@@ -183,7 +183,7 @@ async fn record_baseline(
     // A failure is not fatal: the upgrade may be the fix for a cluster that accepts no writes.
     if let Err(error) = baseline.store(client).await {
         host.shell.report(format!(
-            "a second run will not know how healthy the cluster is now: {error}"
+            "failed to save the cluster's current health for a second run: {error}"
         ));
     }
     *unproven = Some(baseline.clone());
@@ -230,7 +230,7 @@ fn choose_baseline(
             let suspect = status.nodes.iter().find(|other| other.id == earlier.node);
             let name = suspect.map_or(&earlier.node, |suspect| &suspect.hostname);
             Err(format!(
-                "it is left as it is, since the cluster has not recovered from the upgrade of {name}: {damage}"
+                "it was not upgraded, because the cluster has not recovered from the upgrade of {name}: {damage}"
             ))
         }
     }
@@ -250,7 +250,7 @@ async fn print_version(host: &Host) -> Result<(), CliError> {
     let version = response["Version"].as_str().unwrap_or_default();
     if version != host.facts.version {
         return Err(host.shell.error(format!(
-            "the daemon still runs {version}; 'systemctl cat shoald' shows which program its unit starts"
+            "the daemon still runs {version}; 'systemctl cat shoald' shows which binary its unit starts"
         )));
     }
 

@@ -117,7 +117,7 @@ fn render(nodes: &[NodeReachability]) -> String {
 
     for node in nodes.iter().filter(|node| !node.error.is_empty()) {
         text.push_str(&format!(
-            "WARNING: node {} did not answer: {}\n",
+            "WARNING: node {} did not respond: {}\n",
             node.hostname, node.error
         ));
     }

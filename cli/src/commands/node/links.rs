@@ -53,7 +53,7 @@ pub(crate) async fn run(client: &Client, args: LinksArgs) -> Result<(), CliError
 
     for node in nodes.iter().filter(|node| !node.error.is_empty()) {
         let warning = format!(
-            "WARNING: node {} did not answer: {}",
+            "WARNING: node {} did not respond: {}",
             node.hostname, node.error
         );
         eprintln!("{}", printable(&warning));

@@ -39,7 +39,8 @@ pub(crate) async fn run(client: &Client, args: RoleArgs, role: Role) -> Result<(
         })?;
         if role == Role::Worker {
             eprintln!(
-                "The cluster's keys are being replaced, which ends earlier join tokens. `shoal status` warns if that fails."
+                "The cluster's keys are being replaced, which invalidates earlier join tokens. `shoal status` warns \
+                 if that fails."
             );
         }
         if has_secret {

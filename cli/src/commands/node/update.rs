@@ -71,11 +71,11 @@ async fn report_remaining_tasks(client: &Client, node: &str) -> Result<(), CliEr
             .get(&format!("/services/{}", task.service_id))
             .await?;
         let reason = match task.status.err.as_str() {
-            "" => "another one is being prepared",
+            "" => "its replacement is being prepared",
             reason => reason,
         };
         eprintln!(
-            "{}.{} goes on: {}",
+            "{}.{} keeps running: {}",
             service.spec.name,
             tasks::slot_name(&task),
             crate::table::printable(reason)

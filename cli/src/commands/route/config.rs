@@ -18,7 +18,7 @@ pub(crate) struct ConfigArgs {
     /// ACME directory for names with tls=auto (default Let's Encrypt)
     #[arg(long, value_name = "URL")]
     acme_directory: Option<String>,
-    /// PEM certificate to trust for that directory, beside the system's
+    /// PEM certificate to trust for that directory, in addition to the system's
     #[arg(long, value_name = "FILE")]
     acme_root: Option<String>,
     /// Contact address of the ACME account
@@ -30,7 +30,7 @@ pub(crate) struct ConfigArgs {
     /// Name of the secret with the MAC key for external account binding
     #[arg(long, value_name = "SECRET")]
     acme_eab_secret: Option<String>,
-    /// Proxies whose X-Forwarded-* headers are believed, separated by commas
+    /// Proxies whose X-Forwarded-* headers are trusted, separated by commas
     #[arg(long, value_name = "CIDR")]
     trusted_proxies: Option<String>,
     /// Accept the PROXY protocol from those proxies (true|false)

@@ -15,7 +15,7 @@ use crate::table::printable;
     after_long_help = "The cluster renews in the background, within the CA's limits. See 'shoal route ls'."
 )]
 pub(crate) struct RenewArgs {
-    /// Have the CA revoke the present certificates once they are replaced
+    /// Have the CA revoke the current certificates once they are replaced
     #[arg(long, requires = "names", conflicts_with = "new_account")]
     revoke: bool,
     /// Register another ACME account

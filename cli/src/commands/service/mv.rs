@@ -15,8 +15,9 @@ use crate::short_names::{self, Access};
 /// Flags of `service move`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_long_help = "The volumes of the tasks move first, as with 'shoal volume move'. If the target node already has volumes of \
-                        these names, the tasks use those. So a service can return to data that it had to leave behind."
+    after_long_help = "The volumes of the tasks move first, as with 'shoal volume move'. If the target node already \
+                       has volumes of these names, the tasks use those. So a service can return to data that it had \
+                       to leave behind."
 )]
 pub(crate) struct MoveArgs {
     #[command(flatten)]

@@ -15,9 +15,11 @@ use crate::table::printable;
 /// Flags of `service rebalance`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_long_help = "A task moves if a node that may take it has at least two tasks of the service fewer. One task is replaced at \
-                        a time, in the service's update order; the first failure ends the command. Tasks with data never move.\n\n\
-                        With the label shoal.rebalance=auto, a service does this by itself once a node has been well for five minutes."
+    after_long_help = "A task moves if an eligible node has at least two fewer tasks of the service. One task is \
+                       replaced at a time, in the service's update order; the first failure ends the command. \
+                       Stateful tasks never move.\n\n\
+                       With the label shoal.rebalance=auto, a service is rebalanced automatically once a node has \
+                       been healthy for five minutes."
 )]
 pub(crate) struct RebalanceArgs {
     /// Show which tasks would move, and move none

@@ -38,7 +38,7 @@ pub(crate) async fn run(client: &Client, args: ClusterSecretArgs) -> Result<(), 
     };
     let Some(secret) = secret else {
         return Err(CliError::Failed(
-            "this cluster has no cluster secret; 'shoal cluster-secret --rotate' gives it one"
+            "this cluster has no cluster secret; run 'shoal cluster-secret --rotate' to create one"
                 .to_owned(),
         ));
     };
@@ -65,7 +65,7 @@ pub(crate) async fn exists(client: &Client) -> bool {
 /// that are provisioned with it could no longer join.
 pub(crate) fn warn_of_former_manager(name: &str) {
     eprintln!(
-        "Note: {name} has had the cluster secret, with which any machine can join as a manager. Unless you still \
+        "Note: {name} knows the cluster secret, with which any machine can join as a manager. Unless you still \
          trust it and its disk, run 'shoal cluster-secret --rotate'."
     );
 }

@@ -125,8 +125,9 @@ async fn restore(client: &Client, file: &Path, args: &InitArgs) -> Result<(), Cl
     print(&format!(
         "Swarm restored from a backup of {backup_time}: this node is now its manager.\n\n\
          Services, secrets, configs, networks and settings are restored. Volumes are not part of a backup.\n\
-         The backup lists {} other nodes. Those that still run rejoin automatically; remove the others with 'shoal node rm' \
-         once they are down, and run 'shoal leave --force' on those that come back: a majority of the old managers would go on as a second cluster.\n",
+         The backup lists {} other nodes. Those that still run rejoin automatically; remove the others with \
+         'shoal node rm' once they are down, and run 'shoal leave --force' on those that come back: a majority of the \
+         old managers would continue as a second cluster.\n",
         nodes.len().saturating_sub(1)
     ))
 }

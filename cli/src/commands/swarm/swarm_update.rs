@@ -23,7 +23,7 @@ pub(crate) struct SettingsArgs {
     /// default (default 5s, and less on a steady LAN)
     #[arg(long, value_name = "DURATION")]
     dispatcher_heartbeat: Option<Nanos>,
-    /// Action for a task with data on a node that fails, unless its service has one: wait until the node returns or is
+    /// Action for a stateful task on a node that fails, unless its service sets one: wait until the node returns or is
     /// removed, or reschedule it without its data after 30s (default wait; reschedule in clusters from before 0.3)
     #[arg(long, value_parser = [WAIT, RESCHEDULE], value_name = "POLICY")]
     on_node_loss: Option<String>,
@@ -58,13 +58,13 @@ impl SettingsArgs {
 #[derive(Debug, clap::Args)]
 #[command(arg_required_else_help = true)]
 pub(crate) struct UpdateArgs {
-    /// Time for which a problem has to last, or to be over, until it is reported (ns|us|ms|s|m|h) (default 1m)
+    /// How long a problem must last, or be resolved, before it is reported (ns|us|ms|s|m|h) (default 1m)
     #[arg(long, value_name = "DURATION")]
     alert_delay: Option<Nanos>,
     /// Secret with a URL that is requested every minute while there is no problem ("" for none)
     #[arg(long, value_name = "SECRET")]
     alert_heartbeat: Option<String>,
-    /// Secret with the URL of a webhook (ntfy, Slack, Discord) that is told of problems ("" for none)
+    /// Secret with the URL of a webhook (ntfy, Slack, Discord) that is notified of problems ("" for none)
     #[arg(long, value_name = "SECRET")]
     alert_webhook: Option<String>,
     /// Change manager autolocking setting (true|false)

@@ -16,10 +16,10 @@ use crate::error::CliError;
 #[derive(Debug, clap::Args)]
 #[command(
     after_long_help = "Redirect the archive to a file: shoal volume backup db > db.tar\n\n\
-                        The volume is first copied on its node, while the tasks that use it run. Then they stop, later changes are copied, \
-                        and the tasks start again, before the archive is written. The copy needs a little more free space than the volume \
-                        takes, and is removed afterwards.\n\n\
-                        VOLUME@standby is read as it is, and stops nothing."
+                       The volume is first copied on its node, while the tasks that use it run. Then they stop, later \
+                       changes are copied, and the tasks start again, before the archive is written. The copy needs a \
+                       little more free space than the volume takes, and is removed afterwards.\n\n\
+                       VOLUME@standby is read as it is, and stops nothing."
 )]
 pub(crate) struct BackupArgs {
     /// Read the files in place: no task stops and no copy is made, but the archive is inconsistent if they change
@@ -36,7 +36,8 @@ pub(crate) struct BackupArgs {
 /// Writes a volume's files to standard output as a tar archive.
 pub(crate) async fn back_up(client: &Client, args: BackupArgs) -> Result<(), CliError> {
     if stdout().is_terminal() {
-        let text = "an archive cannot be written to a terminal; redirect it to a file: shoal volume backup VOLUME > FILE";
+        let text = "an archive cannot be written to a terminal; redirect it to a file: \
+                    shoal volume backup VOLUME > FILE";
         return Err(CliError::Failed(text.to_owned()));
     }
 
@@ -67,7 +68,7 @@ async fn copy(client: &Client, volume: &str, node: &str) -> Result<String, CliEr
         .filter(|copy| !copy.is_empty());
     copy.ok_or_else(|| {
         CliError::Failed(format!(
-            "the daemon did not say where the copy of volume {volume} is"
+            "the daemon did not report the name of the copy of volume {volume}"
         ))
     })
 }

@@ -111,7 +111,7 @@ async fn keep_volumes_of(
             .any(|node| node.id == volume.node_id && node.error.is_empty());
         if !is_listed {
             return Err(CliError::Failed(format!(
-                "volume {} is on node {}, which does not answer",
+                "volume {} is on node {}, which does not respond",
                 volume.name, volume.hostname
             )));
         }

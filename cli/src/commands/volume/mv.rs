@@ -16,10 +16,11 @@ use crate::error::CliError;
 /// Flags of `volume move`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_long_help = "The files are copied while the tasks that use them run. Then the tasks stop, later changes are copied, and the \
-                        tasks start on the other node. They are down for about as long as their program takes to stop and start. Other \
-                        volumes of the same tasks move as well.\n\n\
-                        If a node fails meanwhile, the volume is complete on one of the two nodes, and its tasks run there."
+    after_long_help = "The files are copied while the tasks that use them run. Then the tasks stop, later changes are \
+                       copied, and the tasks start on the other node. They are down for about as long as their \
+                       process takes to stop and start. Other volumes of the same tasks move as well.\n\n\
+                       If a node fails meanwhile, the volume is complete on one of the two nodes, and its tasks run \
+                       there."
 )]
 pub(crate) struct MoveArgs {
     /// Node of the volume; required if several nodes have one of this name

@@ -52,7 +52,8 @@ async fn fetch_estimate(client: &Client, spec: &ServiceSpec) -> Result<PauseEsti
 fn describe(service: &str, estimate: PauseEstimate, max_pause: Duration) -> String {
     let pause = Duration::from_millis(estimate.pause_ms);
     let text = format!(
-        "each round will freeze {service} for about {pause:?}, to read {} of busy files on a file system without reflinks",
+        "each replication cycle will freeze {service} for about {pause:?}, to read {} of busy files on a file system \
+         without reflinks",
         human_size(estimate.busy_bytes)
     );
 
@@ -61,7 +62,7 @@ fn describe(service: &str, estimate: PauseEstimate, max_pause: Duration) -> Stri
         return format!("Note: {text}");
     }
     format!(
-        "WARNING: {text}; rounds fail above {max_pause:?}, so raise the label {MAX_PAUSE}, or keep volumes on XFS"
+        "WARNING: {text}; cycles fail above {max_pause:?}, so raise the label {MAX_PAUSE}, or keep volumes on XFS"
     )
 }
 
@@ -72,7 +73,10 @@ mod tests {
     #[test]
     fn a_pause_near_the_limit_is_a_warning() {
         for (pause_ms, want) in [
-            (90, "Note: each round will freeze db for about 90ms"),
+            (
+                90,
+                "Note: each replication cycle will freeze db for about 90ms",
+            ),
             (700, "WARNING: "),
         ] {
             let estimate = PauseEstimate {

@@ -22,11 +22,11 @@ const REPLAN_POLL: Duration = Duration::from_millis(100);
 /// Flags of `volume promote`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_long_help = "The service goes on without what was written after the copy was taken. Its other volumes \
-                             are promoted too. When the former node returns, its task is stopped and its volume is \
-                             kept as VOLUME.aside-1. Until then a node that is only cut off may go on writing, \
-                             unless the service has --on-node-loss promote.\n\n\
-                             To go back, promote VOLUME.aside-1. No promotion removes a volume."
+    after_long_help = "The service continues without the data written after the copy was taken. Its other volumes are \
+                       promoted too. When the former node returns, its task is stopped and its volume is kept as \
+                       VOLUME.aside-1. Until then, a node that is only partitioned may keep writing, unless the \
+                       service has --on-node-loss promote.\n\n\
+                       To go back, promote VOLUME.aside-1. No promotion removes a volume."
 )]
 pub(crate) struct PromoteArgs {
     /// Exit immediately instead of waiting for the service to converge
@@ -35,8 +35,8 @@ pub(crate) struct PromoteArgs {
     /// Only show which copy would be promoted, and its age
     #[arg(long)]
     dry_run: bool,
-    /// Take the copy although the volume's node is up, it is damaged, or another volume of the service has none and
-    /// then starts empty
+    /// Promote even if the volume's node is up, the copy is damaged, or another volume of the service has no copy and
+    /// would start empty
     #[arg(long)]
     force: bool,
     /// Promote the copies of all volumes that this node had
@@ -226,7 +226,7 @@ fn describe(planned: &Promotion) -> String {
     let chosen = planned.chosen.join(", ");
     let former = match from.as_str() {
         "" => String::new(),
-        from => format!(" The present data, on {from}, are kept but no longer used."),
+        from => format!(" The current data, on {from}, is kept but no longer used."),
     };
     format!("The files of {chosen} on {to} become the data of {volumes}.{former}\n")
 }

@@ -68,7 +68,7 @@ pub(crate) async fn adopt(
     let promoted: Result<Promotion, CliError> = client.post(&path, &json!({"Node": node})).await;
     let promotion = promoted.map_err(|error| {
         CliError::Failed(format!(
-            "{error}; the new files are in volume {staged}, and 'shoal volume promote {staged}' tries again"
+            "{error}; the new files are in volume {staged}, so run 'shoal volume promote {staged}' to retry"
         ))
     })?;
 
@@ -82,7 +82,7 @@ pub(crate) async fn adopt(
     match swapped {
         Some(_) => Ok(promotion.services),
         None => Err(CliError::Failed(format!(
-            "volume {staged} has not replaced the data yet, which it does once their containers have stopped; see \
+            "volume {staged} has not replaced the data yet, and will once the containers have stopped; see \
              'shoal status'"
         ))),
     }

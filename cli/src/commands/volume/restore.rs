@@ -17,15 +17,15 @@ use crate::progress::{self as converge, Intent};
 #[derive(Debug, clap::Args)]
 #[command(
     after_long_help = "Read the archive from a file: shoal volume restore db < db.tar\n\n\
-                        The archive may be compressed with gzip or zstd. One that is truncated or empty is rejected, and \
-                        changes nothing."
+                       The archive may be compressed with gzip or zstd. One that is truncated or empty is rejected, \
+                       and changes nothing."
 )]
 pub(crate) struct RestoreArgs {
     /// Node for the volume [default: this node, or with --replace the node that has the volume]
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
     /// Replace the data of an existing volume once the whole archive has arrived, and restart its services. The old
-    /// data are kept as VOLUME.aside-N
+    /// data is kept as VOLUME.aside-N
     #[arg(long)]
     replace: bool,
     /// Name of the volume, which must not exist on the node without --replace
@@ -35,7 +35,8 @@ pub(crate) struct RestoreArgs {
 /// Creates or replaces a volume from a tar archive on standard input.
 pub(crate) async fn run(client: &Client, args: RestoreArgs) -> Result<(), CliError> {
     if stdin().is_terminal() {
-        let text = "an archive cannot be read from a terminal; redirect it from a file: shoal volume restore VOLUME < FILE";
+        let text = "an archive cannot be read from a terminal; redirect it from a file: \
+                    shoal volume restore VOLUME < FILE";
         return Err(CliError::Misused(text.to_owned()));
     }
 
@@ -114,7 +115,7 @@ async fn replace_data(
     replace::wait_until_known(client, &staged, &node).await?;
     let services = replace::adopt(client, &staged, &node).await?;
     warn(&[format!(
-        "volume {name} has the files of the archive; its former data are kept, and 'shoal status' lists them"
+        "volume {name} has the files of the archive; its former data is kept, and 'shoal status' lists it"
     )]);
 
     for service in &services {
@@ -148,7 +149,7 @@ fn live_holder(
             Ok(is_live.then(|| one.node_id.clone()))
         }
         _ => Err(CliError::Failed(format!(
-            "several nodes have a volume {name}; say which with --node"
+            "several nodes have a volume {name}; choose one with --node"
         ))),
     }
 }
@@ -210,7 +211,7 @@ fn unused_warning(
         .find(|volume| volume.name == name && !volume.mounted_by.is_empty());
     if let Some(other) = mounted_elsewhere {
         return Some(format!(
-            "{} stays with the volume {name} of node {}; run 'shoal volume promote --node {} {name}' to use the \
+            "{} keeps using the volume {name} of node {}; run 'shoal volume promote --node {} {name}' to use the \
              restored one",
             other.mounted_by.join(", "),
             other.hostname,

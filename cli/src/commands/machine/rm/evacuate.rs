@@ -52,8 +52,8 @@ pub(super) async fn run(
         return Ok(());
     }
     Err(host.shell.error(format!(
-        "it stays a member, and is drained; mend this and run the command again, go on with --force, or go back with \
-         'shoal node update --availability active {}'",
+        "it is drained, but still a member; fix this and run the command again, add --force to continue, or run \
+         'shoal node update --availability active {}' to undo the drain",
         node.description.hostname
     )))
 }
@@ -87,7 +87,7 @@ async fn move_volumes(
 
         if let Some(volume) = name.strip_suffix(COPY_SUFFIX) {
             obstacles.push(format!(
-                "it has the only copy of volume {volume} that can be reached; use 'shoal volume promote {volume}'"
+                "it has the only reachable copy of volume {volume}; run 'shoal volume promote {volume}'"
             ));
             continue;
         }
@@ -178,7 +178,7 @@ async fn move_volume(
     destinations: &[Node],
 ) -> Result<Option<String>, CliError> {
     let path = format!("/shoal/volumes/{}/move", escape(name));
-    let mut refusals = format!("no other active node takes volume {name}");
+    let mut refusals = format!("no other active node accepts volume {name}");
 
     for node in destinations {
         let body = json!({"From": host.facts.node, "To": node.id});
@@ -245,9 +245,9 @@ fn describe_remaining(task: &Task, services: &[Service]) -> String {
     let reason = if is_stuck(task) {
         &task.status.err
     } else {
-        "it has not ended yet"
+        "it has not stopped yet"
     };
-    format!("{name}.{} goes on: {reason}", tasks::slot_name(task))
+    format!("{name}.{} keeps running: {reason}", tasks::slot_name(task))
 }
 
 #[cfg(test)]

@@ -64,7 +64,7 @@ impl Baseline {
         }
 
         if self.quorum && (!now.quorum || now.leases.iter().any(|lease| lease.holder.is_empty())) {
-            return Some("the managers have not taken up all leases".to_owned());
+            return Some("the managers have not acquired all leases".to_owned());
         }
         if self.agree && !now.agree {
             return Some("the nodes are not in sync".to_owned());

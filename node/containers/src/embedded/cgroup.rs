@@ -24,7 +24,7 @@ pub use limits::{CPU_PERIOD_MICROS, CgroupLimits, missing_controller_warnings};
 pub use placement::{join_supervisors, node_group, node_groups, remove_node_groups};
 pub use reserve::reserve_memory;
 
-/// The mount point of the unified hierarchy, or the directory with those of version 1.
+/// The mount point of the unified hierarchy, or the directory that contains the hierarchies of cgroup v1.
 const ROOT: &str = "/sys/fs/cgroup";
 
 /// Timeout for the kernel to empty a group whose processes were killed.
@@ -32,18 +32,19 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the mount points of all hierarchies. Source: proc_pid_mountinfo(5).
 fn hierarchies() -> io::Result<Vec<PathBuf>> {
-    let mut found: Vec<PathBuf> = fs::read_to_string("/proc/self/mountinfo")?
-        .lines()
-        .filter_map(|line| {
-            let (mount, source) = line.split_once(" - ")?;
-            let kind = source.split(' ').next()?;
-            (kind == "cgroup" || kind == "cgroup2")
-                .then(|| mount.split(' ').nth(4).map(PathBuf::from))
-                .flatten()
-        })
-        .collect();
+    let mounts = fs::read_to_string("/proc/self/mountinfo")?;
+    let mut found: Vec<PathBuf> = mounts.lines().filter_map(cgroup_mount_point).collect();
     found.dedup();
     Ok(found)
+}
+
+/// Returns the mount point in a line of `mountinfo` if the mount is a cgroup hierarchy.
+fn cgroup_mount_point(line: &str) -> Option<PathBuf> {
+    let (mount, source) = line.split_once(" - ")?;
+    match source.split(' ').next()? {
+        "cgroup" | "cgroup2" => mount.split(' ').nth(4).map(PathBuf::from),
+        _ => None,
+    }
 }
 
 /// Returns true if the unified hierarchy (cgroup v2) is the only one.
@@ -67,15 +68,18 @@ fn has_controller(name: &str) -> bool {
     }
 }
 
-/// Returns true if the kernel limits swap. In version 2 the root of the hierarchy has no file for this, so the groups
-/// below it are checked.
+/// Returns true if the kernel limits swap.
 pub fn limits_swap() -> bool {
-    let is_limited = |root: &PathBuf| {
-        let mut groups = fs::read_dir(root).into_iter().flatten().flatten();
-        root.join("memory.memsw.limit_in_bytes").exists()
-            || groups.any(|group| group.path().join("memory.swap.max").exists())
-    };
-    hierarchies().unwrap_or_default().iter().any(is_limited)
+    let roots = hierarchies().unwrap_or_default();
+    roots.iter().any(|root| has_swap_limit(root))
+}
+
+/// Returns true if a hierarchy has a file for the swap limit. In cgroup v2 the root has none, so the groups below it
+/// are checked.
+fn has_swap_limit(root: &Path) -> bool {
+    let mut groups = fs::read_dir(root).into_iter().flatten().flatten();
+    root.join("memory.memsw.limit_in_bytes").exists()
+        || groups.any(|group| group.path().join("memory.swap.max").exists())
 }
 
 /// Upper bound on the groups that are searched for a container's processes; containers with init systems have several.
@@ -89,13 +93,15 @@ pub fn read(group: &str, file: &str) -> Option<String> {
         .find_map(|root| fs::read_to_string(root.join(group).join(file)).ok())
 }
 
-/// Returns the process IDs of a group and of those below it.
+/// Returns the process IDs of a group and of its descendants.
 pub fn processes(group: &str) -> io::Result<BTreeSet<u32>> {
-    let own = hierarchies()?
+    let path = hierarchies()?
         .into_iter()
         .map(|root| root.join(group))
-        .find(|path| path.exists());
-    let mut pending = vec![own.ok_or(io::ErrorKind::NotFound)?];
+        .find(|path| path.exists())
+        .ok_or(io::ErrorKind::NotFound)?;
+
+    let mut pending = vec![path];
     let mut processes = BTreeSet::new();
     let mut seen = 0;
     while let Some(group) = pending.pop() {
@@ -105,6 +111,7 @@ pub fn processes(group: &str) -> io::Result<BTreeSet<u32>> {
                 "it has more than {GROUPS_MAX} control groups"
             )));
         }
+
         let listed = fs::read_to_string(group.join("cgroup.procs"))?;
         processes.extend(listed.lines().filter_map(|pid| pid.parse::<u32>().ok()));
         pending.extend(children(&group));
@@ -114,14 +121,14 @@ pub fn processes(group: &str) -> io::Result<BTreeSet<u32>> {
 
 /// Returns the number of processes of a group that the kernel killed for lack of memory.
 pub fn out_of_memory_kills(group: &str) -> u64 {
-    let files = ["memory.oom_control", "memory.events"];
-    let texts = hierarchies()
-        .unwrap_or_default()
-        .into_iter()
-        .flat_map(|root| {
-            files.map(|file| fs::read_to_string(root.join(group).join(file)).unwrap_or_default())
-        });
-    texts.map(|text| parse_oom_kills(&text)).max().unwrap_or(0)
+    let mut kills = 0;
+    for root in hierarchies().unwrap_or_default() {
+        for file in ["memory.oom_control", "memory.events"] {
+            let text = fs::read_to_string(root.join(group).join(file)).unwrap_or_default();
+            kills = kills.max(parse_oom_kills(&text));
+        }
+    }
+    kills
 }
 
 fn parse_oom_kills(text: &str) -> u64 {
@@ -133,28 +140,25 @@ fn parse_oom_kills(text: &str) -> u64 {
 
 /// Opens a group in every hierarchy that has it. A process joins the group by writing `0` to these files.
 pub fn open_procs_files(group: &str) -> io::Result<Vec<File>> {
-    let groups = hierarchies()?
-        .into_iter()
-        .map(|root| root.join(group))
-        .filter(|path| path.exists());
-    let files = groups.map(|path| {
-        OpenOptions::new()
-            .write(true)
-            .open(path.join("cgroup.procs"))
-    });
-    let files: Vec<File> = files.collect::<io::Result<_>>()?;
-    if files.is_empty() {
-        Err(io::ErrorKind::NotFound.into())
-    } else {
-        Ok(files)
+    let mut files = Vec::new();
+    for root in hierarchies()? {
+        let path = root.join(group);
+        if path.exists() {
+            files.push(open_for_writing(&path.join("cgroup.procs"))?);
+        }
     }
+
+    if files.is_empty() {
+        return Err(io::ErrorKind::NotFound.into());
+    }
+    Ok(files)
 }
 
 /// A guard that keeps this process in a container's cgroup, in the hierarchies without controllers. Dropping it moves
 /// the process back.
 ///
-/// libcontainer leaves these hierarchies out. Without a group there, a container would see the machine's whole tree,
-/// with the names of all units.
+/// libcontainer skips these hierarchies. Without a group in them, a container would see the host's whole tree, with
+/// the names of all units.
 pub struct TemporaryMembership(Vec<File>);
 
 impl TemporaryMembership {
@@ -163,22 +167,20 @@ impl TemporaryMembership {
         let mut membership = Self(Vec::new());
         if is_unified() {
             // libcontainer fails if another container creates one of them at the same moment.
-            Path::new(ROOT)
-                .join(group)
-                .parent()
-                .map_or(Ok(()), fs::create_dir_all)?;
+            if let Some(parent) = Path::new(ROOT).join(group).parent() {
+                fs::create_dir_all(parent)?;
+            }
             return Ok(membership);
         }
+
         let mounts = fs::read_to_string("/proc/self/mountinfo")?;
-        let own = fs::read_to_string("/proc/self/cgroup")?;
-        for (root, own) in without_controllers(&mounts, &own) {
+        let own_groups = fs::read_to_string("/proc/self/cgroup")?;
+        for (root, own_group) in without_controllers(&mounts, &own_groups) {
             // If the original cgroup is not visible, this process could not return to it.
-            let Ok(original) = OpenOptions::new()
-                .write(true)
-                .open(root.join(own).join("cgroup.procs"))
-            else {
+            let Ok(original) = open_for_writing(&root.join(own_group).join("cgroup.procs")) else {
                 continue;
             };
+
             let path = root.join(group);
             fs::create_dir_all(&path)?;
             membership.0.push(original);
@@ -190,8 +192,8 @@ impl TemporaryMembership {
 
 impl Drop for TemporaryMembership {
     fn drop(&mut self) {
-        for mut own in &self.0 {
-            let _ = own.write_all(b"0"); // the group may have been removed meanwhile
+        for mut original in &self.0 {
+            let _ = original.write_all(b"0"); // the group may have been removed in the meantime
         }
     }
 }
@@ -199,40 +201,49 @@ impl Drop for TemporaryMembership {
 /// Returns the mount points of the hierarchies without controllers, and a process's group in each. Source:
 /// proc_pid_mountinfo(5), cgroups(7).
 fn without_controllers<'a>(mounts: &'a str, groups: &'a str) -> Vec<(&'a Path, &'a str)> {
-    let group_in = |name: &str| {
-        groups.lines().find_map(|line| {
-            let (_, rest) = line.split_once(':')?;
-            let (controllers, group) = rest.split_once(':')?;
-            (controllers == name).then(|| group.trim_start_matches('/'))
+    mounts
+        .lines()
+        .filter_map(|line| {
+            let (root, name) = parse_controllerless_mount(line)?;
+            Some((root, group_in_hierarchy(groups, name)?))
         })
+        .collect()
+}
+
+/// Parses a line of `mountinfo` for a named or the unified hierarchy. Returns its mount point, and its name as in
+/// `/proc/PID/cgroup`.
+fn parse_controllerless_mount(line: &str) -> Option<(&Path, &str)> {
+    let (mount, source) = line.split_once(" - ")?;
+    let root = Path::new(mount.split(' ').nth(4)?);
+    let kind = source.split(' ').next()?;
+    let mut options = source.rsplit(' ').next()?.split(',');
+
+    let name = match kind {
+        "cgroup" => options.find(|option| option.starts_with("name="))?,
+        "cgroup2" => "",
+        _ => return None,
     };
-    let hierarchy = |line: &'a str| {
-        let (mount, source) = line.split_once(" - ")?;
-        let root = Path::new(mount.split(' ').nth(4)?);
-        let kind = source.split(' ').next()?;
-        let options = source.rsplit(' ').next()?;
-        match kind {
-            "cgroup" => Some((
-                root,
-                group_in(
-                    options
-                        .split(',')
-                        .find(|option| option.starts_with("name="))?,
-                )?,
-            )),
-            "cgroup2" => Some((root, group_in("")?)),
-            _ => None,
-        }
-    };
-    mounts.lines().filter_map(hierarchy).collect()
+    Some((root, name))
+}
+
+/// Returns a process's group in the hierarchy `name`. `groups` is the content of `/proc/PID/cgroup`.
+fn group_in_hierarchy<'a>(groups: &'a str, name: &str) -> Option<&'a str> {
+    groups.lines().find_map(|line| {
+        let (_, rest) = line.split_once(':')?;
+        let (controllers, group) = rest.split_once(':')?;
+        (controllers == name).then(|| group.trim_start_matches('/'))
+    })
 }
 
 /// Kills every process of a group. Unlike the parent-death signal, a process cannot opt out of this.
 pub fn kill(group: &str) -> io::Result<()> {
-    let groups = hierarchies()?.into_iter().map(|root| root.join(group));
-    groups
-        .filter(|path| path.exists())
-        .try_for_each(|path| kill_all(&path))
+    for root in hierarchies()? {
+        let path = root.join(group);
+        if path.exists() {
+            kill_all(&path)?;
+        }
+    }
+    Ok(())
 }
 
 /// Kills every process of a group, and removes the group from every hierarchy. Blocks. Succeeds if there is no such
@@ -240,36 +251,43 @@ pub fn kill(group: &str) -> io::Result<()> {
 pub fn remove(group: &str) -> io::Result<()> {
     let deadline = Instant::now() + DRAIN_TIMEOUT;
     for root in hierarchies()? {
-        let path = root.join(group);
-        while path.exists() {
-            match fs::remove_dir(&path) {
-                Ok(()) => break,
-                Err(error) if error.kind() == io::ErrorKind::NotFound => break,
-                Err(error) if Instant::now() >= deadline => {
-                    return Err(io::Error::new(
-                        error.kind(),
-                        format!("{}: {error}", path.display()),
-                    ));
-                }
-                Err(_) => {
-                    // A privileged container may have created groups. The next round reports what is left.
-                    for below in descendants(&path).iter().rev() {
-                        let _ = kill_all(below).and_then(|()| fs::remove_dir(below));
-                    }
-                    kill_all(&path)?;
-                    std::thread::sleep(Duration::from_millis(2));
-                }
-            }
-        }
+        remove_from_hierarchy(&root.join(group), deadline)?;
     }
     Ok(())
 }
 
-/// Returns up to [`GROUPS_MAX`] groups below one, depth first, each before its children.
+/// Removes a group from one hierarchy, killing its processes until that succeeds or the deadline passes.
+fn remove_from_hierarchy(path: &Path, deadline: Instant) -> io::Result<()> {
+    while path.exists() {
+        match fs::remove_dir(path) {
+            Ok(()) => break,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => break,
+            Err(error) if Instant::now() >= deadline => {
+                return Err(io::Error::new(
+                    error.kind(),
+                    format!("{}: {error}", path.display()),
+                ));
+            }
+            Err(_) => {}
+        }
+
+        // A privileged container may have created groups. The next attempt reports what is left.
+        for descendant in descendants(path).iter().rev() {
+            let _ = kill_all(descendant).and_then(|()| fs::remove_dir(descendant));
+        }
+        kill_all(path)?;
+        std::thread::sleep(Duration::from_millis(2));
+    }
+    Ok(())
+}
+
+/// Returns up to [`GROUPS_MAX`] descendants of a group, depth first, each before its children.
 fn descendants(group: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut pending: Vec<PathBuf> = children(group).collect();
-    while let Some(group) = pending.pop().filter(|_| found.len() < GROUPS_MAX) {
+    while found.len() < GROUPS_MAX
+        && let Some(group) = pending.pop()
+    {
         pending.extend(children(&group));
         found.push(group);
     }
@@ -284,32 +302,35 @@ fn children(group: &Path) -> impl Iterator<Item = PathBuf> {
 }
 
 fn kill_all(path: &Path) -> io::Result<()> {
-    // Version 2 can kill all processes at once since Linux 5.14.
+    // cgroup v2 can kill all processes at once since Linux 5.14.
     if write(&path.join("cgroup.kill"), "1").is_ok() {
         return Ok(());
     }
+
     let processes = fs::read_to_string(path.join("cgroup.procs")).unwrap_or_default();
-    for pid in processes
+    let pids = processes
         .lines()
         .filter_map(|line| line.parse().ok())
-        .filter_map(Pid::from_raw)
-    {
+        .filter_map(Pid::from_raw);
+    for pid in pids {
         match kill_process(pid, Signal::KILL) {
             Ok(()) | Err(rustix::io::Errno::SRCH) => {}
             Err(error) => return Err(error.into()),
         }
     }
-    // In version 1, frozen processes die only after they are thawed. Only one hierarchy has this file.
+
+    // In cgroup v1, frozen processes die only after they are thawed. Only one hierarchy has this file.
     let _ = write(&path.join("freezer.state"), "THAWED");
     Ok(())
 }
 
-/// Writes to an existing file of the kernel.
+/// Writes to an existing control file.
 fn write(path: &Path, text: &str) -> io::Result<()> {
-    OpenOptions::new()
-        .write(true)
-        .open(path)?
-        .write_all(text.as_bytes())
+    open_for_writing(path)?.write_all(text.as_bytes())
+}
+
+fn open_for_writing(path: &Path) -> io::Result<File> {
+    OpenOptions::new().write(true).open(path)
 }
 
 #[cfg(test)]

@@ -15,62 +15,42 @@ type ReadFile<'a> = &'a dyn Fn(&str) -> Option<String>;
 /// `USER_HZ`.
 const TICK_NS: u64 = 10_000_000;
 
-/// Lowest value of a memory limit in version 1 that means no limit: the kernel rounds the largest number down to whole
-/// pages.
+/// Lowest memory limit that means "no limit" in cgroup v1: the kernel rounds the largest number down to whole pages.
 const UNLIMITED_MIN: u64 = 1 << 62;
 
-/// Reads the counters of a cgroup, of version 1 if there are any, else of version 2. `None` if neither counts processor
-/// time.
+/// Reads the counters of a cgroup: those of cgroup v1 if there are any, otherwise those of v2. Returns `None` if
+/// neither accounts for CPU time.
 pub(crate) fn stats(file: ReadFile<'_>) -> Option<ContainerStats> {
-    let number = |name: &str| file(name)?.trim().parse::<u64>().ok();
     let mut stats = parse_v1(file).or_else(|| parse_v2(file))?;
     // The word `max` means no limit.
     stats.pids_stats = PidsStats {
-        current: number("pids.current"),
-        limit: number("pids.max"),
+        current: read_number(file, "pids.current"),
+        limit: read_number(file, "pids.max"),
     };
     Some(stats)
 }
 
 fn parse_v1(file: ReadFile<'_>) -> Option<ContainerStats> {
-    let number = |name: &str| file(name)?.trim().parse::<u64>().ok();
-    let times = parse_flat_keyed(&file("cpuacct.stat")?);
-    let ticks = |name: &str| times.get(name).map_or(0, |ticks| ticks_to_ns(*ticks));
+    let ticks = parse_flat_keyed(&file("cpuacct.stat")?);
     let cpu_usage = CpuUsage {
-        total_usage: number("cpuacct.usage")?,
+        total_usage: read_number(file, "cpuacct.usage")?,
         percpu_usage: file("cpuacct.usage_percpu").map(|text| numbers(&text)),
-        usage_in_kernelmode: ticks("system"),
-        usage_in_usermode: ticks("user"),
+        usage_in_kernelmode: ticks_to_ns(counter(&ticks, "system")),
+        usage_in_usermode: ticks_to_ns(counter(&ticks, "user")),
     };
     let throttling_data = throttling(&file("cpu.stat").unwrap_or_default(), "throttled_time", 1);
+
     let memory_stats = MemoryStats {
-        usage: number("memory.usage_in_bytes"),
-        max_usage: number("memory.max_usage_in_bytes"),
-        failcnt: number("memory.failcnt"),
-        limit: number("memory.limit_in_bytes").filter(|limit| *limit < UNLIMITED_MIN),
+        usage: read_number(file, "memory.usage_in_bytes"),
+        max_usage: read_number(file, "memory.max_usage_in_bytes"),
+        failcnt: read_number(file, "memory.failcnt"),
+        limit: read_number(file, "memory.limit_in_bytes").filter(|limit| *limit < UNLIMITED_MIN),
         stats: file("memory.stat").map(|text| parse_flat_keyed(&text)),
     };
-    let disks = [
-        "blkio.throttle.io_service_bytes_recursive",
-        "blkio.throttle.io_service_bytes",
-    ];
-    // Example: 8:0 Read 4096
-    let disk = |line: &str| {
-        let [disk, op, bytes] = line.split(' ').collect::<Vec<_>>()[..] else {
-            return None;
-        };
-        let (major, minor) = device(disk)?;
-        Some(BlockIo {
-            major,
-            minor,
-            op: op.to_owned(),
-            value: bytes.parse().ok()?,
-        })
-    };
-    let disks = disks
-        .iter()
-        .find_map(|name| file(name))
-        .map(|text| text.lines().filter_map(disk).collect());
+    let disks = file("blkio.throttle.io_service_bytes_recursive")
+        .or_else(|| file("blkio.throttle.io_service_bytes"))
+        .map(|text| text.lines().filter_map(parse_service_bytes).collect());
+
     Some(ContainerStats {
         cpu_stats: CpuStats {
             cpu_usage,
@@ -85,25 +65,40 @@ fn parse_v1(file: ReadFile<'_>) -> Option<ContainerStats> {
     })
 }
 
-fn parse_v2(file: ReadFile<'_>) -> Option<ContainerStats> {
-    let number = |name: &str| file(name)?.trim().parse::<u64>().ok();
-    let text = file("cpu.stat")?;
-    let times = parse_flat_keyed(&text);
-    let microseconds = |name: &str| times.get(name).map(|time| time.saturating_mul(1000));
-    let cpu_usage = CpuUsage {
-        total_usage: microseconds("usage_usec")?,
-        percpu_usage: None,
-        usage_in_kernelmode: microseconds("system_usec").unwrap_or(0),
-        usage_in_usermode: microseconds("user_usec").unwrap_or(0),
+/// Parses a line such as `8:0 Read 4096`.
+fn parse_service_bytes(line: &str) -> Option<BlockIo> {
+    let [disk, op, bytes] = line.split(' ').collect::<Vec<_>>()[..] else {
+        return None;
     };
+    let (major, minor) = device(disk)?;
+
+    Some(BlockIo {
+        major,
+        minor,
+        op: op.to_owned(),
+        value: bytes.parse().ok()?,
+    })
+}
+
+fn parse_v2(file: ReadFile<'_>) -> Option<ContainerStats> {
+    let cpu_stat = file("cpu.stat")?;
+    let micros = parse_flat_keyed(&cpu_stat);
+    let cpu_usage = CpuUsage {
+        total_usage: micros.get("usage_usec")?.saturating_mul(1000),
+        percpu_usage: None,
+        usage_in_kernelmode: counter(&micros, "system_usec").saturating_mul(1000),
+        usage_in_usermode: counter(&micros, "user_usec").saturating_mul(1000),
+    };
+    let throttling_data = throttling(&cpu_stat, "throttled_usec", 1000);
+
     let memory_stats = MemoryStats {
-        usage: number("memory.current"),
-        limit: number("memory.max"),
+        usage: read_number(file, "memory.current"),
+        limit: read_number(file, "memory.max"),
         stats: file("memory.stat").map(|text| parse_flat_keyed(&text)),
         ..MemoryStats::default()
     };
     let disks = file("io.stat").map(|text| text.lines().flat_map(parse_io_stat).collect());
-    let throttling_data = throttling(&text, "throttled_usec", 1000);
+
     Some(ContainerStats {
         cpu_stats: CpuStats {
             cpu_usage,
@@ -124,90 +119,111 @@ fn parse_io_stat(line: &str) -> Vec<BlockIo> {
     let Some((major, minor)) = parts.next().and_then(device) else {
         return Vec::new();
     };
-    let disk = |part: &str| {
-        let (name, bytes) = part.split_once('=')?;
-        let op = match name {
-            "rbytes" => "read",
-            "wbytes" => "write",
-            _ => return None,
-        };
-        Some(BlockIo {
-            major,
-            minor,
-            op: op.to_owned(),
-            value: bytes.parse().ok()?,
-        })
-    };
-    parts.filter_map(disk).collect()
+
+    parts
+        .filter_map(|field| parse_io_field(major, minor, field))
+        .collect()
 }
 
-/// Parses the counters for throttling. Both versions have the same ones, but for the unit of the waiting time.
-fn throttling(text: &str, time: &str, unit_ns: u64) -> Throttling {
-    let limits = parse_flat_keyed(text);
-    let count = |name: &str| limits.get(name).copied().unwrap_or(0);
+/// Parses a field of `io.stat`, such as `rbytes=4096`. Returns `None` for all but the bytes read and written.
+fn parse_io_field(major: u64, minor: u64, field: &str) -> Option<BlockIo> {
+    let (name, bytes) = field.split_once('=')?;
+    let op = match name {
+        "rbytes" => "read",
+        "wbytes" => "write",
+        _ => return None,
+    };
+
+    Some(BlockIo {
+        major,
+        minor,
+        op: op.to_owned(),
+        value: bytes.parse().ok()?,
+    })
+}
+
+/// Parses the throttling counters. Both cgroup versions have the same ones, except for the throttled time's unit.
+fn throttling(text: &str, time_key: &str, unit_ns: u64) -> Throttling {
+    let counters = parse_flat_keyed(text);
     Throttling {
-        periods: count("nr_periods"),
-        throttled_periods: count("nr_throttled"),
-        throttled_time: count(time).saturating_mul(unit_ns),
+        periods: counter(&counters, "nr_periods"),
+        throttled_periods: counter(&counters, "nr_throttled"),
+        throttled_time: counter(&counters, time_key).saturating_mul(unit_ns),
     }
 }
 
-/// Parses `/proc/stat`. Returns the time that has passed on all processors together, in nanoseconds, and the number of
-/// processors. The time of guests is left out, because that of users includes it. Source: proc_stat(5).
+/// Parses `/proc/stat`. Returns the elapsed time summed over all CPUs, in nanoseconds, and the number of CPUs. Guest
+/// time is left out, because user time includes it. Source: proc_stat(5).
 pub(crate) fn host_cpu_time(text: &str) -> (u64, usize) {
-    let mut processors = text.lines().filter_map(|line| line.strip_prefix("cpu"));
-    let all = processors.next().map_or_else(Vec::new, numbers);
-    let ticks = all
+    let mut cpus = text.lines().filter_map(|line| line.strip_prefix("cpu"));
+    let totals = numbers(cpus.next().unwrap_or_default());
+    let ticks = totals
         .iter()
         .take(8)
         .fold(0u64, |sum, ticks| sum.saturating_add(*ticks));
-    (ticks_to_ns(ticks), processors.count())
+    (ticks_to_ns(ticks), cpus.count())
 }
 
 /// Parses `/proc/PID/net/dev`, without the loopback interface. Source: proc_pid_net(5).
 pub(crate) fn interfaces(text: &str) -> BTreeMap<String, InterfaceStats> {
-    let interface = |line: &str| {
-        let (name, counters) = line.split_once(':')?;
-        let [
-            rx_bytes,
-            rx_packets,
-            rx_errors,
-            rx_dropped,
-            _,
-            _,
-            _,
-            _,
-            tx_bytes,
-            tx_packets,
-            tx_errors,
-            tx_dropped,
-            ..,
-        ] = numbers(counters)[..]
-        else {
-            return None;
-        };
-        let stats = InterfaceStats {
-            rx_bytes,
-            rx_packets,
-            rx_errors,
-            rx_dropped,
-            tx_bytes,
-            tx_packets,
-            tx_errors,
-            tx_dropped,
-        };
-        Some((name.trim().to_owned(), stats)).filter(|(name, _)| name != "lo")
-    };
-    text.lines().filter_map(interface).collect()
+    text.lines()
+        .filter_map(parse_interface)
+        .filter(|(name, _)| name != "lo")
+        .collect()
 }
 
-/// Parses lines of a name and a number.
-fn parse_flat_keyed(text: &str) -> BTreeMap<String, u64> {
-    let line = |line: &str| {
-        line.split_once(' ')
-            .and_then(|(name, value)| Some((name.to_owned(), value.parse().ok()?)))
+fn parse_interface(line: &str) -> Option<(String, InterfaceStats)> {
+    let (name, counters) = line.split_once(':')?;
+    let [
+        rx_bytes,
+        rx_packets,
+        rx_errors,
+        rx_dropped,
+        _,
+        _,
+        _,
+        _,
+        tx_bytes,
+        tx_packets,
+        tx_errors,
+        tx_dropped,
+        ..,
+    ] = numbers(counters)[..]
+    else {
+        return None;
     };
-    text.lines().filter_map(line).collect()
+
+    let stats = InterfaceStats {
+        rx_bytes,
+        rx_packets,
+        rx_errors,
+        rx_dropped,
+        tx_bytes,
+        tx_packets,
+        tx_errors,
+        tx_dropped,
+    };
+    Some((name.trim().to_owned(), stats))
+}
+
+/// Parses lines that consist of a name and a number.
+fn parse_flat_keyed(text: &str) -> BTreeMap<String, u64> {
+    text.lines()
+        .filter_map(|line| {
+            let (name, value) = line.split_once(' ')?;
+            Some((name.to_owned(), value.parse().ok()?))
+        })
+        .collect()
+}
+
+/// Returns a counter of a flat-keyed file, or 0 if it is missing.
+fn counter(counters: &BTreeMap<String, u64>, name: &str) -> u64 {
+    counters.get(name).copied().unwrap_or(0)
+}
+
+/// Reads a file that contains a single number.
+fn read_number(file: ReadFile<'_>, name: &str) -> Option<u64> {
+    file(name)?.trim().parse().ok()
 }
 
 fn numbers(text: &str) -> Vec<u64> {

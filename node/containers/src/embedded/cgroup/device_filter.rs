@@ -13,7 +13,7 @@ const BPF_PROG_LOAD: u32 = 5;
 const BPF_PROG_ATTACH: u32 = 8;
 const BPF_PROG_TYPE_CGROUP_DEVICE: u32 = 15;
 const BPF_CGROUP_DEVICE: u32 = 6;
-/// The programs of groups below run in addition to this one, so they can only deny more.
+/// The programs of descendant groups run in addition to this one, so they can only deny more.
 const BPF_F_ALLOW_MULTI: u32 = 2;
 
 // Opcodes. Except for a load, the second operand is the immediate value.
@@ -38,7 +38,7 @@ const TYPE_BLOCK: i32 = 1;
 const TYPE_CHARACTER: i32 = 2;
 const ACCESS_BITS: [(char, i32); 3] = [('m', 1), ('r', 2), ('w', 4)];
 
-/// Denies the processes of a cgroup every access to devices that no rule allows. The filter ends with the cgroup.
+/// Denies the processes of a cgroup all device access that no rule allows. The filter lives as long as the cgroup.
 pub fn attach(group: &Path, rules: &[LinuxDeviceCgroup]) -> io::Result<()> {
     #[repr(C)]
     struct Load {
@@ -47,6 +47,7 @@ pub fn attach(group: &Path, rules: &[LinuxDeviceCgroup]) -> io::Result<()> {
         instructions: u64,
         license: u64,
     }
+
     let group = File::open(group)?;
     let instructions = compile(rules);
     let load = Load {
@@ -57,6 +58,7 @@ pub fn attach(group: &Path, rules: &[LinuxDeviceCgroup]) -> io::Result<()> {
     };
     // SAFETY: both addresses outlive the call, and its result is a new descriptor that nothing else owns.
     let program = unsafe { OwnedFd::from_raw_fd(bpf(BPF_PROG_LOAD, &load)?) };
+
     let attach = [
         group.as_raw_fd() as u32,
         program.as_raw_fd() as u32,
@@ -73,7 +75,7 @@ pub fn attach(group: &Path, rules: &[LinuxDeviceCgroup]) -> io::Result<()> {
 ///
 /// `attributes` must be a prefix of the command's `bpf_attr`, and the addresses in it must be valid.
 unsafe fn bpf<T>(command: u32, attributes: &T) -> io::Result<i32> {
-    // SAFETY: the kernel reads no more than the given size; the caller answers for the content.
+    // SAFETY: the kernel reads no more than the given size; the caller guarantees the content.
     let result = unsafe {
         libc::syscall(
             libc::SYS_bpf,
@@ -91,54 +93,51 @@ unsafe fn bpf<T>(command: u32, attributes: &T) -> io::Result<i32> {
 
 /// Returns a program with one block for each rule. A block returns 1, unless a mismatch jumps to the next one.
 fn compile(rules: &[LinuxDeviceCgroup]) -> Vec<Instruction> {
-    let exit_with = |result| {
-        [
-            Instruction::new(MOVE, 0, result),
-            Instruction::new(EXIT, 0, 0),
-        ]
-    };
     let mut program = Vec::new();
     for rule in rules.iter().filter(|rule| rule.allow()) {
-        let kind = rule.typ().map(|kind| {
-            if kind == LinuxDeviceType::B {
-                TYPE_BLOCK
-            } else {
-                TYPE_CHARACTER
-            }
-        });
-        let access = rule.access().as_deref().unwrap_or_default();
-        let denied = ACCESS_BITS
-            .iter()
-            .filter(|(letter, _)| !access.contains(*letter))
-            .map(|(_, bit)| bit)
-            .sum();
-        let checks = [
-            (LOAD_TYPE, JUMP_IF_NOT_EQUAL, kind),
-            (
-                LOAD_MAJOR,
-                JUMP_IF_NOT_EQUAL,
-                rule.major().map(|major| major as i32),
-            ),
-            (
-                LOAD_MINOR,
-                JUMP_IF_NOT_EQUAL,
-                rule.minor().map(|minor| minor as i32),
-            ),
-            (LOAD_ACCESS, JUMP_IF_ANY_BIT, Some(denied)),
-        ];
-        // Built from its end, so that each jump skips what is there already.
-        let mut block = exit_with(1).to_vec();
-        for (load, jump, value) in checks.into_iter().rev() {
-            let Some(value) = value else { continue };
-            block.splice(
-                ..0,
-                [load, Instruction::new(jump, block.len() as i16, value)],
-            );
-        }
-        program.extend(block);
+        program.extend(compile_rule(rule));
     }
     program.extend(exit_with(0));
     program
+}
+
+/// Returns the block for one rule that allows access.
+fn compile_rule(rule: &LinuxDeviceCgroup) -> Vec<Instruction> {
+    let kind = match rule.typ() {
+        Some(LinuxDeviceType::B) => Some(TYPE_BLOCK),
+        Some(_) => Some(TYPE_CHARACTER),
+        None => None,
+    };
+    let major = rule.major().map(|major| major as i32);
+    let minor = rule.minor().map(|minor| minor as i32);
+    let access = rule.access().as_deref().unwrap_or_default();
+    let denied = ACCESS_BITS
+        .iter()
+        .filter(|(letter, _)| !access.contains(*letter))
+        .map(|(_, bit)| bit)
+        .sum();
+    let checks = [
+        (LOAD_TYPE, JUMP_IF_NOT_EQUAL, kind),
+        (LOAD_MAJOR, JUMP_IF_NOT_EQUAL, major),
+        (LOAD_MINOR, JUMP_IF_NOT_EQUAL, minor),
+        (LOAD_ACCESS, JUMP_IF_ANY_BIT, Some(denied)),
+    ];
+
+    // The block is built backwards, so that each jump skips the instructions that are already there.
+    let mut block = exit_with(1).to_vec();
+    for (load, opcode, value) in checks.into_iter().rev() {
+        let Some(value) = value else { continue };
+        let jump = Instruction::new(opcode, block.len() as i16, value);
+        block.splice(..0, [load, jump]);
+    }
+    block
+}
+
+fn exit_with(result: i32) -> [Instruction; 2] {
+    [
+        Instruction::new(MOVE, 0, result),
+        Instruction::new(EXIT, 0, 0),
+    ]
 }
 
 #[derive(Clone, Copy)]

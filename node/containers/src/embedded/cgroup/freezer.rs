@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use super::{ROOT, children, is_unified, write};
 
-/// Timeout for freezing all processes. One that waits for a disk may take long.
+/// Timeout for freezing all processes. A process that waits for disk I/O can take a long time to freeze.
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Upper bound on the levels of the hierarchy in which a container's group is looked for.
+/// Upper bound on the depth to which the hierarchy is searched for a container's group.
 const SEARCH_DEPTH_MAX: usize = 8;
 
 /// Returns the freezer's control file, and the values that freeze and thaw the group.
@@ -19,31 +19,29 @@ fn control_file(group: &str) -> (PathBuf, &'static str, &'static str) {
     if is_unified() {
         (Path::new(ROOT).join(group).join("cgroup.freeze"), "1", "0")
     } else {
-        (
-            Path::new(ROOT)
-                .join("freezer")
-                .join(group)
-                .join("freezer.state"),
-            "FROZEN",
-            "THAWED",
-        )
+        let directory = Path::new(ROOT).join("freezer").join(group);
+        (directory.join("freezer.state"), "FROZEN", "THAWED")
     }
 }
 
-/// Finds the outermost group whose name contains a container's identifier, as with each of Docker's cgroup drivers.
+/// Finds the outermost group whose name contains a container's ID. That works with each of Docker's cgroup drivers.
 pub fn find_by_name(container: &str) -> Option<String> {
     let root = control_file("").0.parent()?.to_owned();
-    let below =
-        |level: &Vec<PathBuf>| Some(level.iter().flat_map(|group| children(group)).collect());
-    let mut groups = std::iter::successors(Some(vec![root.clone()]), below)
-        .take(SEARCH_DEPTH_MAX)
-        .flatten();
-    let found = groups.find(|group| {
-        group
-            .file_name()
-            .is_some_and(|name| name.to_string_lossy().contains(container))
-    })?;
-    Some(found.strip_prefix(root).ok()?.to_str()?.to_owned())
+
+    let mut level = vec![root.clone()];
+    for _ in 0..SEARCH_DEPTH_MAX {
+        if let Some(found) = level.iter().find(|group| name_contains(group, container)) {
+            return Some(found.strip_prefix(&root).ok()?.to_str()?.to_owned());
+        }
+        level = level.iter().flat_map(|group| children(group)).collect();
+    }
+    None
+}
+
+fn name_contains(group: &Path, text: &str) -> bool {
+    group
+        .file_name()
+        .is_some_and(|name| name.to_string_lossy().contains(text))
 }
 
 /// Returns true if the group is paused, or about to be.
@@ -57,30 +55,34 @@ pub fn freeze(group: &str) -> io::Result<()> {
     freeze_until(group, Instant::now() + FREEZE_TIMEOUT)
 }
 
-/// Like [`freeze`], with the time at which it gives up.
+/// Like [`freeze`], but gives up at `deadline`.
 pub fn freeze_until(group: &str, deadline: Instant) -> io::Result<()> {
     let (path, on, _) = control_file(group);
-    let (report, done) = if is_unified() {
+    let (status_file, frozen_line) = if is_unified() {
         (path.with_file_name("cgroup.events"), "frozen 1")
     } else {
         (path.clone(), on)
     };
+
     while Instant::now() < deadline {
-        // Version 1 misses processes that fork meanwhile, until it is asked again.
+        // cgroup v1 misses processes that fork during the freeze, so the write is repeated.
         write(&path, on)?;
-        if fs::read_to_string(&report)?
-            .lines()
-            .any(|line| line == done)
-        {
+        let status = fs::read_to_string(&status_file)?;
+        if status.lines().any(|line| line == frozen_line) {
             return Ok(());
         }
         std::thread::sleep(Duration::from_millis(2));
     }
-    thaw(group).and(Err(io::ErrorKind::TimedOut.into()))
+
+    thaw(group)?;
+    Err(io::ErrorKind::TimedOut.into())
 }
 
 /// Thaws a group. Succeeds if it is not frozen or does not exist.
 pub fn thaw(group: &str) -> io::Result<()> {
     let (path, _, off) = control_file(group);
-    write(&path, off).or_else(|error| if path.exists() { Err(error) } else { Ok(()) })
+    match write(&path, off) {
+        Err(_) if !path.exists() => Ok(()),
+        result => result,
+    }
 }

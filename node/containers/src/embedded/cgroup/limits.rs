@@ -40,9 +40,9 @@ pub fn missing_controller_warnings() -> Vec<String> {
 /// Limits in the kernel's units; `None` stands for no limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CgroupLimits {
-    /// Bytes of memory. As with Docker, a container may use as much swap again.
+    /// Bytes of memory. As with Docker, a container may use the same amount of swap in addition.
     pub memory: Option<i64>,
-    /// Microseconds of processor time in each period.
+    /// Microseconds of CPU time in each period.
     pub quota: Option<i64>,
     pub processes: Option<i64>,
 }
@@ -50,30 +50,33 @@ pub struct CgroupLimits {
 impl CgroupLimits {
     /// Converts limits. `processes` is the default for the pids limit; 0 means no limit.
     pub fn new(limits: &Limits, processes: u64) -> Self {
-        let bound = |value: u128| (value > 0).then(|| i64::try_from(value).unwrap_or(i64::MAX));
-        // The kernel refuses quotas under a millisecond.
-        let quota = (u128::from(limits.nano_cpus) * u128::from(CPU_PERIOD_MICROS) / 1_000_000_000)
-            .max(1000);
+        let quota = if limits.nano_cpus > 0 {
+            let micros =
+                u128::from(limits.nano_cpus) * u128::from(CPU_PERIOD_MICROS) / 1_000_000_000;
+            // The kernel refuses quotas under a millisecond.
+            to_limit(micros.max(1000))
+        } else {
+            None
+        };
+        let processes = if limits.pids > 0 {
+            limits.pids
+        } else {
+            processes
+        };
+
         Self {
-            memory: bound(limits.memory_bytes.into()),
-            quota: bound(quota).filter(|_| limits.nano_cpus > 0),
-            processes: bound(
-                if limits.pids > 0 {
-                    limits.pids
-                } else {
-                    processes
-                }
-                .into(),
-            ),
+            memory: to_limit(limits.memory_bytes.into()),
+            quota,
+            processes: to_limit(processes.into()),
         }
     }
 
     /// Discards the limits that this machine has no controller for, as Docker does.
     pub fn enforceable(self) -> Self {
         Self {
-            memory: self.memory.filter(|_| has_controller("memory")),
-            quota: self.quota.filter(|_| has_controller("cpu")),
-            processes: self.processes.filter(|_| has_controller("pids")),
+            memory: if_enforceable(self.memory, "memory"),
+            quota: if_enforceable(self.quota, "cpu"),
+            processes: if_enforceable(self.processes, "pids"),
         }
     }
 
@@ -82,56 +85,77 @@ impl CgroupLimits {
         let (after, before) = (self.enforceable(), before.enforceable());
         for (controller, file, value) in after.writes_from(&before, is_unified()) {
             let path = Path::new(ROOT).join(controller).join(group).join(file);
-            // The kernel may not limit swap.
-            if path.exists() || !matches!(file, SWAP | MEMORY_AND_SWAP) {
-                write(&path, &value)
-                    .map_err(|error| io::Error::new(error.kind(), format!("{file}: {error}")))?;
+            // The kernel may not support swap limits.
+            if !path.exists() && matches!(file, SWAP | MEMORY_AND_SWAP) {
+                continue;
             }
+
+            write(&path, &value)
+                .map_err(|error| io::Error::new(error.kind(), format!("{file}: {error}")))?;
         }
         Ok(())
     }
 
-    /// Returns what to write, in this order: each file with its hierarchy and its value.
+    /// Returns the writes that change `before` to these limits, in order. Each is a hierarchy, a file and a value.
     fn writes_from(
         &self,
         before: &Self,
         is_unified: bool,
     ) -> Vec<(&'static str, &'static str, String)> {
-        let text = |bound: Option<i64>, none: &str| {
-            bound.map_or_else(|| none.to_owned(), |bound| bound.to_string())
-        };
         let mut writes = Vec::new();
-        if self.memory != before.memory && is_unified {
-            writes.extend(["memory.max", SWAP].map(|file| ("", file, text(self.memory, "max"))));
-        } else if self.memory != before.memory {
-            writes.push(("memory", "memory.limit_in_bytes", text(self.memory, "-1")));
-            writes.push((
-                "memory",
-                MEMORY_AND_SWAP,
-                text(self.memory.map(|bytes| bytes.saturating_mul(2)), "-1"),
-            ));
-            // The memory limit must never exceed the limit on memory plus swap.
-            if self.memory.unwrap_or(i64::MAX) > before.memory.unwrap_or(i64::MAX) {
-                writes.reverse();
+
+        if self.memory != before.memory {
+            if is_unified {
+                writes.push(("", "memory.max", format_limit(self.memory, "max")));
+                writes.push(("", SWAP, format_limit(self.memory, "max")));
+            } else {
+                let with_swap = self.memory.map(|bytes| bytes.saturating_mul(2));
+                writes.push((
+                    "memory",
+                    "memory.limit_in_bytes",
+                    format_limit(self.memory, "-1"),
+                ));
+                writes.push(("memory", MEMORY_AND_SWAP, format_limit(with_swap, "-1")));
+                // The memory limit must never exceed the limit on memory plus swap.
+                if self.memory.unwrap_or(i64::MAX) > before.memory.unwrap_or(i64::MAX) {
+                    writes.reverse();
+                }
             }
         }
-        if self.quota != before.quota && is_unified {
-            writes.push((
-                "",
-                "cpu.max",
-                format!("{} {CPU_PERIOD_MICROS}", text(self.quota, "max")),
-            ));
-        } else if self.quota != before.quota {
-            writes.push(("cpu", "cpu.cfs_quota_us", text(self.quota, "-1")));
+
+        if self.quota != before.quota {
+            if is_unified {
+                let value = format!("{} {CPU_PERIOD_MICROS}", format_limit(self.quota, "max"));
+                writes.push(("", "cpu.max", value));
+            } else {
+                writes.push(("cpu", "cpu.cfs_quota_us", format_limit(self.quota, "-1")));
+            }
         }
+
         if self.processes != before.processes {
-            writes.push((
-                if is_unified { "" } else { "pids" },
-                "pids.max",
-                text(self.processes, "max"),
-            ));
+            let hierarchy = if is_unified { "" } else { "pids" };
+            writes.push((hierarchy, "pids.max", format_limit(self.processes, "max")));
         }
         writes
+    }
+}
+
+/// Converts a value for which 0 means no limit, saturating at the kernel's maximum.
+fn to_limit(value: u128) -> Option<i64> {
+    (value > 0).then(|| i64::try_from(value).unwrap_or(i64::MAX))
+}
+
+/// Returns `limit` if this machine has the controller that enforces it.
+fn if_enforceable(limit: Option<i64>, controller: &str) -> Option<i64> {
+    let limit = limit?;
+    has_controller(controller).then_some(limit)
+}
+
+/// Formats a limit for a control file in which `unlimited` stands for no limit.
+fn format_limit(limit: Option<i64>, unlimited: &str) -> String {
+    match limit {
+        Some(limit) => limit.to_string(),
+        None => unlimited.to_owned(),
     }
 }
 

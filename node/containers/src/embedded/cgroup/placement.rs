@@ -29,20 +29,20 @@ const SUPERVISORS: &str = "supervisors";
 /// The parent of all nodes' groups on a machine without that unit.
 const FALLBACK: &str = "shoal";
 
-/// Returns the cgroup in which a node creates those of its containers.
+/// Returns the parent cgroup of a node's containers.
 pub fn node_group(node: NodeId) -> String {
     let parent = delegated_group().unwrap_or_else(|| FALLBACK.to_owned());
     format!("{parent}/{node}")
 }
 
-/// Returns all cgroups that may contain containers of a node, also of an earlier daemon.
+/// Returns all cgroups that may contain containers of a node, including those of an earlier daemon.
 pub fn node_groups(node: NodeId) -> Vec<String> {
     let mut groups = vec![node_group(node), format!("{FALLBACK}/{node}")];
     groups.dedup();
     groups
 }
 
-/// Removes a node's groups if they are empty. Those that other nodes of this machine use stay.
+/// Removes a node's groups if they are empty. Groups that other nodes on this machine use are kept.
 pub fn remove_node_groups(node: NodeId) -> io::Result<()> {
     let groups = node_groups(node);
     for root in hierarchies()? {
@@ -56,7 +56,10 @@ pub fn remove_node_groups(node: NodeId) -> io::Result<()> {
 
 /// Moves this process, the supervisor of a container, to the delegated unit if the container's `group` is in it.
 pub fn join_supervisors(group: &str) -> io::Result<()> {
-    let Some(unit) = Path::new(group).ancestors().find(|it| it.ends_with(UNIT)) else {
+    let Some(unit) = Path::new(group)
+        .ancestors()
+        .find(|path| path.ends_with(UNIT))
+    else {
         return Ok(());
     };
     let unit = Path::new(ROOT).join(unit);

@@ -1,6 +1,6 @@
-//! Keeps some of the machine's memory from all containers together, as the kubelet does with "node allocatable".
+//! Reserves some of the machine's memory that no container may use, as the kubelet does with "node allocatable".
 //!
-//! Without a limit, the kernel evicts every program's code before it kills a container that leaks, and the machine is
+//! Without a limit, the kernel evicts the code of every process before it kills a leaking container, and the machine is
 //! unresponsive for minutes. With one, that container is killed while the daemon and sshd still have their pages.
 
 use std::io;
@@ -9,7 +9,7 @@ use std::path::Path;
 use super::{hierarchies, write};
 use crate::driver::Capacity;
 
-/// Bounds in bytes on the reserve, which is a twentieth of the memory. A small machine gives a third at most.
+/// Bounds in bytes on the reserve, which is a twentieth of the memory. On a small machine it is a third at most.
 const RESERVE_MIN: u64 = 256 << 20;
 const RESERVE_MAX: u64 = 1 << 30;
 
@@ -30,7 +30,7 @@ pub fn reserve_memory(container: &str) -> io::Result<()> {
     for root in hierarchies()? {
         let group = root.join(parent);
         for (file, usage_line) in FILES {
-            // Containers from before an upgrade may use more already, and the limit would kill one of them.
+            // Containers from before an upgrade may already use more, and the limit would kill one of them.
             if group.join(file).exists() && usage(&group, usage_line)? < limit {
                 write(&group.join(file), &limit.to_string())?;
             }
@@ -39,11 +39,11 @@ pub fn reserve_memory(container: &str) -> io::Result<()> {
     Ok(())
 }
 
-fn usage(group: &Path, line: &str) -> io::Result<u64> {
+fn usage(group: &Path, prefix: &str) -> io::Result<u64> {
     let stat = std::fs::read_to_string(group.join("memory.stat"))?;
     let bytes = stat
         .lines()
-        .find_map(|it| it.strip_prefix(line)?.parse().ok());
+        .find_map(|line| line.strip_prefix(prefix)?.parse().ok());
     Ok(bytes.unwrap_or(0))
 }
 

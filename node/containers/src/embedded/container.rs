@@ -1,4 +1,4 @@
-//! Operations on one container, be it a task's or a standalone one: launch, stop, attach, exec, copy, logs and stats.
+//! Operations on one container, whether a task's or a standalone one: launch, stop, attach, exec, copy, logs and stats.
 //!
 //! These run in the daemon. The code that runs in the container's supervisor is in [`super::supervisor`].
 

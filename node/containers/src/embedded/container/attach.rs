@@ -50,14 +50,15 @@ pub(crate) async fn read_reply(socket: UnixStream) -> io::Result<Attached> {
         terminal,
         since,
     } = serde_json::from_slice(&text[..count])?;
+
+    // The reply carries one descriptor for each stream that was granted, in this order.
     let mut files = files.into_iter();
     let [stdin, stdout, stderr, terminal] = [stdin, stdout, stderr, terminal]
         .map(|is_granted| if is_granted { files.next() } else { None });
-    let end = |file: Option<_>| file.map(StdioStream::new).transpose();
     Ok(Attached {
-        stdin: end(stdin)?,
-        stdout: end(stdout)?,
-        stderr: end(stderr)?,
+        stdin: stdin.map(StdioStream::new).transpose()?,
+        stdout: stdout.map(StdioStream::new).transpose()?,
+        stderr: stderr.map(StdioStream::new).transpose()?,
         terminal,
         since,
     })

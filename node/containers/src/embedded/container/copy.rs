@@ -1,8 +1,8 @@
 //! Copies files out of a container and into it, as `docker cp` expects. Source: Docker Engine API v1.50,
 //! `ContainerArchive`.
 //!
-//! The container may change its files meanwhile. The kernel looks every path up with the container's root as root, and
-//! all further calls name one entry of an open directory. So no other file of the node is read or written.
+//! The container may change its files during a copy. The kernel resolves every path within the container's root, and
+//! all further calls name one entry of an open directory. So no other file on the node is read or written.
 
 use std::ffi::OsString;
 use std::io::{self, Read, Write};
@@ -35,7 +35,7 @@ struct UserPath {
     path: PathBuf,
     /// Its last component. `.` stands for the content of a directory.
     name: String,
-    /// True if it has to be a directory, or a link to one, which is followed.
+    /// True if it must be a directory, or a link to one, which is followed.
     is_directory: bool,
 }
 
@@ -63,60 +63,52 @@ impl UserPath {
     }
 }
 
-/// Describes a path; `None` if there is nothing.
+/// Returns the status of a path, or `None` if it does not exist.
 pub(crate) fn status(root: &Root, path: &str) -> Result<Option<PathStatus>, DriverError> {
     let user_path = UserPath::new(path);
-    let status = match root
-        .resolve(&user_path.path, user_path.flags())
-        .and_then(fstat)
-    {
+    let found = root.resolve(&user_path.path, user_path.flags());
+    let status = match found.and_then(fstat) {
         Ok(status) => status,
         Err(Errno::NOENT) => return Ok(None),
         Err(error) => return Err(path_error(path, error)),
     };
-    let target = match FileType::from_raw_mode(status.st_mode) {
-        FileType::Symlink => {
-            resolve_symlinks(root, &user_path.path).map_err(|error| path_error(path, error))?
-        }
-        _ => PathBuf::new(),
+
+    let target = if FileType::from_raw_mode(status.st_mode) == FileType::Symlink {
+        resolve_symlinks(root, &user_path.path).map_err(|error| path_error(path, error))?
+    } else {
+        PathBuf::new()
     };
     let seconds = u64::try_from(status.st_mtime).unwrap_or(0);
+    let nanos = seconds
+        .saturating_mul(1_000_000_000)
+        .saturating_add(status.st_mtime_nsec);
+
     Ok(Some(PathStatus {
         name: user_path.name,
         bytes: status.st_size.cast_unsigned(),
         mode: status.st_mode,
-        modified: WallTime(
-            seconds
-                .saturating_mul(1_000_000_000)
-                .saturating_add(status.st_mtime_nsec),
-        ),
+        modified: WallTime(nanos),
         link_target: target.to_string_lossy().into_owned(),
     }))
 }
 
-/// Writes a path with all that is below it as an archive.
+/// Writes a path and everything below it as an archive.
 pub(crate) fn write(root: &Root, path: &str, out: impl Write) -> io::Result<()> {
     let user_path = UserPath::new(path);
     let found = root.resolve(&user_path.path, user_path.flags())?;
-    match user_path
-        .path
-        .parent()
-        .filter(|_| !fstat(&found).is_ok_and(|status| is_directory(status.st_mode)))
+
+    if let Some(parent) = user_path.path.parent()
+        && !fstat(&found).is_ok_and(|status| is_directory(status.st_mode))
     {
-        Some(parent) => pack_entry(
-            root.resolve(parent, DIRECTORY)?,
-            user_path.name.as_bytes(),
-            out,
-        ),
-        None => pack_directory(
-            found,
-            format!("{}/", user_path.name.trim_end_matches('/')).into_bytes(),
-            out,
-        ),
+        let parent = root.resolve(parent, DIRECTORY)?;
+        return pack_entry(parent, user_path.name.as_bytes(), out);
     }
+
+    let prefix = format!("{}/", user_path.name.trim_end_matches('/'));
+    pack_directory(found, prefix.into_bytes(), out)
 }
 
-/// Unpacks an archive in a directory. After an error, the directory has some of the files.
+/// Unpacks an archive into a directory. After an error, the directory may contain some of the files.
 pub(crate) fn read(
     root: &Root,
     bundle: &Bundle,
@@ -124,8 +116,8 @@ pub(crate) fn read(
     archive: impl Read,
     options: CopyOptions,
 ) -> Result<(), DriverError> {
-    let below = clean_path(path);
-    let directory = match root.resolve(&below, DIRECTORY) {
+    let target = clean_path(path);
+    let directory = match root.resolve(&target, DIRECTORY) {
         Err(Errno::NOTDIR) => {
             return Err(DriverError::Invalid(
                 "extraction point is not a directory".to_owned(),
@@ -138,51 +130,55 @@ pub(crate) fn read(
             "{path} is marked read-only in the container"
         )));
     }
-    let user =
-        (options.copy_uid_gid && !bundle.user.is_empty()).then(|| root.user(&bundle.user, &[]));
-    let user = user
-        .transpose()
-        .map_err(|error| DriverError::Invalid(error.to_string()))?;
+
+    let owner = if options.copy_uid_gid && !bundle.user.is_empty() {
+        let user = root
+            .user(&bundle.user, &[])
+            .map_err(|error| DriverError::Invalid(error.to_string()))?;
+        Some((Uid::from_raw(user.uid), Gid::from_raw(user.gid)))
+    } else {
+        None
+    };
     let destination = Destination {
-        directory: below.into_os_string().into_vec(),
-        owner: user.map(|user| (Uid::from_raw(user.uid), Gid::from_raw(user.gid))),
+        directory: target.into_os_string().into_vec(),
+        owner,
         no_overwrite_dir_non_dir: options.no_overwrite_dir_non_dir,
     };
+
     let root = root
         .resolve("/", DIRECTORY)
         .map_err(failed("failed to open the root file system"))?;
-    let unpacked = decompress(archive).map_err(ImageError::archive);
-    let unpacked = unpacked.and_then(|(_, archive)| unpack_copy(archive, root, destination));
-    unpacked.map_err(|error| DriverError::from_image(error, "").or_full(Path::new(path)))
+    decompress(archive)
+        .map_err(ImageError::archive)
+        .and_then(|(_, archive)| unpack_copy(archive, root, destination))
+        .map_err(|error| DriverError::from_image(error, "").or_full(Path::new(path)))
 }
 
-/// Follows all symbolic links of a path. The file to which they lead need not exist.
+/// Resolves all symbolic links in a path. The final target need not exist.
 fn resolve_symlinks(root: &Root, path: &Path) -> rustix::io::Result<PathBuf> {
     let mut pending: Vec<OsString> = path.iter().rev().map(OsString::from).collect();
     let mut real = PathBuf::new();
     let mut links = 0;
+
     while let Some(name) = pending.pop() {
         match name.to_str() {
             Some(".") => continue,
             Some("..") => drop(real.pop()),
             _ => real.push(name), // the name `/` replaces all before it
         }
-        if let Ok(target) = root
-            .resolve(&real, NO_FOLLOW)
-            .and_then(|link| readlinkat(link, "", Vec::new()))
-        {
-            links += 1;
-            if links > LINKS_MAX {
-                return Err(Errno::LOOP);
-            }
-            real.pop();
-            pending.extend(
-                PathBuf::from(OsString::from_vec(target.into_bytes()))
-                    .iter()
-                    .rev()
-                    .map(OsString::from),
-            );
+
+        let link = root.resolve(&real, NO_FOLLOW);
+        let Ok(target) = link.and_then(|link| readlinkat(link, "", Vec::new())) else {
+            continue;
+        };
+        links += 1;
+        if links > LINKS_MAX {
+            return Err(Errno::LOOP);
         }
+
+        let target = PathBuf::from(OsString::from_vec(target.into_bytes()));
+        real.pop();
+        pending.extend(target.iter().rev().map(OsString::from));
     }
     Ok(real)
 }

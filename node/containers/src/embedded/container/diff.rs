@@ -37,7 +37,8 @@ pub(crate) fn list(directory: &BundleDir, bundle: &Bundle) -> io::Result<Vec<Cha
         &image_files(directory, bundle)?,
         &current_files(directory, bundle)?,
     )?;
-    ensure_not_removed(directory).map(|()| changes)
+    ensure_not_removed(directory)?;
+    Ok(changes)
 }
 
 /// Writes the changes of a container as a layer.
@@ -48,16 +49,17 @@ pub(crate) fn write_layer(
 ) -> io::Result<()> {
     let current = current_files(directory, bundle)?;
     let changes = compare(&image_files(directory, bundle)?, &current)?;
-    pack_layer(current, &changes, out).and_then(|()| ensure_not_removed(directory))
+    pack_layer(current, &changes, out)?;
+    ensure_not_removed(directory)
 }
 
 /// Writes all files of a container as an archive.
 pub(crate) fn write_all(directory: &BundleDir, bundle: &Bundle, out: impl Write) -> io::Result<()> {
-    pack_directory(current_files(directory, bundle)?, Vec::new(), out)
-        .and_then(|()| ensure_not_removed(directory))
+    pack_directory(current_files(directory, bundle)?, Vec::new(), out)?;
+    ensure_not_removed(directory)
 }
 
-/// Fails if the container was removed meanwhile, which would look as if it had deleted its files.
+/// Fails if the container was removed in the meantime, which would look as if it had deleted its files.
 fn ensure_not_removed(directory: &BundleDir) -> io::Result<()> {
     if directory.0.exists() {
         Ok(())
@@ -70,10 +72,12 @@ fn compare(image: &OwnedFd, current: &OwnedFd) -> io::Result<Vec<Change>> {
     let mut changes = BTreeMap::new();
     let mut bytes = 0;
     let mut pending = vec![Vec::new()];
+
     while let Some(directory) = pending.pop() {
         let before = entries(image, &directory)?;
         let after = entries(current, &directory)?;
         let deleted = before.keys().filter(|name| !after.contains_key(*name));
+
         for name in after.keys().chain(deleted) {
             let path = if directory.is_empty() {
                 name.clone()
@@ -88,6 +92,7 @@ fn compare(image: &OwnedFd, current: &OwnedFd) -> io::Result<Vec<Change>> {
             }) {
                 pending.push(path.clone());
             }
+
             let Some(kind) = change(&path, before.get(name), after.get(name)) else {
                 continue;
             };
@@ -97,20 +102,26 @@ fn compare(image: &OwnedFd, current: &OwnedFd) -> io::Result<Vec<Change>> {
                     format!("{ENTRIES_MAX} changes, or {PATHS_BYTES_MAX} bytes of their names");
                 return Err(io::Error::other(format!("it has more than {limits}")));
             }
-            // A layer needs the directories above a change, also those that look the same.
-            for end in (0..path.len()).rev().filter(|end| path[*end] == b'/') {
-                if changes.contains_key(&path[..end]) {
-                    break;
-                }
-                changes.insert(path[..end].to_vec(), ChangeKind::Modified);
-            }
+
+            mark_parents_modified(&mut changes, &path);
             changes.insert(path, kind);
         }
     }
+
     Ok(changes
         .into_iter()
         .map(|(path, kind)| Change { path, kind })
         .collect())
+}
+
+/// Adds the directories above a changed path. A layer needs them even if they look unchanged.
+fn mark_parents_modified(changes: &mut BTreeMap<Vec<u8>, ChangeKind>, path: &[u8]) {
+    for end in (0..path.len()).rev().filter(|end| path[*end] == b'/') {
+        if changes.contains_key(&path[..end]) {
+            break;
+        }
+        changes.insert(path[..end].to_vec(), ChangeKind::Modified);
+    }
 }
 
 fn change(
@@ -138,33 +149,40 @@ fn entries(root: &OwnedFd, path: &[u8]) -> io::Result<BTreeMap<Vec<u8>, Fingerpr
         Err(error) if is_gone(&error) => return Ok(entries),
         opened => opened?,
     };
+
     for entry in Dir::read_from(&directory)? {
         if entries.len() >= ENTRIES_MAX {
             return Err(io::Error::other(format!(
                 "a directory has more than {ENTRIES_MAX} entries"
             )));
         }
+
         let name = entry?.file_name().to_bytes().to_vec();
-        match statat(&directory, &*name, AtFlags::SYMLINK_NOFOLLOW).map_err(io::Error::from) {
-            _ if matches!(&*name, b"." | b"..") => {}
-            Err(error) if is_gone(&error) => {}
-            status => drop(entries.insert(name, fingerprint(&status?))),
+        if matches!(&*name, b"." | b"..") {
+            continue;
         }
+        let status =
+            match statat(&directory, &*name, AtFlags::SYMLINK_NOFOLLOW).map_err(io::Error::from) {
+                Err(error) if is_gone(&error) => continue,
+                status => status?,
+            };
+        entries.insert(name, fingerprint(&status));
     }
     Ok(entries)
 }
 
 fn fingerprint(status: &Stat) -> Fingerprint {
-    let time = |seconds: i64, nanos: u64| {
-        seconds
-            .wrapping_mul(1_000_000_000)
-            .wrapping_add_unsigned(nanos)
-    };
-    let changed = time(status.st_ctime, status.st_ctime_nsec);
-    let modified = time(status.st_mtime, status.st_mtime_nsec);
+    let changed = to_nanos(status.st_ctime, status.st_ctime_nsec);
+    let modified = to_nanos(status.st_mtime, status.st_mtime_nsec);
     Fingerprint {
         mode: status.st_mode,
         owner: (status.st_uid, status.st_gid),
         version: (status.st_size, changed, modified),
     }
+}
+
+fn to_nanos(seconds: i64, nanos: u64) -> i64 {
+    seconds
+        .wrapping_mul(1_000_000_000)
+        .wrapping_add_unsigned(nanos)
 }

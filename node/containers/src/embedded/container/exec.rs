@@ -13,7 +13,7 @@ use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 use super::launch::START_TIMEOUT;
-use super::lifecycle::{RunState, read_state};
+use super::lifecycle::{RunState, run_state};
 use crate::driver::DriverError;
 use crate::driver::exec::{ExecProcess, ExecReply, Program, REPLY_BYTES_MAX, StdioStream};
 use crate::embedded::error::failed;
@@ -31,10 +31,7 @@ impl EmbeddedDriver {
         program: &Program,
     ) -> Result<ExecProcess, DriverError> {
         let (directory, bundle) = self.bundle(task)?;
-        if !matches!(
-            read_state(&directory).map_err(failed("failed to read the container's state"))?,
-            RunState::Running(_)
-        ) {
+        if !matches!(run_state(&directory)?, RunState::Running(_)) {
             return Err(DriverError::Refused(format!(
                 "container {} is not running",
                 bundle.container_id
@@ -46,6 +43,7 @@ impl EmbeddedDriver {
                 bundle.container_id
             )));
         }
+
         let what = "failed to enter the container";
         let (socket, child_socket) =
             std::os::unix::net::UnixStream::pair().map_err(failed(what))?;
@@ -60,38 +58,39 @@ impl EmbeddedDriver {
             .stderr(Stdio::null())
             .spawn()
             .map_err(failed(what))?;
-        let reply = timeout(START_TIMEOUT, handshake(socket, program)).await;
-        let reply = reply.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-        let launched = match reply {
+
+        let reply = timeout(START_TIMEOUT, handshake(socket, program))
+            .await
+            .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        let error = match reply {
             Ok((ExecReply::Started { pid }, streams)) => {
-                return launched(pid, streams, program, child).map_err(failed(what));
+                return exec_process(pid, streams, program, child).map_err(failed(what));
             }
             Ok((
                 ExecReply::Failed {
-                    invalid: true,
+                    invalid,
                     cause,
                     error,
                 },
                 _,
-            )) => DriverError::invalid(cause, error),
-            Ok((
-                ExecReply::Failed {
-                    invalid: false,
-                    error,
-                    ..
-                },
-                _,
-            )) => failed(what)(error),
+            )) => {
+                if invalid {
+                    DriverError::invalid(cause, error)
+                } else {
+                    failed(what)(error)
+                }
+            }
             Err(error) => failed(what)(error),
         };
-        // If the program has started already, it ends with the process that entered the container.
+
+        // If the program has already started, it dies with the helper.
         let _ = child.start_kill();
         tokio::spawn(async move { child.wait().await });
-        Err(launched)
+        Err(error)
     }
 }
 
-/// Sends the request and waits for the answer.
+/// Sends the request and waits for the reply.
 async fn handshake(
     socket: std::os::unix::net::UnixStream,
     program: &Program,
@@ -100,6 +99,7 @@ async fn handshake(
     let mut socket = UnixStream::from_std(socket)?;
     socket.write_all(&serde_json::to_vec(program)?).await?;
     socket.shutdown().await?;
+
     let mut text = vec![0; REPLY_BYTES_MAX];
     let (count, streams) = socket
         .async_io(Interest::READABLE, || {
@@ -112,43 +112,34 @@ async fn handshake(
     Ok((serde_json::from_slice(&text[..count])?, streams))
 }
 
-fn launched(
+/// Builds the handle of a started program from the descriptors that its helper has sent.
+fn exec_process(
     pid: u32,
     streams: Vec<OwnedFd>,
     program: &Program,
     mut child: Child,
 ) -> io::Result<ExecProcess> {
     let mut streams = streams.into_iter();
-    let mut next = |is_wanted: bool| {
-        if is_wanted {
-            streams.next().map(StdioStream::new).transpose()
-        } else {
-            Ok(None)
-        }
-    };
     let (stdin, stdout, stderr, terminal);
     if program.terminal.is_some() {
         terminal = streams.next();
-        let clone = || {
-            terminal
-                .as_ref()
-                .map(|end| StdioStream::new(end.try_clone()?))
-                .transpose()
+        stdin = if program.stdin {
+            terminal_stream(terminal.as_ref())?
+        } else {
+            None
         };
-        (stdin, stdout, stderr) = (if program.stdin { clone()? } else { None }, clone()?, None);
+        stdout = terminal_stream(terminal.as_ref())?;
+        stderr = None;
     } else {
-        (stdin, stdout, stderr, terminal) = (
-            next(program.stdin)?,
-            next(program.stdout)?,
-            next(program.stderr)?,
-            None,
-        );
+        terminal = None;
+        stdin = next_stream(&mut streams, program.stdin)?;
+        stdout = next_stream(&mut streams, program.stdout)?;
+        stderr = next_stream(&mut streams, program.stderr)?;
     }
-    let ended = async move {
-        child
-            .wait()
-            .await
-            .ok()
+
+    let exit_code = async move {
+        let status = child.wait().await.ok();
+        status
             .and_then(|status| status.code())
             .unwrap_or(UNKNOWN_CODE)
     };
@@ -158,6 +149,24 @@ fn launched(
         stdout,
         stderr,
         terminal,
-        exit_code: ended.boxed(),
+        exit_code: exit_code.boxed(),
     })
+}
+
+/// Returns a stream on a duplicate of the terminal's descriptor.
+fn terminal_stream(terminal: Option<&OwnedFd>) -> io::Result<Option<StdioStream>> {
+    terminal
+        .map(|terminal| StdioStream::new(terminal.try_clone()?))
+        .transpose()
+}
+
+/// Takes the next descriptor if the stream was requested. The helper sends none for the other streams.
+fn next_stream(
+    streams: &mut impl Iterator<Item = OwnedFd>,
+    is_requested: bool,
+) -> io::Result<Option<StdioStream>> {
+    if !is_requested {
+        return Ok(None);
+    }
+    streams.next().map(StdioStream::new).transpose()
 }

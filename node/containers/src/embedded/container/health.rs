@@ -21,6 +21,7 @@ pub async fn next_change(
 ) -> io::Result<HealthReport> {
     let poll_interval = (policy.interval.min(policy.start_interval) / POLLS_PER_CHECK)
         .clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
+
     loop {
         let HealthRecord { status, output, .. } = directory.health()?;
         if known != Some(status) {

@@ -24,8 +24,8 @@ use crate::embedded::supervisor::network::etc_files;
 pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl EmbeddedDriver {
-    /// Starts the supervisor of a container, with the clients that wait for it. Returns when the container's program
-    /// runs.
+    /// Starts the supervisor of a container, and attaches the clients that are waiting for it. Returns once the
+    /// container's program is running.
     pub(crate) async fn supervise(
         &self,
         directory: &BundleDir,
@@ -34,6 +34,7 @@ impl EmbeddedDriver {
     ) -> Result<(), DriverError> {
         etc_files::write(&directory.0, bundle)
             .map_err(failed("failed to write the container's /etc/hosts"))?;
+
         let what = "failed to start the supervisor of the container";
         let errors = File::create(directory.path("supervisor.log")).map_err(failed(what))?;
         let mut child = Command::new(self.sealed_exe().await?.path())
@@ -47,23 +48,22 @@ impl EmbeddedDriver {
             .stderr(errors)
             .spawn()
             .map_err(failed(what))?;
-        let result = match timeout(
-            START_TIMEOUT,
-            self.handshake(&mut child, directory, bundle, clients),
-        )
-        .await
-        {
+
+        let handshake = self.handshake(&mut child, directory, bundle, clients);
+        let result = match timeout(START_TIMEOUT, handshake).await {
             Ok(result) => result,
             Err(elapsed) => Err(failed("the container took too long to start")(elapsed)),
         };
         if result.is_err() {
             let _ = child.start_kill();
         }
+
         // This reaps the supervisor while the daemon runs. Afterwards the init system does.
         tokio::spawn(async move { child.wait().await });
         result
     }
 
+    /// Responds to the supervisor's [`Progress`] messages until the container has started or failed to.
     async fn handshake(
         &self,
         child: &mut Child,
@@ -77,45 +77,21 @@ impl EmbeddedDriver {
         else {
             return Err(failed(what)(io::Error::from(io::ErrorKind::BrokenPipe)));
         };
+
         let mut lines = BufReader::new(output).lines();
         while let Some(line) = lines.next_line().await.map_err(failed(what))? {
             match serde_json::from_str(&line).map_err(failed(what))? {
                 Progress::Waiting => {
-                    if bundle.is_on_bridge()
-                        && let Err(error) = self
-                            .network
-                            .connect(bundle.plan.task, bundle.address, pid)
-                            .await
-                    {
-                        drop(input); // ends the supervisor, unless its end is the reason for the error
-                        let error = failed("failed to connect the container to the network")(error);
+                    if let Err(error) = self.connect_container(bundle, pid).await {
+                        drop(input); // makes the supervisor exit, unless its exit is what caused the error
                         return Err(invalid_setting(&mut lines).await.unwrap_or(error));
-                    }
-                    if let Err(error) = self
-                        .network
-                        .connect_networks(&self.config.overlay, bundle, pid)
-                        .await
-                    {
-                        drop(input);
-                        let text =
-                            format!("failed to connect the container to its networks: {error}");
-                        return Err(invalid_setting(&mut lines)
-                            .await
-                            .unwrap_or(DriverError::Refused(text)));
                     }
                     if let Err(error) = dns::serve(directory, bundle, pid).await {
                         tracing::warn!(task = %bundle.plan.task, %error, "failed to start the DNS server of a container");
                     }
                 }
                 Progress::Listening => {
-                    for (options, client) in
-                        clients.drain(..).filter(|(_, client)| !client.is_closed())
-                    {
-                        // A client that gets no socket sees the end of its connection.
-                        let _ = send_request(directory, options)
-                            .await
-                            .map(|socket| client.send(socket));
-                    }
+                    attach_clients(directory, std::mem::take(&mut clients)).await;
                     input
                         .write_all(format!("{CONNECTED}\n").as_bytes())
                         .await
@@ -123,27 +99,59 @@ impl EmbeddedDriver {
                 }
                 Progress::Started => return Ok(()),
                 Progress::Failed {
-                    invalid: true,
+                    invalid,
                     cause,
                     error,
-                } => return Err(DriverError::invalid(cause, error)),
-                Progress::Failed {
-                    invalid: false,
-                    error,
-                    ..
                 } => {
-                    return Err(failed("failed to start container")(error));
+                    return Err(if invalid {
+                        DriverError::invalid(cause, error)
+                    } else {
+                        failed("failed to start container")(error)
+                    });
                 }
             }
         }
+
         let stderr = fs::read_to_string(directory.path("supervisor.log")).unwrap_or_default();
         Err(failed("the supervisor of the container ended")(
             stderr.trim().to_owned(),
         ))
     }
+
+    /// Connects the network namespace of the supervisor `pid` to the node's bridge and to the container's networks.
+    async fn connect_container(&self, bundle: &Bundle, pid: u32) -> Result<(), DriverError> {
+        if bundle.is_on_bridge() {
+            self.network
+                .connect(bundle.plan.task, bundle.address, pid)
+                .await
+                .map_err(failed("failed to connect the container to the network"))?;
+        }
+
+        self.network
+            .connect_networks(&self.config.overlay, bundle, pid)
+            .await
+            .map_err(|error| {
+                DriverError::Refused(format!(
+                    "failed to connect the container to its networks: {error}"
+                ))
+            })
+    }
 }
 
-/// Returns the error of a supervisor that gave up, if the task's own settings are at fault.
+/// Gives each client that is still waiting a socket to the supervisor.
+async fn attach_clients(directory: &BundleDir, clients: Vec<PendingAttach>) {
+    for (options, client) in clients {
+        if client.is_closed() {
+            continue;
+        }
+        // A client that gets no socket sees its connection close.
+        if let Ok(socket) = send_request(directory, options).await {
+            let _ = client.send(socket);
+        }
+    }
+}
+
+/// Returns the error of a supervisor that has failed, if the task's own settings are at fault.
 async fn invalid_setting(lines: &mut Lines<BufReader<ChildStdout>>) -> Option<DriverError> {
     while let Ok(Some(line)) = lines.next_line().await {
         if let Ok(Progress::Failed {

@@ -20,21 +20,21 @@ use crate::embedded::error::failed;
 use crate::embedded::network::Network;
 use crate::embedded::{cgroup, process};
 
-/// Timeout for the kernel to end killed processes.
+/// Timeout for killed processes to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The state of a container in its life cycle.
 pub enum RunState {
     /// The container was never started.
     Created,
-    /// Started, and its supervisor runs.
+    /// Started, and its supervisor is running.
     Running(ProcessState),
     /// Exited, with the recorded result.
     Exited(ExitRecord),
 }
 
 impl RunState {
-    /// Returns the container's processes if it runs.
+    /// Returns the container's processes if it is running.
     pub fn into_running(self) -> Option<ProcessState> {
         match self {
             Self::Running(processes) => Some(processes),
@@ -44,7 +44,7 @@ impl RunState {
 }
 
 /// Returns the state of a container. If its supervisor was killed or its records are damaged, kills the container and
-/// records its exit. Its files stay.
+/// records its exit. Its files are kept.
 pub fn read_state(directory: &BundleDir) -> io::Result<RunState> {
     match read_records(directory) {
         Err(error) if is_corrupt(&error) => {
@@ -53,6 +53,11 @@ pub fn read_state(directory: &BundleDir) -> io::Result<RunState> {
         }
         state => state,
     }
+}
+
+/// Like [`read_state`], but fails with a [`DriverError`].
+pub fn run_state(directory: &BundleDir) -> Result<RunState, DriverError> {
+    read_state(directory).map_err(failed("failed to read the container's state"))
 }
 
 fn read_records(directory: &BundleDir) -> io::Result<RunState> {
@@ -65,6 +70,7 @@ fn read_records(directory: &BundleDir) -> io::Result<RunState> {
     if state.supervisor.is_alive()? {
         return Ok(RunState::Running(state));
     }
+
     // The supervisor may have recorded the exit since the first read.
     if let Some(exit) = directory.exit()? {
         return Ok(RunState::Exited(exit));
@@ -78,14 +84,17 @@ fn read_records(directory: &BundleDir) -> io::Result<RunState> {
 
 fn kill_unsupervised(directory: &BundleDir, reason: &str) -> io::Result<RunState> {
     cgroup::kill(&directory.bundle()?.cgroup)?;
-    // A container must stay removable when the disk is full.
-    let unrecorded = |error| ExitRecord {
-        code: KILLED_CODE,
-        error: format!("failed to record the exit: {error}"),
-        ended: wall_now(),
+
+    let record = match directory.write_exit(KILLED_CODE, reason) {
+        Ok(record) => record,
+        // A container must stay removable when the disk is full.
+        Err(error) => ExitRecord {
+            code: KILLED_CODE,
+            error: format!("failed to record the exit: {error}"),
+            ended: wall_now(),
+        },
     };
-    let record = directory.write_exit(KILLED_CODE, reason);
-    Ok(RunState::Exited(record.unwrap_or_else(unrecorded)))
+    Ok(RunState::Exited(record))
 }
 
 /// Sends a running container its stop signal, and kills it after its stop timeout.
@@ -96,14 +105,17 @@ pub async fn stop(bundle: &Bundle, state: &ProcessState) -> Result<(), DriverErr
         .signal(process::signal(bundle.stop_signal))
         .map_err(failed(what))?;
     cgroup::thaw(&bundle.cgroup).map_err(failed(what))?;
-    if state
+
+    let has_exited = state
         .supervisor
         .exits_within(bundle.plan.stop_grace)
         .await
-        .map_err(failed(what))?
-    {
+        .map_err(failed(what))?;
+    if has_exited {
         return Ok(());
     }
+
+    tracing::debug!(task = %bundle.plan.task, "container did not exit within its stop timeout; killing it");
     kill(bundle, state).await
 }
 
@@ -111,19 +123,20 @@ pub async fn stop(bundle: &Bundle, state: &ProcessState) -> Result<(), DriverErr
 pub async fn kill(bundle: &Bundle, state: &ProcessState) -> Result<(), DriverError> {
     let what = "failed to kill container";
     cgroup::kill(&bundle.cgroup).map_err(failed(what))?;
-    if state
+
+    let has_exited = state
         .supervisor
         .exits_within(KILL_TIMEOUT)
         .await
-        .map_err(failed(what))?
-    {
-        return Ok(());
+        .map_err(failed(what))?;
+    if !has_exited {
+        return Err(failed(what)(io::Error::from(io::ErrorKind::TimedOut)));
     }
-    Err(failed(what)(io::Error::from(io::ErrorKind::TimedOut)))
+    Ok(())
 }
 
-/// Kills a container and removes it with everything that belongs to it. Can be repeated after an error. Returns
-/// false if another call was faster.
+/// Kills a container and removes it with everything that belongs to it. Safe to retry after an error. Returns false if
+/// a concurrent call has already removed it.
 pub async fn remove_container(
     directory: &BundleDir,
     network: &Network,
@@ -135,21 +148,23 @@ pub async fn remove_container(
         if let Ok(RunState::Running(state)) = read_state(directory) {
             kill(&bundle, &state).await?;
         }
+
         network
             .disconnect(bundle.plan.task)
             .await
             .map_err(failed("failed to remove the container's interface"))?;
         let group = bundle.cgroup;
-        let removed = tokio::task::spawn_blocking(move || cgroup::remove(&group));
-        removed
+        tokio::task::spawn_blocking(move || cgroup::remove(&group))
             .await
             .map_err(failed(what))?
             .map_err(failed("failed to remove the container's control group"))?;
     }
+
     remove_files(directory, pending_deletes).await
 }
 
-/// Removes the directory of a container that has nothing else left. Returns false if another call was faster.
+/// Removes the directory of a container whose other resources are gone. Returns false if a concurrent call has already
+/// removed it.
 pub async fn remove_files(
     directory: &BundleDir,
     pending_deletes: &PendingDeletes,
@@ -160,17 +175,17 @@ pub async fn remove_files(
         .file_name()
         .map(|name| name.to_string_lossy().into_owned())
         .unwrap_or_default();
+
     // The directory is renamed first, so that a partly deleted container is never listed.
     let trash = path.with_file_name(format!("removed-{}", name.trim_start_matches("removed-")));
     match fs::rename(path, &trash) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(failed(what)(error)),
-        Ok(()) => pending_deletes
-            .remove(trash)
-            .await
-            .map(|()| true)
-            .map_err(failed(what)),
+        Ok(()) => {}
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+        Err(error) => return Err(failed(what)(error)),
     }
+
+    pending_deletes.remove(trash).await.map_err(failed(what))?;
+    Ok(true)
 }
 
 /// Directories of removed containers whose deletion failed and is retried later.
@@ -178,17 +193,17 @@ pub async fn remove_files(
 pub struct PendingDeletes(Arc<Mutex<Vec<PathBuf>>>);
 
 impl PendingDeletes {
-    /// Deletes a directory, and those that earlier calls have left. If that fails, the next call or the next start of
-    /// the daemon tries again.
+    /// Deletes a directory, and those that earlier calls failed to delete. After a failure, the next call or the next
+    /// start of the daemon retries.
     async fn remove(&self, directory: PathBuf) -> Result<(), JoinError> {
         let pending_deletes = self.clone();
-        let remove = move || {
+        tokio::task::spawn_blocking(move || {
             let mut directories = std::mem::take(&mut *pending_deletes.0.lock());
             directories.push(directory);
             directories.retain(|path| !discard(path));
             pending_deletes.0.lock().extend(directories);
-        };
-        tokio::task::spawn_blocking(remove).await
+        })
+        .await
     }
 }
 

@@ -15,7 +15,7 @@ use crate::driver::{LOG_GAP, LogLine, LogQuery, LogStream};
 use crate::embedded::prepare::settings::LOG_FILES_MAX;
 use crate::embedded::supervisor::stdio::output::{FILE_NUMBER_PREFIX, LINE_BYTES_MAX, file_names};
 
-/// Upper bound on a line with its time and kind in bytes; longer ones are not from a supervisor.
+/// Upper bound in bytes on a line with its timestamp and kind. Longer lines are not from a supervisor.
 const STAMPED_BYTES_MAX: usize = LINE_BYTES_MAX + 40;
 
 /// Number of lines that are read at a time.
@@ -24,8 +24,8 @@ const BATCH_LINES: usize = 256;
 /// Polling interval for new lines in files that are followed.
 const POLL_INTERVAL: Duration = Duration::from_millis(150);
 
-/// Streams the output in `directory`. A stream that follows ends after everything was read that was written before
-/// `has_ended` returned true.
+/// Streams the output in `directory`. With `query.follow`, the stream ends once it has yielded everything that was
+/// written before `has_ended` returned true.
 pub async fn stream(
     directory: PathBuf,
     query: LogQuery,
@@ -36,17 +36,20 @@ pub async fn stream(
         lines: std::vec::IntoIter<LogLine>,
         has_ended: F,
     }
+
     let reader = tokio::task::spawn_blocking(move || Reader::open(&directory, query)).await??;
     let state = State {
         reader: Some(reader),
         lines: Vec::new().into_iter(),
         has_ended,
     };
+
     let lines = stream::unfold(state, move |mut state| async move {
         loop {
             if let Some(line) = state.lines.next() {
                 return Some((Ok(line), state));
             }
+
             let mut reader = state.reader.take()?;
             // This is checked before reading, so that no line written before the exit is missed.
             let is_last = !query.follow || (state.has_ended)();
@@ -72,7 +75,7 @@ pub async fn stream(
 /// A reader of both streams, which merges their lines by time.
 struct Reader {
     query: LogQuery,
-    /// The last lines that the query asks for, as they were when reading began.
+    /// The tail that the query asks for, as it was when reading began.
     backlog: VecDeque<LogLine>,
     stdout: Lines,
     stderr: Lines,
@@ -82,24 +85,15 @@ struct Reader {
 
 impl Reader {
     fn open(directory: &Path, query: LogQuery) -> io::Result<Self> {
-        let lines = |stream, name| Lines {
-            stream,
-            name,
-            directory: directory.to_owned(),
-            files: VecDeque::new(),
-            newest: None,
-            number: None,
-            time: WallTime(0),
-            line: Vec::new(),
-        };
         let mut reader = Self {
             query,
             backlog: VecDeque::new(),
-            stdout: lines(LogStream::Stdout, "stdout"),
-            stderr: lines(LogStream::Stderr, "stderr"),
+            stdout: Lines::new(directory, LogStream::Stdout, "stdout"),
+            stderr: Lines::new(directory, LogStream::Stderr, "stderr"),
             next_out: None,
             next_err: None,
         };
+
         if let Some(tail) = query.tail {
             while let Some(line) = reader.next()? {
                 reader.backlog.push_back(line);
@@ -111,7 +105,7 @@ impl Reader {
         Ok(reader)
     }
 
-    /// Reads some lines. Returns none if there are no more at this moment.
+    /// Reads up to [`BATCH_LINES`] lines. The batch is empty if no more are available right now.
     fn batch(&mut self) -> io::Result<Vec<LogLine>> {
         let mut batch = Vec::new();
         while batch.len() < BATCH_LINES {
@@ -136,6 +130,7 @@ impl Reader {
             if self.next_err.is_none() {
                 self.next_err = self.stderr.next()?;
             }
+
             let line = match (&self.next_out, &self.next_err) {
                 (Some(out), Some(err)) if out.time > err.time => self.next_err.take(),
                 (Some(_), _) => self.next_out.take(),
@@ -149,13 +144,13 @@ impl Reader {
     }
 }
 
-/// The lines of one stream, oldest first. All files that are still to be read are open, because there are only a few.
+/// The lines of one stream, oldest first. All unread files are kept open, because there are only a few.
 struct Lines {
     stream: LogStream,
     name: &'static str,
     directory: PathBuf,
     files: VecDeque<BufReader<File>>,
-    /// The inode of the newest file that was opened. No other file can get it while this one is open.
+    /// The inode of the newest file that was opened. It cannot be reused while that file is open.
     newest: Option<u64>,
     /// The number of the file that is being read; `None` before the first line.
     number: Option<u64>,
@@ -166,6 +161,19 @@ struct Lines {
 }
 
 impl Lines {
+    fn new(directory: &Path, stream: LogStream, name: &'static str) -> Self {
+        Self {
+            stream,
+            name,
+            directory: directory.to_owned(),
+            files: VecDeque::new(),
+            newest: None,
+            number: None,
+            time: WallTime(0),
+            line: Vec::new(),
+        }
+    }
+
     /// Returns the next complete line; `None` if it is not written yet.
     fn next(&mut self) -> io::Result<Option<LogLine>> {
         loop {
@@ -178,24 +186,10 @@ impl Lines {
                 }
                 None => 0,
             };
+
             if self.line.ends_with(b"\n") || self.line.len() == STAMPED_BYTES_MAX {
-                let text = std::mem::take(&mut self.line);
-                if let Some(line) = parse(self.stream, &text) {
-                    self.number.get_or_insert(0);
-                    self.time = line.time;
+                if let Some(line) = self.take_line() {
                     return Ok(Some(line));
-                }
-                if let Some(number) = file_number(&text)
-                    && self
-                        .number
-                        .replace(number)
-                        .is_some_and(|last| number > last + 1)
-                {
-                    return Ok(Some(LogLine {
-                        stream: LogStream::Stderr,
-                        time: self.time,
-                        bytes: LOG_GAP.into(),
-                    }));
                 }
             } else if read == 0 && !is_newest {
                 self.files.pop_front();
@@ -206,26 +200,45 @@ impl Lines {
         }
     }
 
-    /// Opens the files that were created after the newest known one, and returns true if there are any. The current
-    /// file may then have grown before its rotation, and has to be read once more.
+    /// Consumes the buffered line. Returns it if it is output, or a gap marker if it is a file number that shows that
+    /// files were missed.
+    fn take_line(&mut self) -> Option<LogLine> {
+        let text = std::mem::take(&mut self.line);
+        if let Some(line) = parse(self.stream, &text) {
+            self.number.get_or_insert(0);
+            self.time = line.time;
+            return Some(line);
+        }
+
+        let number = file_number(&text)?;
+        let previous = self.number.replace(number)?;
+        (number > previous + 1).then(|| LogLine {
+            stream: LogStream::Stderr,
+            time: self.time,
+            bytes: LOG_GAP.into(),
+        })
+    }
+
+    /// Opens the files that were created after the newest known one, and returns true if there are any. In that case
+    /// the current file may have grown before its rotation, and must be read once more.
     fn open_newer(&mut self) -> io::Result<bool> {
         let mut newer: VecDeque<(u64, File)> = VecDeque::new();
-        // Newest first: a file that is renamed meanwhile is then met twice instead of missed.
+        // Newest first, so that a file that is rotated during the scan is seen twice instead of missed.
         for name in file_names(self.name, LOG_FILES_MAX).iter().rev() {
-            match File::open(self.directory.join(name)) {
-                Ok(file) => {
-                    let inode = file.metadata()?.ino();
-                    if self.newest == Some(inode) {
-                        break;
-                    }
-                    if !newer.iter().any(|(known, _)| *known == inode) {
-                        newer.push_front((inode, file));
-                    }
-                }
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            let file = match File::open(self.directory.join(name)) {
+                Ok(file) => file,
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 Err(error) => return Err(error),
+            };
+            let inode = file.metadata()?.ino();
+            if self.newest == Some(inode) {
+                break;
+            }
+            if !newer.iter().any(|(known, _)| *known == inode) {
+                newer.push_front((inode, file));
             }
         }
+
         let Some((newest, _)) = newer.back() else {
             return Ok(false);
         };
@@ -245,16 +258,19 @@ fn file_number(line: &[u8]) -> Option<u64> {
         .ok()
 }
 
+/// Parses a stored line: `SECONDS.NANOS KIND TEXT`, where the kind is `F` for a full line and `P` for a partial one.
 fn parse(stream: LogStream, line: &[u8]) -> Option<LogLine> {
     let line = line.strip_suffix(b"\n")?;
     let mut parts = line.splitn(3, |byte| *byte == b' ');
     let stamp = parts.next()?;
     let kind = parts.next()?;
     let text = parts.next()?;
+
     let (seconds, nanos) = std::str::from_utf8(stamp).ok()?.split_once('.')?;
     let seconds: u64 = seconds.parse().ok()?;
     let nanos: u64 = nanos.parse().ok()?;
     let time = WallTime(seconds.checked_mul(1_000_000_000)?.checked_add(nanos)?);
+
     let mut bytes = text.to_vec();
     match kind {
         b"F" => bytes.push(b'\n'),

@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use shoal_images::archive::{TarStream, blocking_reader, stream_from_writer};
 use shoal_protocol::TaskId;
 
-use super::lifecycle::{self, RunState, read_state};
+use super::lifecycle::{self, RunState, read_state, run_state};
 use super::{attach, copy, diff};
 use crate::driver::container_manager::StandaloneRecord;
 use crate::driver::container_ops::{
@@ -54,10 +54,11 @@ impl ContainerOps for Storage {
         let container = self.bundle(task)?;
         let path = directory.to_owned();
         let archive = blocking_reader(archive);
-        // A task's container starts once, so nothing would read the files of one that does not run.
+        // A task's container starts only once, so nothing would read files that are copied into a stopped one.
         if container.1.standalone.is_none() {
             require_running(&container)?;
         }
+
         in_root(container, move |root, bundle| {
             copy::read(root, bundle, &path, archive, options)
         })
@@ -82,46 +83,48 @@ impl ContainerOps for Storage {
     async fn attach(&self, task: TaskId, options: AttachOptions) -> Result<Attached, DriverError> {
         let container = self.bundle(task)?;
         let state = require_running(&container)?;
+
+        let error = match attach::connect(&container.0, options).await {
+            Ok(attached) => return Ok(attached),
+            Err(error) => error,
+        };
+
+        // The supervisor stops responding shortly before it records the container's exit.
         let what = "failed to attach to the container";
-        match attach::connect(&container.0, options).await {
-            Ok(attached) => Ok(attached),
-            Err(error) => {
-                // The supervisor stops answering a moment before it records the container's exit.
-                state
-                    .supervisor
-                    .exits_within(SUPERVISOR_EXIT_TIMEOUT)
-                    .await
-                    .map_err(failed(what))?;
-                require_running(&container)?;
-                let too_old =
-                    "an earlier version of shoal has started this container: restart its service";
-                let is_old = error.kind() == io::ErrorKind::NotFound;
-                Err(if is_old {
-                    DriverError::Refused(too_old.to_owned())
-                } else {
-                    failed(what)(error)
-                })
-            }
+        state
+            .supervisor
+            .exits_within(SUPERVISOR_EXIT_TIMEOUT)
+            .await
+            .map_err(failed(what))?;
+        require_running(&container)?;
+
+        if error.kind() == io::ErrorKind::NotFound {
+            return Err(DriverError::Refused(
+                "an earlier version of shoal has started this container: restart its service"
+                    .to_owned(),
+            ));
         }
+        Err(failed(what)(error))
     }
 
     async fn signal(&self, task: TaskId, signal: &str) -> Result<(), DriverError> {
         let signal = signal_number(signal)?;
         let container = self.bundle(task)?;
         let state = require_running(&container)?;
+        let (_, bundle) = &container;
         if signal == libc::SIGKILL {
-            return lifecycle::kill(&container.1, &state).await;
+            return lifecycle::kill(bundle, &state).await;
         }
+
         let what = "failed to signal container";
         state
             .container
             .signal(process::signal(signal))
             .map_err(failed(what))?;
-        if signal == container.1.stop_signal {
-            cgroup::thaw(&container.1.cgroup).map_err(failed(what))
-        } else {
-            Ok(())
+        if signal == bundle.stop_signal {
+            cgroup::thaw(&bundle.cgroup).map_err(failed(what))?;
         }
+        Ok(())
     }
 
     async fn pause(&self, task: TaskId, is_paused: bool) -> Result<(), DriverError> {
@@ -132,6 +135,7 @@ impl ContainerOps for Storage {
             container_id: id,
             ..
         } = container.1;
+
         match (cgroup::is_frozen(&group), is_paused) {
             (true, true) => Err(DriverError::Refused(format!(
                 "container {id} is already paused"
@@ -158,11 +162,14 @@ impl ContainerOps for Storage {
         timeout: Option<Duration>,
     ) -> Result<(), DriverError> {
         let (directory, mut bundle) = self.bundle(task)?;
-        bundle.stop_signal = signal.map_or(Ok(bundle.stop_signal), signal_number)?;
-        bundle.plan.stop_grace = timeout.unwrap_or(bundle.plan.stop_grace);
-        let RunState::Running(state) =
-            read_state(&directory).map_err(failed("failed to read the container's state"))?
-        else {
+        if let Some(signal) = signal {
+            bundle.stop_signal = signal_number(signal)?;
+        }
+        if let Some(timeout) = timeout {
+            bundle.plan.stop_grace = timeout;
+        }
+
+        let RunState::Running(state) = run_state(&directory)? else {
             return Ok(());
         };
         // The container is killed after its stop timeout even if the client has disconnected.
@@ -173,15 +180,17 @@ impl ContainerOps for Storage {
 
     async fn remove_unmanaged(&self, task: TaskId, volumes: bool) -> Result<(), DriverError> {
         let container = self.bundle(task)?;
-        // Leaving a cluster stops all containers. If this one runs, the daemon is shutting down and the container
+        // Leaving a cluster stops all containers. If this one is running, the daemon is shutting down and the container
         // outlives it.
         if require_running(&container).is_ok() {
             return Err(DriverError::Refused(
                 "the container is running, and the daemon is not ready: try again".into(),
             ));
         }
-        lifecycle::remove_files(&container.0, &lifecycle::PendingDeletes::default()).await?;
-        self.remove_anonymous_volumes(&container.1.standalone.unwrap_or_default(), volumes)
+
+        let (directory, bundle) = container;
+        lifecycle::remove_files(&directory, &lifecycle::PendingDeletes::default()).await?;
+        self.remove_anonymous_volumes(&bundle.standalone.unwrap_or_default(), volumes)
             .await;
         Ok(())
     }
@@ -192,6 +201,7 @@ impl ContainerOps for Storage {
             code: KILLED_CODE,
             error: String::new(),
         };
+
         while directory.0.exists() {
             match read_state(&directory) {
                 Ok(RunState::Running(state)) => {
@@ -228,12 +238,12 @@ impl Storage {
         record: &StandaloneRecord,
         is_requested: bool,
     ) {
-        for volume in record
-            .anonymous
-            .iter()
-            .filter(|_| is_requested || record.settings.removes_itself)
-        {
-            // A volume that another container uses stays.
+        if !is_requested && !record.settings.removes_itself {
+            return;
+        }
+
+        for volume in &record.anonymous {
+            // A volume that another container uses is kept.
             if let Err(error) = self.remove_volume(volume).await {
                 tracing::warn!(volume, %error, "failed to remove the volume of a container");
             }
@@ -241,23 +251,23 @@ impl Storage {
     }
 }
 
+/// Runs `work` on a blocking thread with the container's root file system.
 async fn in_root<T: Send + 'static>(
     (directory, bundle): (BundleDir, Bundle),
     work: impl FnOnce(&Root, &Bundle) -> Result<T, DriverError> + Send + 'static,
 ) -> Result<T, DriverError> {
     let what = "failed to open the container's files";
-    let work = move || match bundle.standalone {
+    tokio::task::spawn_blocking(move || match bundle.standalone {
         Some(_) => with_writable_root(&directory, &bundle, |root| work(root, &bundle)),
         None => with_root(&directory, &bundle, |root| work(root, &bundle)),
-    };
-    tokio::task::spawn_blocking(work)
-        .await
-        .map_err(failed(what))?
-        .map_err(failed(what))?
+    })
+    .await
+    .map_err(failed(what))?
+    .map_err(failed(what))?
 }
 
 fn require_running((directory, bundle): &(BundleDir, Bundle)) -> Result<ProcessState, DriverError> {
-    match read_state(directory).map_err(failed("failed to read the container's state"))? {
+    match run_state(directory)? {
         RunState::Running(state) => Ok(state),
         RunState::Created | RunState::Exited(_) => Err(DriverError::Refused(format!(
             "container {} is not running",

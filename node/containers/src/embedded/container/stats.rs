@@ -23,24 +23,27 @@ impl EmbeddedDriver {
         let RunState::Running(state) = read_state(&directory).map_err(failed(what))? else {
             return Err(not_running(&bundle.container_id));
         };
-        let uncounted = || io::Error::other("the kernel does not count its processor time");
-        let stats =
-            counters::stats(&|name| cgroup::read(&bundle.cgroup, name)).ok_or_else(uncounted);
-        let mut stats = stats.map_err(failed(what))?;
-        let (total_ns, processors) =
-            counters::host_cpu_time(&fs::read_to_string("/proc/stat").map_err(failed(what))?);
+
+        let mut stats = counters::stats(&|name| cgroup::read(&bundle.cgroup, name))
+            .ok_or_else(|| io::Error::other("the kernel does not count its processor time"))
+            .map_err(failed(what))?;
+
+        let host_stat = fs::read_to_string("/proc/stat").map_err(failed(what))?;
+        let (total_ns, cpus) = counters::host_cpu_time(&host_stat);
         stats.cpu_stats.system_cpu_usage = Some(total_ns);
-        stats.cpu_stats.online_cpus = Some(processors);
-        let machine_memory = Capacity::of_host().map_err(failed(what))?.memory_bytes;
+        stats.cpu_stats.online_cpus = Some(cpus);
+
+        let host_memory = Capacity::of_host().map_err(failed(what))?.memory_bytes;
         let memory = &mut stats.memory_stats;
-        memory.limit = memory
-            .usage
-            .map(|_| memory.limit.unwrap_or(machine_memory).min(machine_memory));
+        let limit = memory.limit.unwrap_or(host_memory).min(host_memory);
+        memory.limit = memory.usage.is_some().then_some(limit);
+
         if bundle.plan.network != NodeNetwork::Host {
             let counters = fs::read_to_string(format!("/proc/{}/net/dev", state.container.pid))
                 .map_err(failed(what))?;
             stats.networks = Some(counters::interfaces(&counters));
         }
+
         Ok(ContainerStats {
             name: format!("/{}", bundle.plan.name),
             id: bundle.container_id,
@@ -49,7 +52,7 @@ impl EmbeddedDriver {
         })
     }
 
-    /// Lists the container's processes by `ps`.
+    /// Lists the container's processes with `ps`.
     pub(crate) async fn list_processes(
         &self,
         task: TaskId,
@@ -57,18 +60,16 @@ impl EmbeddedDriver {
     ) -> Result<Processes, DriverError> {
         let (directory, bundle) = self.bundle(task)?;
         let what = "failed to find the processes of the container";
-        if !matches!(
-            read_state(&directory).map_err(failed(what))?,
-            RunState::Running(_)
-        ) {
+        let RunState::Running(_) = read_state(&directory).map_err(failed(what))? else {
             return Err(not_running(&bundle.container_id));
-        }
+        };
+
         let pids = cgroup::processes(&bundle.cgroup).map_err(failed(what))?;
         top::list(&pids, ps_args).await
     }
 }
 
-/// Returns the error for a container that does not run, with Docker's message.
+/// Returns the error for a container that is not running, with Docker's message.
 fn not_running(container: &str) -> DriverError {
     DriverError::Refused(format!("Container {container} is not running"))
 }

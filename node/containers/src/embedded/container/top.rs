@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::process::Output;
 use std::time::Duration;
 
 use tokio::process::Command;
@@ -14,65 +15,64 @@ use crate::embedded::error::failed;
 const PS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Default arguments of `ps`.
 const PS_ARGS: &str = "-ef";
-/// Lists these processes by `ps`. `args` are its arguments, separated by spaces; empty means `-ef`.
+
+/// Lists the given processes with `ps`. `args` are its arguments, separated by spaces; empty means `-ef`.
 pub(crate) async fn list(pids: &BTreeSet<u32>, args: &str) -> Result<Processes, DriverError> {
-    let args: Vec<&str> = if args.trim().is_empty() {
+    let args = if args.trim().is_empty() {
         PS_ARGS
     } else {
         args
-    }
-    .split_ascii_whitespace()
-    .collect();
-    check(&args)?;
-    let pid_filter = pids
-        .iter()
-        .map(u32::to_string)
-        .collect::<Vec<_>>()
-        .join(",");
-    let pid_filter = format!("-q{pid_filter}");
-    let mut stderr = String::new();
-    // Some arguments cannot be combined with a choice of processes. Then `ps` lists all, and the others are dropped
-    // below.
-    for args in [[&args[..], &[pid_filter.as_str()]].concat(), args.clone()] {
-        let run = Command::new("ps").args(&args).kill_on_drop(true).output();
-        let run = timeout(PS_TIMEOUT, run)
-            .await
-            .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-        let output = run.map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => {
-                DriverError::Refused("there is no ps on this node: install procps".to_owned())
-            }
-            _ => failed("failed to run ps")(error),
-        })?;
-        if output.status.success() {
-            return parse(&String::from_utf8_lossy(&output.stdout), pids)
-                .map_err(DriverError::Invalid);
-        }
-        stderr = String::from_utf8_lossy(&output.stderr)
-            .lines()
-            .next()
-            .unwrap_or_default()
-            .to_owned();
-    }
-    Err(DriverError::Invalid(format!("ps: {stderr}")))
-}
-
-/// Refuses to name another column PID, because that column tells the processes apart.
-fn check(args: &[&str]) -> Result<(), DriverError> {
-    let renames = |arg: &&&str| {
-        arg.split_once('=')
-            .is_some_and(|(column, title)| title.starts_with("PID") && column != "pid")
     };
-    match args.iter().find(renames) {
-        Some(arg) => Err(DriverError::Invalid(format!(
-            "specifying \"{arg}\" is not allowed"
-        ))),
-        None => Ok(()),
+    let args: Vec<&str> = args.split_ascii_whitespace().collect();
+    check(&args)?;
+
+    let pid_list: Vec<String> = pids.iter().map(u32::to_string).collect();
+    let pid_filter = format!("-q{}", pid_list.join(","));
+    let mut output = run_ps(&[&args[..], &[pid_filter.as_str()]].concat()).await?;
+    if !output.status.success() {
+        // Some arguments cannot be combined with `-q`. Without it, `ps` lists all processes, and `parse` filters them.
+        output = run_ps(&args).await?;
     }
+
+    if !output.status.success() {
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let first_line = stderr.lines().next().unwrap_or_default();
+        return Err(DriverError::Invalid(format!("ps: {first_line}")));
+    }
+    parse(&String::from_utf8_lossy(&output.stdout), pids).map_err(DriverError::Invalid)
 }
 
-/// Parses the output of `ps`, and keeps the lines of some processes and of their threads. Threads follow with a dash in
-/// place of the ID.
+async fn run_ps(args: &[&str]) -> Result<Output, DriverError> {
+    let run = Command::new("ps").args(args).kill_on_drop(true).output();
+    let output = timeout(PS_TIMEOUT, run)
+        .await
+        .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+
+    output.map_err(|error| match error.kind() {
+        io::ErrorKind::NotFound => {
+            DriverError::Refused("there is no ps on this node: install procps".to_owned())
+        }
+        _ => failed("failed to run ps")(error),
+    })
+}
+
+/// Rejects arguments that give another column the title PID, because that column identifies the processes.
+fn check(args: &[&str]) -> Result<(), DriverError> {
+    for arg in args {
+        if let Some((column, title)) = arg.split_once('=')
+            && title.starts_with("PID")
+            && column != "pid"
+        {
+            return Err(DriverError::Invalid(format!(
+                "specifying \"{arg}\" is not allowed"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Parses the output of `ps`, and keeps the lines of `pids` and of their threads. Threads follow their process, with a
+/// dash in place of the ID.
 fn parse(text: &str, pids: &BTreeSet<u32>) -> Result<Processes, String> {
     let mut lines = text.lines().filter(|line| !line.is_empty());
     let titles: Vec<String> = lines
@@ -85,6 +85,7 @@ fn parse(text: &str, pids: &BTreeSet<u32>) -> Result<Processes, String> {
         .iter()
         .position(|title| title == "PID")
         .ok_or("Couldn't find PID field in ps output")?;
+
     let mut rows = Vec::new();
     let mut is_ours = false;
     for line in lines {
@@ -95,16 +96,18 @@ fn parse(text: &str, pids: &BTreeSet<u32>) -> Result<Processes, String> {
         if *pid != "-" {
             is_ours = pid.parse().is_ok_and(|pid| pids.contains(&pid));
         }
-        if is_ours {
-            // The last column may contain spaces.
-            let last = fields.len().min(titles.len()).saturating_sub(1);
-            let mut row: Vec<String> = fields[..last]
-                .iter()
-                .map(|field| (*field).to_owned())
-                .collect();
-            row.push(fields[last..].join(" "));
-            rows.push(row);
+        if !is_ours {
+            continue;
         }
+
+        // The last column may contain spaces.
+        let last = fields.len().min(titles.len()).saturating_sub(1);
+        let mut row: Vec<String> = fields[..last]
+            .iter()
+            .map(|field| (*field).to_owned())
+            .collect();
+        row.push(fields[last..].join(" "));
+        rows.push(row);
     }
     Ok(Processes { titles, rows })
 }

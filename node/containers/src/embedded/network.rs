@@ -3,7 +3,7 @@
 //! Only replies reach containers from outside of this host: published ports are served by the daemon's ingress. Several
 //! nodes may share a host, so every name includes the node's ID.
 //!
-//! The bridge has no IPv6, or a container could become the router of its host.
+//! The bridge has no IPv6, because a container could otherwise become its host's router.
 
 use std::fs::File;
 use std::io;
@@ -45,7 +45,7 @@ mod forward_chain;
 pub mod ipam;
 mod nat;
 
-/// Timeout for other nodes of this host to choose their blocks of addresses.
+/// Timeout for other nodes on this host to choose their subnets.
 const POOL_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The prefix of the names of all nodes' bridges.
@@ -75,8 +75,8 @@ impl Drop for Network {
 }
 
 impl Network {
-    /// Creates the bridge, or takes over the one of an earlier daemon of this node. `has_host_ports` is true if the
-    /// ingress serves the ports in host mode, for which it needs transparent proxying.
+    /// Creates the bridge, or adopts the one that an earlier daemon of this node created. `has_host_ports` is true if
+    /// the ingress serves the ports in host mode, for which it needs transparent proxying.
     pub async fn open(
         data_dir: &Path,
         node: NodeId,
@@ -96,38 +96,46 @@ impl Network {
             has_host_ports,
             is_transparent: AtomicBool::new(false),
         };
+
         let path = data_dir.join("network.json");
-        let before: Option<Subnet> = read_json(&path)?;
-        {
-            let pool_lock = lock_pool().await;
-            if let Err(error) = &pool_lock {
-                tracing::warn!(%error, "failed to lock the container pool; another node of this host may choose the same subnet");
-            }
-            let own_index = link_index(&network.handle, &bridge_name(node)).await?;
-            let taken = network.used_subnets(own_index).await?;
-            let seed = Sha256::digest(node.to_string());
-            let seed = u32::from_le_bytes([seed[0], seed[1], seed[2], seed[3]]);
-            network.subnet = choose(pool, before, seed, &taken).ok_or_else(|| {
-                io::Error::other(format!(
-                    "no free /{NODE_PREFIX} in the container pool {pool}"
-                ))
-            })?;
-            network.create_bridge(own_index).await?;
-        }
+        network.claim_subnet(pool, read_json(&path)?).await?;
         write_json(&path, &network.subnet)?;
+
         let egress = network.set_up_nat(&mut *network.rules.lock().await).await?;
         network.set_egress(egress);
         Ok(network)
     }
 
-    /// Returns whether a node has its bridge on this machine.
+    /// Chooses the node's subnet, preferably the previous one, and creates the bridge with it.
+    async fn claim_subnet(&mut self, pool: Subnet, previous: Option<Subnet>) -> io::Result<()> {
+        // Held until the bridge has its address, by which other nodes on this host see that the subnet is taken.
+        let pool_lock = lock_pool().await;
+        if let Err(error) = &pool_lock {
+            tracing::warn!(%error, "failed to lock the container pool; another node of this host may choose the same subnet");
+        }
+
+        let own_index = link_index(&self.handle, &bridge_name(self.node)).await?;
+        let taken = self.used_subnets(own_index).await?;
+        let seed = Sha256::digest(self.node.to_string());
+        let seed = u32::from_le_bytes([seed[0], seed[1], seed[2], seed[3]]);
+        self.subnet = choose(pool, previous, seed, &taken).ok_or_else(|| {
+            io::Error::other(format!(
+                "no free /{NODE_PREFIX} in the container pool {pool}"
+            ))
+        })?;
+        tracing::debug!(subnet = %self.subnet, ?previous, "chose the subnet for containers");
+
+        self.create_bridge(own_index).await
+    }
+
+    /// Reports whether a node has its bridge on this machine.
     pub fn exists(node: NodeId) -> bool {
         Path::new("/proc/sys/net/ipv4/conf")
             .join(bridge_name(node))
             .exists()
     }
 
-    /// Returns the node's block of addresses for containers.
+    /// Returns the node's subnet for containers.
     pub fn subnet(&self) -> Subnet {
         self.subnet
     }
@@ -147,7 +155,7 @@ impl Network {
         }
     }
 
-    /// Returns why the last attempt to set the nftables rules has failed.
+    /// Returns why the last attempt to set the nftables rules failed, if it did.
     pub fn setup_failure(&self) -> Option<String> {
         match &*self.egress.lock() {
             nat::Egress::Failed(reason) => Some(format!("{reason}; shoald keeps trying")),
@@ -156,9 +164,11 @@ impl Network {
     }
 
     fn set_egress(&self, egress: nat::Egress) {
-        if std::mem::replace(&mut *self.egress.lock(), egress.clone()) == egress {
+        let previous = std::mem::replace(&mut *self.egress.lock(), egress.clone());
+        if previous == egress {
             return;
         }
+
         match egress {
             nat::Egress::Open => tracing::info!("containers reach other networks again"),
             nat::Egress::Limited(reason) | nat::Egress::Failed(reason) => {
@@ -170,10 +180,9 @@ impl Network {
     /// Returns a container's egress through the router. `outside` is its address in the node's subnet, and `inside` its
     /// address in the network that has its default route.
     pub fn egress(&self, outside: Ipv4Addr, inside: Ipv4Addr) -> Egress {
-        let machine = self.subnet.host(AddressPool::GATEWAY);
         Egress {
             bridge: bridge_name(self.node),
-            gateway: machine,
+            gateway: self.subnet.host(AddressPool::GATEWAY),
             outside,
             inside,
         }
@@ -192,7 +201,7 @@ impl Network {
         self.add_egress(overlay, bundle).await
     }
 
-    /// Registers a container with the router that an earlier daemon has connected.
+    /// Registers with the router a container that an earlier daemon has connected.
     pub async fn adopt(&self, overlay: &Overlay, bundle: &Bundle, pid: u32) {
         let task = bundle.plan.task;
         if let Err(error) = self.add_egress(overlay, bundle).await {
@@ -229,15 +238,18 @@ impl Network {
             .set_info_data(InfoData::Veth(InfoVeth::Peer(peer)))
             .controller(self.bridge)
             .build();
+
         match self.handle.link().add(message.clone()).execute().await {
             Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == EEXIST => {
-                // It is left from an attempt whose namespace has not been cleaned up yet.
+                // It is left over from an attempt whose namespace has not been cleaned up yet.
+                tracing::debug!(%task, interface = name, "replacing a leftover interface");
                 self.disconnect(task).await?;
                 self.handle.link().add(message).execute().await
             }
             other => other,
         }
         .map_err(io::Error::other)?;
+
         disable_ipv6(&name)?;
         self.isolate(&name).await?;
         let up = LinkUnspec::new_with_name(&name).up().build();
@@ -249,24 +261,20 @@ impl Network {
             .map_err(io::Error::other)
     }
 
-    /// Keeps a container's interface from reaching those of other containers. They share the bridge of their node, but
+    /// Prevents a container's interface from reaching those of other containers. They share their node's bridge, but
     /// not always a network.
     async fn isolate(&self, name: &str) -> io::Result<()> {
         let Some(index) = link_index(&self.handle, name).await? else {
             return Ok(());
         };
-        // The interface vanishes when its container ends, which may be now.
-        ignore_errno(
-            ENODEV,
-            self.handle
-                .link()
-                .set_port(LinkBridgePort::new(index).isolated(true).build())
-                .execute()
-                .await,
-        )
+
+        let port = LinkBridgePort::new(index).isolated(true).build();
+        let result = self.handle.link().set_port(port).execute().await;
+        // The interface disappears when its container exits, which can happen at any time.
+        ignore_errno(ENODEV, result)
     }
 
-    /// Removes a container's interface at once. Without this, the kernel removes it some time after the container's
+    /// Removes a container's interface immediately. Otherwise the kernel removes it some time after the container's
     /// exit.
     pub async fn disconnect(&self, task: TaskId) -> io::Result<()> {
         delete_link(&self.handle, &link_name(self.node, task)).await
@@ -279,15 +287,17 @@ impl Network {
         {
             tracing::warn!(%error, "failed to remove packet rules");
         }
-        if !self
-            .links()
-            .await?
+
+        // All nodes on a host share the return route, so the last one removes it.
+        let links = self.links().await?;
+        let has_other_nodes = links
             .iter()
             .filter_map(name_of_link)
-            .any(|name| is_other_bridge(name, self.node))
-        {
+            .any(|name| is_other_bridge(name, self.node));
+        if !has_other_nodes {
             self.remove_return_route().await;
         }
+
         delete_link(&self.handle, &bridge_name(self.node)).await
     }
 
@@ -307,19 +317,22 @@ impl Network {
         self.bridge = link_index(&self.handle, &name)
             .await?
             .ok_or_else(|| io::Error::other(format!("{name} is gone")))?;
+
         // An earlier version may have left IPv6 enabled on the bridge, and on interfaces of containers that still run.
         disable_ipv6(&name)?;
         for port in self.ports().await? {
             disable_ipv6(&port)?;
             self.isolate(&port).await?;
         }
-        let address = self.subnet.host(AddressPool::GATEWAY);
-        let address = self
-            .handle
+
+        let gateway = self.subnet.host(AddressPool::GATEWAY);
+        self.handle
             .address()
-            .add(self.bridge, address.into(), NODE_PREFIX)
-            .replace();
-        address.execute().await.map_err(io::Error::other)?;
+            .add(self.bridge, gateway.into(), NODE_PREFIX)
+            .replace()
+            .execute()
+            .await
+            .map_err(io::Error::other)?;
         links
             .set(LinkUnspec::new_with_index(self.bridge).up().build())
             .execute()
@@ -347,9 +360,10 @@ impl Network {
             .map_err(io::Error::other)
     }
 
-    /// Lists the ranges that interfaces and routes of this machine use, except the interface `own_index`.
+    /// Lists the subnets that this machine's interfaces and routes use, except those of the interface `own_index`.
     pub async fn used_subnets(&self, own_index: Option<u32>) -> io::Result<Vec<Subnet>> {
         let mut taken = Vec::new();
+
         let mut addresses = self.handle.address().get().execute();
         while let Some(message) = addresses.try_next().await.map_err(io::Error::other)? {
             for attribute in &message.attributes {
@@ -360,26 +374,24 @@ impl Network {
                 }
             }
         }
+
         let mut routes = self
             .handle
             .route()
             .get(RouteMessageBuilder::<Ipv4Addr>::new().build())
             .execute();
         while let Some(message) = routes.try_next().await.map_err(io::Error::other)? {
-            let is_own = message
-                .attributes
-                .iter()
-                .any(|a| matches!(a, RouteAttribute::Oif(index) if Some(*index) == own_index));
+            let is_own = message.attributes.iter().any(
+                |attribute| matches!(attribute, RouteAttribute::Oif(index) if Some(*index) == own_index),
+            );
+            let prefix = message.header.destination_prefix_length;
+            if is_own || prefix == 0 || message.header.address_family != AddressFamily::Inet {
+                continue;
+            }
+
             for attribute in &message.attributes {
-                if let RouteAttribute::Destination(RouteAddress::Inet(address)) = attribute
-                    && message.header.address_family == AddressFamily::Inet
-                    && message.header.destination_prefix_length > 0
-                    && !is_own
-                {
-                    taken.push(Subnet::new(
-                        *address,
-                        message.header.destination_prefix_length,
-                    ));
+                if let RouteAttribute::Destination(RouteAddress::Inet(address)) = attribute {
+                    taken.push(Subnet::new(*address, prefix));
                 }
             }
         }
@@ -391,7 +403,7 @@ fn bridge_name(node: NodeId) -> String {
     format!("{BRIDGE_PREFIX}{}", &node.to_string()[..8])
 }
 
-/// Returns whether an interface is the bridge of another node on this machine.
+/// Reports whether an interface is the bridge of another node on this machine.
 fn is_other_bridge(name: &str, node: NodeId) -> bool {
     name.starts_with(BRIDGE_PREFIX) && name != bridge_name(node)
 }
@@ -400,8 +412,8 @@ fn table_name(node: NodeId) -> String {
     format!("shoal-{}", &node.to_string()[..8])
 }
 
-/// Returns the name of a container's interface on the host. Such names have at most 15 characters, too few for either
-/// identifier.
+/// Returns the name of a container's interface on the host. Interface names have at most 15 characters, too few for
+/// either ID, so it is a hash of both.
 fn link_name(node: NodeId, task: TaskId) -> String {
     format!(
         "shv{}",
@@ -412,10 +424,13 @@ fn link_name(node: NodeId, task: TaskId) -> String {
 /// Locks the address pool against other nodes of this host. The kernel releases the lock when the process exits.
 async fn lock_pool() -> io::Result<File> {
     create_runtime_dir()?;
-    let mut options = File::options();
-    // Every user who can open a file can lock it.
-    let file = options.create(true).truncate(false).write(true).mode(0o600);
-    let file = file.open(Path::new(RUNTIME_DIR).join("container-pool.lock"))?;
+    let file = File::options()
+        .create(true)
+        .truncate(false)
+        .write(true)
+        .mode(0o600) // every user who can open a file can lock it
+        .open(Path::new(RUNTIME_DIR).join("container-pool.lock"))?;
+
     let deadline = Instant::now() + POOL_LOCK_TIMEOUT;
     loop {
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {

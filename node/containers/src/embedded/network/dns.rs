@@ -15,6 +15,7 @@ pub async fn serve(directory: &BundleDir, bundle: &Bundle, pid: u32) -> io::Resu
     if !uses_daemon_dns(&directory.0, &bundle.plan) {
         return Ok(());
     }
+
     let supervisor = ProcessId::from_pid(pid)?;
     let server = start_dns_forwarder(pid).await?;
     tokio::spawn(async move {

@@ -1,6 +1,6 @@
 //! Detects a host firewall that drops the packets of containers in its own nftables table.
 //!
-//! A packet has to pass every table, so no rule of this node can override it. Such a table belongs to the operator, or
+//! A packet must pass every table, so no rule of this node can override it. Such a table belongs to the operator, or
 //! to firewalld, which accepts no changes from others. So it is only reported, with a remedy.
 
 use shoal_network::kernel::nft;
@@ -14,50 +14,45 @@ const TABLES_MAX: usize = 4;
 pub(super) async fn find_problem() -> Option<String> {
     let chains = nft("list chains\n").await.ok()?;
     for table in strict_tables(&chains).into_iter().take(TABLES_MAX) {
-        let rules = nft(&format!("list table {table}\n")).await.ok();
-        if let Some(advice) = rules.and_then(|rules| advice(&table, &rules)) {
+        if let Ok(rules) = nft(&format!("list table {table}\n")).await
+            && let Some(advice) = advice(&table, &rules)
+        {
             return Some(advice);
         }
     }
     None
 }
 
-/// Returns family and name of the tables that forward only what a rule allows. `chains` is the output of `list chains`.
-/// The table of iptables is not among them, as the node adds its rules there.
+/// Returns the family and name of each table that forwards only what a rule allows. `chains` is the output of
+/// `list chains`. The iptables table is left out, because the node adds its own rules there.
 fn strict_tables(chains: &str) -> Vec<String> {
     let mut table = "";
     let mut found = Vec::new();
     for line in chains.lines().map(str::trim) {
-        if let Some((name, _)) = line
-            .strip_prefix("table ")
-            .and_then(|rest| rest.split_once(" {"))
+        if let Some(rest) = line.strip_prefix("table ")
+            && let Some((name, _)) = rest.split_once(" {")
         {
             table = name;
         }
+
         let is_strict = line.contains(" hook forward ")
             && (line.ends_with("policy drop;") || table == FIREWALLD);
-        if is_strict
-            && table != "ip filter"
-            && (table.starts_with("ip ") || table.starts_with("inet "))
-        {
+        let covers_ipv4 = table.starts_with("ip ") || table.starts_with("inet ");
+        if is_strict && covers_ipv4 && table != "ip filter" {
             found.push(table.to_owned());
         }
     }
+
     found.dedup();
     found
 }
 
 /// Returns the remedy for a strict table, unless its rules name the node's bridge or let packets out by an interface.
 fn advice(table: &str, rules: &str) -> Option<String> {
-    let allows_egress = |rule: &str| {
-        let rule = rule.split(" # handle ").next().unwrap_or(rule).trim();
-        rule.starts_with("oifname ")
-            && rule.ends_with(" accept")
-            && !rule.starts_with("oifname \"lo\"")
-    };
     if rules.contains("\"shl-") || rules.lines().any(allows_egress) {
         return None;
     }
+
     let remedy = match table {
         FIREWALLD => {
             "run 'firewall-cmd --permanent --zone=trusted --add-interface=shl-+ && firewall-cmd --reload'"
@@ -69,6 +64,12 @@ fn advice(table: &str, rules: &str) -> Option<String> {
     Some(format!(
         "the firewall's table {table} may keep containers of this node from other machines: {remedy}"
     ))
+}
+
+/// Returns true if a rule accepts packets that leave by an interface other than loopback.
+fn allows_egress(rule: &str) -> bool {
+    let rule = rule.split(" # handle ").next().unwrap_or(rule).trim();
+    rule.starts_with("oifname ") && rule.ends_with(" accept") && !rule.starts_with("oifname \"lo\"")
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Decides what to add to the chain `FORWARD` of iptables, which all programs of the machine share.
+//! Decides what to add to the iptables chain `FORWARD`, which all software on the machine shares.
 //!
 //! The rules match only on interfaces, since `iptables` refuses a table with expressions that it cannot show.
 
@@ -7,30 +7,31 @@
 pub(super) enum Forwarding {
     /// Those of containers: the machine did not forward any before.
     ContainersOnly,
-    /// Those that other programs allow.
+    /// Those that other software allows.
     Unrestricted,
 }
 
-/// What the chain `FORWARD` does with packets of containers. All programs of the machine share it.
+/// What the shared chain `FORWARD` does with packets of containers.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Chain {
     /// True if it drops what no rule accepts.
     pub(super) drops: bool,
-    /// Handle of the first rule that refuses all packets that come to it.
+    /// Handle of the first rule that rejects all packets that reach it.
     reject_all: Option<u32>,
-    /// True if it has the rules that accept packets of containers, with no such refusal before them.
+    /// True if it has the rules that accept packets of containers, and no such rejecting rule precedes them.
     pub(super) has_ours: bool,
     /// The interfaces to which it accepts all packets.
     open_interfaces: Vec<String>,
 }
 
 impl Chain {
-    /// Reads the chain as `nft` lists it with handles; an empty text means that there is none.
+    /// Parses the chain as `nft` lists it with handles. An empty listing means that the chain does not exist.
     pub(super) fn read(listed: &str) -> Self {
         let mut chain = Self::default();
         for line in listed.lines().map(str::trim) {
             chain.drops |= line.ends_with("policy drop;");
             chain.has_ours |= line.contains("\"shl-*\"") && chain.reject_all.is_none();
+
             let Some((rule, handle)) = line.split_once(" # handle ") else {
                 continue;
             };
@@ -58,7 +59,7 @@ impl Chain {
     }
 }
 
-/// Returns the commands that add to the chain `FORWARD` what is missing there.
+/// Returns the commands that add the missing rules to the chain `FORWARD`.
 pub(super) fn shared_rules(
     chain: &Chain,
     is_forwarding: bool,
@@ -66,9 +67,11 @@ pub(super) fn shared_rules(
     bridges: &[String],
 ) -> String {
     let mut rules = String::new();
-    // If the rules are there, a changed policy is what the operator wants.
-    let is_closed = !is_forwarding || (forwarding == Forwarding::ContainersOnly && !chain.has_ours);
-    if is_closed {
+
+    // If our rules are present, a changed policy is the operator's choice.
+    let needs_drop_policy =
+        !is_forwarding || (forwarding == Forwarding::ContainersOnly && !chain.has_ours);
+    if needs_drop_policy {
         rules += "table ip filter {\nchain FORWARD { type filter hook forward priority 0; policy drop; }\n}\n";
         // The host does not forward packets within a bridge, but these rules apply to them if the kernel has
         // `br_netfilter`.
@@ -78,13 +81,14 @@ pub(super) fn shared_rules(
             );
         }
     }
-    if (is_closed || chain.drops || chain.reject_all.is_some()) && !chain.has_ours {
-        // These come last, so that packets that other rules forbid stay forbidden. A rule that refuses all the rest is
-        // like a policy.
-        let command = chain.reject_all.map_or_else(
-            || "add rule ip filter FORWARD".to_owned(),
-            |handle| format!("insert rule ip filter FORWARD position {handle}"),
-        );
+
+    if (needs_drop_policy || chain.drops || chain.reject_all.is_some()) && !chain.has_ours {
+        // These come last, so that packets that other rules forbid stay forbidden. A rule that rejects everything else
+        // acts as the policy, so they go just before it.
+        let command = match chain.reject_all {
+            Some(handle) => format!("insert rule ip filter FORWARD position {handle}"),
+            None => "add rule ip filter FORWARD".to_owned(),
+        };
         rules +=
             &format!("{command} iifname \"shl-*\" accept\n{command} oifname \"shl-*\" accept\n");
     }
@@ -94,7 +98,7 @@ pub(super) fn shared_rules(
 /// Returns the commands that exempt Docker Engine's bridges from the policy that this node has set.
 ///
 /// With its nftables backend the engine adds nothing to the shared chain. It guards the bridges in a table of its own,
-/// of which `engine_table` is the listing.
+/// whose listing is `engine_table`.
 pub(super) fn engine_rules(chain: &Chain, engine_table: &str, bridges: &[String]) -> String {
     let mut rules = String::new();
     for bridge in bridges {

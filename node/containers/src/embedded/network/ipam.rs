@@ -9,38 +9,47 @@ use shoal_protocol::subnet::Subnet;
 /// Prefix length of the block that a node takes from the pool, in bits.
 pub const NODE_PREFIX: u8 = 24;
 
-/// Chooses the node's block: its earlier one if that is free, else the first free one. `seed` is where the search
-/// begins, so that nodes begin at different blocks.
+/// Chooses the node's block: its previous one if that is free, otherwise the first free one. `seed` is where the search
+/// starts, so that nodes start at different blocks.
 ///
 /// `taken` are the ranges that interfaces and routes of this machine use, except the node's own bridge. A route that is
 /// wider than the pool, such as that of a private network behind a tunnel, is avoided only if there is a choice.
-pub fn choose(pool: Subnet, before: Option<Subnet>, seed: u32, taken: &[Subnet]) -> Option<Subnet> {
+pub fn choose(
+    pool: Subnet,
+    previous: Option<Subnet>,
+    seed: u32,
+    taken: &[Subnet],
+) -> Option<Subnet> {
+    let mut candidates = Vec::new();
+    if let Some(previous) = previous
+        && previous.is_within(pool)
+        && previous.prefix() == NODE_PREFIX
+    {
+        candidates.push(previous);
+    }
     let count = 1u32 << u32::from(NODE_PREFIX.saturating_sub(pool.prefix()));
-    let block = |index: u32| {
-        Subnet::new(
-            Ipv4Addr::from_bits(pool.host(0).to_bits() | (index << 8)),
-            NODE_PREFIX,
-        )
-    };
-    let candidates: Vec<Subnet> = before
-        .filter(|before| before.is_within(pool) && before.prefix() == NODE_PREFIX)
-        .into_iter()
-        .chain((0..count).map(|step| block(seed.wrapping_add(step) % count)))
-        .collect();
-    let free = |candidate: &Subnet, respected: &dyn Fn(Subnet) -> bool| {
-        !taken
-            .iter()
-            .any(|other| respected(*other) && other.overlaps(*candidate))
-    };
-    let any = candidates
+    candidates.extend((0..count).map(|step| block(pool, seed.wrapping_add(step) % count)));
+
+    if let Some(free) = first_free(&candidates, taken) {
+        return Some(free);
+    }
+
+    let mut within_pool = taken.to_vec();
+    within_pool.retain(|other| other.is_within(pool));
+    first_free(&candidates, &within_pool)
+}
+
+/// Returns the block of `pool` with the given index.
+fn block(pool: Subnet, index: u32) -> Subnet {
+    let address = Ipv4Addr::from_bits(pool.host(0).to_bits() | (index << 8));
+    Subnet::new(address, NODE_PREFIX)
+}
+
+fn first_free(candidates: &[Subnet], taken: &[Subnet]) -> Option<Subnet> {
+    candidates
         .iter()
-        .find(|candidate| free(candidate, &|_| true));
-    any.or_else(|| {
-        candidates
-            .iter()
-            .find(|candidate| free(candidate, &|other| other.is_within(pool)))
-    })
-    .copied()
+        .copied()
+        .find(|candidate| !taken.iter().any(|other| other.overlaps(*candidate)))
 }
 
 /// The addresses of a node's block that containers use.
@@ -55,7 +64,7 @@ impl AddressPool {
     /// Index of the bridge's own address, which is the containers' gateway.
     pub const GATEWAY: u32 = 1;
 
-    /// Creates the block with the addresses that containers use already.
+    /// Creates the pool with the addresses that containers already use.
     pub fn new(subnet: Subnet, used: BTreeSet<Ipv4Addr>) -> Self {
         Self {
             subnet,
@@ -71,13 +80,14 @@ impl AddressPool {
         let index = (1..=count)
             .map(|step| Self::GATEWAY + 1 + (self.last + count + step - Self::GATEWAY - 1) % count)
             .find(|index| !self.used.contains(&self.subnet.host(*index)))?;
+
         self.last = index;
         let address = self.subnet.host(index);
         self.used.insert(address);
         Some(address)
     }
 
-    /// Makes an address free again.
+    /// Returns an address to the pool.
     pub fn release(&mut self, address: Ipv4Addr) {
         self.used.remove(&address);
     }

@@ -2,10 +2,10 @@
 //!
 //! Outgoing traffic is masqueraded, and only replies come back in. This needs IP forwarding. If that was off before,
 //! the shared chain `FORWARD` gets the policy `drop`, as with Docker Engine. The host then forwards only the packets of
-//! containers, and those for which other programs add rules.
+//! containers, and those for which other software adds rules.
 //!
 //! Containers of Docker Engine on this machine have bridges of their own. As between the engine's own networks, only
-//! their published ports are reached.
+//! their published ports are reachable.
 //!
 //! As a transparent proxy, the ingress connects to a container from the address of a remote client. The replies would
 //! leave this host, so a firewall mark routes them to the ingress. The kernel's socket match finds these packets.
@@ -21,7 +21,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::TryStreamExt;
-use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkInfo};
+use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkMessage};
 use rtnetlink::packet_route::route::{RouteMessage, RouteProtocol, RouteScope, RouteType};
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute};
 use rtnetlink::{IpVersion, RouteMessageBuilder};
@@ -40,13 +40,13 @@ const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
 /// Interval at which the rules are checked even without a change notification.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Number of the routing table for all packets.
+/// Number of the routing table that applies to all packets.
 const MAIN_TABLE: u32 = 254;
 
 /// Number of the routing table for packets of the host itself. It is arbitrary, but the same for all nodes of a host.
 const HOST_ONLY_TABLE: u32 = 2377;
 
-/// Delay after a failure to set the rules. It doubles up to [`CHECK_INTERVAL`].
+/// Initial backoff after a failure to set the rules. It doubles up to [`CHECK_INTERVAL`].
 const RETRY_AFTER: Duration = Duration::from_secs(3);
 
 /// Firewall mark of replies to transparent sockets, and the number of their routing table. It is arbitrary, but the
@@ -69,7 +69,7 @@ pub(super) enum Rules {
 pub(super) enum Egress {
     #[default]
     Open,
-    /// The operator's choice stands in the way: a firewall, or a machine without nftables.
+    /// The operator's setup prevents it: a firewall, or a machine without nftables.
     Limited(String),
     Failed(String),
 }
@@ -81,50 +81,31 @@ struct HostState {
     has_own_rules: bool,
     /// The bridges of Docker Engine.
     docker_bridges: Vec<String>,
-    /// The commands that add what is missing in the chain `FORWARD`.
+    /// The commands that add the missing rules to the chain `FORWARD`.
     shared_rules: String,
 }
 
 impl Network {
     /// Connects the containers to other networks if nftables rules can be set, and isolates them if not.
     pub(super) async fn set_up_nat(&self, rules: &mut Rules) -> io::Result<Egress> {
-        let forwarded = async { self.forward(self.inspect_host(None).await?).await };
-        let error = match forwarded.await {
+        let forwarded = match self.inspect_host(None).await {
+            Ok(host) => self.forward(host).await,
+            Err(error) => Err(error),
+        };
+        let error = match forwarded {
             Ok(forwarding) => {
                 self.move_route(HOST_ONLY_TABLE, MAIN_TABLE).await?;
                 *rules = Rules::Set(forwarding);
-                return Ok(firewall::find_problem()
-                    .await
-                    .map_or(Egress::Open, Egress::Limited));
+                return Ok(check_firewall().await);
             }
             Err(error) => error,
         };
 
-        let isolate = async {
-            let rule = self
-                .handle
-                .rule()
-                .add()
-                .v4()
-                .input_interface("lo".to_owned())
-                .table_id(HOST_ONLY_TABLE);
-            ignore_errno(
-                EEXIST,
-                rule.priority(HOST_ONLY_TABLE)
-                    .action(RuleAction::ToTable)
-                    .execute()
-                    .await,
-            )?;
-            self.move_route(MAIN_TABLE, HOST_ONLY_TABLE).await
-        };
-        let both = |other| {
-            format!(
+        if let Err(other) = self.isolate_with_routes().await {
+            return Err(io::Error::other(format!(
                 "failed to isolate containers from other hosts with nftables ({error}) or routes ({other})"
-            )
-        };
-        isolate
-            .await
-            .map_err(|other| io::Error::other(both(other)))?;
+            )));
+        }
 
         let reason = format!("containers of this node reach no other networks: {error}");
         Ok(if error.kind() == io::ErrorKind::NotFound {
@@ -134,18 +115,35 @@ impl Network {
         })
     }
 
-    /// Sets the rules until that succeeds, and restores them whenever another program removes them, for example by
-    /// reloading the firewall. Stops when the network is dropped.
+    /// Moves the route to the containers to a table that only packets of the host itself use.
+    async fn isolate_with_routes(&self) -> io::Result<()> {
+        let rule = self
+            .handle
+            .rule()
+            .add()
+            .v4()
+            .input_interface("lo".to_owned())
+            .table_id(HOST_ONLY_TABLE)
+            .priority(HOST_ONLY_TABLE)
+            .action(RuleAction::ToTable);
+        ignore_errno(EEXIST, rule.execute().await)?;
+
+        self.move_route(MAIN_TABLE, HOST_ONLY_TABLE).await
+    }
+
+    /// Retries setting the rules until that succeeds, and restores them whenever another process removes them, for
+    /// example by reloading the firewall. Stops when the network is dropped.
     pub(crate) fn spawn_rule_repair(network: &Arc<Self>) {
         let mut failures = u32::from(network.setup_failure().is_some());
         let network = Arc::downgrade(network);
         let mut rules = NetlinkMonitor::nftables();
         let mut routing = NetlinkMonitor::routes();
+
         tokio::spawn(async move {
             let mut due = next_check(failures);
             loop {
                 let is_healthy = failures == 0;
-                // A failed attempt causes notifications too, which must not trigger a retry at once.
+                // A failed attempt also causes notifications, which must not trigger an immediate retry.
                 let needs_check = tokio::select! {
                     () = sleep_until(due) => true,
                     () = rules.changed(), if is_healthy => true,
@@ -154,6 +152,7 @@ impl Network {
                 let Some(network) = network.upgrade() else {
                     return;
                 };
+
                 if needs_check {
                     failures = if network.restore_rules().await {
                         0
@@ -162,6 +161,7 @@ impl Network {
                     };
                     due = next_check(failures);
                 }
+
                 // Adding the routing rule again is cheaper than checking for it.
                 if network.is_transparent.load(Ordering::Relaxed)
                     && network.add_return_route().await.is_err()
@@ -182,32 +182,29 @@ impl Network {
         };
 
         let is_healthy = result.is_ok() && *rules != Rules::Pending;
-        self.set_egress(result.unwrap_or_else(|error| {
+        let egress = result.unwrap_or_else(|error| {
             Egress::Failed(format!(
                 "containers of this node may be cut off, or open to other machines: {error}"
             ))
-        }));
+        });
+        self.set_egress(egress);
         is_healthy
     }
 
     async fn restore(&self, forwarding: &mut Forwarding) -> io::Result<Egress> {
         let host = self.inspect_host(Some(*forwarding)).await?;
-        let faults = [
-            (
-                !host.has_own_rules,
-                "the packet rules of containers were removed",
-            ),
-            (
-                !host.shared_rules.is_empty(),
-                "the chain FORWARD refuses packets of containers",
-            ),
-            (!host.is_forwarding, "forwarding was turned off"),
-        ];
-        let faults: Vec<&str> = faults
-            .iter()
-            .filter(|(is_there, _)| *is_there)
-            .map(|(_, fault)| *fault)
-            .collect();
+
+        let mut faults = Vec::new();
+        if !host.has_own_rules {
+            faults.push("the packet rules of containers were removed");
+        }
+        if !host.shared_rules.is_empty() {
+            faults.push("the chain FORWARD refuses packets of containers");
+        }
+        if !host.is_forwarding {
+            faults.push("forwarding was turned off");
+        }
+
         if !faults.is_empty() {
             let faults = faults.join(", ");
             tracing::warn!(
@@ -215,12 +212,10 @@ impl Network {
             );
             *forwarding = self.forward(host).await?;
         }
-        Ok(firewall::find_problem()
-            .await
-            .map_or(Egress::Open, Egress::Limited))
+        Ok(check_firewall().await)
     }
 
-    /// Routes packets with [`REPLY_MARK`] to this host, whatever their destination. Idempotent, because other programs
+    /// Routes packets with [`REPLY_MARK`] to this host, whatever their destination. Idempotent, because other processes
     /// may remove the route.
     async fn add_return_route(&self) -> io::Result<()> {
         let rule = self
@@ -230,12 +225,12 @@ impl Network {
             .v4()
             .fw_mark(REPLY_MARK)
             .table_id(REPLY_MARK)
-            .priority(REPLY_MARK);
-        ignore_errno(EEXIST, rule.action(RuleAction::ToTable).execute().await)?;
-        ignore_errno(
-            EEXIST,
-            self.handle.route().add(return_route()).execute().await,
-        )
+            .priority(REPLY_MARK)
+            .action(RuleAction::ToTable);
+        ignore_errno(EEXIST, rule.execute().await)?;
+
+        let route = self.handle.route().add(return_route());
+        ignore_errno(EEXIST, route.execute().await)
     }
 
     /// Removes what [`Network::add_return_route`] has set up.
@@ -248,12 +243,12 @@ impl Network {
             .try_collect::<Vec<_>>()
             .await
             .unwrap_or_default();
-        for rule in rules
-            .into_iter()
-            .filter(|rule| rule.attributes.contains(&RuleAttribute::FwMark(REPLY_MARK)))
-        {
-            let _ = self.handle.rule().del(rule).execute().await; // harmless if it stays
+        for rule in rules {
+            if rule.attributes.contains(&RuleAttribute::FwMark(REPLY_MARK)) {
+                let _ = self.handle.rule().del(rule).execute().await; // harmless if it stays
+            }
         }
+
         let _ = self.handle.route().del(return_route()).execute().await;
     }
 
@@ -267,14 +262,8 @@ impl Network {
     /// Reads the state of the host. `before` is the last known forwarding mode.
     async fn inspect_host(&self, before: Option<Forwarding>) -> io::Result<HostState> {
         let is_forwarding = is_forwarding()?;
-        let own = listing(
-            nft(&format!(
-                "list table {} {}\n",
-                family(),
-                table_name(self.node)
-            ))
-            .await,
-        )?;
+        let list_own = format!("list table {} {}\n", family(), table_name(self.node));
+        let own = listing(nft(&list_own).await)?;
         let chain = Chain::read(&listing(nft("list chain ip filter FORWARD\n").await)?);
         let forwarding = match before {
             _ if !is_forwarding => Forwarding::ContainersOnly,
@@ -307,36 +296,23 @@ impl Network {
 
     /// Sets the nftables rules, and only then turns on forwarding.
     async fn forward(&self, host: HostState) -> io::Result<Forwarding> {
-        let rules = |extra_chain: &str| {
-            let table = table_name(self.node);
-            let bridge = bridge_name(self.node);
-            own_rules(
-                &table,
-                &bridge,
-                self.subnet,
-                extra_chain,
-                &host.docker_bridges,
-            ) + &host.shared_rules
-        };
-        let transparent = async {
-            nft(&rules(&reply_chain(&bridge_name(self.node)))).await?;
-            self.add_return_route().await
-        };
-        // The routing rule slows down every packet of the machine, so it is set only where it is of use.
-        let transparent = if self.has_host_ports {
-            Some(transparent.await)
-        } else {
-            None
-        };
-        if let Some(Err(error)) = &transparent {
-            tracing::warn!(%error, "failed to set up transparent proxying; tasks will not see client addresses on ports in host mode");
+        // The routing rule slows down every packet on the machine, so it is set only where it is needed.
+        let mut is_transparent = false;
+        if self.has_host_ports {
+            match self.set_transparent_rules(&host).await {
+                Ok(()) => is_transparent = true,
+                Err(error) => {
+                    tracing::warn!(%error, "failed to set up transparent proxying; tasks will not see client addresses on ports in host mode");
+                }
+            }
         }
-        let is_transparent = matches!(transparent, Some(Ok(())));
         if !is_transparent {
-            nft(&rules("")).await?;
+            nft(&self.rule_commands(&host, "")).await?;
         }
         self.is_transparent.store(is_transparent, Ordering::Relaxed);
+
         if !host.is_forwarding {
+            tracing::debug!("turning on IP forwarding");
             fs::write(FORWARDING, "1").map_err(|error| {
                 io::Error::new(
                     error.kind(),
@@ -347,17 +323,34 @@ impl Network {
         Ok(host.forwarding)
     }
 
+    /// Sets the nftables rules together with the chain and the route for transparent proxying.
+    async fn set_transparent_rules(&self, host: &HostState) -> io::Result<()> {
+        let chain = reply_chain(&bridge_name(self.node));
+        nft(&self.rule_commands(host, &chain)).await?;
+        self.add_return_route().await
+    }
+
+    /// Returns the commands that replace the node's own table and complete the shared chain.
+    fn rule_commands(&self, host: &HostState, extra_chain: &str) -> String {
+        let table = table_name(self.node);
+        let bridge = bridge_name(self.node);
+        let own = own_rules(
+            &table,
+            &bridge,
+            self.subnet,
+            extra_chain,
+            &host.docker_bridges,
+        );
+        own + &host.shared_rules
+    }
+
+    /// Returns the names of the host's bridges that belong to no node.
     async fn other_bridges(&self) -> io::Result<Vec<String>> {
-        let is_bridge = |attribute: &LinkAttribute| match attribute {
-            LinkAttribute::LinkInfo(info) => info.contains(&LinkInfo::Kind(InfoKind::Bridge)),
-            _ => false,
-        };
         let links = self.links().await?;
-        let bridges = links
+        Ok(links
             .iter()
-            .filter(|link| link.attributes.iter().any(is_bridge))
-            .filter_map(name_of_link);
-        Ok(bridges
+            .filter(|link| is_bridge(link))
+            .filter_map(name_of_link)
             .filter(|name| !name.starts_with("shl-"))
             .map(str::to_owned)
             .collect())
@@ -365,28 +358,47 @@ impl Network {
 
     /// Moves the route to the containers from one routing table to another.
     async fn move_route(&self, from: u32, to: u32) -> io::Result<()> {
-        let route = |table| {
-            RouteMessageBuilder::<Ipv4Addr>::new()
-                .destination_prefix(self.subnet.host(0), NODE_PREFIX)
-                .output_interface(self.bridge)
-                .pref_source(self.subnet.host(AddressPool::GATEWAY))
-                .scope(RouteScope::Link)
-                .protocol(RouteProtocol::Kernel)
-                .table_id(table)
-                .build()
-        };
-        ignore_errno(EEXIST, self.handle.route().add(route(to)).execute().await)?;
-        ignore_errno(ESRCH, self.handle.route().del(route(from)).execute().await)
+        let add = self.handle.route().add(self.container_route(to));
+        ignore_errno(EEXIST, add.execute().await)?;
+
+        let delete = self.handle.route().del(self.container_route(from));
+        ignore_errno(ESRCH, delete.execute().await)
+    }
+
+    fn container_route(&self, table: u32) -> RouteMessage {
+        RouteMessageBuilder::<Ipv4Addr>::new()
+            .destination_prefix(self.subnet.host(0), NODE_PREFIX)
+            .output_interface(self.bridge)
+            .pref_source(self.subnet.host(AddressPool::GATEWAY))
+            .scope(RouteScope::Link)
+            .protocol(RouteProtocol::Kernel)
+            .table_id(table)
+            .build()
     }
 }
 
-/// Returns when the rules are checked after so many failures in a row.
+/// Returns the state of egress once the node's own rules are set: only a host firewall can still limit it.
+async fn check_firewall() -> Egress {
+    match firewall::find_problem().await {
+        Some(problem) => Egress::Limited(problem),
+        None => Egress::Open,
+    }
+}
+
+fn is_bridge(link: &LinkMessage) -> bool {
+    link.attributes.iter().any(|attribute| match attribute {
+        LinkAttribute::LinkInfo(info) => info.contains(&LinkInfo::Kind(InfoKind::Bridge)),
+        _ => false,
+    })
+}
+
+/// Returns the time of the next check, given the number of consecutive failures.
 fn next_check(failures: u32) -> Instant {
-    let pause = match failures {
+    let delay = match failures {
         0 => CHECK_INTERVAL,
         _ => backoff::exponential(RETRY_AFTER, CHECK_INTERVAL, failures - 1),
     };
-    Instant::now() + pause
+    Instant::now() + delay
 }
 
 /// Returns the route that delivers packets for any address locally.
@@ -398,19 +410,16 @@ fn return_route() -> RouteMessage {
     route.kind(RouteType::Local).scope(RouteScope::Host).build()
 }
 
-/// Returns what `nft` has listed. It fails for rules that do not exist, which gives an empty text; its other failures
-/// show up when rules are set. A timeout says nothing about the rules, and stays an error.
+/// Returns the output of an `nft list` command. It fails for rules that do not exist, which yields an empty listing;
+/// its other failures show up when rules are set. A timeout says nothing about the rules, so it remains an error.
 fn listing(listed: io::Result<String>) -> io::Result<String> {
-    listed.or_else(|error| {
-        if error.kind() == io::ErrorKind::TimedOut {
-            Err(error)
-        } else {
-            Ok(String::new())
-        }
-    })
+    match listed {
+        Err(error) if error.kind() != io::ErrorKind::TimedOut => Ok(String::new()),
+        listed => listed,
+    }
 }
 
-/// Returns whether the machine forwards packets between networks.
+/// Reports whether the machine forwards packets between networks.
 fn is_forwarding() -> io::Result<bool> {
     Ok(fs::read_to_string(FORWARDING)?.trim() != "0")
 }
@@ -443,10 +452,10 @@ fn reply_chain(bridge: &str) -> String {
 
 /// Returns true for the bridges of Docker Engine: the default ones, and those named after a network's short ID.
 fn is_docker_bridge(bridge: &str) -> bool {
-    let is_part =
-        |part: &str| part.len() == 12 && part.bytes().all(|byte| byte.is_ascii_hexdigit());
-    ["docker0", "docker_gwbridge"].contains(&bridge)
-        || bridge.strip_prefix("br-").is_some_and(is_part)
+    match bridge.strip_prefix("br-") {
+        Some(id) => id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit()),
+        None => ["docker0", "docker_gwbridge"].contains(&bridge),
+    }
 }
 
 /// Returns the commands that replace the node's own table.
@@ -467,6 +476,7 @@ fn own_rules(
             format!("{pair} ct status dnat accept\n{pair} drop\n")
         })
         .collect();
+
     format!(
         "{before}table {family} {table} {{\n\
          {extra_chain}chain postrouting {{ type nat hook postrouting priority 100; policy accept;\n\

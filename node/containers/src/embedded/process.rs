@@ -27,7 +27,7 @@ pub struct ProcessId {
 }
 
 impl ProcessId {
-    /// Identifies the process that has this ID now.
+    /// Identifies the process that currently has this PID.
     pub fn from_pid(pid: u32) -> io::Result<Self> {
         Ok(Self {
             pid,
@@ -43,17 +43,18 @@ impl ProcessId {
         };
         let handle = match pidfd_open(pid, PidfdFlags::empty()) {
             Ok(handle) => handle,
-            // The ID may be a thread's by now, for which older kernels answer EINVAL and newer ones ENOENT.
+            // The PID may belong to a thread by now, for which older kernels return EINVAL and newer ones ENOENT.
             Err(Errno::SRCH | Errno::INVAL | Errno::NOENT) => return Ok(None),
             Err(error) => return Err(error.into()),
         };
-        // Checked after opening: if the right process has the ID now, it is also the one that was opened.
-        let same = boot_id()? == self.boot
+
+        // Checked after opening: if the right process has the PID now, it is also the one that was opened.
+        let is_same = boot_id()? == self.boot
             && start_ticks(self.pid).is_ok_and(|ticks| ticks == self.start_ticks);
-        Ok(same.then_some(handle))
+        Ok(is_same.then_some(handle))
     }
 
-    /// Returns true if the process has not ended.
+    /// Returns true if the process has not exited.
     pub fn is_alive(&self) -> io::Result<bool> {
         Ok(self.open()?.is_some() && !is_zombie(self.pid))
     }
@@ -75,6 +76,7 @@ impl ProcessId {
         let Some(handle) = self.open()? else {
             return Ok(());
         };
+
         // SAFETY: the descriptor is owned, so it stays open and the same for as long as it is registered.
         let handle = unsafe { AsyncFd::register_with_interest(handle, Interest::READABLE) }
             .map_err(io::Error::from)?;
@@ -87,7 +89,7 @@ impl ProcessId {
         }
     }
 
-    /// Waits until the process has exited, but not longer than `limit`. Returns true if it has exited.
+    /// Waits at most `limit` for the process to exit. Returns true if it has exited.
     pub async fn exits_within(&self, limit: Duration) -> io::Result<bool> {
         match tokio::time::timeout(limit, self.exited()).await {
             Ok(result) => result.map(|()| true),
@@ -96,8 +98,8 @@ impl ProcessId {
     }
 }
 
-/// Returns the fields of `/proc/PID/stat` after the program's name. That may contain anything, so its last parenthesis
-/// marks its end. Source: proc_pid_stat(5).
+/// Returns the fields of `/proc/PID/stat` after the command name. The name may contain any character, so it ends at
+/// the last parenthesis. Source: proc_pid_stat(5).
 fn stat_fields(pid: u32) -> io::Result<Vec<String>> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let (_, rest) = text.rsplit_once(')').ok_or(io::ErrorKind::InvalidData)?;
@@ -160,50 +162,46 @@ pub fn parse_signal(text: &str) -> Option<i32> {
     // The C library reserves the real-time signals below these.
     const RTMIN: i32 = 34;
     const RTMAX: i32 = 64;
+
     let name = text.trim().to_ascii_uppercase();
     let name = name.strip_prefix("SIG").unwrap_or(&name);
     let number = if let Ok(number) = name.parse::<i32>() {
-        Some(number)
-    } else if let Some(rest) = name.strip_prefix("RTMIN") {
-        if rest.is_empty() {
-            Some(RTMIN)
-        } else {
-            rest.strip_prefix('+')?
-                .parse::<i32>()
-                .ok()
-                .map(|n| RTMIN + n)
-        }
-    } else if let Some(rest) = name.strip_prefix("RTMAX") {
-        if rest.is_empty() {
-            Some(RTMAX)
-        } else {
-            rest.strip_prefix('-')?
-                .parse::<i32>()
-                .ok()
-                .map(|n| RTMAX - n)
-        }
+        number
+    } else if let Some(offset) = name.strip_prefix("RTMIN") {
+        RTMIN + parse_offset(offset, '+')?
+    } else if let Some(offset) = name.strip_prefix("RTMAX") {
+        RTMAX - parse_offset(offset, '-')?
     } else {
-        NAMES
-            .iter()
-            .find(|(known, _)| *known == name)
-            .map(|(_, number)| *number)
+        let (_, number) = NAMES.iter().find(|(known, _)| *known == name)?;
+        *number
     };
-    number.filter(|number| (1..=31).contains(number) || (RTMIN..=RTMAX).contains(number))
+
+    let is_valid = (1..=31).contains(&number) || (RTMIN..=RTMAX).contains(&number);
+    is_valid.then_some(number)
+}
+
+/// Parses what follows `RTMIN` or `RTMAX`: nothing, or `sign` and a number.
+fn parse_offset(text: &str, sign: char) -> Option<i32> {
+    if text.is_empty() {
+        return Some(0);
+    }
+    text.strip_prefix(sign)?.parse().ok()
 }
 
 /// Returns the signal for a number from [`parse_signal`].
 pub fn signal(number: i32) -> Signal {
-    Signal::from_named_raw(number).unwrap_or_else(|| {
-        // SAFETY: pidfd_send_signal only passes the signal on to the kernel, which checks the number. `parse_signal`
-        // refuses the numbers that the C library reserves for itself.
-        unsafe {
-            Signal::from_raw_unchecked(if (34..=64).contains(&number) {
-                number
-            } else {
-                15
-            })
-        }
-    })
+    if let Some(signal) = Signal::from_named_raw(number) {
+        return signal;
+    }
+
+    let number = if (34..=64).contains(&number) {
+        number
+    } else {
+        libc::SIGTERM
+    };
+    // SAFETY: pidfd_send_signal only passes the signal on to the kernel, which checks the number. `parse_signal`
+    // refuses the numbers that the C library reserves for itself.
+    unsafe { Signal::from_raw_unchecked(number) }
 }
 
 #[cfg(test)]

@@ -18,8 +18,8 @@ use crate::embedded::supervisor::security::capabilities;
 /// Name of the profile, as `/proc/PID/attr/current` shows it.
 const NAME: &str = "shoal-container";
 
-/// The profile. Of the kernel's files it allows writes only to those of processes and to cgroups, which some containers
-/// mount.
+/// The profile. Among the kernel's files, it allows writes only to per-process files and to cgroups, which some
+/// containers mount.
 const PROFILE: &str = include_str!("confinement/profile");
 
 /// The features that the profile is written for, which parsers before 3.0 lack. Under later ones, `network` no longer
@@ -32,7 +32,7 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// Files with the machine's limits on processes.
 const LIMITS: [&str; 2] = ["/proc/sys/kernel/pid_max", "/proc/sys/kernel/threads-max"];
 
-/// The restrictions that a container has besides those of its service.
+/// The restrictions that a container has in addition to those of its service.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Confinement {
     /// Name of the profile; `None` if the machine has no AppArmor.
@@ -42,25 +42,28 @@ pub struct Confinement {
 }
 
 impl Confinement {
-    /// Loads the profile into the kernel. `processes` is the limit that the operator chose; 0 means half of what the
-    /// machine can have.
+    /// Loads the profile into the kernel. `processes` is the limit that the operator chose; 0 means half of the
+    /// machine's maximum.
     pub async fn load(data_dir: &Path, processes: u64) -> Self {
         let profile = match load_profile(data_dir).await {
-            Ok(is_loaded) => is_loaded.then(|| NAME.to_owned()),
+            Ok(true) => Some(NAME.to_owned()),
+            Ok(false) => {
+                tracing::debug!("AppArmor is not enabled, so containers run without a profile");
+                None
+            }
             Err(error) => {
                 tracing::warn!(%error, "failed to load the AppArmor profile, so containers run without it; install the package apparmor");
                 None
             }
         };
+
         let limits = LIMITS.map(|file| fs::read_to_string(file).ok()?.trim().parse().ok());
-        Self {
-            profile,
-            processes: if processes > 0 {
-                processes
-            } else {
-                default_pids_limit(limits)
-            },
-        }
+        let processes = if processes > 0 {
+            processes
+        } else {
+            default_pids_limit(limits)
+        };
+        Self { profile, processes }
     }
 
     /// Returns the container with these restrictions.
@@ -70,7 +73,12 @@ impl Confinement {
             || spec
                 .privileges
                 .is_some_and(|privileges| privileges.is_app_armor_disabled());
-        let profile = self.profile.clone().filter(|_| !is_unconfined);
+        let profile = if is_unconfined {
+            None
+        } else {
+            self.profile.clone()
+        };
+
         Bundle {
             profile,
             processes: self.processes,
@@ -79,7 +87,7 @@ impl Confinement {
     }
 }
 
-/// Returns half of the smallest limit, so that one container cannot keep others from starting a process.
+/// Returns half of the smallest limit, so that one container cannot prevent others from starting a process.
 fn default_pids_limit(limits: [Option<u64>; 2]) -> u64 {
     limits
         .into_iter()
@@ -88,11 +96,12 @@ fn default_pids_limit(limits: [Option<u64>; 2]) -> u64 {
         .map_or(0, |limit| (limit / 2).max(1))
 }
 
-/// Replaces the profile in the kernel by this version's. Returns false if the kernel has no AppArmor.
+/// Replaces the profile in the kernel with this version's. Returns false if the kernel has no AppArmor.
 async fn load_profile(data_dir: &Path) -> io::Result<bool> {
     if !apparmor::is_enabled().unwrap_or(false) {
         return Ok(false);
     }
+
     let file = data_dir.join(format!("{NAME}.apparmor"));
     let abi = if Path::new(ABI_FILE).exists() {
         "abi <abi/3.0>,\n"
@@ -100,6 +109,7 @@ async fn load_profile(data_dir: &Path) -> io::Result<bool> {
         ""
     };
     fs::write(&file, [abi, PROFILE].concat())?;
+
     let mut command = Command::new("apparmor_parser");
     command
         .args(["--replace", "--skip-cache"])
@@ -108,13 +118,13 @@ async fn load_profile(data_dir: &Path) -> io::Result<bool> {
     let output = timeout(LOAD_TIMEOUT, command.output())
         .await
         .map_err(|_| io::ErrorKind::TimedOut)??;
-    if output.status.success() {
-        return Ok(true);
+    if !output.status.success() {
+        return Err(io::Error::other(format!(
+            "apparmor_parser: {}",
+            String::from_utf8_lossy(&output.stderr).trim()
+        )));
     }
-    Err(io::Error::other(format!(
-        "apparmor_parser: {}",
-        String::from_utf8_lossy(&output.stderr).trim()
-    )))
+    Ok(true)
 }
 
 #[cfg(test)]

@@ -36,82 +36,60 @@ pub fn resolve(
     config: &EmbeddedConfig,
     subnet: Subnet,
 ) -> Result<Bundle, DriverError> {
-    let os = &*image.config.os.to_ascii_lowercase();
-    let architecture = oci_architecture(&image.config.architecture);
-    // Tools that build images from archives leave both empty.
-    if !["", "linux"].contains(&os) || !["", platform_architecture()].contains(&architecture) {
-        let native = platform_architecture();
-        return Err(DriverError::Refused(format!(
-            "image {} is for {os}/{architecture}, this node is linux/{native}",
-            plan.spec.image
-        )));
-    }
+    check_platform(plan, image)?;
     let defaults = image.config.config.clone().unwrap_or_default();
-    let first_set = |requested: &str, default: Option<String>, last: &str| {
-        let given = (!requested.is_empty()).then(|| requested.to_owned());
-        given
-            .or(default.filter(|text| !text.is_empty()))
-            .unwrap_or_else(|| last.to_owned())
-    };
+
     let args = arguments(plan, defaults.entrypoint, defaults.cmd);
     if args.is_empty() {
         return Err(DriverError::Invalid("no command specified".to_owned()));
     }
-    let hostname = first_set(&plan.spec.hostname, None, &default_hostname(plan, config));
+    let hostname = first_non_empty(&plan.spec.hostname, None, &default_hostname(plan, config));
     if hostname.len() > HOSTNAME_BYTES_MAX {
         return Err(DriverError::Invalid(format!(
             "host name '{hostname}' exceeds {HOSTNAME_BYTES_MAX} bytes"
         )));
     }
-    let dir = directory(&first_set(&plan.spec.dir, defaults.working_dir, "/"))?;
-    let term = plan.spec.tty.then(|| "TERM=xterm".to_owned());
-    let from_image: Vec<String> = term
-        .into_iter()
-        .chain(defaults.env.unwrap_or_default())
-        .collect();
-    let env = environment(&hostname, &from_image, &plan.spec.env);
-    let image_check: Option<Healthcheck> = match defaults.healthcheck {
-        Some(check) => serde_json::from_value(check).map_err(|error| {
-            DriverError::Invalid(format!(
-                "cannot read the health check of the image: {error}"
-            ))
-        })?,
-        None => None,
-    };
-    let health = Policy::resolve(plan.spec.healthcheck.as_ref(), image_check.as_ref());
-    let check = health.iter().flat_map(|policy| &policy.command);
-    if args
+    let dir = directory(&first_non_empty(&plan.spec.dir, defaults.working_dir, "/"))?;
+
+    let mut image_env = defaults.env.unwrap_or_default();
+    if plan.spec.tty {
+        image_env.insert(0, "TERM=xterm".to_owned());
+    }
+    let env = environment(&hostname, &image_env, &plan.spec.env);
+    let health = health_policy(plan, defaults.healthcheck)?;
+
+    let check_command = health.iter().flat_map(|policy| &policy.command);
+    let has_nul = args
         .iter()
-        .chain(check)
+        .chain(check_command)
         .chain(&env)
         .chain([&dir, &hostname])
-        .any(|text| text.contains('\0'))
-    {
+        .any(|text| text.contains('\0'));
+    if has_nul {
         return Err(DriverError::Invalid(
             "a NUL byte in command, health check, environment, directory or host name".to_owned(),
         ));
     }
+
     let mut plan = plan.clone();
     let declared = defaults.volumes.unwrap_or_default().into_keys();
     let image_volumes = image_volumes::mounts(&plan, declared);
     plan.spec.mounts.extend(image_volumes);
+
+    let bundle_dir = config
+        .data_dir
+        .join("containers")
+        .join(plan.task.to_string());
     let bundle = Bundle {
         cluster: config.cluster,
         container_id: new_id(config, &plan),
         image_id: image.id.clone(),
         layers: image.layers.clone(),
-        volumes: volumes::resolve(
-            &plan.spec.mounts,
-            &config.data_dir,
-            &config
-                .data_dir
-                .join("containers")
-                .join(plan.task.to_string()),
-        ),
+        volumes: volumes::resolve(&plan.spec.mounts, &config.data_dir, &bundle_dir),
         args,
         env,
         dir,
-        user: first_set(&plan.spec.user, defaults.user, ""),
+        user: first_non_empty(&plan.spec.user, defaults.user, ""),
         hostname,
         exposed: exposed(defaults.exposed_ports.as_ref()),
         health,
@@ -130,6 +108,52 @@ pub fn resolve(
     };
     journald::check(&bundle)?;
     Ok(bundle)
+}
+
+/// Fails if the image is for another operating system or architecture.
+fn check_platform(plan: &ContainerPlan, image: &Image) -> Result<(), DriverError> {
+    let os = &*image.config.os.to_ascii_lowercase();
+    let architecture = oci_architecture(&image.config.architecture);
+    let native = platform_architecture();
+
+    // Tools that build images from archives leave both empty.
+    if !["", "linux"].contains(&os) || !["", native].contains(&architecture) {
+        return Err(DriverError::Refused(format!(
+            "image {} is for {os}/{architecture}, this node is linux/{native}",
+            plan.spec.image
+        )));
+    }
+    Ok(())
+}
+
+/// Returns the requested value, else the image's, else the fallback. An empty value counts as unset.
+fn first_non_empty(requested: &str, from_image: Option<String>, fallback: &str) -> String {
+    if !requested.is_empty() {
+        return requested.to_owned();
+    }
+    match from_image {
+        Some(value) if !value.is_empty() => value,
+        Some(_) | None => fallback.to_owned(),
+    }
+}
+
+/// Combines the health check of a plan with that of its image.
+fn health_policy(
+    plan: &ContainerPlan,
+    from_image: Option<serde_json::Value>,
+) -> Result<Option<Policy>, DriverError> {
+    let image_check: Option<Healthcheck> = match from_image {
+        Some(check) => serde_json::from_value(check).map_err(|error| {
+            DriverError::Invalid(format!(
+                "cannot read the health check of the image: {error}"
+            ))
+        })?,
+        None => None,
+    };
+    Ok(Policy::resolve(
+        plan.spec.healthcheck.as_ref(),
+        image_check.as_ref(),
+    ))
 }
 
 /// Returns the number of the stop signal. As with Docker, an invalid one in the image is ignored.
@@ -201,6 +225,7 @@ fn arguments(
     } else {
         plan.spec.args.clone()
     };
+
     // An image clears the entrypoint of its base in the same way.
     let program = if program == [""] { Vec::new() } else { program };
     program.into_iter().chain(args).collect()
@@ -215,26 +240,29 @@ fn default_hostname(plan: &ContainerPlan, config: &EmbeddedConfig) -> String {
     }
 }
 
-/// Returns the environment. The service's variables replace the image's, and both replace the first two. Of equal names
-/// the last one counts. A name without a value removes what it would replace. Source: moby, `ReplaceOrAppendEnvValues`.
+/// Returns the environment. The service's variables override the image's, and both override the default `PATH` and
+/// `HOSTNAME`. If a name is repeated, the last value wins. A name without a value unsets what it would override.
+/// Source: moby, `ReplaceOrAppendEnvValues`.
 fn environment(hostname: &str, image: &[String], requested: &[String]) -> Vec<String> {
-    fn name(variable: &str) -> &str {
-        variable.split('=').next().unwrap_or_default()
-    }
     let mut env = vec![
         Some(format!("PATH={PATH_DEFAULT}")),
         Some(format!("HOSTNAME={hostname}")),
     ];
     let mut indexes = BTreeMap::from([("PATH", 0), ("HOSTNAME", 1)]);
-    let replaced: BTreeSet<&str> = requested.iter().map(|variable| name(variable)).collect();
+
+    let overridden: BTreeSet<&str> = requested
+        .iter()
+        .map(|variable| variable_name(variable))
+        .collect();
     let from_image = image
         .iter()
-        .filter(|variable| !replaced.contains(name(variable)));
-    for variable in from_image
-        .chain(requested)
-        .filter(|variable| !name(variable).is_empty())
-    {
-        let name = name(variable);
+        .filter(|variable| !overridden.contains(variable_name(variable)));
+    for variable in from_image.chain(requested) {
+        let name = variable_name(variable);
+        if name.is_empty() {
+            continue;
+        }
+
         if variable.contains('=') {
             match indexes.get(name) {
                 Some(&index) => env[index] = Some(variable.clone()),
@@ -243,17 +271,21 @@ fn environment(hostname: &str, image: &[String], requested: &[String]) -> Vec<St
                     env.push(Some(variable.clone()));
                 }
             }
-        } else if ["PATH", "HOSTNAME"].contains(&name) {
-            indexes
-                .remove(name)
-                .into_iter()
-                .for_each(|index| env[index] = None);
+        } else if ["PATH", "HOSTNAME"].contains(&name)
+            && let Some(index) = indexes.remove(name)
+        {
+            env[index] = None;
         }
     }
+
     let mut env: Vec<String> = env.into_iter().flatten().collect();
     // The supervisor takes a missing `HOME` from the container's `/etc/passwd`.
     env.retain(|variable| variable != "HOME=");
     env
+}
+
+fn variable_name(variable: &str) -> &str {
+    variable.split('=').next().unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -11,8 +11,7 @@ use shoal_protocol::spec::{LogDriver, NodeNetwork};
 use crate::driver::DriverError;
 use crate::embedded::supervisor::security::devices::Devices;
 
-/// Paths of Docker's init process, and of a program of the same kind. Source: Debian, `docker.io` and `tini`; Docker's
-/// packages.
+/// Paths of Docker's init binary, and of an equivalent one. Source: Debian, `docker.io` and `tini`; Docker's packages.
 const INIT_PATHS: [&str; 4] = [
     "/usr/bin/docker-init",
     "/usr/libexec/docker/docker-init",
@@ -20,7 +19,7 @@ const INIT_PATHS: [&str; 4] = [
     "/usr/bin/tini-static",
 ];
 
-/// Kernel parameters that each IPC namespace has for itself. Source: runc, `validate.sysctl`.
+/// Kernel parameters that are specific to an IPC namespace. Source: runc, `validate.sysctl`.
 const IPC_SYSCTLS: [&str; 8] = [
     "kernel.msgmax",
     "kernel.msgmnb",
@@ -56,11 +55,12 @@ impl Default for LogLimits {
 /// Refuses settings that this driver or this node does not support.
 pub fn check(plan: &ContainerPlan) -> Result<(), DriverError> {
     let settings = &plan.spec;
-    let network_sysctl = settings
-        .sysctls
-        .keys()
-        .find(|name| name.starts_with("net."));
-    if let Some(name) = network_sysctl.filter(|_| plan.network == NodeNetwork::Host) {
+    if plan.network == NodeNetwork::Host
+        && let Some(name) = settings
+            .sysctls
+            .keys()
+            .find(|name| name.starts_with("net."))
+    {
         return Err(DriverError::Invalid(format!(
             "sysctl \"{name}\" is not allowed in the network of the host"
         )));
@@ -75,9 +75,9 @@ pub fn check(plan: &ContainerPlan) -> Result<(), DriverError> {
             "sysctl \"{name}\" is not in a separate kernel namespace"
         )));
     }
-    Devices::find(settings)
-        .map(drop)
-        .map_err(|error| DriverError::Refused(error.to_string()))
+
+    Devices::find(settings).map_err(|error| DriverError::Refused(error.to_string()))?;
+    Ok(())
 }
 
 fn is_namespaced(name: &str) -> bool {
@@ -87,7 +87,7 @@ fn is_namespaced(name: &str) -> bool {
         || name == "kernel.domainname"
 }
 
-/// Returns the path of the init process, if the container asks for one and the node has one. Without it, the supervisor
+/// Returns the path of the init binary, if the container asks for one and the node has one. Without it, the supervisor
 /// provides its own.
 pub fn init(plan: &ContainerPlan) -> Option<PathBuf> {
     if plan.spec.init != Some(true) {
@@ -97,21 +97,29 @@ pub fn init(plan: &ContainerPlan) -> Option<PathBuf> {
     paths.find(|path| is_static(path))?.canonicalize().ok()
 }
 
-/// Returns true for a statically linked program. A container may have no dynamic loader. Source: elf(5).
+/// Returns true for a statically linked binary. A container may have no dynamic loader. Source: elf(5).
 fn is_static(path: &Path) -> bool {
-    const INTERPRETER: u32 = 3;
-    let Ok(program) = fs::read(path) else {
+    const PT_INTERP: u32 = 3;
+    let Ok(elf) = fs::read(path) else {
         return false;
     };
-    let bytes = |at: usize, count: usize| program.get(at..at + count);
-    let u16_at = |at| bytes(at, 2).map_or(0, |b| usize::from(u16::from_le_bytes([b[0], b[1]])));
-    let u32_at = |at| bytes(at, 4).map_or(0, |b| u32::from_le_bytes([b[0], b[1], b[2], b[3]]));
-    let table = u32_at(32) as usize;
-    let size = u16_at(54);
-    let count = u16_at(56);
-    let has_interpreter =
-        (0..count).any(|index| u32_at(table.saturating_add(index * size)) == INTERPRETER);
-    program.starts_with(b"\x7fELF\x02\x01") && !has_interpreter
+
+    // The program header table: `e_phoff`, `e_phentsize` and `e_phnum`.
+    let table = u32::from_le_bytes(bytes_at(&elf, 32)) as usize;
+    let entry_size = usize::from(u16::from_le_bytes(bytes_at(&elf, 54)));
+    let entries = usize::from(u16::from_le_bytes(bytes_at(&elf, 56)));
+    let has_interpreter = (0..entries).any(|index| {
+        let offset = table.saturating_add(index * entry_size);
+        u32::from_le_bytes(bytes_at(&elf, offset)) == PT_INTERP
+    });
+
+    elf.starts_with(b"\x7fELF\x02\x01") && !has_interpreter
+}
+
+/// Returns the `N` bytes at `offset`, or zeros if they are out of bounds.
+fn bytes_at<const N: usize>(data: &[u8], offset: usize) -> [u8; N] {
+    let bytes = data.get(offset..).and_then(<[u8]>::first_chunk);
+    bytes.copied().unwrap_or([0; N])
 }
 
 /// Returns the limits for a container's stored output. Source: Docker, logging drivers `json-file` and `none`.
@@ -120,6 +128,7 @@ pub fn log_limits(driver: Option<&LogDriver>) -> Result<LogLimits, DriverError> 
     let Some(driver) = driver else {
         return Ok(default);
     };
+
     let limits = match driver.name.as_str() {
         "" => default,
         // The files are written too, and `logs` reads those.
@@ -129,12 +138,9 @@ pub fn log_limits(driver: Option<&LogDriver>) -> Result<LogLimits, DriverError> 
                 "the embedded driver has no '-regex' options for journald: list the names in 'labels' or 'env'".to_owned(),
             ));
         }
+        "json-file" if driver.options.is_empty() => default,
         "json-file" => LogLimits {
-            files: if driver.options.is_empty() {
-                default.files
-            } else {
-                1
-            },
+            files: 1,
             ..default
         },
         // Source: Docker Engine, whose driver of this name differs from json-file only in its format and its limits.
@@ -167,23 +173,18 @@ fn with_options(
     options: &BTreeMap<String, String>,
 ) -> Result<LogLimits, DriverError> {
     for (name, value) in options {
-        let invalid = || DriverError::Invalid(format!("invalid log option {name}={value}"));
         match name.as_str() {
-            "max-size" => {
-                limits.file_bytes = bytes(value)
-                    .filter(|bytes| *bytes > 0)
-                    .ok_or_else(invalid)?
-            }
-            "max-file" => {
-                let files = value
-                    .parse()
-                    .ok()
-                    .filter(|files| (1..=LOG_FILES_MAX).contains(files));
-                limits.files = files.ok_or_else(invalid)?;
-            }
+            "max-size" => match bytes(value) {
+                Some(size) if size > 0 => limits.file_bytes = size,
+                Some(_) | None => return Err(invalid_option(name, value)),
+            },
+            "max-file" => match value.parse() {
+                Ok(files @ 1..=LOG_FILES_MAX) => limits.files = files,
+                Ok(_) | Err(_) => return Err(invalid_option(name, value)),
+            },
             // These add details to each line for clients that ask for them. Only the journal gets such details.
             "tag" | "labels" | "labels-regex" | "env" | "env-regex" => {}
-            // These change how output is stored, not which.
+            // These change how output is stored, not what is stored.
             "compress" | "mode" | "max-buffer-size" => {}
             other => {
                 return Err(DriverError::Refused(format!(
@@ -195,6 +196,10 @@ fn with_options(
     Ok(limits)
 }
 
+fn invalid_option(name: &str, value: &str) -> DriverError {
+    DriverError::Invalid(format!("invalid log option {name}={value}"))
+}
+
 /// Parses a size. Units are powers of 1000. `-1`, which means no limit, is refused. Source: docker/go-units,
 /// `FromHumanSize`.
 fn bytes(text: &str) -> Option<u64> {
@@ -203,6 +208,7 @@ fn bytes(text: &str) -> Option<u64> {
         .find(|letter: char| !letter.is_ascii_digit() && letter != '.')
         .unwrap_or(lower.len());
     let (number, unit) = lower.split_at(digits);
+
     let power = match unit.trim().trim_end_matches('b') {
         "" => 0,
         "k" => 1,

@@ -13,7 +13,7 @@ use rustix::net::{
 /// Upper bound on the files of one message: three streams and a terminal.
 const FILES_MAX: usize = 4;
 
-/// Sends a text, which must not be empty, together with files.
+/// Sends a message, which must not be empty, together with file descriptors.
 pub(crate) fn send(socket: impl AsFd, text: &[u8], files: &[OwnedFd]) -> io::Result<()> {
     let handles: Vec<_> = files.iter().map(AsFd::as_fd).collect();
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
@@ -21,6 +21,7 @@ pub(crate) fn send(socket: impl AsFd, text: &[u8], files: &[OwnedFd]) -> io::Res
     if !handles.is_empty() {
         control.push(SendAncillaryMessage::ScmRights(&handles));
     }
+
     sendmsg(
         socket,
         &[IoSlice::new(text)],
@@ -30,7 +31,7 @@ pub(crate) fn send(socket: impl AsFd, text: &[u8], files: &[OwnedFd]) -> io::Res
     Ok(())
 }
 
-/// Receives a message. Returns the length of its text, 0 if the other end is closed, and its files.
+/// Receives a message. Returns its length, which is 0 if the peer has closed the socket, and its file descriptors.
 pub(crate) fn receive(socket: impl AsFd, text: &mut [u8]) -> io::Result<(usize, Vec<OwnedFd>)> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
@@ -40,6 +41,7 @@ pub(crate) fn receive(socket: impl AsFd, text: &mut [u8]) -> io::Result<(usize, 
         &mut control,
         RecvFlags::CMSG_CLOEXEC,
     )?;
+
     let files = control.drain().filter_map(|message| match message {
         RecvAncillaryMessage::ScmRights(files) => Some(files),
         _ => None,

@@ -1,10 +1,10 @@
-//! A sealed copy of `shoald` in a memfd, from which all processes run that enter containers.
+//! A sealed copy of `shoald` in a memfd. Every process that enters a container runs from it.
 //!
-//! A container can open the program of every process that it sees (`/proc/PID/exe`), and write to it once no process
+//! A container can open the binary of every process that it sees (`/proc/PID/exe`), and write to it once no process
 //! executes it (CVE-2019-5736). So supervisors and health checks never run from the file on disk.
 //!
 //! One copy serves all containers. Supervisors run health checks from their own copy, even if the daemon has exited or
-//! its file has changed. A restarted daemon uses the copy of a supervisor if that is the same program.
+//! its file has changed. A restarted daemon reuses the copy of a supervisor if it is the same binary.
 
 use std::fs::File;
 use std::io;
@@ -33,14 +33,14 @@ const SEALS: SealFlags = SealFlags::WRITE
 /// Number of bytes that are compared at a time.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// A program in memory that cannot be changed.
+/// An immutable binary in memory.
 #[derive(Debug)]
 pub struct SealedExe(File);
 
 impl SealedExe {
-    /// Returns a copy of a program: the one that a process in `running` runs from if there is any, else a new one.
-    pub fn copy_of(program: &Path, running: impl IntoIterator<Item = u32>) -> io::Result<Self> {
-        let file = File::open(program)?;
+    /// Returns a sealed copy of a binary. Reuses the copy of a process in `running` if one has the same content.
+    pub fn copy_of(binary: &Path, running: impl IntoIterator<Item = u32>) -> io::Result<Self> {
+        let file = File::open(binary)?;
         for pid in running {
             if let Ok(copy) = Self::of_process(&pid.to_string())
                 && has_same_content(&file, &copy.0)?
@@ -51,7 +51,7 @@ impl SealedExe {
         Self::create(file)
     }
 
-    /// Returns the program of this process. Fails if that is not a sealed copy.
+    /// Returns the binary of this process. Fails if that is not a sealed copy.
     pub fn current() -> io::Result<Self> {
         Self::of_process("self")
     }
@@ -67,25 +67,27 @@ impl SealedExe {
         }
     }
 
-    fn create(mut program: File) -> io::Result<Self> {
+    fn create(mut binary: File) -> io::Result<Self> {
         let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
-        // Linux before 6.3 knows neither this flag nor the seal for the right to execute.
+        // Linux before 6.3 supports neither this flag nor the seal on the execute permission.
         let copy = match memfd_create(NAME, flags | MemfdFlags::EXEC) {
             Err(Errno::INVAL) => memfd_create(NAME, flags),
             other => other,
         };
         let mut copy = File::from(copy?);
-        io::copy(&mut program, &mut copy)?;
+
+        io::copy(&mut binary, &mut copy)?;
         fchmod(&copy, MODE)?;
         let _ = fcntl_add_seals(&copy, SealFlags::EXEC);
         fcntl_add_seals(&copy, SEALS)?;
-        // A file that is open for writing cannot be executed, so it is opened again.
+
+        // A file that is open for writing cannot be executed, so it is reopened read-only.
         File::open(fd_path(&copy)).map(Self)
     }
 
-    /// Returns the path by which child processes of this one can execute the program.
+    /// Returns the path by which child processes of this one can execute the binary.
     pub fn path(&self) -> PathBuf {
-        // If the kernel has no seal for the right to execute, a container may have taken that away.
+        // If the kernel cannot seal the execute permission, a container may have removed it.
         let _ = fchmod(&self.0, MODE);
         fd_path(&self.0)
     }
@@ -96,23 +98,24 @@ fn fd_path(file: &File) -> PathBuf {
 }
 
 fn has_same_content(one: &File, other: &File) -> io::Result<bool> {
-    let bytes = one.metadata()?.len();
-    if other.metadata()?.len() != bytes {
+    let length = one.metadata()?.len();
+    if other.metadata()?.len() != length {
         return Ok(false);
     }
+
     let mut left = vec![0; CHUNK_BYTES];
     let mut right = vec![0; CHUNK_BYTES];
-    let mut at = 0;
-    while at < bytes {
-        let count = usize::try_from(bytes - at)
+    let mut offset = 0;
+    while offset < length {
+        let count = usize::try_from(length - offset)
             .unwrap_or(CHUNK_BYTES)
             .min(CHUNK_BYTES);
-        one.read_exact_at(&mut left[..count], at)?;
-        other.read_exact_at(&mut right[..count], at)?;
+        one.read_exact_at(&mut left[..count], offset)?;
+        other.read_exact_at(&mut right[..count], offset)?;
         if left[..count] != right[..count] {
             return Ok(false);
         }
-        at += count as u64;
+        offset += count as u64;
     }
     Ok(true)
 }

@@ -1,12 +1,12 @@
 //! Standalone containers of the embedded driver: see [`crate::driver::container_manager`].
 //!
-//! Each is a [`Bundle`] with a [`StandaloneRecord`], in the directory of all containers. They stay when the node leaves
-//! its cluster, and can start again in the next one. The driver does not list them to the agent.
+//! Each is a [`Bundle`] with a [`StandaloneRecord`], in the directory of all containers. They are kept when the node
+//! leaves its cluster, and can start again in the next one. The driver does not list them to the agent.
 //!
-//! [`state_machine`] decides about the life of each container, and [`actions`] carries that out. Events come from
-//! users ([`commands`]) and from the container's [`watcher`]; the container's lock serializes them. A container has
-//! its ports and addresses only while it runs, so stopped ones take none from tasks. Only the kernel knows that one is
-//! paused.
+//! [`state_machine`] makes each container's life cycle decisions, and [`actions`] carries them out. Events come from
+//! users ([`commands`]) and from the container's [`watcher`]; the container's lock serializes them. A container holds
+//! its ports and addresses only while it runs, so stopped ones take none from tasks. Only the kernel records that a
+//! container is paused.
 //!
 //! Locks are taken in this order: the container's, the allocation lock, the storage's usage lock.
 
@@ -31,7 +31,7 @@ use super::bundle::{self, Bundle, BundleDir, ProcessState};
 use super::cgroup::node_group;
 use super::config::EmbeddedConfig;
 use super::container::attach::PendingAttach;
-use super::container::lifecycle::{self, RunState, read_state};
+use super::container::lifecycle::{self, RunState, run_state};
 use super::error::{blocking, failed};
 use crate::driver::container_manager::{DaemonHooks, LocalEvent, StandaloneRecord};
 use crate::driver::{DriverError, Exit};
@@ -57,7 +57,7 @@ pub(super) struct StandaloneStore {
     containers: Mutex<BTreeMap<TaskId, Arc<Container>>>,
     networks: LocalNetworks,
     overlay: Overlay,
-    /// `None` unless the watchers run.
+    /// `None` unless the watchers are running.
     hooks: Mutex<Option<Arc<DaemonHooks>>>,
     /// Held while a name or an address in a local network is chosen and stored.
     allocation_lock: tokio::sync::Mutex<()>,
@@ -101,7 +101,46 @@ impl Container {
         })
     }
 
-    /// Advances the state machine atomically. The actions have to be performed under the container's lock.
+    /// Loads a stored container, and updates its bundle if the node, its cluster or its cgroup has changed.
+    async fn load(
+        config: &EmbeddedConfig,
+        directory: BundleDir,
+        bundle: Bundle,
+    ) -> Result<Arc<Self>, DriverError> {
+        let task = bundle.plan.task;
+        let is_foreign = !config.owns(&bundle);
+        if let RunState::Running(state) = run_state(&directory)?
+            && is_foreign
+        {
+            tracing::debug!(%task, "stopping a standalone container from a previous cluster");
+            lifecycle::stop(&bundle, &state).await?;
+        }
+
+        // The location of cgroups may have changed since the container last ran.
+        let group = format!("{}/{task}", node_group(config.node));
+        let has_moved =
+            bundle.cgroup != group && !matches!(run_state(&directory)?, RunState::Running(_));
+        let run = run_state(&directory)?;
+        let container = Self::new(directory, bundle, &run);
+
+        if is_foreign {
+            container
+                .update_bundle(|bundle, record| {
+                    bundle.cluster = config.cluster;
+                    bundle.plan.node = config.node;
+                    endpoints::retain(bundle, record, |_, endpoint| endpoint.is_local);
+                })
+                .await?;
+        }
+        if has_moved {
+            container
+                .update_bundle(|bundle, _| bundle.cgroup = group)
+                .await?;
+        }
+        Ok(container)
+    }
+
+    /// Advances the state machine atomically. The actions must be performed under the container's lock.
     fn step(&self, event: Event) -> Vec<Action> {
         let record = self.record();
         let mut actions = Vec::new();
@@ -110,7 +149,7 @@ impl Container {
         actions
     }
 
-    /// Reports an event that never leads to an action, and so needs no lock.
+    /// Reports an event that never causes an action, and so needs no lock.
     fn report(&self, event: Event) {
         let actions = self.step(event);
         debug_assert_eq!(actions, []);
@@ -129,14 +168,14 @@ impl Container {
     }
 
     fn run_state(&self) -> Result<RunState, DriverError> {
-        read_state(&self.directory).map_err(failed("failed to read the container's state"))
+        run_state(&self.directory)
     }
 
     fn is_removed(&self) -> bool {
         self.machine.borrow().state == State::Removed
     }
 
-    /// Waits for the container's lock. Fails if the container was removed meanwhile.
+    /// Waits for the container's lock. Fails if the container was removed in the meantime.
     async fn lock(&self) -> Result<Locked<'_>, DriverError> {
         let pending_attaches = self.lock.lock().await;
         if self.is_removed() {
@@ -162,17 +201,34 @@ impl Container {
             standalone: Some(record),
             ..bundle
         });
-        if bundle != before {
-            let path = self.directory.path("bundle.json");
-            let stored = bundle.clone();
-            let written = blocking("failed to store the container", move || {
-                write_json_durably(&path, &*stored)
-            })
-            .await;
-            written.map_err(|error| error.or_full(&self.directory.0))?;
-            *self.bundle.lock() = bundle;
+        if bundle == before {
+            return Ok(());
         }
+
+        let path = self.directory.path("bundle.json");
+        let stored = bundle.clone();
+        blocking("failed to store the container", move || {
+            write_json_durably(&path, &*stored)
+        })
+        .await
+        .map_err(|error| error.or_full(&self.directory.0))?;
+
+        *self.bundle.lock() = bundle;
         Ok(())
+    }
+
+    /// Stops the container because the node leaves its cluster. Does not turn its restart policy off.
+    async fn stop_for_close(self: Arc<Self>) -> Result<(), DriverError> {
+        let Ok(_locked) = self.lock().await else {
+            return Ok(());
+        };
+        let RunState::Running(state) = self.run_state()? else {
+            return Ok(());
+        };
+
+        let mut bundle = Bundle::clone(&self.bundle());
+        bundle.plan.stop_grace = bundle.plan.stop_grace.min(CLOSE_GRACE_MAX);
+        lifecycle::stop(&bundle, &state).await
     }
 }
 
@@ -196,38 +252,13 @@ impl StandaloneStore {
     ) -> Result<Self, DriverError> {
         let mut containers = BTreeMap::new();
         let bundles = bundle::list(directory).map_err(failed("failed to list containers"))?;
-        for (directory, bundle) in bundles
-            .into_iter()
-            .filter(|(_, bundle)| bundle.standalone.is_some())
-        {
-            let read =
-                || read_state(&directory).map_err(failed("failed to read the container's state"));
-            let task = bundle.plan.task;
-            let is_foreign = !config.owns(&bundle);
-            if let RunState::Running(state) = read()?
-                && is_foreign
-            {
-                lifecycle::stop(&bundle, &state).await?;
+        for (directory, bundle) in bundles {
+            if bundle.standalone.is_some() {
+                let task = bundle.plan.task;
+                containers.insert(task, Container::load(config, directory, bundle).await?);
             }
-            // The place of cgroups may have changed since the container last ran.
-            let group = format!("{}/{task}", node_group(config.node));
-            let has_moved = bundle.cgroup != group && !matches!(read()?, RunState::Running(_));
-            let container = Container::new(directory.clone(), bundle, &read()?);
-            let adopt = |bundle: &mut Bundle, record: &mut StandaloneRecord| {
-                bundle.cluster = config.cluster;
-                bundle.plan.node = config.node;
-                endpoints::retain(bundle, record, |_, endpoint| endpoint.is_local);
-            };
-            if is_foreign {
-                container.update_bundle(adopt).await?;
-            }
-            if has_moved {
-                container
-                    .update_bundle(|bundle, _| bundle.cgroup = group)
-                    .await?;
-            }
-            containers.insert(task, container);
         }
+
         let standalone = Self {
             containers: Mutex::new(containers),
             networks: LocalNetworks::open(&config.data_dir)?,
@@ -244,21 +275,8 @@ impl StandaloneStore {
     /// Stops all containers, because the node leaves its cluster. Their policies start them again in the next one.
     pub(super) async fn close(&self) -> Result<(), DriverError> {
         self.closed.cancel();
-        let stop = |container: Arc<Container>| async move {
-            let Ok(_locked) = container.lock().await else {
-                return Ok(());
-            };
-            let RunState::Running(state) = container.run_state()? else {
-                return Ok(());
-            };
-            let mut bundle = Bundle::clone(&container.bundle());
-            bundle.plan.stop_grace = bundle.plan.stop_grace.min(CLOSE_GRACE_MAX);
-            lifecycle::stop(&bundle, &state).await
-        };
-        join_all(self.all().into_iter().map(stop))
-            .await
-            .into_iter()
-            .collect()
+        let stops = self.all().into_iter().map(Container::stop_for_close);
+        join_all(stops).await.into_iter().collect()
     }
 
     pub(super) fn is_running(&self, task: TaskId) -> bool {
@@ -277,7 +295,7 @@ impl StandaloneStore {
         self.containers.lock().values().cloned().collect()
     }
 
-    /// Returns the bundles of the containers that run.
+    /// Returns the bundles of the running containers.
     fn running(&self) -> Vec<Arc<Bundle>> {
         self.all()
             .iter()
@@ -287,12 +305,10 @@ impl StandaloneStore {
     }
 
     fn hooks(&self) -> Result<Arc<DaemonHooks>, DriverError> {
-        let hooks = self
-            .hooks
-            .lock()
-            .clone()
-            .filter(|_| !self.closed.is_cancelled());
-        hooks.ok_or_else(|| DriverError::Refused(CLOSING.to_owned()))
+        match &*self.hooks.lock() {
+            Some(hooks) if !self.closed.is_cancelled() => Ok(hooks.clone()),
+            Some(_) | None => Err(DriverError::Refused(CLOSING.to_owned())),
+        }
     }
 
     /// Prevents the named volumes of these mounts from moving to another node until the result is dropped.
@@ -307,7 +323,7 @@ impl StandaloneStore {
 
     /// Publishes the names and addresses of the containers to the router and the cluster.
     fn publish(&self) {
-        // The channel's lock keeps an older plan from overwriting a newer one.
+        // The channel's lock prevents an older plan from overwriting a newer one.
         self.changed.send_modify(|()| {
             self.overlay
                 .apply_local(endpoints::local_plan(&self.running()))
@@ -325,16 +341,12 @@ impl StandaloneStore {
         let bundle = container.bundle();
         let mut attributes = bundle.plan.spec.labels.clone();
         attributes.remove(STDIN_ONCE);
-        let names = [
-            ("image", bundle.plan.spec.image.clone()),
-            ("name", bundle.plan.name.clone()),
-        ];
-        attributes.extend(
-            names
-                .iter()
-                .chain(extra)
-                .map(|(name, value)| ((*name).to_owned(), value.clone())),
-        );
+        attributes.insert("image".to_owned(), bundle.plan.spec.image.clone());
+        attributes.insert("name".to_owned(), bundle.plan.name.clone());
+        for (name, value) in extra {
+            attributes.insert((*name).to_owned(), value.clone());
+        }
+
         self.emit(LocalEvent {
             kind: "container",
             action,

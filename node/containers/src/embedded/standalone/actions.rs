@@ -26,7 +26,7 @@ impl EmbeddedDriver {
         Ok(locked)
     }
 
-    /// Reports the supervisor's files to the state machine, which cleans up after an exit that is new to it.
+    /// Reports the state in the supervisor's files to the state machine, which cleans up after a newly seen exit.
     pub(super) async fn observe(&self, locked: &mut Locked<'_>) -> Result<(), DriverError> {
         let run = locked.container.run_state()?;
         let state = state_of(&run);
@@ -53,12 +53,13 @@ impl EmbeddedDriver {
         let container = locked.container;
         match action {
             Action::StoreStarted => {
-                let stored = container.update_bundle(|_, record| {
-                    record.was_started = true;
-                    record.is_stopped = false;
-                    record.restarts = 0;
-                });
-                stored.await?;
+                container
+                    .update_bundle(|_, record| {
+                        record.was_started = true;
+                        record.is_stopped = false;
+                        record.restarts = 0;
+                    })
+                    .await?;
             }
             Action::StoreStopped(value) => {
                 container
@@ -98,8 +99,11 @@ impl EmbeddedDriver {
             Action::Observe => self.observe(locked).await?,
             Action::AwaitSupervisor => {
                 if let Ok(Some(state)) = container.directory.state() {
-                    let exited = state.supervisor.exits_within(SUPERVISOR_EXIT_TIMEOUT).await;
-                    exited.map_err(failed("failed to wait for container"))?;
+                    state
+                        .supervisor
+                        .exits_within(SUPERVISOR_EXIT_TIMEOUT)
+                        .await
+                        .map_err(failed("failed to wait for container"))?;
                 }
             }
             Action::WriteExit(exit) => {

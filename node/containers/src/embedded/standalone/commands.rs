@@ -49,11 +49,13 @@ impl ContainerManager for EmbeddedDriver {
     async fn stop(&self, task: TaskId, options: &StopOptions) -> Result<bool, DriverError> {
         let container = self.standalone.get(task)?;
         let mut bundle = Bundle::clone(&container.bundle());
-        bundle.stop_signal = options
-            .signal
-            .as_deref()
-            .map_or(Ok(bundle.stop_signal), signal_number)?;
-        bundle.plan.stop_grace = options.timeout.unwrap_or(bundle.plan.stop_grace);
+        if let Some(signal) = &options.signal {
+            bundle.stop_signal = signal_number(signal)?;
+        }
+        if let Some(timeout) = options.timeout {
+            bundle.plan.stop_grace = timeout;
+        }
+
         let Some(state) = self.begin_stop(&container).await? else {
             return Ok(false);
         };
@@ -62,6 +64,7 @@ impl ContainerManager for EmbeddedDriver {
             "kill",
             &[("signal", bundle.stop_signal.to_string())],
         );
+
         // The container's lock is not held, so that `kill` works during the stop timeout.
         lifecycle::stop(&bundle, &state).await?;
         self.await_cleanup(&container).await?;
@@ -71,20 +74,24 @@ impl ContainerManager for EmbeddedDriver {
 
     async fn restart(&self, task: TaskId, options: &StopOptions) -> Result<(), DriverError> {
         let container = self.standalone.get(task)?;
+
         container.report(Event::RestartBegan);
-        let restarted = async {
-            ContainerManager::stop(self, task, options).await?;
-            ContainerManager::start(self, task).await
-        }
-        .await;
+        let restarted = match ContainerManager::stop(self, task, options).await {
+            Ok(_) => ContainerManager::start(self, task).await,
+            Err(error) => Err(error),
+        };
         container.report(Event::RestartEnded);
         container.wake_watcher.notify_one();
-        restarted.map(|_| self.standalone.emit_event(&container, "restart", &[]))
+
+        restarted?;
+        self.standalone.emit_event(&container, "restart", &[]);
+        Ok(())
     }
 
     async fn kill(&self, task: TaskId, signal: &str) -> Result<(), DriverError> {
         let container = self.standalone.get(task)?;
         let number = signal_number(signal)?;
+
         if is_stop(number, container.bundle().stop_signal) {
             self.begin_stop(&container).await?;
         }
@@ -92,12 +99,12 @@ impl ContainerManager for EmbeddedDriver {
             self.standalone
                 .emit_event(&container, "kill", &[("signal", number.to_string())]);
         }
+
         self.storage.signal(task, signal).await?;
         if number == libc::SIGKILL {
-            self.await_cleanup(&container).await
-        } else {
-            Ok(())
+            self.await_cleanup(&container).await?;
         }
+        Ok(())
     }
 
     async fn remove(&self, task: TaskId, force: bool, volumes: bool) -> Result<(), DriverError> {
@@ -119,23 +126,18 @@ impl ContainerManager for EmbeddedDriver {
     async fn update(&self, task: TaskId, change: Update) -> Result<(), DriverError> {
         let container = self.standalone.get(task)?;
         let locked = self.lock_and_observe(&container).await?;
+
         let before = container.bundle();
         let mut record = container.record();
         record.is_stopped = container.machine.borrow().is_stopped_after_update(&record);
         let mut limits = before.plan.limits.clone();
         change(&mut limits, &mut record.settings).map_err(DriverError::Invalid)?;
+
+        let is_running = locked.processes.is_some();
         let old = before.cgroup_limits();
         let new = CgroupLimits::new(&limits, before.processes);
-        let set = async |to: CgroupLimits, from: CgroupLimits| {
-            let group = before.cgroup.clone();
-            let runs = locked.processes.is_some();
-            blocking("failed to change the limits", move || {
-                if runs { to.set(&from, &group) } else { Ok(()) }
-            })
-            .await
-        };
         let changed = async {
-            set(new, old).await?;
+            change_limits(&before, is_running, old, new).await?;
             container
                 .update_bundle(|bundle, stored| {
                     bundle.plan.limits = limits;
@@ -144,9 +146,11 @@ impl ContainerManager for EmbeddedDriver {
                 .await
         };
         if let Err(error) = changed.await {
-            let _ = set(old, new).await; // the first error is the useful one
+            // Roll back. The first error is the useful one.
+            let _ = change_limits(&before, is_running, new, old).await;
             return Err(error);
         }
+
         container.wake_watcher.notify_one();
         self.standalone.emit_event(&container, "update", &[]);
         Ok(())
@@ -164,17 +168,16 @@ impl ContainerManager for EmbeddedDriver {
     ) -> Result<BoxFuture<'static, Exit>, DriverError> {
         let mut machine = self.standalone.get(task)?.machine.subscribe();
         let before = machine.borrow().clone();
+
         let wait = async move {
-            let met = machine
-                .wait_for(|machine| machine.meets(condition, &before))
-                .await;
-            met.map_or_else(
-                |_| Exit {
+            let met = machine.wait_for(|machine| machine.meets(condition, &before));
+            match met.await {
+                Ok(machine) => machine.last_exit.clone(),
+                Err(_) => Exit {
                     code: -1,
                     error: CLOSING.to_owned(),
                 },
-                |machine| machine.last_exit.clone(),
-            )
+            }
         };
         Ok(wait.boxed())
     }
@@ -187,11 +190,13 @@ impl ContainerManager for EmbeddedDriver {
         let container = self.standalone.get(task)?;
         let mut locked = container.lock().await?;
         self.standalone.emit_event(&container, "attach", &[]);
+
         self.observe(&mut locked).await?;
         if locked.processes.is_some() {
             let attached = self.storage.attach(task, options).await?;
             return Ok(std::future::ready(Some(attached)).boxed());
         }
+
         locked
             .pending_attaches
             .retain(|(_, client)| !client.is_closed());
@@ -200,6 +205,7 @@ impl ContainerManager for EmbeddedDriver {
                 "failed to attach: {PENDING_ATTACHES_MAX} clients are already waiting for the container to start"
             )));
         }
+
         let (client, socket) = oneshot::channel();
         locked.pending_attaches.push((options, client));
         Ok(async move { attach::read_reply(socket.await.ok()?).await.ok() }.boxed())
@@ -232,7 +238,7 @@ impl ContainerManager for EmbeddedDriver {
 }
 
 impl EmbeddedDriver {
-    /// Turns the restart policy of a container off. Returns its processes if it runs.
+    /// Turns off the restart policy of a container. Returns its processes if it is running.
     async fn begin_stop(&self, container: &Container) -> Result<Option<ProcessState>, DriverError> {
         let mut locked = self.lock_and_observe(container).await?;
         self.handle(&mut locked, Event::Stop).await?;
@@ -241,10 +247,28 @@ impl EmbeddedDriver {
 
     /// Waits until a container that has exited has released its ports.
     async fn await_cleanup(&self, container: &Container) -> Result<(), DriverError> {
-        // A container that was removed meanwhile has released them.
+        // A container that was removed in the meantime has released them.
         let Ok(mut locked) = container.lock().await else {
             return Ok(());
         };
         self.observe(&mut locked).await
     }
+}
+
+/// Changes the limits of a container's cgroup. Does nothing unless the container is running.
+async fn change_limits(
+    bundle: &Bundle,
+    is_running: bool,
+    from: CgroupLimits,
+    to: CgroupLimits,
+) -> Result<(), DriverError> {
+    let group = bundle.cgroup.clone();
+    blocking("failed to change the limits", move || {
+        if is_running {
+            to.set(&from, &group)
+        } else {
+            Ok(())
+        }
+    })
+    .await
 }

@@ -14,7 +14,7 @@ use shoal_protocol::{ObjectId, TaskId};
 use super::Container;
 use super::endpoints::{cluster_view, endpoints, free_interface, retain, update_routing};
 use crate::driver::DriverError;
-use crate::driver::container_manager::{Endpoint, LocalEvent, NetworkChange, StandaloneRecord};
+use crate::driver::container_manager::{Endpoint, LocalEvent, NetworkChange};
 use crate::driver::standalone::StandaloneContainers;
 use crate::embedded::EmbeddedDriver;
 use crate::embedded::bundle::Bundle;
@@ -34,6 +34,7 @@ impl EmbeddedDriver {
             .processes
             .as_ref()
             .map(|processes| processes.container.pid);
+
         let bundle = container.bundle();
         if bundle.plan.network != NodeNetwork::Bridge {
             let mode = bundle.plan.network.name();
@@ -41,6 +42,7 @@ impl EmbeddedDriver {
                 "a container in the network {mode} cannot be in another one"
             )));
         }
+
         match change {
             NetworkChange::Connect(joined) => self.join(container, *joined, pid).await,
             NetworkChange::Disconnect(network) => self.leave(container, network, pid).await,
@@ -52,11 +54,12 @@ impl EmbeddedDriver {
                 Err(DriverError::Refused(text))
             }
             NetworkChange::Bridge(has_bridge) => {
-                let change = |bundle: &mut Bundle, record: &mut StandaloneRecord| {
-                    record.settings.has_bridge = has_bridge;
-                    update_routing(bundle, record);
-                };
-                container.update_bundle(change).await
+                container
+                    .update_bundle(|bundle, record| {
+                        record.settings.has_bridge = has_bridge;
+                        update_routing(bundle, record);
+                    })
+                    .await
             }
         }
     }
@@ -81,26 +84,29 @@ impl EmbeddedDriver {
                 "a container can be in {NETWORKS_MAX} networks at most"
             )));
         }
+
         let guard = self.standalone.allocation_lock.lock().await;
         if pid.is_some() {
             attachment = self.assign_address(container, (&attachment, &endpoint))?;
             endpoint.interface = free_interface(&before);
         }
         let event = network_event(&before, (&attachment, &endpoint), "connect");
-        let add = |bundle: &mut Bundle, record: &mut StandaloneRecord| {
-            // An attachment to a local network of the same name is stale: that network was removed.
-            retain(bundle, record, |existing, membership| {
-                !membership.is_local || existing.name != attachment.name
-            });
-            bundle.plan.attachments.push(attachment);
-            record.endpoints.push(endpoint);
-            update_routing(bundle, record);
-        };
-        container.update_bundle(add).await?;
+        container
+            .update_bundle(|bundle, record| {
+                // An attachment to a local network of the same name is stale: that network was removed.
+                retain(bundle, record, |existing, membership| {
+                    !membership.is_local || existing.name != attachment.name
+                });
+                bundle.plan.attachments.push(attachment);
+                record.endpoints.push(endpoint);
+                update_routing(bundle, record);
+            })
+            .await?;
         self.standalone.publish();
         drop(guard);
+
         if let Err(error) = self.apply_networks(container, pid, None).await {
-            // The first error says more than a second one would.
+            // Roll back. The first error is the useful one.
             let _ = self.leave(container, network, pid).await;
             return Err(error);
         }
@@ -124,6 +130,7 @@ impl EmbeddedDriver {
             );
             return Err(DriverError::Refused(text));
         };
+
         container
             .update_bundle(|bundle, record| {
                 retain(bundle, record, |attachment, _| {
@@ -137,6 +144,7 @@ impl EmbeddedDriver {
         self.standalone.publish();
         self.standalone
             .emit(network_event(&before, detached, "disconnect"));
+
         // A container without networks loses the router's DNS server, so the daemon starts another one.
         if let RunState::Running(state) = container.run_state()?
             && let Err(error) = dns::serve(
@@ -162,12 +170,11 @@ impl EmbeddedDriver {
         let bundle = container.bundle();
         let attachments = bundle.interfaces();
         let egress = self.network.egress_of(&bundle);
-        let rewired = self
-            .config
+
+        self.config
             .overlay
             .rewire(bundle.plan.task, pid, attachments, detached, egress)
-            .await;
-        rewired
+            .await
             .and_then(|()| etc_files::write(&container.directory.0, &bundle))
             .map_err(failed("failed to change the container's networks"))
     }
@@ -188,35 +195,39 @@ fn network_event(
         ("name", &attachment.name),
         ("type", driver),
     ];
-    let attributes = attributes
-        .map(|(name, value)| (name.to_owned(), value.to_owned()))
-        .into();
+
     LocalEvent {
         kind: "network",
         action,
         id: attachment.network.to_string(),
-        attributes,
+        attributes: attributes
+            .map(|(name, value)| (name.to_owned(), value.to_owned()))
+            .into(),
     }
 }
 
 #[async_trait]
 impl StandaloneContainers for EmbeddedDriver {
     async fn standalone(&self) -> Result<BTreeMap<TaskId, Standalone>, DriverError> {
-        let found = self.standalone.all().into_iter().filter_map(|container| {
+        let mut found = BTreeMap::new();
+        for container in self.standalone.all() {
             let bundle = container.bundle();
-            Some((
-                bundle.plan.task,
-                cluster_view(&bundle, container.is_running())?,
-            ))
-        });
-        Ok(found.collect())
+            if let Some(view) = cluster_view(&bundle, container.is_running()) {
+                found.insert(bundle.plan.task, view);
+            }
+        }
+        Ok(found)
     }
 
     fn changes(&self) -> BoxStream<'static, ()> {
-        let next = async |mut changed: tokio::sync::watch::Receiver<()>| {
-            Some((changed.changed().await.ok()?, changed))
-        };
-        stream::unfold(self.standalone.changed.subscribe(), next).boxed()
+        stream::unfold(
+            self.standalone.changed.subscribe(),
+            |mut changed| async move {
+                changed.changed().await.ok()?;
+                Some(((), changed))
+            },
+        )
+        .boxed()
     }
 
     /// Does nothing, because the router sets networks up by itself.

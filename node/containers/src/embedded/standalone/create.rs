@@ -1,7 +1,5 @@
 //! Creates, renames and removes standalone containers.
 
-use std::collections::BTreeMap;
-
 use shoal_control::task::ContainerPlan;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::NodeNetwork;
@@ -21,9 +19,9 @@ use crate::embedded::EmbeddedDriver;
 use crate::embedded::bundle::{self, Bundle, BundleDir};
 use crate::embedded::container::lifecycle::{RunState, remove_container};
 use crate::embedded::error::blocking;
-use crate::embedded::volumes::{self, VolumeDir};
+use crate::embedded::volumes;
 
-/// Upper bound on the standalone containers of a node, whether they run or not.
+/// Upper bound on the standalone containers of a node, running or not.
 const CONTAINERS_MAX: usize = 1024;
 
 impl EmbeddedDriver {
@@ -36,8 +34,9 @@ impl EmbeddedDriver {
             };
             return Err(DriverError::Refused(error.to_string()));
         }
+
         let _admission = self.standalone.admit(&new.spec.mounts).await?;
-        let _guard = self.standalone.allocation_lock.lock().await;
+        let _allocation_guard = self.standalone.allocation_lock.lock().await;
         if self.standalone.containers.lock().len() >= CONTAINERS_MAX {
             let text = format!(
                 "this node is at its limit of {CONTAINERS_MAX} containers; run 'docker container prune'"
@@ -45,10 +44,12 @@ impl EmbeddedDriver {
             return Err(DriverError::Refused(text));
         }
         self.check_name(&new.name)?;
+
         let id = new.id.clone();
         let (mut plan, mut record) = self.build_plan(new)?;
         replace_docker_socket(hooks.socket.as_deref(), &mut plan.spec.mounts);
-        let guard = self.storage.usage_lock.lock().await;
+
+        let usage_guard = self.storage.usage_lock.lock().await;
         let mut bundle = Bundle {
             container_id: id,
             ..self.resolve(&plan)?
@@ -62,14 +63,17 @@ impl EmbeddedDriver {
         );
         update_routing(&mut bundle, &record);
         bundle.standalone = Some(record);
+
         let containers = self.storage.containers.clone();
         let stored = bundle.clone();
-        let store =
-            move || create_volumes(&stored).and_then(|()| bundle::store(&containers, &stored));
-        blocking("failed to create container", store)
-            .await
-            .map_err(|error| error.or_full(&self.config.data_dir))?;
-        drop(guard);
+        blocking("failed to create container", move || {
+            create_volumes(&stored)?;
+            bundle::store(&containers, &stored)
+        })
+        .await
+        .map_err(|error| error.or_full(&self.config.data_dir))?;
+        drop(usage_guard);
+
         let container = Container::new(directory, bundle, &RunState::Created);
         self.standalone
             .containers
@@ -95,15 +99,17 @@ impl EmbeddedDriver {
             settings,
             endpoints,
         } = new;
+
+        // The task ID is the first half of the container ID.
         let task = id
             .get(..32)
             .and_then(|digits| u128::from_str_radix(digits, 16).ok())
-            .map(TaskId);
-        let task =
-            task.ok_or_else(|| DriverError::Invalid(format!("invalid container ID: {id}")))?;
+            .map(TaskId)
+            .ok_or_else(|| DriverError::Invalid(format!("invalid container ID: {id}")))?;
         if spec.hostname.is_empty() && network != NodeNetwork::Host {
             spec.hostname = id.chars().take(SHORT_ID_LENGTH).collect();
         }
+
         let (attachments, endpoints) = endpoints.into_iter().unzip();
         let plan = ContainerPlan {
             task,
@@ -123,15 +129,13 @@ impl EmbeddedDriver {
             attachments,
             is_isolated: false,
         };
-        Ok((
-            plan,
-            StandaloneRecord {
-                settings,
-                endpoints,
-                created: wall_now(),
-                ..StandaloneRecord::default()
-            },
-        ))
+        let record = StandaloneRecord {
+            settings,
+            endpoints,
+            created: wall_now(),
+            ..StandaloneRecord::default()
+        };
+        Ok((plan, record))
     }
 
     /// Fails if a container has this name. The message is Docker's, because Compose matches it.
@@ -145,6 +149,7 @@ impl EmbeddedDriver {
         else {
             return Ok(());
         };
+
         Err(DriverError::Refused(format!(
             "Conflict. The container name \"/{name}\" is already in use by container \"{}\". You have to remove (or \
              rename) that container to be able to reuse that name.",
@@ -160,17 +165,19 @@ impl EmbeddedDriver {
         let _locked = container.lock().await?;
         let _guard = self.standalone.allocation_lock.lock().await;
         self.check_name(name)?;
+
         let before = format!("/{}", container.bundle().plan.name);
         container
             .update_bundle(|bundle, _| name.clone_into(&mut bundle.plan.name))
             .await?;
+
         self.standalone.publish();
         self.standalone
             .emit_event(container, "rename", &[("oldName", before)]);
         Ok(())
     }
 
-    /// Removes a container that does not run. The caller holds its lock.
+    /// Removes a container that is not running. The caller holds its lock.
     pub(super) async fn destroy(
         &self,
         container: &Container,
@@ -182,9 +189,11 @@ impl EmbeddedDriver {
             .lock()
             .remove(&container.bundle().plan.task);
         self.standalone.publish();
+
         self.storage
             .remove_anonymous_volumes(&container.record(), with_volumes)
             .await;
+
         self.standalone.emit_event(container, "destroy", &[]);
         container.report(Event::Destroyed);
         container.wake_watcher.notify_one();
@@ -195,37 +204,36 @@ impl EmbeddedDriver {
 /// Generates names for anonymous volumes, and returns them. Such a volume outlives its container, because Compose
 /// passes it on when it recreates the container.
 fn name_anonymous_volumes(mounts: &mut [Mount]) -> Vec<String> {
-    let name = |mount: &mut Mount| {
+    let mut names = Vec::new();
+    for mount in mounts {
+        if mount.kind != MountKind::Volume || !mount.source.is_empty() {
+            continue;
+        }
+
         mount.source = hex::encode(rand::random::<[u8; 32]>());
-        mount
-            .volume_options
-            .get_or_insert_default()
+        let options = mount.volume_options.get_or_insert_default();
+        options
             .labels
             .insert(LABEL_ANONYMOUS.to_owned(), String::new());
-        mount.source.clone()
-    };
-    mounts
-        .iter_mut()
-        .filter(|mount| mount.kind == MountKind::Volume && mount.source.is_empty())
-        .map(name)
-        .collect()
+        names.push(mount.source.clone());
+    }
+    names
 }
 
 fn create_volumes(bundle: &Bundle) -> std::io::Result<()> {
     for mount in &bundle.plan.spec.mounts {
-        // Existing volumes are skipped: a container holds their lock while it fills or mounts them.
-        let is_missing =
-            |volume: &&VolumeDir| matches!(volume.0.join(volumes::RECORD).try_exists(), Ok(false));
-        let Some(volume) = bundle.volumes.get(&mount.target).filter(is_missing) else {
+        let Some(volume) = bundle.volumes.get(&mount.target) else {
             continue;
         };
+        // Existing volumes are skipped: a container holds their lock while it fills or mounts them.
+        let is_missing = matches!(volume.0.join(volumes::RECORD).try_exists(), Ok(false));
+        if !is_missing {
+            continue;
+        }
+
         let options = mount.volume_options.clone().unwrap_or_default();
-        volume.provide(
-            &options.labels,
-            &options
-                .driver_config
-                .map_or_else(BTreeMap::new, |driver| driver.options),
-        )?;
+        let driver_options = options.driver_config.map(|driver| driver.options);
+        volume.provide(&options.labels, &driver_options.unwrap_or_default())?;
     }
     Ok(())
 }

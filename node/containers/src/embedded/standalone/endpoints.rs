@@ -7,6 +7,7 @@ use std::sync::Arc;
 use shoal_control::overlay::standalone::{Standalone, StandaloneEndpoint};
 use shoal_control::overlay::{Attachment, Plan, PlannedNetwork};
 use shoal_protocol::spec::NodeNetwork;
+use shoal_protocol::subnet::Subnet;
 
 use crate::driver::DriverError;
 use crate::driver::container_manager::{Endpoint, LocalNetwork, StandaloneRecord};
@@ -17,12 +18,11 @@ pub(super) const SHORT_ID_LENGTH: usize = 12;
 
 /// Returns a container's network attachments, each with its endpoint settings.
 pub(super) fn endpoints(bundle: &Bundle) -> impl Iterator<Item = (&Attachment, &Endpoint)> {
-    bundle.plan.attachments.iter().zip(
-        bundle
-            .standalone
-            .iter()
-            .flat_map(|record| &record.endpoints),
-    )
+    let settings = bundle
+        .standalone
+        .iter()
+        .flat_map(|record| &record.endpoints);
+    bundle.plan.attachments.iter().zip(settings)
 }
 
 /// Removes the attachments for which `keep` returns false.
@@ -66,62 +66,68 @@ pub(super) fn free_interface(bundle: &Bundle) -> usize {
 }
 
 /// Assigns an address in a local network: the static one if the user set it, else the container's previous one, else
-/// the lowest free one. `others` are all other containers, each with whether it runs.
+/// the lowest free one. `others` are all other containers, each with whether it is running.
 ///
-/// A network that was removed and created again is found by its name.
+/// A network that was removed and recreated is found by its name.
 pub(super) fn assign_address(
     (before, endpoint): (&Attachment, &Endpoint),
     networks: &[LocalNetwork],
     others: &[(Arc<Bundle>, bool)],
 ) -> Result<Attachment, DriverError> {
+    let name = &before.name;
     let by_id = networks.iter().find(|network| network.id == before.network);
-    let network = by_id.or_else(|| {
+    let found = by_id.or_else(|| {
         networks
             .iter()
-            .find(|network| network.request.name == before.name)
+            .find(|network| network.request.name == *name)
     });
-    let name = &before.name;
-    let gone = || {
-        DriverError::Invalid(format!(
+    let Some(network) = found else {
+        return Err(DriverError::Invalid(format!(
             "network {name} not found: create it, or disconnect the container"
-        ))
+        )));
     };
-    let network = network.ok_or_else(gone)?;
+
     let mut used = BTreeSet::from([network.block.gateway]);
     let mut reserved = BTreeSet::new();
     for (other, is_running) in others {
-        for (attachment, endpoint) in
-            endpoints(other).filter(|(attachment, _)| attachment.network == network.id)
-        {
-            used.extend(is_running.then_some(attachment.address));
+        for (attachment, endpoint) in endpoints(other) {
+            if attachment.network != network.id {
+                continue;
+            }
+            if *is_running {
+                used.insert(attachment.address);
+            }
             reserved.extend(endpoint.chosen);
         }
     }
+
     let subnet = network.block.subnet;
-    let is_free = |address: &Ipv4Addr| {
-        subnet.contains(*address)
-            && ![subnet.host(0), subnet.host(u32::MAX)].contains(address)
-            && !used.contains(address)
-    };
-    let range = network.block.range.unwrap_or(subnet);
-    let all = (range.host(0).to_bits()..=range.host(u32::MAX).to_bits()).map(Ipv4Addr::from_bits);
-    let mut candidates = std::iter::once(before.address)
-        .chain(all)
-        .filter(|address| !reserved.contains(address));
     let address = match endpoint.chosen {
-        Some(chosen) => Some(chosen)
-            .filter(is_free)
-            .ok_or_else(|| format!("address {chosen} is not free")),
-        None => candidates
-            .find(is_free)
-            .ok_or_else(|| "no address is free".to_owned()),
+        Some(chosen) if is_free(chosen, subnet, &used) => Ok(chosen),
+        Some(chosen) => Err(format!("address {chosen} is not free")),
+        None => {
+            let range = network.block.range.unwrap_or(subnet);
+            let all = range.host(0).to_bits()..=range.host(u32::MAX).to_bits();
+            std::iter::once(before.address)
+                .chain(all.map(Ipv4Addr::from_bits))
+                .find(|address| !reserved.contains(address) && is_free(*address, subnet, &used))
+                .ok_or_else(|| "no address is free".to_owned())
+        }
     };
     let address = address
-        .map_err(|why| DriverError::Refused(format!("{why} in network {name} ({subnet})")))?;
+        .map_err(|reason| DriverError::Refused(format!("{reason} in network {name} ({subnet})")))?;
+
     Ok(Attachment {
         address,
         ..network.attachment()
     })
+}
+
+/// Returns true if `address` is an unused host address of `subnet`.
+fn is_free(address: Ipv4Addr, subnet: Subnet, used: &BTreeSet<Ipv4Addr>) -> bool {
+    subnet.contains(address)
+        && ![subnet.host(0), subnet.host(u32::MAX)].contains(&address)
+        && !used.contains(&address)
 }
 
 /// Returns the DNS names of a container in a network, beginning with the container's name.
@@ -141,87 +147,89 @@ fn dns_servers(bundle: &Bundle) -> Option<Vec<String>> {
     let servers = &bundle.plan.spec.dns.nameservers;
     if bundle.plan.is_isolated {
         Some(Vec::new())
+    } else if servers.is_empty() {
+        None
     } else {
-        Some(servers.clone()).filter(|servers| !servers.is_empty())
+        Some(servers.clone())
     }
 }
 
-/// Returns the plan for the local networks of the containers that run.
+/// Returns the plan for the local networks of the running containers.
 pub(super) fn local_plan(running: &[Arc<Bundle>]) -> Plan {
     let mut plan = Plan::default();
-    let local = || {
-        running
-            .iter()
-            .flat_map(|bundle| endpoints(bundle).map(move |endpoint| (bundle, endpoint)))
-    };
-    let local = || local().filter(|(_, (_, endpoint))| endpoint.is_local);
-    for (bundle, (attachment, endpoint)) in local() {
-        let network = plan
-            .networks
-            .entry(attachment.network)
-            .or_insert_with(|| PlannedNetwork {
-                is_internal: attachment.is_internal,
-                ipv6: attachment.ipv6,
-                mtu: attachment.mtu,
-                ..PlannedNetwork::new(
-                    attachment.name.clone(),
-                    attachment.subnet,
-                    attachment.gateway,
-                )
-            });
-        network
-            .local_containers
-            .insert(attachment.address, bundle.plan.task);
-        network
-            .tasks
-            .insert(attachment.address, bundle.plan.name.clone());
-        for name in dns_names(bundle, endpoint) {
-            network
-                .names
-                .entry(name.to_ascii_lowercase())
-                .or_default()
-                .insert(attachment.address);
+    for bundle in running {
+        for (attachment, endpoint) in local_endpoints(bundle) {
+            add_endpoint(&mut plan, bundle, attachment, endpoint);
         }
-        plan.servers
-            .extend(dns_servers(bundle).map(|servers| (bundle.plan.task, servers)));
     }
+
     // A link's alias resolves in the whole network, unless a container has that name.
-    for (_, (attachment, endpoint)) in local() {
+    for (attachment, endpoint) in running.iter().flat_map(|bundle| local_endpoints(bundle)) {
         let Some(network) = plan.networks.get_mut(&attachment.network) else {
             continue;
         };
         for (alias, target) in &endpoint.links {
-            let addresses = network.names.get(&target.to_ascii_lowercase()).cloned();
-            network
-                .hosts
-                .extend(addresses.map(|addresses| (alias.to_ascii_lowercase(), addresses)));
+            if let Some(addresses) = network.names.get(&target.to_ascii_lowercase()) {
+                network
+                    .hosts
+                    .insert(alias.to_ascii_lowercase(), addresses.clone());
+            }
         }
     }
     plan
 }
 
+fn local_endpoints(bundle: &Bundle) -> impl Iterator<Item = (&Attachment, &Endpoint)> {
+    endpoints(bundle).filter(|(_, endpoint)| endpoint.is_local)
+}
+
+/// Adds a container's address, names and DNS servers in one local network to the plan.
+fn add_endpoint(plan: &mut Plan, bundle: &Bundle, attachment: &Attachment, endpoint: &Endpoint) {
+    let network = plan
+        .networks
+        .entry(attachment.network)
+        .or_insert_with(|| PlannedNetwork {
+            is_internal: attachment.is_internal,
+            ipv6: attachment.ipv6,
+            mtu: attachment.mtu,
+            ..PlannedNetwork::new(
+                attachment.name.clone(),
+                attachment.subnet,
+                attachment.gateway,
+            )
+        });
+
+    let address = attachment.address;
+    network.local_containers.insert(address, bundle.plan.task);
+    network.tasks.insert(address, bundle.plan.name.clone());
+    for name in dns_names(bundle, endpoint) {
+        let addresses = network.names.entry(name.to_ascii_lowercase()).or_default();
+        addresses.insert(address);
+    }
+
+    if let Some(servers) = dns_servers(bundle) {
+        plan.servers.insert(bundle.plan.task, servers);
+    }
+}
+
 /// Returns a container's addresses and names in overlay networks; `None` if it is in none.
 pub(super) fn cluster_view(bundle: &Bundle, is_running: bool) -> Option<Standalone> {
-    let convert = |(attachment, endpoint): (&Attachment, &Endpoint)| {
+    let mut by_network = BTreeMap::new();
+    for (attachment, endpoint) in endpoints(bundle).filter(|(_, endpoint)| !endpoint.is_local) {
+        let address = attachment.address;
         let names = if is_running {
             dns_names(bundle, endpoint)
         } else {
             Vec::new()
         };
-        (
-            attachment.network,
-            StandaloneEndpoint {
-                address: attachment.address,
-                names,
-            },
-        )
-    };
-    let places: BTreeMap<_, _> = endpoints(bundle)
-        .filter(|(_, endpoint)| !endpoint.is_local)
-        .map(convert)
-        .collect();
-    (!places.is_empty()).then(|| Standalone {
-        endpoints: places,
+        by_network.insert(attachment.network, StandaloneEndpoint { address, names });
+    }
+
+    if by_network.is_empty() {
+        return None;
+    }
+    Some(Standalone {
+        endpoints: by_network,
         servers: dns_servers(bundle),
     })
 }

@@ -25,6 +25,15 @@ const NETWORKS_MAX: usize = 256;
 const POOL: (Ipv4Addr, u8) = (Ipv4Addr::new(172, 16, 0, 0), 12);
 const FIRST_BLOCK: u32 = 2 << 8;
 
+/// Why a new network gets no subnet.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum SubnetError {
+    #[error("no subnet of {pool} is free: name one with --subnet")]
+    Exhausted { pool: Subnet },
+    #[error("invalid pool request: Pool overlaps with other one on this address space: {other}")]
+    Overlaps { other: Subnet },
+}
+
 pub(super) struct LocalNetworks {
     file: PathBuf,
     networks: Mutex<Vec<LocalNetwork>>,
@@ -49,13 +58,14 @@ impl LocalNetworks {
     async fn replace(&self, networks: Vec<LocalNetwork>) -> Result<(), DriverError> {
         let file = self.file.clone();
         let stored = networks.clone();
-        let written = blocking("failed to store this node's networks", move || {
+        blocking("failed to store this node's networks", move || {
             write_json_durably(&file, &stored)
         })
-        .await;
-        written
-            .map(|()| *self.networks.lock() = networks)
-            .map_err(|error| error.or_full(&self.file))
+        .await
+        .map_err(|error| error.or_full(&self.file))?;
+
+        *self.networks.lock() = networks;
+        Ok(())
     }
 }
 
@@ -67,6 +77,7 @@ impl EmbeddedDriver {
     ) -> Result<ObjectId, DriverError> {
         let spec = NetworkSpec::local(&request)
             .map_err(|error| DriverError::Invalid(error.to_string()))?;
+
         let _guard = self.standalone.allocation_lock.lock().await;
         let mut networks = self.standalone.networks.all();
         if networks
@@ -84,19 +95,17 @@ impl EmbeddedDriver {
             );
             return Err(DriverError::Refused(text));
         }
-        taken.extend(
-            networks
-                .iter()
-                .map(|network| network.block.subnet)
-                .chain([self.network.subnet()]),
-        );
+
+        taken.extend(networks.iter().map(|network| network.block.subnet));
+        taken.push(self.network.subnet());
         let host_routes = self
             .network
             .used_subnets(None)
             .await
             .map_err(failed("failed to list this machine's routes"))?;
         let block = choose(spec.blocks.into_iter().next(), &taken, &host_routes)
-            .map_err(DriverError::Invalid)?;
+            .map_err(|error| DriverError::Invalid(error.to_string()))?;
+
         let network = LocalNetwork {
             id: ObjectId(rand::random()),
             request,
@@ -115,6 +124,7 @@ impl EmbeddedDriver {
         let Some(network) = networks.extract_if(.., |network| network.id == id).next() else {
             return Ok(());
         };
+
         let mut users = self.standalone.running();
         users.retain(|bundle| endpoints(bundle).any(|(attachment, _)| attachment.network == id));
         if let Some(user) = users.first() {
@@ -124,34 +134,36 @@ impl EmbeddedDriver {
                 "network {name} has active endpoints: stop the container {user}"
             )));
         }
+
         self.standalone.networks.replace(networks).await?;
         self.standalone.emit(network_event(&network, "destroy"));
         Ok(())
     }
 }
 
-/// Chooses the subnet of a new network. One that the user requests may overlap routes of the host.
+/// Chooses the subnet of a new network. A subnet that the user requests may overlap routes of the host.
 fn choose(
-    wanted: Option<Block>,
+    requested: Option<Block>,
     taken: &[Subnet],
     host_routes: &[Subnet],
-) -> Result<Block, String> {
-    let overlapping = |subnet: Subnet| taken.iter().find(|other| other.overlaps(subnet));
-    let Some(block) = wanted else {
-        let pool = Subnet::new(POOL.0, POOL.1);
-        let both = [taken, host_routes].concat();
-        let found = ipam::choose(pool, None, FIRST_BLOCK, &both)
-            .filter(|found| overlapping(*found).is_none());
-        return found
-            .map(Block::new)
-            .ok_or_else(|| format!("no subnet of {pool} is free: name one with --subnet"));
-    };
-    match overlapping(block.subnet) {
-        Some(other) => Err(format!(
-            "invalid pool request: Pool overlaps with other one on this address space: {other}"
-        )),
-        None => Ok(block),
+) -> Result<Block, SubnetError> {
+    if let Some(block) = requested {
+        return match find_overlap(taken, block.subnet) {
+            Some(other) => Err(SubnetError::Overlaps { other }),
+            None => Ok(block),
+        };
     }
+
+    let pool = Subnet::new(POOL.0, POOL.1);
+    let avoided = [taken, host_routes].concat();
+    match ipam::choose(pool, None, FIRST_BLOCK, &avoided) {
+        Some(subnet) if find_overlap(taken, subnet).is_none() => Ok(Block::new(subnet)),
+        Some(_) | None => Err(SubnetError::Exhausted { pool }),
+    }
+}
+
+fn find_overlap(taken: &[Subnet], subnet: Subnet) -> Option<Subnet> {
+    taken.iter().copied().find(|other| other.overlaps(subnet))
 }
 
 fn network_event(network: &LocalNetwork, action: &'static str) -> LocalEvent {

@@ -10,42 +10,30 @@ use shoal_protocol::spec::{NodeNetwork, PublishedPort, Transport};
 use super::endpoints::{self, endpoints};
 use super::state_machine::Event;
 use super::{Container, Locked};
-use crate::driver::container_manager::{Endpoint, HostPorts, PortRequest, StandaloneRecord};
+use crate::driver::container_manager::{Endpoint, HostPorts, PortRequest};
 use crate::driver::{DriverError, Exit, create_bind_sources};
 use crate::embedded::EmbeddedDriver;
-use crate::embedded::bundle::Bundle;
+use crate::embedded::container::attach::PendingAttach;
 use crate::embedded::container::lifecycle::RunState;
 use crate::embedded::error::failed;
 use crate::embedded::network::ipam::AddressPool;
 
-/// Upper bound on the standalone containers that run on a node. The other half of its addresses is for tasks.
+/// Upper bound on the running standalone containers of a node. The other half of its addresses is for tasks.
 const RUNNING_MAX: usize = 128;
 
 /// Number of ephemeral ports that are tried for a binding without a host port.
 const PORT_ATTEMPTS: usize = 8;
 
 impl EmbeddedDriver {
-    /// Starts a container that does not run, with the clients that wait to attach.
+    /// Starts a container that is not running, and attaches the clients that are waiting for it.
     pub(super) async fn launch(&self, locked: &mut Locked<'_>) -> Result<(), DriverError> {
         let container = locked.container;
         let clients = std::mem::take(&mut *locked.pending_attaches);
         let hooks = self.standalone.hooks()?;
-        let launch = async {
-            let _admission = self
-                .standalone
-                .admit(&container.bundle().plan.spec.mounts)
-                .await?;
-            self.allocate_addresses(container).await?;
-            self.open_ports(container, hooks.ports.as_ref()).await?;
-            let bundle = container.bundle();
-            create_bind_sources(&bundle.plan)?;
-            container
-                .directory
-                .clear_run_files()
-                .map_err(failed("failed to start container"))?;
-            self.supervise(&container.directory, &bundle, clients).await
-        };
-        let launched = launch.await;
+
+        let launched = self
+            .try_launch(container, hooks.ports.as_ref(), clients)
+            .await;
         match &launched {
             Ok(()) => self.standalone.emit_event(container, "start", &[]),
             Err(error) => {
@@ -57,8 +45,32 @@ impl EmbeddedDriver {
                 self.handle(locked, Event::LaunchFailed(exit)).await?;
             }
         }
+
         container.wake_watcher.notify_one();
         launched
+    }
+
+    /// Acquires the container's volumes, addresses and ports, and starts its supervisor.
+    async fn try_launch(
+        &self,
+        container: &Container,
+        ports: &dyn HostPorts,
+        clients: Vec<PendingAttach>,
+    ) -> Result<(), DriverError> {
+        let _admission = self
+            .standalone
+            .admit(&container.bundle().plan.spec.mounts)
+            .await?;
+        self.allocate_addresses(container).await?;
+        self.open_ports(container, ports).await?;
+
+        let bundle = container.bundle();
+        create_bind_sources(&bundle.plan)?;
+        container
+            .directory
+            .clear_run_files()
+            .map_err(failed("failed to start container"))?;
+        self.supervise(&container.directory, &bundle, clients).await
     }
 
     /// Gives a container its addresses on the node's bridge and in local networks.
@@ -70,31 +82,32 @@ impl EmbeddedDriver {
             );
             return Err(DriverError::Refused(text));
         }
+
         let before = container.bundle();
         let attachments = endpoints(&before)
             .map(|endpoint| self.assign_address(container, endpoint))
             .collect::<Result<_, _>>()?;
         let address = self.allocate_address()?;
         let subnet = self.network.subnet();
-        let change = |bundle: &mut Bundle, record: &mut StandaloneRecord| {
-            bundle.plan.attachments = attachments;
-            bundle.address = address;
-            bundle.prefix = subnet.prefix();
-            bundle.gateway = subnet.host(AddressPool::GATEWAY);
-            endpoints::update_routing(bundle, record);
-            let numbers = usize::from(!bundle.is_behind_router)..;
-            record
-                .endpoints
-                .iter_mut()
-                .zip(numbers)
-                .for_each(|(endpoint, number)| endpoint.interface = number);
-            record.numbers.clear();
-            *bundle = self.confinement.apply(bundle.clone());
-        };
+
         container
-            .update_bundle(change)
+            .update_bundle(|bundle, record| {
+                bundle.plan.attachments = attachments;
+                bundle.address = address;
+                bundle.prefix = subnet.prefix();
+                bundle.gateway = subnet.host(AddressPool::GATEWAY);
+                endpoints::update_routing(bundle, record);
+
+                let first = usize::from(!bundle.is_behind_router);
+                for (index, endpoint) in record.endpoints.iter_mut().enumerate() {
+                    endpoint.interface = first + index;
+                }
+                record.numbers.clear();
+                *bundle = self.confinement.apply(bundle.clone());
+            })
             .await
             .inspect_err(|_| self.release_address(address))?;
+
         container.report(Event::AddressesAllocated);
         self.standalone.publish();
         Ok(())
@@ -104,20 +117,24 @@ impl EmbeddedDriver {
     pub(super) fn assign_address(
         &self,
         container: &Container,
-        endpoint: (&Attachment, &Endpoint),
+        (attachment, endpoint): (&Attachment, &Endpoint),
     ) -> Result<Attachment, DriverError> {
-        if !endpoint.1.is_local {
-            return Ok(endpoint.0.clone());
+        if !endpoint.is_local {
+            return Ok(attachment.clone());
         }
-        let others = self
+
+        let others: Vec<_> = self
             .standalone
             .all()
             .into_iter()
-            .filter(|other| !std::ptr::eq(Arc::as_ptr(other), container));
-        let others: Vec<_> = others
+            .filter(|other| !std::ptr::eq(Arc::as_ptr(other), container))
             .map(|other| (other.bundle(), other.is_running()))
             .collect();
-        endpoints::assign_address(endpoint, &self.standalone.networks.all(), &others)
+        endpoints::assign_address(
+            (attachment, endpoint),
+            &self.standalone.networks.all(),
+            &others,
+        )
     }
 
     /// Opens all published ports of a container, or none. As with Docker, an isolated container publishes nothing.
@@ -130,6 +147,7 @@ impl EmbeddedDriver {
         if bundle.plan.network != NodeNetwork::Bridge || bundle.plan.is_isolated {
             return Ok(());
         }
+
         let mut opened = Vec::new();
         let open = async {
             for binding in &container.record().settings.ports {
@@ -144,6 +162,7 @@ impl EmbeddedDriver {
         let Err(error) = open.await else {
             return Ok(());
         };
+
         for port in opened {
             ports.remove(port).await;
         }
@@ -159,12 +178,10 @@ impl EmbeddedDriver {
                 hooks.ports.remove(port).await;
             }
         }
-        match self
-            .network
-            .disconnect(task)
-            .await
-            .and(self.config.overlay.release(task).await)
-        {
+
+        let disconnected = self.network.disconnect(task).await;
+        let released = self.config.overlay.release(task).await;
+        match disconnected.and(released) {
             Ok(()) => self.release_address(bundle.address),
             // Its address stays in use until the daemon restarts.
             Err(error) => {
@@ -174,6 +191,7 @@ impl EmbeddedDriver {
     }
 }
 
+/// Opens the first available host port of a binding, and forwards it to the container.
 async fn open_port(
     ports: &dyn HostPorts,
     binding: &PortRequest,
@@ -191,26 +209,30 @@ async fn open_port(
             .collect(),
         _ => numbers.collect(),
     };
+
     let mut last = 0;
     let mut reason = "no port is free".to_owned();
     for number in candidates {
-        let port = PublishedPort { transport, number };
         last = number;
-        reason = "port is already allocated".to_owned();
-        if ports.add(port, address, (container, target).into()) {
-            let Err(error) = ports.opened(port).await else {
-                return Ok(port);
-            };
-            ports.remove(port).await;
-            reason = error.to_lowercase();
+        let port = PublishedPort { transport, number };
+        if !ports.add(port, address, (container, target).into()) {
+            reason = "port is already allocated".to_owned();
+            continue;
         }
+
+        let Err(error) = ports.opened(port).await else {
+            return Ok(port);
+        };
+        ports.remove(port).await;
+        reason = error.to_lowercase();
     }
+
     // Clients recognize this error by its text and by the HTTP status 500.
     let address = SocketAddr::new(address.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), last);
     Err(failed(&format!("Bind for {address} failed"))(reason))
 }
 
-/// Asks the kernel for an ephemeral port that is free at this moment.
+/// Asks the kernel for an ephemeral port that is currently free.
 fn free_port(transport: Transport) -> std::io::Result<u16> {
     let any = (Ipv4Addr::UNSPECIFIED, 0);
     let bound = match transport {

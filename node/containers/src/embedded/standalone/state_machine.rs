@@ -1,9 +1,9 @@
 //! The state machine of one standalone container: decides what follows from a user's command, from an exit and from
 //! the restart policy.
 //!
-//! It is pure, and knows nothing of other containers. The supervisor's files are the truth about the container's
-//! processes, so the shell reports them with [`Event::Observed`] before each event that depends on them. The shell
-//! performs the actions of a step in order, and drops the rest after an error.
+//! It is pure, and knows nothing of other containers. The supervisor's files are the source of truth for the
+//! container's processes, so the shell reports them with [`Event::Observed`] before each event that depends on them.
+//! The shell performs the actions of a step in order, and drops the rest after an error.
 
 use std::time::Duration;
 
@@ -38,17 +38,17 @@ pub(super) enum Wait {
     Command,
 }
 
-/// Everything that the daemon remembers about the life of a container, apart from its stored record.
+/// The daemon's in-memory state of a container, apart from its stored record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Machine {
     pub(super) state: State,
     /// True from just before a start until the cleanup after the exit. Other containers and clients see the container
-    /// as running for this time.
+    /// as running during this time.
     pub(super) holds_addresses: bool,
     /// The latest exit that has been cleaned up.
     pub(super) last_exit: Exit,
     pub(super) wait: Wait,
-    /// Number of such exits since the daemon started.
+    /// Number of exits that were cleaned up since the daemon started.
     exits: u64,
     /// Number of `restart` commands in progress. They suspend the restart policy and automatic removal.
     pending_restarts: usize,
@@ -60,7 +60,7 @@ pub(super) struct Machine {
 pub(super) enum Event {
     /// The supervisor's files show this state.
     Observed(State),
-    /// The daemon has found the container. `has_run` is true if its last start got as far as its processes.
+    /// The daemon has found the container. `has_run` is true if its last start got as far as creating its processes.
     DaemonStarted {
         has_run: bool,
     },
@@ -68,7 +68,7 @@ pub(super) enum Event {
     Start,
     /// A user is about to send the stop signal or SIGKILL.
     Stop,
-    /// A user removes the container, with `volumes` also its anonymous volumes.
+    /// A user removes the container and, with `volumes`, its anonymous volumes.
     Remove {
         force: bool,
         volumes: bool,
@@ -78,7 +78,7 @@ pub(super) enum Event {
     RestartEnded,
     /// The watcher asks what to wait for.
     Reconcile,
-    /// The watcher's wait has exited after this time, and not because the backoff has elapsed.
+    /// The watcher's wait has ended after this duration, and not because the backoff has elapsed.
     WaitEnded(Duration),
     BackoffElapsed,
     /// A launch has given the container its addresses.
@@ -87,9 +87,9 @@ pub(super) enum Event {
     LaunchFailed(Exit),
     /// [`Action::Launch`] is about to return an error to the user.
     StartFailed,
-    /// The answer to [`Action::PublishExit`].
+    /// The response to [`Action::PublishExit`].
     CleanedUp(Exit),
-    /// The answer to [`Action::Destroy`].
+    /// The response to [`Action::Destroy`].
     Destroyed,
 }
 
@@ -113,15 +113,15 @@ pub(super) enum Action {
     Kill,
     /// Read the supervisor's files again.
     Observe,
-    /// Wait for the supervisor to exit. It still removes the cgroup, which the next run needs.
+    /// Wait for the supervisor to exit. It is still removing the cgroup, which the next run needs.
     AwaitSupervisor,
     /// Write `exit.json` in place of the supervisor.
     WriteExit(Exit),
     /// Close the container's ports and free its addresses.
     ReleaseAddresses,
-    /// Show the exit to waiting clients and to the networks.
+    /// Publish the exit to waiting clients and to the networks.
     PublishExit(Exit),
-    /// Delete the container, with `volumes` also its anonymous volumes.
+    /// Delete the container and, with `volumes`, its anonymous volumes.
     Destroy { volumes: bool },
     /// Fail the removal, with Docker's name for the container's state.
     RefuseRemoval(&'static str),
@@ -132,6 +132,7 @@ pub(super) fn step(machine: &mut Machine, record: &StandaloneRecord, event: Even
     if machine.state == State::Removed {
         return Vec::new();
     }
+
     match event {
         Event::Observed(state) => return observe(machine, state),
         Event::DaemonStarted { has_run: true } if starts_with_daemon(record) => {
@@ -164,7 +165,9 @@ pub(super) fn step(machine: &mut Machine, record: &StandaloneRecord, event: Even
         Event::AddressesAllocated => machine.holds_addresses = true,
         Event::LaunchFailed(exit) => {
             let mut actions = vec![Action::Kill, Action::WriteExit(exit.clone())];
-            actions.extend(machine.holds_addresses.then_some(Action::ReleaseAddresses));
+            if machine.holds_addresses {
+                actions.push(Action::ReleaseAddresses);
+            }
             actions.push(Action::PublishExit(exit));
             return actions;
         }
@@ -201,6 +204,7 @@ impl Machine {
             },
         };
         let holds_addresses = state == State::Running;
+
         Self {
             state,
             holds_addresses,
@@ -212,7 +216,7 @@ impl Machine {
         }
     }
 
-    /// Returns true if the wait of a client is over. `before` is the machine at the time of the client's request.
+    /// Returns true if a client's wait condition is met. `before` is the machine at the time of the client's request.
     pub(super) fn meets(&self, condition: WaitCondition, before: &Self) -> bool {
         let has_exited = self.exits > before.exits;
         let is_met = match condition {
@@ -231,7 +235,7 @@ impl Machine {
     }
 }
 
-/// The first caller to see an exit cleans up after it, be that the watcher or a command.
+/// The first caller to see an exit cleans up after it, whether that is the watcher or a command.
 fn observe(machine: &mut Machine, state: State) -> Vec<Action> {
     machine.state = state;
     match &machine.state {
@@ -279,6 +283,7 @@ fn reconcile(machine: &mut Machine, record: &StandaloneRecord) -> Vec<Action> {
         }
         State::Created | State::Exited(_) | State::Removed => (Wait::Command, Vec::new()),
     };
+
     machine.wait = wait;
     actions
 }

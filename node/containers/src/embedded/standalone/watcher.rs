@@ -36,21 +36,20 @@ impl Drop for HooksGuard {
 impl EmbeddedDriver {
     pub(super) fn watch_all(self: Arc<Self>, hooks: DaemonHooks) -> impl Future<Output = ()> {
         for bundle in self.standalone.running() {
-            for (binding, port) in bundle
+            let published = bundle
                 .standalone
                 .iter()
-                .flat_map(|record| record.published())
-            {
-                hooks.ports.restore(
-                    port,
-                    binding.address,
-                    (bundle.address, binding.target).into(),
-                );
+                .flat_map(|record| record.published());
+            for (binding, port) in published {
+                let backend = (bundle.address, binding.target).into();
+                hooks.ports.restore(port, binding.address, backend);
             }
         }
+
         *self.standalone.hooks.lock() = Some(Arc::new(hooks));
         let found = self.standalone.all();
         let guard = HooksGuard(self);
+
         async move {
             let HooksGuard(driver) = &guard;
             driver
@@ -61,24 +60,10 @@ impl EmbeddedDriver {
         }
     }
 
+    /// Runs a watcher for each container, including those that are created later. Never returns.
     async fn watch_each(&self, found: Vec<Arc<Container>>) {
-        // The other containers are not locked, so that a slow command does not delay all watchers.
-        for container in found
-            .iter()
-            .filter(|container| starts_with_daemon(&container.record()))
-        {
-            let Ok(mut locked) = container.lock().await else {
-                continue;
-            };
-            let has_run = matches!(container.directory.state(), Ok(Some(_)));
-            if let Err(error) = self
-                .handle(&mut locked, Event::DaemonStarted { has_run })
-                .await
-            {
-                tracing::warn!(%error, "failed to apply the restart policy 'always'; the container stays stopped");
-            }
-        }
-        drop(found);
+        self.report_daemon_start(found).await;
+
         let mut watchers = FuturesUnordered::new();
         let mut watched = BTreeSet::new();
         let mut changed = self.standalone.changed.subscribe();
@@ -92,6 +77,7 @@ impl EmbeddedDriver {
                     });
                 }
             }
+
             tokio::select! {
                 _ = changed.changed() => {}
                 Some(task) = watchers.next() => drop(watched.remove(&task)),
@@ -99,7 +85,28 @@ impl EmbeddedDriver {
         }
     }
 
-    /// Returns when the container is removed.
+    /// Reports [`Event::DaemonStarted`] to the containers whose policy starts them with the daemon.
+    async fn report_daemon_start(&self, found: Vec<Arc<Container>>) {
+        for container in &found {
+            // The other containers are not locked, so that a slow command does not delay all watchers.
+            if !starts_with_daemon(&container.record()) {
+                continue;
+            }
+            let Ok(mut locked) = container.lock().await else {
+                continue;
+            };
+
+            let has_run = matches!(container.directory.state(), Ok(Some(_)));
+            if let Err(error) = self
+                .handle(&mut locked, Event::DaemonStarted { has_run })
+                .await
+            {
+                tracing::warn!(%error, "failed to apply the restart policy 'always'; the container stays stopped");
+            }
+        }
+    }
+
+    /// Watches one container until it is removed.
     async fn watch(&self, container: &Container) {
         loop {
             let result = self.watch_once(container).await;
@@ -130,30 +137,31 @@ impl EmbeddedDriver {
                 result = self.follow(container, &processes).await;
             }
             Wait::Backoff(delay) => {
-                if timeout(delay, container.wake_watcher.notified())
-                    .await
-                    .is_err()
-                {
-                    return self
-                        .handle(&mut container.lock().await?, Event::BackoffElapsed)
-                        .await;
+                let task = container.bundle().plan.task;
+                tracing::debug!(%task, ?delay, "backing off before restarting a container");
+                let woken = timeout(delay, container.wake_watcher.notified()).await;
+                if woken.is_err() {
+                    let mut locked = container.lock().await?;
+                    return self.handle(&mut locked, Event::BackoffElapsed).await;
                 }
             }
             Wait::Command => container.wake_watcher.notified().await,
         }
+
         container.report(Event::WaitEnded(since.elapsed()));
         result
     }
 
-    /// Waits until the container exits or the watcher is woken, and enforces the write limit meanwhile.
+    /// Waits until the container exits or the watcher is woken, and enforces the write limit in the meantime.
     async fn follow(&self, container: &Container, state: &ProcessState) -> Result<(), DriverError> {
         let limit = self.config.write_limit_bytes;
         tokio::select! {
-            ended = state.supervisor.exited() => return ended.map_err(failed("failed to wait for container")),
+            exited = state.supervisor.exited() => return exited.map_err(failed("failed to wait for container")),
             () = self.emit_health_events(container) => return Ok(()),
             () = container.wake_watcher.notified() => return Ok(()),
             () = write_limit::exceeded(&container.directory, limit) => {}
         }
+
         // The lock prevents a new start while the files are removed.
         let _locked = container.lock().await?;
         let RunState::Running(state) = container.run_state()? else {
@@ -170,19 +178,15 @@ impl EmbeddedDriver {
             .health()
             .ok()
             .map(|record| record.status);
+
         while let Ok(Some(report)) = self.health(task, known).await {
             known = Some(report.status);
-            match report.status {
-                HealthStatus::Starting => {}
-                HealthStatus::Healthy => {
-                    self.standalone
-                        .emit_event(container, "health_status: healthy", &[])
-                }
-                HealthStatus::Unhealthy => {
-                    self.standalone
-                        .emit_event(container, "health_status: unhealthy", &[])
-                }
-            }
+            let action = match report.status {
+                HealthStatus::Starting => continue,
+                HealthStatus::Healthy => "health_status: healthy",
+                HealthStatus::Unhealthy => "health_status: unhealthy",
+            };
+            self.standalone.emit_event(container, action, &[]);
         }
         pending().await
     }

@@ -1,7 +1,7 @@
 //! The images and volumes of a node, which it keeps whether or not it is in a cluster.
 //!
-//! Images come from users' archives and from registries. They go when a user asks for it, or when nothing needs them
-//! any more.
+//! Images come from users' archives and from registries. They are removed at a user's request, or when nothing needs
+//! them any more.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -38,7 +38,7 @@ pub struct Storage {
     pub(super) containers: PathBuf,
     pub(super) images: Arc<ImageStore>,
     pub(super) puller: Arc<Puller>,
-    /// Locked while a container is prepared, and while an image or a volume is removed, so that no container gets one
+    /// Held while a container is prepared, and while an image or a volume is removed, so that no container gets one
     /// that is being removed.
     pub(super) usage_lock: tokio::sync::Mutex<()>,
     /// Images that tasks have requested since the last garbage collection. The next one spares them.
@@ -49,7 +49,7 @@ pub struct Storage {
     hostname: String,
 }
 
-/// The storage of a node, opened at its first use. A node whose containers an engine runs does not use it.
+/// The storage of a node, opened on first use. A node that runs its containers with Docker Engine does not use it.
 pub struct LazyStorage {
     data_dir: PathBuf,
     hostname: String,
@@ -77,20 +77,24 @@ impl LazyStorage {
 
     /// Returns the storage. The first call opens it.
     pub async fn get(&self) -> Result<Arc<Storage>, DriverError> {
-        let open = async || {
-            let storage = Storage::open(&self.data_dir, &self.hostname, self.registries.clone())?;
-            self.neighbours.iter().for_each(|neighbours| {
-                storage.puller.peer_exchange().set_peers(neighbours.clone())
-            });
-            Ok(Arc::new(storage))
-        };
-        self.opened.get_or_try_init(open).await.cloned()
+        self.opened
+            .get_or_try_init(async || self.open())
+            .await
+            .cloned()
+    }
+
+    fn open(&self) -> Result<Arc<Storage>, DriverError> {
+        let storage = Storage::open(&self.data_dir, &self.hostname, self.registries.clone())?;
+        if let Some(neighbours) = &self.neighbours {
+            storage.puller.peer_exchange().set_peers(neighbours.clone());
+        }
+        Ok(Arc::new(storage))
     }
 }
 
 impl Storage {
-    /// Opens the storage in the data directory, and removes what a crash left incomplete. Registries in `registries` need
-    /// neither a valid certificate nor TLS.
+    /// Opens the storage in the data directory, and removes what a crash left incomplete. Registries in `registries`
+    /// need neither a valid certificate nor TLS.
     pub fn open(
         data_dir: &Path,
         hostname: &str,
@@ -102,11 +106,11 @@ impl Storage {
                     .to_owned(),
             ));
         }
-        // Images contain set-user-ID programs, and output may contain secrets. So other users of this machine have no
+
+        // Images contain set-user-ID binaries, and output may contain secrets. So other users of this machine have no
         // access.
-        for private in ["containers", "images", "layers", super::volumes::DIRECTORY]
-            .map(|name| data_dir.join(name))
-        {
+        for name in ["containers", "images", "layers", super::volumes::DIRECTORY] {
+            let private = data_dir.join(name);
             fs::create_dir_all(&private)
                 .and_then(|()| fs::set_permissions(&private, fs::Permissions::from_mode(0o700)))
                 .map_err(failed(&format!("failed to create {}", private.display())))?;
@@ -115,6 +119,7 @@ impl Storage {
             .canonicalize()
             .map_err(failed("failed to find the data directory"))?;
         volumes::empty_trash(&data_dir);
+
         let containers = data_dir.join("containers");
         let bundles = bundle::list(&containers).map_err(failed("failed to list containers"))?;
         let used = bundles
@@ -125,6 +130,7 @@ impl Storage {
             .map_err(|error| DriverError::from_image(error, hostname))?;
         let images = Arc::new(images);
         let puller = Puller::new(images.clone(), registries);
+
         Ok(Self {
             data_dir,
             containers,
@@ -165,15 +171,16 @@ impl Storage {
         let store_guard = self.images.lock_changes().await;
         let usage_guard = self.usage_lock.lock().await;
         let usage = self.usage().map_err(failed("failed to list containers"))?;
+
         let images = Arc::clone(&self.images);
         let image = image.to_owned();
-        let removed =
-            tokio::task::spawn_blocking(move || images.remove(&image, &usage, force, &store_guard));
-        let removed = removed
-            .await
-            .map_err(failed("failed to remove the image"))?;
-        let (removed, unused_layers) = removed.map_err(|error| self.image_error(error))?;
+        let (removed, unused_layers) =
+            tokio::task::spawn_blocking(move || images.remove(&image, &usage, force, &store_guard))
+                .await
+                .map_err(failed("failed to remove the image"))?
+                .map_err(|error| self.image_error(error))?;
         drop(usage_guard);
+
         tokio::task::spawn_blocking(|| unused_layers.delete())
             .await
             .map_err(failed("failed to remove the image's layers"))?;
@@ -185,11 +192,11 @@ impl Storage {
         let mut usage = ContainerUsage::default();
         for (directory, bundle) in bundle::list_all(&self.containers)? {
             // A container with an unreadable state counts as running.
-            let runs = !matches!(
+            let is_running = !matches!(
                 read_state(&directory),
                 Ok(RunState::Created | RunState::Exited(_))
             );
-            *usage.images.entry(bundle.image_id).or_default() |= runs;
+            *usage.images.entry(bundle.image_id).or_default() |= is_running;
             usage.layers.extend(bundle.layers);
         }
         Ok(usage)
@@ -213,6 +220,7 @@ impl Storage {
             .images
             .temp_file()
             .map_err(|error| self.image_error(error))?;
+
         let what = "failed to store the archive";
         let mut file = tokio::fs::File::from_std(incoming.file.try_clone().map_err(failed(what))?);
         let bytes = tokio::io::copy(&mut archive.take(ARCHIVE_BYTES_MAX + 1), &mut file)
@@ -225,16 +233,16 @@ impl Storage {
         }
         file.flush().await.map_err(failed(what))?;
         drop(file);
+
         let images = Arc::clone(&self.images);
-        let loaded = tokio::task::spawn_blocking(move || {
+        tokio::task::spawn_blocking(move || {
             io::Seek::rewind(&mut &incoming.file)
                 .map_err(|error| ImageError::io("failed to read the archive", error))?;
             images.load(incoming)
-        });
-        loaded
-            .await
-            .map_err(failed("failed to load the image"))?
-            .map_err(|error| self.image_error(error))
+        })
+        .await
+        .map_err(failed("failed to load the image"))?
+        .map_err(|error| self.image_error(error))
     }
 
     /// Pulls an image for a task. If the disk is full, retries once after garbage collection.
@@ -244,45 +252,59 @@ impl Storage {
         auth: Option<&RegistryAuth>,
         arrived: &PullProgress,
     ) -> Result<(), DriverError> {
-        let pull = async || {
-            let (state, end) = self
-                .puller
-                .start(image, auth)
-                .map_err(self.pull_errors(image))?;
-            follow(state, end, arrived)
-                .await
-                .map_err(self.pull_errors(image))
-        };
-        let mut pulled = pull().await;
+        let mut pulled = self.pull_once(image, auth, arrived).await;
         if let Err(DriverError::Full { .. }) = pulled {
-            self.needs_space.send_replace(true);
-            let mut needs_space = self.needs_space.subscribe();
-            if tokio::time::timeout(GC_TIMEOUT, needs_space.wait_for(|needs| !needs))
-                .await
-                .is_err()
-            {
-                self.needs_space.send_replace(false);
-            }
-            pulled = pull().await;
+            tracing::debug!(
+                image,
+                "disk is full; retrying the pull after garbage collection"
+            );
+            self.await_garbage_collection().await;
+            pulled = self.pull_once(image, auth, arrived).await;
         }
+
         self.mark_requested(image);
         self.needs_space.send_modify(|_| ());
         pulled
     }
 
-    /// Pulls an image from other nodes. Returns whether that worked.
+    async fn pull_once(
+        &self,
+        image: &str,
+        auth: Option<&RegistryAuth>,
+        arrived: &PullProgress,
+    ) -> Result<(), DriverError> {
+        let (state, result) = self
+            .puller
+            .start(image, auth)
+            .map_err(self.pull_errors(image))?;
+        follow(state, result, arrived)
+            .await
+            .map_err(self.pull_errors(image))
+    }
+
+    /// Requests garbage collection for a full disk, and waits up to [`GC_TIMEOUT`] for it to finish.
+    async fn await_garbage_collection(&self) {
+        self.needs_space.send_replace(true);
+        let mut needs_space = self.needs_space.subscribe();
+        let collected = needs_space.wait_for(|needs| !needs);
+        if tokio::time::timeout(GC_TIMEOUT, collected).await.is_err() {
+            self.needs_space.send_replace(false);
+        }
+    }
+
+    /// Pulls an image from other nodes. Returns true on success.
     pub(super) async fn pull_from_peers(
         &self,
         pin: &str,
         tag: Option<&str>,
         arrived: &PullProgress,
     ) -> bool {
-        let (state, end) = self.puller.start_from_peers(pin, tag);
-        let pulled = follow(state, end, arrived).await;
-        if let Err(error) = &pulled {
+        let (state, result) = self.puller.start_from_peers(pin, tag);
+        if let Err(error) = follow(state, result, arrived).await {
             tracing::debug!(image = pin, %error, "failed to pull an image from other nodes");
             return false;
         }
+
         self.mark_requested(pin);
         self.needs_space.send_modify(|_| ());
         true
@@ -293,6 +315,7 @@ impl Storage {
         let image = image.to_owned();
         let node = self.hostname.clone();
         let data_dir = self.data_dir.clone();
+
         move |error| match error {
             PullError::Registry(_) | PullError::TimedOut | PullError::NoPeer => {
                 DriverError::NotPulled {
@@ -321,16 +344,18 @@ impl Storage {
     }
 }
 
-/// Waits for the end of a pull, and passes on its progress meanwhile.
+/// Waits for the result of a pull, and forwards its progress in the meantime.
 async fn follow<T>(
     mut state: watch::Receiver<shoal_images::PullState>,
-    mut end: impl Future<Output = T> + Unpin,
+    mut result: impl Future<Output = T> + Unpin,
     arrived: &PullProgress,
 ) -> T {
     loop {
         tokio::select! {
-            ended = &mut end => return ended,
-            Ok(()) = state.changed() => drop(arrived.send_replace(state.borrow_and_update().progress())),
+            result = &mut result => return result,
+            Ok(()) = state.changed() => {
+                arrived.send_replace(state.borrow_and_update().progress());
+            }
         }
     }
 }

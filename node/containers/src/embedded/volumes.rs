@@ -1,7 +1,7 @@
-//! Named volumes. `volumes/<name>/` has `_data`, which is mounted, and `volume.json` with the volume's settings.
+//! Named volumes. `volumes/<name>/` contains `_data`, which is mounted, and `volume.json` with the volume's settings.
 //!
 //! The first container that names a volume creates it, unless a user did. It is kept until a user removes it. Anonymous
-//! volumes have the same form in their container's directory, and are removed with it.
+//! volumes have the same layout in their container's directory, and are removed with it.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -59,19 +59,23 @@ impl VolumeDir {
         self.0.join("_data")
     }
 
-    /// Returns the content of the volume, and creates nothing.
+    /// Returns the content of the volume without creating anything.
     pub fn content(&self) -> io::Result<Content> {
-        Ok(match self.record()? {
-            Some(record) if record.options.is_empty() => match fs::read_dir(self.data())?.next() {
-                Some(_) => Content::Files(self.data()),
-                None => Content::Empty,
-            },
-            Some(_) | None => Content::Unknown,
+        let is_local = self
+            .record()?
+            .is_some_and(|record| record.options.is_empty());
+        if !is_local {
+            return Ok(Content::Unknown);
+        }
+
+        Ok(match fs::read_dir(self.data())?.next() {
+            Some(_) => Content::Files(self.data()),
+            None => Content::Empty,
         })
     }
 
-    /// Creates the volume if there is none. Returns its settings, and a lock that keeps others from creating or filling
-    /// it at the same time.
+    /// Creates the volume if it does not exist. Returns its settings, and a lock that prevents others from creating or
+    /// filling it at the same time.
     pub fn provide(
         &self,
         labels: &BTreeMap<String, String>,
@@ -84,10 +88,11 @@ impl VolumeDir {
             .write(true)
             .open(self.0.join("lock"))?;
         flock(&lock, FlockOperation::LockExclusive)?;
+
         match self.record() {
             Ok(Some(record)) => return Ok((record, lock)),
             Ok(None) => {}
-            // The volume may be on other storage, for which an empty directory must not stand in.
+            // The volume may be on other storage, which an empty directory must not replace.
             Err(error) if is_corrupt(&error) && !options.is_empty() => {}
             Err(error) => {
                 return Err(io::Error::other(format!(
@@ -95,6 +100,7 @@ impl VolumeDir {
                 )));
             }
         }
+
         fs::create_dir_all(self.data())?;
         let record = VolumeRecord {
             labels: labels.clone(),
@@ -105,7 +111,7 @@ impl VolumeDir {
         Ok((record, lock))
     }
 
-    /// Replaces the volume's options by those of a mount. Fails if that would hide local files.
+    /// Replaces the volume's options with those of a mount. Fails if that would hide local files.
     pub fn update_options(
         &self,
         record: VolumeRecord,
@@ -118,11 +124,13 @@ impl VolumeDir {
             let text = "the volume has files on this node, which its new options would hide; use another name for it";
             return Err(io::Error::other(text));
         }
+
         let record = VolumeRecord {
             options: options.clone(),
             ..record
         };
-        write_json_durably(&self.0.join(RECORD), &record).map(|()| record)
+        write_json_durably(&self.0.join(RECORD), &record)?;
+        Ok(record)
     }
 
     /// Reads the settings; `None` for an incomplete volume, which no container uses yet. A volume with files counts as
@@ -172,16 +180,17 @@ pub fn resolve(mounts: &[Mount], data_dir: &Path, container: &Path) -> BTreeMap<
 /// Checks that this node can provide the mounts of a container.
 pub fn check(plan: &ContainerPlan) -> Result<(), DriverError> {
     create_bind_sources(plan)?;
+
     for mount in &plan.spec.mounts {
-        let driver = mount
-            .volume_options
-            .as_ref()
-            .and_then(|options| options.driver_config.as_ref());
-        let device = driver
-            .map(|driver| Device::parse(&driver.options))
-            .transpose();
-        device
-            .map_err(|error| DriverError::Invalid(format!("create {}: {error}", mount.source)))?;
+        if let Some(options) = &mount.volume_options
+            && let Some(driver) = &options.driver_config
+            && let Err(error) = Device::parse(&driver.options)
+        {
+            return Err(DriverError::Invalid(format!(
+                "create {}: {error}",
+                mount.source
+            )));
+        }
     }
     Ok(())
 }

@@ -36,9 +36,8 @@ impl Images for Storage {
         rules: GcPolicy,
     ) -> Result<(), DriverError> {
         let is_full = *self.needs_space.borrow();
-        let removed = self
-            .remove_each_idle(wanted, if is_full { rules.when_full() } else { rules })
-            .await;
+        let rules = if is_full { rules.when_full() } else { rules };
+        let removed = self.collect_garbage(wanted, rules).await;
         if is_full {
             self.needs_space.send_replace(false);
         }
@@ -57,11 +56,13 @@ impl Images for Storage {
     }
 
     async fn pull(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<Pull, DriverError> {
-        let explain = self.pull_errors(image);
-        let (state, end) = self.puller.start(image, auth).map_err(&explain)?;
+        let to_driver_error = self.pull_errors(image);
+        let (state, result) = self.puller.start(image, auth).map_err(&to_driver_error)?;
         Ok(Pull {
             state,
-            result: end.map(move |ended| ended.map_err(explain)).boxed(),
+            result: result
+                .map(move |result| result.map_err(to_driver_error))
+                .boxed(),
         })
     }
 
@@ -78,22 +79,12 @@ impl Images for Storage {
         image: &str,
         auth: Option<RegistryAuth>,
     ) -> Result<BoxStream<'static, Result<PushStep, DriverError>>, DriverError> {
-        let steps = push(
-            self.images.clone(),
-            self.puller.registries().clone(),
-            image,
-            auth,
-        );
+        let registries = self.puller.registries().clone();
+        let steps = push(self.images.clone(), registries, image, auth)
+            .map_err(|error| self.image_error(error))?;
+
         let node = self.hostname.clone();
-        let convert = move |error| match error {
-            PushError::Untagged => DriverError::Invalid(error.to_string()),
-            PushError::Registry(error) => DriverError::Refused(error.to_string()),
-            PushError::Store(error) => DriverError::from_image(error, &node),
-        };
-        Ok(steps
-            .map_err(|error| self.image_error(error))?
-            .map_err(convert)
-            .boxed())
+        Ok(steps.map_err(move |error| push_error(error, &node)).boxed())
     }
 
     async fn save(&self, images: Vec<String>) -> Result<TarStream, DriverError> {
@@ -117,8 +108,8 @@ impl Images for Storage {
 
     async fn commit(&self, task: TaskId, image: NewImage) -> Result<String, DriverError> {
         let (directory, bundle) = self.bundle(task)?;
-        let below = bundle.layers.clone();
-        self.commit_image(image, below, move |out| {
+        let base_layers = bundle.layers.clone();
+        self.commit_image(image, base_layers, move |out| {
             diff::write_layer(&directory, &bundle, out)
         })
         .await
@@ -137,9 +128,8 @@ impl Images for Storage {
         let images = Arc::clone(&self.images);
         let image = image.to_owned();
         let name = name.to_owned();
-        let tagged =
-            tokio::task::spawn_blocking(move || images.tag(&image, &name, &store_guard)).await;
-        tagged
+        tokio::task::spawn_blocking(move || images.tag(&image, &name, &store_guard))
+            .await
             .map_err(failed("failed to tag the image"))?
             .map_err(|error| self.image_error(error))
     }
@@ -150,7 +140,8 @@ impl Images for Storage {
 }
 
 impl Storage {
-    async fn remove_each_idle(
+    /// Removes unused images one at a time, until the policy selects no more.
+    async fn collect_garbage(
         &self,
         wanted: BTreeSet<String>,
         rules: GcPolicy,
@@ -158,24 +149,28 @@ impl Storage {
         let what = "failed to remove unused images";
         let requested = std::mem::take(&mut *self.requested.lock());
         let wanted = Arc::new(wanted.into_iter().chain(requested).collect::<BTreeSet<_>>());
+
         loop {
             let store_guard = self.images.lock_changes().await;
             let usage_guard = self.usage_lock.lock().await;
             let usage = self.usage().map_err(failed("failed to list containers"))?;
+
             let images = Arc::clone(&self.images);
             let wanted = Arc::clone(&wanted);
-            let remove =
-                move || images.remove_unused(&wanted, &usage, &rules, wall_now(), &store_guard);
-            let removed = tokio::task::spawn_blocking(remove)
-                .await
-                .map_err(failed(what))?;
+            let removed = tokio::task::spawn_blocking(move || {
+                images.remove_unused(&wanted, &usage, &rules, wall_now(), &store_guard)
+            })
+            .await
+            .map_err(failed(what))?;
             drop(usage_guard);
+
             let Some(removed) = removed.map_err(|error| self.image_error(error))? else {
                 return Ok(());
             };
             tokio::task::spawn_blocking(|| removed.layers.delete())
                 .await
                 .map_err(failed(what))?;
+
             let image = removed.name;
             match removed.reason {
                 Reason::Unused(time) => {
@@ -199,12 +194,13 @@ impl Storage {
     async fn commit_image(
         &self,
         image: NewImage,
-        below: Vec<PathBuf>,
+        base_layers: Vec<PathBuf>,
         write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static,
     ) -> Result<String, DriverError> {
         let images = Arc::clone(&self.images);
-        let made = tokio::task::spawn_blocking(move || images.commit(image, &below, write)).await;
-        made.map_err(failed("failed to create the image"))?
+        tokio::task::spawn_blocking(move || images.commit(image, &base_layers, write))
+            .await
+            .map_err(failed("failed to create the image"))?
             .map_err(|error| self.image_error(error).or_full(&self.data_dir))
     }
 
@@ -219,5 +215,13 @@ impl Storage {
         if requested.len() < REQUESTED_MAX {
             requested.insert(image.to_owned());
         }
+    }
+}
+
+fn push_error(error: PushError, node: &str) -> DriverError {
+    match error {
+        PushError::Untagged => DriverError::Invalid(error.to_string()),
+        PushError::Registry(error) => DriverError::Refused(error.to_string()),
+        PushError::Store(error) => DriverError::from_image(error, node),
     }
 }

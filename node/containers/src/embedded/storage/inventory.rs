@@ -34,43 +34,35 @@ impl Inventory for Storage {
             .into_iter()
             .map(|image| (image.id, image.size))
             .collect();
-        let sizes = sizes.then_some(image_bytes);
-        let list = move || {
-            let found = bundle::list(&containers)?
-                .into_iter()
-                .filter_map(|(directory, bundle)| {
-                    match info(&directory, bundle, sizes.as_ref()) {
-                        Err(error) if error.kind() == io::ErrorKind::NotFound => None, // removed since it was listed
-                        result => Some(result),
-                    }
-                });
-            found.collect::<io::Result<Vec<_>>>()
-        };
-        blocking("failed to list containers", list).await
+        let image_bytes = sizes.then_some(image_bytes);
+
+        blocking("failed to list containers", move || {
+            list_containers(&containers, image_bytes.as_ref())
+        })
+        .await
     }
 
     async fn image(&self, image: &str) -> Result<ImageDetails, DriverError> {
         let images = Arc::clone(&self.images);
         let image = image.to_owned();
-        let details = tokio::task::spawn_blocking(move || images.details(&image)).await;
-        details
+        tokio::task::spawn_blocking(move || images.details(&image))
+            .await
             .map_err(failed("failed to read the image"))?
             .map_err(|error| self.image_error(error))
     }
 
     async fn image_details(&self) -> Result<Vec<ImageDetails>, DriverError> {
         let images = Arc::clone(&self.images);
-        let list = move || {
+        tokio::task::spawn_blocking(move || {
             images
                 .list()
                 .iter()
                 .map(|image| images.details(&image.id))
                 .collect::<Result<_, _>>()
-        };
-        let details = tokio::task::spawn_blocking(list).await;
-        details
-            .map_err(failed("failed to read the images"))?
-            .map_err(|error| self.image_error(error))
+        })
+        .await
+        .map_err(failed("failed to read the images"))?
+        .map_err(|error| self.image_error(error))
     }
 
     async fn resolve(
@@ -82,12 +74,27 @@ impl Inventory for Storage {
     }
 }
 
-/// Describes a container. `images` has the sizes of images by identifier. With it, the sizes of the container's files
-/// are added up, too.
+fn list_containers(
+    containers: &Path,
+    image_bytes: Option<&BTreeMap<String, u64>>,
+) -> io::Result<Vec<ContainerInfo>> {
+    let mut found = Vec::new();
+    for (directory, bundle) in bundle::list(containers)? {
+        match info(&directory, bundle, image_bytes) {
+            Ok(info) => found.push(info),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {} // removed since it was listed
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(found)
+}
+
+/// Describes a container. If `image_bytes`, the size of each image by ID, is given, also measures the container's
+/// files.
 fn info(
     directory: &BundleDir,
     bundle: Bundle,
-    images: Option<&BTreeMap<String, u64>>,
+    image_bytes: Option<&BTreeMap<String, u64>>,
 ) -> io::Result<ContainerInfo> {
     let state = match read_state(directory)? {
         RunState::Created => ContainerState::Created,
@@ -98,29 +105,30 @@ fn info(
         RunState::Exited(exit) => ContainerState::Exited {
             code: exit.code,
             error: exit.error,
+            // `state.json` may be the file that was damaged.
             started: directory
                 .state()
                 .unwrap_or_default()
-                .map(|state| state.started), // it may be what was damaged
+                .map(|state| state.started),
             ended: exit.ended,
         },
     };
-    let sizes = images.map(|images| {
-        let written_bytes = tree_bytes(&directory.path("upper"))?;
-        let image_bytes = images.get(&bundle.image_id).copied().unwrap_or_default();
-        Ok::<_, io::Error>(ContainerSizes {
-            written_bytes,
-            image_bytes,
-        })
-    });
-    let health = bundle
-        .health
-        .is_some()
-        .then(|| directory.health())
-        .transpose()?;
+
+    let sizes = image_bytes.map(|image_bytes| measure(directory, &bundle, image_bytes));
+    let health = match bundle.health {
+        Some(_) => Some(directory.health()?),
+        None => None,
+    };
+    let is_paused =
+        matches!(state, ContainerState::Running { .. }) && cgroup::is_frozen(&bundle.cgroup);
+    let created = match &bundle.standalone {
+        Some(record) => record.created,
+        // A task's bundle is written once, when the container is created.
+        None => modified(&directory.path("bundle.json"))?,
+    };
+
     Ok(ContainerInfo {
-        is_paused: matches!(state, ContainerState::Running { .. })
-            && cgroup::is_frozen(&bundle.cgroup),
+        is_paused,
         id: bundle.container_id,
         image_id: bundle.image_id,
         args: bundle.args,
@@ -136,11 +144,7 @@ fn info(
             .into_iter()
             .map(|(target, volume)| (target, volume.data()))
             .collect(),
-        // A task's file is written once, when the container is created.
-        created: bundle.standalone.as_ref().map_or_else(
-            || modified(&directory.path("bundle.json")),
-            |record| Ok(record.created),
-        )?,
+        created,
         standalone: bundle.standalone,
         plan: bundle.plan,
         state,
@@ -150,23 +154,35 @@ fn info(
     })
 }
 
+fn measure(
+    directory: &BundleDir,
+    bundle: &Bundle,
+    image_bytes: &BTreeMap<String, u64>,
+) -> io::Result<ContainerSizes> {
+    Ok(ContainerSizes {
+        written_bytes: tree_bytes(&directory.path("upper"))?,
+        image_bytes: image_bytes
+            .get(&bundle.image_id)
+            .copied()
+            .unwrap_or_default(),
+    })
+}
+
 fn health_info(record: HealthRecord) -> ContainerHealth {
-    let check = |CheckRecord {
-                     began,
-                     ended,
-                     code,
-                     output,
-                 }| CheckInfo {
-        began,
-        ended,
-        code,
-        output,
-    };
     ContainerHealth {
         status: record.status,
         failures: record.failures,
         totals: record.totals,
-        checks: record.log.into_iter().map(check).collect(),
+        checks: record.log.into_iter().map(check_info).collect(),
+    }
+}
+
+fn check_info(record: CheckRecord) -> CheckInfo {
+    CheckInfo {
+        began: record.began,
+        ended: record.ended,
+        code: record.code,
+        output: record.output,
     }
 }
 

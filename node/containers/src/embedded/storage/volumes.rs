@@ -14,14 +14,14 @@ use crate::driver::DriverError;
 use crate::driver::volumes::{
     VolumeInfo, VolumeRemoval, VolumeSettings, VolumeUser, VolumeWriter, Volumes,
 };
-use crate::embedded::bundle::{self, Bundle};
+use crate::embedded::bundle;
 use crate::embedded::container::lifecycle::{RunState, read_state};
 use crate::embedded::error::blocking;
 use crate::embedded::volumes::device::Device;
 use crate::embedded::volumes::{DIRECTORY, VolumeDir, VolumeRecord};
 
-/// Name of the directory for removed volumes. It is among the volumes, which may have a file system of their own, since
-/// a rename cannot leave that. No volume can have this name.
+/// Name of the directory for removed volumes. It is next to the volumes because they may be on a file system of their
+/// own, which a rename cannot leave. No volume can have this name.
 const TRASH: &str = ".trash";
 
 #[async_trait]
@@ -39,18 +39,20 @@ impl Volumes for Storage {
         let volumes = self.data_dir.join(DIRECTORY);
         let containers = self.containers.clone();
         let name = name.to_owned();
-        let taken = {
-            // With this lock, no container with the volume is prepared meanwhile. Deleting its files may take minutes,
-            // so that happens later.
+
+        let moved = {
+            // The lock prevents a container with this volume from being prepared. Deleting the files may take minutes,
+            // so that happens after its release.
             let _guard = self.usage_lock.lock().await;
             blocking(what, move || move_to_trash(&volumes, &containers, &name)).await?
         };
-        match taken {
-            Ok(trash) => blocking(what, move || Ok(discard(&trash)))
-                .await
-                .map(|_| VolumeRemoval::Removed),
-            Err(reason) => Ok(reason),
-        }
+        let trash = match moved {
+            Ok(trash) => trash,
+            Err(reason) => return Ok(reason),
+        };
+
+        blocking(what, move || Ok(discard(&trash))).await?;
+        Ok(VolumeRemoval::Removed)
     }
 
     async fn create_volume(
@@ -61,107 +63,110 @@ impl Volumes for Storage {
         Device::parse(&settings.options)
             .map_err(|error| DriverError::Invalid(format!("create {name}: {error}")))?;
         validate_volume_name(name).map_err(|error| DriverError::Invalid(error.to_string()))?;
+
         let volume = VolumeDir(self.data_dir.join(DIRECTORY).join(name));
         let name = name.to_owned();
         let settings = settings.clone();
         let _guard = self.usage_lock.lock().await;
-        let create = move || {
-            let (
-                VolumeRecord {
-                    labels,
-                    created,
-                    options,
-                },
-                _,
-            ) = volume.provide(&settings.labels, &settings.options)?;
-            let settings = VolumeSettings { labels, options };
-            Ok(VolumeInfo {
-                name,
-                settings,
-                created,
-                path: volume.data(),
-                bytes: None,
-                written: None,
-            })
-        };
-        blocking("failed to create the volume", create).await
+        blocking("failed to create the volume", move || {
+            let (record, _) = volume.provide(&settings.labels, &settings.options)?;
+            Ok(volume_info(name, &volume, record))
+        })
+        .await
     }
 
     async fn volume_users(&self) -> Result<Vec<VolumeUser>, DriverError> {
         let volumes = self.data_dir.join(DIRECTORY);
         let containers = self.containers.clone();
-        let list = move || {
-            let mut users = Vec::new();
-            for (directory, bundle) in bundle::list(&containers)? {
-                let named = bundle
-                    .volumes
-                    .values()
-                    .filter(|volume| volume.0.parent() == Some(&volumes));
-                let named =
-                    named.filter_map(|volume| Some(volume.0.file_name()?.to_str()?.to_owned()));
-                let has_ended = match read_state(&directory) {
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => continue, // removed since it was listed
-                    state => match (state?, &bundle.standalone) {
-                        (RunState::Exited(exit), Some(record)) => !record.restarts_after(exit.code),
-                        (RunState::Created, Some(_)) | (RunState::Exited(_), None) => true,
-                        (RunState::Created | RunState::Running(_), _) => false,
-                    },
-                };
-                users.push(VolumeUser {
-                    volumes: named.collect(),
-                    container: bundle.container_id,
-                    task: bundle.standalone.is_none().then_some(bundle.plan.task),
-                    name: bundle.plan.name,
-                    has_ended,
-                });
-            }
-            users.retain(|user| !user.volumes.is_empty());
-            Ok(users)
-        };
-        blocking("failed to list containers", list).await
+        blocking("failed to list containers", move || {
+            list_users(&volumes, &containers)
+        })
+        .await
     }
 
     async fn volume_writers(&self) -> Result<Vec<VolumeWriter>, DriverError> {
         let containers = self.containers.clone();
-        let list = move || {
-            let mut writers = Vec::new();
-            for (directory, bundle) in bundle::list(&containers)? {
-                let mounts = bundle.plan.spec.mounts.iter();
-                let written = mounts.filter(|mount| mount.is_named_volume() && !mount.read_only);
-                let volumes: BTreeSet<String> = written.map(|mount| mount.source.clone()).collect();
-                if volumes.is_empty() || matches!(read_state(&directory), Ok(RunState::Exited(_))) {
-                    continue;
-                }
-                writers.push(VolumeWriter {
-                    task: bundle.standalone.is_none().then_some(bundle.plan.task),
-                    cgroup_name: bundle.plan.task.to_string(),
-                    volumes,
-                });
-            }
-            Ok(writers)
-        };
-        blocking("failed to list containers", list).await
+        blocking("failed to list containers", move || {
+            list_writers(&containers)
+        })
+        .await
     }
 
     async fn writer_cgroups(&self, volumes: &BTreeSet<String>) -> Result<Vec<String>, DriverError> {
         let containers = self.containers.clone();
         let volumes = volumes.clone();
-        let list = move || {
-            let writers = bundle::list(&containers)?
-                .into_iter()
-                .filter(|(directory, bundle)| {
-                    bundle
-                        .plan
-                        .spec
-                        .mounts
-                        .iter()
-                        .any(|mount| !mount.read_only && volumes.contains(&mount.source))
-                        && matches!(read_state(directory), Ok(RunState::Running(_)))
-                });
-            Ok(writers.map(|(_, bundle)| bundle.cgroup).collect())
-        };
-        blocking("failed to list containers", list).await
+        blocking("failed to list containers", move || {
+            list_writer_cgroups(&containers, &volumes)
+        })
+        .await
     }
+}
+
+/// Lists the containers that use named volumes.
+fn list_users(volumes: &Path, containers: &Path) -> io::Result<Vec<VolumeUser>> {
+    let mut users = Vec::new();
+    for (directory, bundle) in bundle::list(containers)? {
+        let state = match read_state(&directory) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue, // removed since it was listed
+            state => state?,
+        };
+        let has_ended = match (state, &bundle.standalone) {
+            (RunState::Exited(exit), Some(record)) => !record.restarts_after(exit.code),
+            (RunState::Created, Some(_)) | (RunState::Exited(_), None) => true,
+            (RunState::Created | RunState::Running(_), _) => false,
+        };
+
+        let named = bundle
+            .volumes
+            .values()
+            .filter(|volume| volume.0.parent() == Some(volumes))
+            .filter_map(|volume| Some(volume.0.file_name()?.to_str()?.to_owned()));
+        users.push(VolumeUser {
+            volumes: named.collect(),
+            container: bundle.container_id,
+            task: bundle.standalone.is_none().then_some(bundle.plan.task),
+            name: bundle.plan.name,
+            has_ended,
+        });
+    }
+
+    users.retain(|user| !user.volumes.is_empty());
+    Ok(users)
+}
+
+/// Lists the containers that mount a named volume writable and have not exited.
+fn list_writers(containers: &Path) -> io::Result<Vec<VolumeWriter>> {
+    let mut writers = Vec::new();
+    for (directory, bundle) in bundle::list(containers)? {
+        let mounts = bundle.plan.spec.mounts.iter();
+        let volumes: BTreeSet<String> = mounts
+            .filter(|mount| mount.is_named_volume() && !mount.read_only)
+            .map(|mount| mount.source.clone())
+            .collect();
+        if volumes.is_empty() || matches!(read_state(&directory), Ok(RunState::Exited(_))) {
+            continue;
+        }
+
+        writers.push(VolumeWriter {
+            task: bundle.standalone.is_none().then_some(bundle.plan.task),
+            cgroup_name: bundle.plan.task.to_string(),
+            volumes,
+        });
+    }
+    Ok(writers)
+}
+
+/// Lists the cgroups of the running containers that mount one of `volumes` writable.
+fn list_writer_cgroups(containers: &Path, volumes: &BTreeSet<String>) -> io::Result<Vec<String>> {
+    let mut cgroups = Vec::new();
+    for (directory, bundle) in bundle::list(containers)? {
+        let mut mounts = bundle.plan.spec.mounts.iter();
+        let is_writer = mounts.any(|mount| !mount.read_only && volumes.contains(&mount.source));
+        if is_writer && matches!(read_state(&directory), Ok(RunState::Running(_))) {
+            cgroups.push(bundle.cgroup);
+        }
+    }
+    Ok(cgroups)
 }
 
 /// Deletes the removed volumes that an earlier run of the daemon has left. That may take minutes, so it happens in the
@@ -186,25 +191,25 @@ pub(super) fn empty_trash(data_dir: &Path) {
     });
 }
 
-/// Moves a volume to the trash, atomically. Returns its new path, or the reason why it stays.
+/// Moves a volume to the trash, atomically. Returns its new path, or the reason why it was not moved.
 fn move_to_trash(
     volumes: &Path,
     containers: &Path,
     name: &str,
 ) -> io::Result<Result<PathBuf, VolumeRemoval>> {
-    // A client's text becomes a part of a path only if it is the name of an existing volume.
+    // The client's input becomes part of a path only if it is the name of an existing volume.
     let found = list_volumes(volumes, false)?
         .into_iter()
         .find(|volume| volume.name == name);
     let Some(volume) = found.map(|volume| VolumeDir(volumes.join(volume.name))) else {
         return Ok(Err(VolumeRemoval::Missing));
     };
-    let uses_volume = |bundle: &Bundle| bundle.volumes.values().any(|used| *used == volume);
-    let users = bundle::list_all(containers)?
+
+    let users: Vec<String> = bundle::list_all(containers)?
         .into_iter()
-        .map(|(_, bundle)| bundle)
-        .filter(uses_volume);
-    let users: Vec<String> = users.map(|bundle| bundle.container_id).collect();
+        .filter(|(_, bundle)| bundle.volumes.values().any(|used| *used == volume))
+        .map(|(_, bundle)| bundle.container_id)
+        .collect();
     if !users.is_empty() {
         return Ok(Err(VolumeRemoval::InUse(users)));
     }
@@ -224,6 +229,7 @@ fn list_volumes(directory: &Path, sizes: bool) -> io::Result<Vec<VolumeInfo>> {
         let Ok(name) = entry.file_name().into_string() else {
             continue;
         };
+
         let volume = VolumeDir(entry.path());
         let record = match volume.record() {
             Ok(record) => record,
@@ -235,27 +241,29 @@ fn list_volumes(directory: &Path, sizes: bool) -> io::Result<Vec<VolumeInfo>> {
                 Some(VolumeRecord::default())
             }
         };
-        let Some(VolumeRecord {
-            labels,
-            created,
-            options,
-        }) = record
-        else {
-            continue;
-        };
-        let settings = VolumeSettings { labels, options };
-        let volume = VolumeInfo {
-            name,
-            settings,
-            created,
-            path: volume.data(),
-            bytes: None,
-            written: None,
-        };
-        found.push(if sizes { volume.measured()? } else { volume });
+        let Some(record) = record else { continue };
+
+        let info = volume_info(name, &volume, record);
+        found.push(if sizes { info.measured()? } else { info });
     }
+
     found.sort_by(|one, other| one.name.cmp(&other.name));
     Ok(found)
+}
+
+/// Describes a volume without measuring it.
+fn volume_info(name: String, volume: &VolumeDir, record: VolumeRecord) -> VolumeInfo {
+    VolumeInfo {
+        name,
+        settings: VolumeSettings {
+            labels: record.labels,
+            options: record.options,
+        },
+        created: record.created,
+        path: volume.data(),
+        bytes: None,
+        written: None,
+    }
 }
 
 #[cfg(test)]

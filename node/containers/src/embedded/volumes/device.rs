@@ -2,7 +2,7 @@
 //! driver into arguments of mount(2). Source: moby, `volume/local` and `moby/sys/mount`.
 
 use std::collections::BTreeMap;
-use std::ffi::CString;
+use std::ffi::{CStr, CString};
 use std::io;
 use std::net::{IpAddr, ToSocketAddrs};
 use std::path::Path;
@@ -16,6 +16,17 @@ pub struct Device {
     kind: String,
     flags: MountFlags,
     data: String,
+}
+
+/// Why the options of a volume are invalid. The messages are Docker's.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum OptionsError {
+    #[error("quota size requested but no quota support")]
+    QuotaUnsupported,
+    #[error("invalid option: {0:?}")]
+    Unknown(String),
+    #[error("missing required option: {0:?}")]
+    Missing(&'static str),
 }
 
 /// Options that are flags of mount(2). The second value is true if the option clears the flag.
@@ -45,37 +56,33 @@ const FLAGS: [(&str, bool, MountFlags); 20] = [
 impl Device {
     /// Parses the options of a volume: `type`, `device` and `o`. Returns `None` for a directory of the node, which has
     /// no options.
-    pub fn parse(options: &BTreeMap<String, String>) -> Result<Option<Self>, String> {
+    pub fn parse(options: &BTreeMap<String, String>) -> Result<Option<Self>, OptionsError> {
         if options.is_empty() {
             return Ok(None);
         }
         if options.contains_key("size") {
-            return Err("quota size requested but no quota support".to_owned());
+            return Err(OptionsError::QuotaUnsupported);
         }
         if let Some(unknown) = options
             .keys()
             .find(|key| !["type", "device", "o"].contains(&key.as_str()))
         {
-            return Err(format!("invalid option: {unknown:?}"));
+            return Err(OptionsError::Unknown(unknown.clone()));
         }
-        let given = |key: &str| options.get(key).filter(|value| !value.is_empty()).cloned();
-        let missing = |key: &str| format!("missing required option: {key:?}");
-        let kind = given("type").ok_or_else(|| missing("type"))?;
-        let source = given("device").ok_or_else(|| missing("device"))?;
+        let kind = required(options, "type")?;
+        let source = required(options, "device")?;
+
         let mut flags = MountFlags::empty();
         let mut data = Vec::new();
-        for word in options
-            .get("o")
-            .into_iter()
-            .flat_map(|text| text.split(','))
-            .filter(|word| !word.is_empty())
-        {
+        let mount_options = options.get("o").map_or("", String::as_str);
+        for word in mount_options.split(',').filter(|word| !word.is_empty()) {
             match FLAGS.iter().find(|(name, ..)| *name == word) {
                 Some((_, true, flag)) => flags.remove(*flag),
                 Some((_, false, flag)) => flags.insert(*flag),
                 None => data.push(word),
             }
         }
+
         Ok(Some(Self {
             source,
             kind,
@@ -86,31 +93,10 @@ impl Device {
 
     /// Mounts the storage on a directory.
     pub fn mount(self, directory: &Path) -> io::Result<()> {
-        let resolved = self.with_address(|host| {
-            let found = (host, 0)
-                .to_socket_addrs()?
-                .next()
-                .map(|address| address.ip());
-            found.ok_or_else(|| io::Error::other(format!("{host} has no address")))
-        })?;
+        let resolved = self.with_address(look_up_host)?;
         let data = CString::new(resolved.data.as_str())?;
-        mount(
-            resolved.source.as_str(),
-            directory,
-            resolved.kind.as_str(),
-            resolved.flags,
-            data.as_c_str(),
-        )
-        .and_then(|()| {
-            match resolved
-                .flags
-                .contains(MountFlags::BIND | MountFlags::RDONLY)
-            {
-                true => mount_remount(directory, resolved.flags, c""),
-                false => Ok(()),
-            }
-        })
-        .map_err(|error| {
+
+        resolved.mount_resolved(directory, &data).map_err(|error| {
             io::Error::new(
                 io::Error::from(error).kind(),
                 format!("{resolved}: {error}"),
@@ -118,7 +104,22 @@ impl Device {
         })
     }
 
-    /// Replaces the name of a server by its address, because the kernel cannot look up names.
+    fn mount_resolved(&self, directory: &Path, data: &CStr) -> rustix::io::Result<()> {
+        mount(
+            self.source.as_str(),
+            directory,
+            self.kind.as_str(),
+            self.flags,
+            data,
+        )?;
+        // The kernel ignores the read-only flag when it creates a bind mount.
+        if self.flags.contains(MountFlags::BIND | MountFlags::RDONLY) {
+            mount_remount(directory, self.flags, c"")?;
+        }
+        Ok(())
+    }
+
+    /// Replaces the name of a server with its address, because the kernel cannot look up names.
     fn with_address(
         mut self,
         resolve_host: impl Fn(&str) -> io::Result<IpAddr>,
@@ -126,24 +127,26 @@ impl Device {
         if !["nfs", "nfs4", "cifs"].contains(&self.kind.as_str()) {
             return Ok(self);
         }
-        let words = self.data.split(',').map(str::to_owned).collect::<Vec<_>>();
-        let host = words.iter().find_map(|word| word.strip_prefix("addr="));
-        if let Some(host) = host.filter(|host| host.parse::<IpAddr>().is_err()) {
-            let address = format!("addr={}", resolve_host(host)?);
-            let replaced = words.iter().map(|word| {
-                if word.starts_with("addr=") {
-                    &address
-                } else {
-                    word
-                }
-            });
-            self.data = replaced.cloned().collect::<Vec<_>>().join(",");
+
+        let words: Vec<&str> = self.data.split(',').collect();
+        if let Some(host) = words.iter().find_map(|word| word.strip_prefix("addr=")) {
+            if host.parse::<IpAddr>().is_err() {
+                let address = format!("addr={}", resolve_host(host)?);
+                let replaced: Vec<&str> = words
+                    .iter()
+                    .map(|word| {
+                        if word.starts_with("addr=") {
+                            address.as_str()
+                        } else {
+                            word
+                        }
+                    })
+                    .collect();
+                self.data = replaced.join(",");
+            }
         } else if self.kind == "cifs"
-            && host.is_none()
-            && let Some((host, share)) = self
-                .source
-                .strip_prefix("//")
-                .and_then(|rest| rest.split_once('/'))
+            && let Some(path) = self.source.strip_prefix("//")
+            && let Some((host, share)) = path.split_once('/')
             && host.parse::<IpAddr>().is_err()
         {
             self.source = format!("//{}/{share}", resolve_host(host)?);
@@ -155,15 +158,7 @@ impl Device {
 impl std::fmt::Display for Device {
     /// Describes the mount, without passwords.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let hide = |word: &str| {
-            if word.starts_with("password=") {
-                "password=********"
-            } else {
-                word
-            }
-            .to_owned()
-        };
-        let data: Vec<String> = self.data.split(',').map(hide).collect();
+        let data: Vec<&str> = self.data.split(',').map(redact_password).collect();
         write!(
             f,
             "mount {} of type {}, data: {}",
@@ -171,6 +166,29 @@ impl std::fmt::Display for Device {
             self.kind,
             data.join(",")
         )
+    }
+}
+
+/// Returns the value of an option that must be present and not empty.
+fn required(options: &BTreeMap<String, String>, key: &'static str) -> Result<String, OptionsError> {
+    match options.get(key) {
+        Some(value) if !value.is_empty() => Ok(value.clone()),
+        Some(_) | None => Err(OptionsError::Missing(key)),
+    }
+}
+
+fn look_up_host(host: &str) -> io::Result<IpAddr> {
+    match (host, 0).to_socket_addrs()?.next() {
+        Some(address) => Ok(address.ip()),
+        None => Err(io::Error::other(format!("{host} has no address"))),
+    }
+}
+
+fn redact_password(option: &str) -> &str {
+    if option.starts_with("password=") {
+        "password=********"
+    } else {
+        option
     }
 }
 
@@ -185,6 +203,7 @@ mod tests {
                 .map(|(key, value)| (key.to_owned(), value.to_owned()))
                 .collect(),
         )
+        .map_err(|error| error.to_string())
     }
 
     #[test]

@@ -1,14 +1,14 @@
 //! `shoald supervise <directory>`: the supervisor of one container of the embedded driver, as conmon is for Podman.
 //!
 //! It creates the container, stores its output, attaches clients, waits for its exit and records the status, across
-//! restarts of the daemon. It is a process of its own with one thread, because libcontainer forks, which is dangerous
-//! with several threads, and because a container has to outlive the daemon. It decides nothing: `bundle.json` says what
-//! to run, and the driver sends signals directly to the container's process.
+//! restarts of the daemon. It is a separate, single-threaded process, because libcontainer forks, which is dangerous
+//! with several threads, and because a container must outlive the daemon. It makes no decisions: `bundle.json` says
+//! what to run, and the driver sends signals directly to the container's process.
 //!
-//! It has mount and network namespaces of its own. So if it and the container are killed, only files and an empty
-//! cgroup are left. On SIGTERM it stops the container gracefully first. If it is killed, the parent-death signal kills
-//! the container. If the container's program has disabled that signal, the driver kills it when it next reads its
-//! state.
+//! It has its own mount and network namespaces. So if it and the container are killed, only files and an empty cgroup
+//! are left. On SIGTERM it stops the container gracefully first. If it is killed, the parent-death signal kills the
+//! container. If the container's program has disabled that signal, the driver kills the container when it next reads
+//! its state.
 
 use std::error::Error;
 use std::fs::{self, File, OpenOptions};
@@ -22,6 +22,7 @@ use std::time::{Duration, Instant};
 
 use libcontainer::container::Container;
 use libcontainer::container::builder::ContainerBuilder;
+use libcontainer::error::LibcontainerError;
 use libcontainer::oci_spec::runtime::Spec;
 use libcontainer::syscall::syscall::SyscallType;
 use rustix::fs::{FlockOperation, Mode, flock};
@@ -30,14 +31,15 @@ use rustix::thread::{UnshareFlags, set_name, set_thread_groups, unshare_unsafe};
 use shoal_fs::{remove_tree, write_json};
 use shoal_protocol::spec::NodeNetwork;
 
-use self::error::SuperviseError;
+use self::error::{SuperviseError, failed};
 use self::rootfs::mounts;
 use self::security::devices::{self, Devices};
 use self::security::{capabilities, seccomp};
 use self::stdio::{output, setup};
 use self::termination::Termination;
 use super::bundle::{
-    Bundle, BundleDir, CONNECTED, KILLED_CODE, ProcessState, Progress, SIGSYS_CODE, SIGSYS_MESSAGE,
+    Bundle, BundleDir, CONNECTED, ExitRecord, KILLED_CODE, ProcessState, Progress, SIGSYS_CODE,
+    SIGSYS_MESSAGE,
 };
 use super::process::sealed_exe::{self, SealedExe};
 use super::{cgroup, process};
@@ -64,14 +66,14 @@ mod ulimits;
 /// The hidden subcommand of `shoald`.
 pub const SUBCOMMAND: &str = "supervise";
 
-/// The runtime's name for a container. All have the same, because the runtime's files are in the container's own
-/// directory.
+/// The runtime's name for a container. All containers share it, because the runtime's files are in each container's
+/// own directory.
 const CONTAINER_NAME: &str = "container";
 
 /// The file with the OOM score adjustment of this process.
 const OOM_SCORE: &str = "/proc/self/oom_score_adj";
 
-/// Timeout for another supervisor of the same container to end.
+/// Timeout for another supervisor of the same container to exit.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the subcommand. Must be called before any other thread is started.
@@ -80,6 +82,7 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
         eprintln!("usage: shoald {SUBCOMMAND} DIRECTORY");
         return ExitCode::from(2);
     };
+
     let directory = BundleDir(PathBuf::from(directory));
     match supervise(&directory) {
         Ok(()) => ExitCode::SUCCESS,
@@ -111,13 +114,13 @@ fn supervise(directory: &BundleDir) -> Result<(), SuperviseError> {
     let _lock = lock(directory, || Ok(directory.state()?.is_some()))?;
     let bundle = directory
         .bundle()
-        .map_err(|error| SuperviseError::io("failed to read the container's bundle", error))?;
+        .map_err(failed("failed to read the container's bundle"))?;
     cgroup::join_supervisors(&bundle.cgroup)
-        .map_err(|error| SuperviseError::io("failed to join the supervisors' cgroup", error))?;
-    let mut termination = Termination::new(&bundle)
-        .map_err(|error| SuperviseError::io("failed to install the handler for SIGTERM", error))?;
-    let started = start(directory, &bundle);
-    let (pid, streams) = match started {
+        .map_err(failed("failed to join the supervisors' cgroup"))?;
+    let mut termination =
+        Termination::new(&bundle).map_err(failed("failed to install the handler for SIGTERM"))?;
+
+    let (pid, streams) = match start(directory, &bundle) {
         Ok(started) => started,
         Err(error) => {
             let _ = cgroup::remove(&bundle.cgroup);
@@ -126,11 +129,26 @@ fn supervise(directory: &BundleDir) -> Result<(), SuperviseError> {
     };
     send_progress(&Progress::Started);
     close_daemon_pipes();
+
     let health = bundle
         .health
         .as_ref()
         .map(|policy| health::Monitor::new(directory, &bundle.cgroup, policy));
-    let recorded = match wait(pid, streams, &mut termination, health) {
+    let status = wait(pid, streams, &mut termination, health);
+
+    record_exit(directory, &bundle, &termination, status)
+        .map_err(failed("failed to record the exit status"))?;
+    cgroup::remove(&bundle.cgroup).map_err(failed("failed to remove the control group"))
+}
+
+/// Writes `exit.json` with the container's exit code and, if it is known, the reason for the exit.
+fn record_exit(
+    directory: &BundleDir,
+    bundle: &Bundle,
+    termination: &Termination,
+    status: io::Result<i32>,
+) -> io::Result<ExitRecord> {
+    match status {
         Ok(code) if cgroup::out_of_memory_kills(&bundle.cgroup) > 0 => {
             directory.write_exit(code, ContainerState::OUT_OF_MEMORY)
         }
@@ -144,44 +162,41 @@ fn supervise(directory: &BundleDir) -> Result<(), SuperviseError> {
         Err(error) => {
             directory.write_exit(255, &format!("failed to wait for the container: {error}"))
         }
-    };
-    recorded.map_err(|error| SuperviseError::io("failed to record the exit status", error))?;
-    cgroup::remove(&bundle.cgroup)
-        .map_err(|error| SuperviseError::io("failed to remove the control group", error))
+    }
 }
 
 /// Prepares this process for starting processes in containers.
 fn isolate_process() -> Result<(), SuperviseError> {
-    // A container could change a program that is not a sealed copy.
-    SealedExe::current()
-        .map_err(|error| SuperviseError::io("refused to enter a container", error))?;
+    // A container could modify a binary that is not a sealed copy.
+    SealedExe::current().map_err(failed("refused to enter a container"))?;
+
     let _ = set_name(sealed_exe::COMMAND);
-    // This only fails if the process leads a session already, and then it is not needed.
+    // This fails only if the process already leads a session, in which case it is not needed.
     let _ = setsid();
     umask(Mode::from_raw_mode(0o022));
+
     // If the container's user has no supplementary groups, the runtime keeps those of this process.
-    set_thread_groups(&[]).map_err(|error| {
-        SuperviseError::io("failed to drop the daemon's supplementary groups", error)
-    })
+    set_thread_groups(&[]).map_err(failed("failed to drop the daemon's supplementary groups"))
 }
 
 /// Ensures that a container has only one supervisor, and that nobody else has mounted its writable layer. The kernel
-/// releases the lock when the process ends.
+/// releases the lock when the process exits.
 fn lock(
     directory: &BundleDir,
     is_started: impl Fn() -> io::Result<bool>,
 ) -> Result<File, SuperviseError> {
-    let failed = |error: io::Error| SuperviseError::io("failed to lock the container", error);
+    let what = "failed to lock the container";
     let file = OpenOptions::new()
         .create(true)
         .truncate(false)
         .write(true)
         .open(directory.path("lock"))
-        .map_err(failed)?;
+        .map_err(failed(what))?;
+
     let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         let locked = flock(&file, FlockOperation::NonBlockingLockExclusive);
-        if is_started().map_err(failed)? {
+        if is_started().map_err(failed(what))? {
             return Err(SuperviseError::AlreadyStarted);
         }
         match locked {
@@ -189,25 +204,25 @@ fn lock(
             Err(rustix::io::Errno::WOULDBLOCK) if Instant::now() < deadline => {
                 thread::sleep(Duration::from_millis(5))
             }
-            Err(error) => return Err(failed(error.into())),
+            Err(error) => return Err(failed(what)(error)),
         }
     }
 }
 
+/// Creates the container, waits for the driver to connect it, and executes its program.
 fn start(directory: &BundleDir, bundle: &Bundle) -> Result<(Pid, output::Streams), SuperviseError> {
     let namespaces = match bundle.plan.network {
         NodeNetwork::Host => UnshareFlags::NEWNS,
         NodeNetwork::Bridge | NodeNetwork::None => UnshareFlags::NEWNS | UnshareFlags::NEWNET,
     };
     // SAFETY: file descriptor tables stay shared: only mounts and networks are separated, in a process with one thread.
-    unsafe { unshare_unsafe(namespaces) }
-        .map_err(|error| SuperviseError::io("failed to create namespaces", error))?;
-    rootfs::detach_mounts()
-        .map_err(|error| SuperviseError::io("failed to detach the host's mounts", error))?;
+    unsafe { unshare_unsafe(namespaces) }.map_err(failed("failed to create namespaces"))?;
+    rootfs::detach_mounts().map_err(failed("failed to detach the host's mounts"))?;
     send_progress(&Progress::Waiting);
+
     ulimits::check(&bundle.plan.spec.ulimits)?;
     let prepared = prepare(directory, bundle)?;
-    let what = format!("exec {}", prepared.program);
+    let program = prepared.program.clone();
     let Created {
         mut container,
         pid,
@@ -215,32 +230,44 @@ fn start(directory: &BundleDir, bundle: &Bundle) -> Result<(Pid, output::Streams
         error_pipe,
     } = create(directory, prepared)?;
     send_progress(&Progress::Listening);
+
     await_connection()?;
     network::configure(bundle)?;
+    record_processes(directory, pid)?;
 
-    let identity = |pid| {
-        process::ProcessId::from_pid(pid)
-            .map_err(|error| SuperviseError::io("failed to read the container's state", error))
-    };
-    let state = ProcessState {
-        supervisor: identity(std::process::id())?,
-        container: identity(pid.as_raw_nonzero().get().unsigned_abs())?,
-        started: wall_now(),
-    };
-    write_json(&directory.path("state.json"), &state)
-        .map_err(|error| SuperviseError::io("failed to record the container's processes", error))?;
-    let result = container
-        .start()
-        .map_err(|error| SuperviseError::Failed(error_chain(&error)));
-    let result = result.and_then(|()| match executor::await_exec(error_pipe) {
-        Ok(()) => Ok((pid, streams)),
-        Err(error) => Err(SuperviseError::invalid(&what, &error)),
-    });
+    let result = execute(&mut container, error_pipe, &program).map(|()| (pid, streams));
     if let Err(error) = &result {
         // Docker's exit code for a program that cannot be executed.
         let _ = directory.write_exit(126, &error.to_string());
     }
     result
+}
+
+/// Writes `state.json` with the identities of this process and of the container's first one.
+fn record_processes(directory: &BundleDir, container: Pid) -> Result<(), SuperviseError> {
+    let what = "failed to read the container's state";
+    let container = container.as_raw_nonzero().get().unsigned_abs();
+    let state = ProcessState {
+        supervisor: process::ProcessId::from_pid(std::process::id()).map_err(failed(what))?,
+        container: process::ProcessId::from_pid(container).map_err(failed(what))?,
+        started: wall_now(),
+    };
+
+    write_json(&directory.path("state.json"), &state)
+        .map_err(failed("failed to record the container's processes"))
+}
+
+/// Tells a created container to execute its program, and waits for the result of the exec.
+fn execute(
+    container: &mut Container,
+    error_pipe: PipeReader,
+    program: &str,
+) -> Result<(), SuperviseError> {
+    container
+        .start()
+        .map_err(|error| SuperviseError::Failed(error_chain(&error)))?;
+    executor::await_exec(error_pipe)
+        .map_err(|error| SuperviseError::invalid(&format!("exec {program}"), &error))
 }
 
 /// The input for creating a container.
@@ -255,7 +282,6 @@ struct Prepared {
 
 /// Mounts the file systems, resolves what depends on the image's files, and writes the runtime specification.
 fn prepare(directory: &BundleDir, bundle: &Bundle) -> Result<Prepared, SuperviseError> {
-    let failed = |what: &'static str| move |error: io::Error| SuperviseError::io(what, error);
     rootfs::mount_layers(
         &directory.0,
         &bundle.layers,
@@ -271,6 +297,7 @@ fn prepare(directory: &BundleDir, bundle: &Bundle) -> Result<Prepared, Supervise
         )
     })?;
     let mounted = mounts::mount_all(directory, bundle, &root)?;
+
     let user = root.user(&bundle.user, &bundle.plan.spec.groups)?;
     let mut bundle = bundle.clone();
     if !bundle
@@ -287,6 +314,7 @@ fn prepare(directory: &BundleDir, bundle: &Bundle) -> Result<Prepared, Supervise
             .args
             .splice(0..0, [runtime_spec::INIT, "--"].map(str::to_owned));
     }
+
     let devices = Devices::find(&bundle.plan.spec)
         .map_err(|error| SuperviseError::Failed(error.to_string()))?;
     let spec = runtime_spec::build(
@@ -302,6 +330,7 @@ fn prepare(directory: &BundleDir, bundle: &Bundle) -> Result<Prepared, Supervise
     })?;
     write_json(&directory.path(runtime_spec::FILE), &spec)
         .map_err(failed("failed to write the specification"))?;
+
     Ok(Prepared {
         program,
         bundle,
@@ -331,6 +360,7 @@ fn filters(bundle: &Bundle) -> Result<seccomp::Filters, seccompiler::BackendErro
     {
         return Ok(seccomp::Filters::default());
     }
+
     seccomp::Filters::compile(&capabilities::granted(spec, devices::are_controlled(spec)))
 }
 
@@ -340,11 +370,10 @@ fn filter_devices(bundle: &Bundle, devices: &Devices) -> Result<(), SuperviseErr
     if !cgroup::is_unified() || !devices::are_requested(spec) || spec.privileged {
         return Ok(());
     }
-    cgroup::device_filter::attach(
-        &Path::new(runtime_spec::CGROUP_ROOT).join(&bundle.cgroup),
-        &devices.rules,
-    )
-    .map_err(|error| SuperviseError::io("failed to limit the container's devices with eBPF", error))
+
+    let group = Path::new(runtime_spec::CGROUP_ROOT).join(&bundle.cgroup);
+    cgroup::device_filter::attach(&group, &devices.rules)
+        .map_err(failed("failed to limit the container's devices with eBPF"))
 }
 
 /// A container whose first process waits for the command to execute its program.
@@ -356,15 +385,15 @@ struct Created {
 }
 
 fn create(directory: &BundleDir, prepared: Prepared) -> Result<Created, SuperviseError> {
-    let failed =
-        |error: io::Error| SuperviseError::io("failed to open the container's streams", error);
-    let filters = filters(&prepared.bundle).map_err(|error| {
+    let what = "failed to open the container's streams";
+    let bundle = prepared.bundle;
+    let filters = filters(&bundle).map_err(|error| {
         SuperviseError::Failed(format!("failed to compile the seccomp filter: {error}"))
     })?;
-    let (error_pipe, error_writer) = pipe().map_err(failed)?;
-    let bundle = prepared.bundle;
-    let (container_ends, supervisor_ends) = setup::open(&bundle, prepared.uid).map_err(failed)?;
-    let [stdin, stdout, stderr] = container_ends.streams;
+    let (error_pipe, error_writer) = pipe().map_err(failed(what))?;
+    let (container_ends, supervisor_ends) =
+        setup::open(&bundle, prepared.uid).map_err(failed(what))?;
+
     let (spec, capabilities) =
         runtime_spec::without_capabilities(prepared.spec).ok_or_else(|| {
             SuperviseError::Failed("the specification has no capabilities".to_owned())
@@ -379,51 +408,61 @@ fn create(directory: &BundleDir, prepared: Prepared) -> Result<Created, Supervis
         error_pipe: Arc::new(File::from(OwnedFd::from(error_writer))),
         terminal: container_ends.terminal.map(Arc::new),
     };
+
     // An earlier attempt may have left files.
     let runtime = directory.path("runtime");
     remove_tree(&runtime)
         .and_then(|()| fs::create_dir(&runtime))
-        .map_err(failed)?;
-    write_json(&runtime.join(runtime_spec::FILE), &spec).map_err(failed)?;
-    let build = || {
-        ContainerBuilder::new(CONTAINER_NAME.to_owned(), SyscallType::default())
-            .with_executor(executor)
-            .with_root_path(&runtime)?
-            .with_stdin(stdin)
-            .with_stdout(stdout)
-            .with_stderr(stderr)
-            .validate_id()?
-            .as_init(&runtime)
-            .with_systemd(false)
-            .with_detach(true)
-            .build()
-    };
+        .map_err(failed(what))?;
+    write_json(&runtime.join(runtime_spec::FILE), &spec).map_err(failed(what))?;
+
     let oom_score = fs::read_to_string(OOM_SCORE);
-    let membership = cgroup::TemporaryMembership::join(&bundle.cgroup).map_err(|error| {
-        SuperviseError::io("failed to enter the container's control group", error)
-    })?;
-    let container = build().map_err(|error| SuperviseError::Failed(error_chain(&error)))?;
+    let membership = cgroup::TemporaryMembership::join(&bundle.cgroup)
+        .map_err(failed("failed to enter the container's control group"))?;
+    let container = build_container(&runtime, executor, container_ends.streams)
+        .map_err(|error| SuperviseError::Failed(error_chain(&error)))?;
     drop(membership);
+
     let _ = cgroup::reserve_memory(&bundle.cgroup); // the container can run without that
     filter_devices(&bundle, &prepared.devices)?;
-    // The runtime has set this process's score to the container's, so that the container inherits it. The supervisor
-    // gets its own back: when the kernel kills a supervisor, the container ends, too.
+    // The runtime has set this process's score to the container's, so that the container inherits it. The supervisor's
+    // own score is restored, because the container dies too if the kernel kills its supervisor.
     if let Ok(oom_score) = oom_score {
         let _ = fs::write(OOM_SCORE, oom_score);
     }
+
     let pid = container
         .pid()
         .and_then(|pid| Pid::from_raw(pid.as_raw()))
         .ok_or_else(|| SuperviseError::Failed("the runtime reported no process ID".to_owned()))?;
     let streams = supervisor_ends
         .serve(&directory.0, &bundle)
-        .map_err(failed)?;
+        .map_err(failed(what))?;
     Ok(Created {
         container,
         pid,
         streams,
         error_pipe,
     })
+}
+
+/// Forks the container's first process from the specification in `runtime`.
+fn build_container(
+    runtime: &Path,
+    executor: executor::FilteringExecutor,
+    [stdin, stdout, stderr]: [OwnedFd; 3],
+) -> Result<Container, LibcontainerError> {
+    ContainerBuilder::new(CONTAINER_NAME.to_owned(), SyscallType::default())
+        .with_executor(executor)
+        .with_root_path(runtime)?
+        .with_stdin(stdin)
+        .with_stdout(stdout)
+        .with_stderr(stderr)
+        .validate_id()?
+        .as_init(runtime)
+        .with_systemd(false)
+        .with_detach(true)
+        .build()
 }
 
 /// Waits for the driver's message that the container's interface exists.
@@ -448,19 +487,20 @@ fn close_daemon_pipes() {
     }
 }
 
+/// Serves the container's streams until it exits, and returns its exit code.
 fn wait(
     pid: Pid,
     streams: output::Streams,
     termination: &mut Termination,
     health: Option<health::Monitor>,
 ) -> io::Result<i32> {
-    let ended = pidfd_open(pid, PidfdFlags::empty())?;
+    let pidfd = pidfd_open(pid, PidfdFlags::empty())?;
     // An error in storing the output is ignored, because the exit code matters more.
-    let _ = streams.record_until(ended.as_fd(), termination, health);
+    let _ = streams.record_until(pidfd.as_fd(), termination, health);
     reap(pid)
 }
 
-/// Waits for the end of a child process and returns its exit code: 128 + signal if a signal killed it.
+/// Waits for a child process to exit and returns its exit code: 128 + signal if a signal killed it.
 fn reap(pid: Pid) -> io::Result<i32> {
     loop {
         match waitpid(Some(pid), WaitOptions::empty()) {
@@ -476,6 +516,7 @@ fn reap(pid: Pid) -> io::Result<i32> {
     }
 }
 
+/// Formats an error with its sources, skipping those whose text is already included.
 fn error_chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();

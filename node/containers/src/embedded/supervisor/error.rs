@@ -4,7 +4,7 @@ use std::io;
 
 use crate::driver::ExecFailure;
 
-/// The reason why a container does not run.
+/// The reason why a container failed to start, or could not be entered.
 #[derive(Debug, thiserror::Error)]
 pub enum SuperviseError {
     /// The task's settings cannot work on any node.
@@ -34,7 +34,7 @@ impl SuperviseError {
         }
     }
 
-    /// Returns the error for a system call that the container's settings made fail.
+    /// Returns the error for a system call that failed because of the container's settings.
     pub(super) fn invalid(what: &str, error: &io::Error) -> Self {
         let message = format!("{what}: {error}");
         match error.kind() {
@@ -51,6 +51,11 @@ impl SuperviseError {
     pub(super) fn io(what: &str, error: impl Into<io::Error>) -> Self {
         Self::Failed(format!("{what}: {}", error.into()))
     }
+}
+
+/// Returns a function for `map_err` that calls [`SuperviseError::io`]. `what` is the message's prefix.
+pub(super) fn failed<E: Into<io::Error>>(what: &str) -> impl FnOnce(E) -> SuperviseError {
+    move |error| SuperviseError::io(what, error)
 }
 
 #[cfg(test)]

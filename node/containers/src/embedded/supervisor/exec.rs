@@ -3,8 +3,7 @@
 //!
 //! The daemon sends the request on standard input, which is a socket. It gets back the process ID and its own ends of
 //! the program's streams, or an error. Then this process waits for the program's exit, and exits with the same code. It
-//! reads and writes no stream, which could delay that: a container cannot end before its processes have been waited
-//! for.
+//! does no I/O on the streams, which could delay that: a container cannot exit until its processes have been reaped.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -17,7 +16,7 @@ use rustix::fs::{fchown, makedev};
 use rustix::process::{Pid, Uid};
 use shoal_control::task::lifecycle::ellipsize;
 
-use super::error::SuperviseError;
+use super::error::{SuperviseError, failed};
 use super::nsenter::{ExecSpec, enter};
 use super::rootfs::{Root, User};
 use super::stdio::{pipe_for, pty};
@@ -39,31 +38,27 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
         eprintln!("usage: shoald {SUBCOMMAND} DIRECTORY");
         return ExitCode::from(2);
     };
-    let spawned = spawn(&BundleDir(PathBuf::from(directory)));
-    // If the daemon has died meanwhile, the program runs all the same.
-    let _ = match &spawned {
-        Ok((pid, streams)) => reply(
-            &ExecReply::Started {
-                pid: pid.as_raw_nonzero().get().unsigned_abs(),
-            },
-            streams,
-        ),
+
+    let (pid, streams) = match spawn(&BundleDir(PathBuf::from(directory))) {
+        Ok(spawned) => spawned,
         Err(error) => {
-            let text = ellipsize(&error.to_string(), ERROR_BYTES_MAX);
-            reply(
-                &ExecReply::Failed {
-                    invalid: error.is_invalid(),
-                    cause: error.exec_failure(),
-                    error: text,
-                },
-                &[],
-            )
+            let failure = ExecReply::Failed {
+                invalid: error.is_invalid(),
+                cause: error.exec_failure(),
+                error: ellipsize(&error.to_string(), ERROR_BYTES_MAX),
+            };
+            let _ = reply(&failure, &[]);
+            return ExitCode::FAILURE;
         }
     };
-    let Ok((pid, streams)) = spawned else {
-        return ExitCode::FAILURE;
+
+    let started = ExecReply::Started {
+        pid: pid.as_raw_nonzero().get().unsigned_abs(),
     };
-    drop(streams); // or the program's input would not end when the daemon closes it
+    // If the daemon has died in the meantime, the program keeps running.
+    let _ = reply(&started, &streams);
+    drop(streams); // otherwise the program would not see EOF when the daemon closes its input
+
     let code = reap(pid).ok().and_then(|code| u8::try_from(code).ok());
     ExitCode::from(code.unwrap_or(u8::MAX))
 }
@@ -75,33 +70,36 @@ fn reply(reply: &ExecReply, streams: &[OwnedFd]) -> io::Result<()> {
 /// Starts the program. Returns its process ID and the daemon's ends of its streams.
 fn spawn(directory: &BundleDir) -> Result<(Pid, Vec<OwnedFd>), SuperviseError> {
     isolate_process()?;
-    let io = |what: &'static str| move |error: io::Error| SuperviseError::io(what, error);
+
+    let what = "failed to read the request";
     let mut request = Vec::new();
     io::stdin()
         .read_to_end(&mut request)
-        .map_err(io("failed to read the request"))?;
-    let request: Program = serde_json::from_slice(&request)
-        .map_err(|error| io("failed to read the request")(error.into()))?;
-    let bundle = directory
-        .bundle()
-        .map_err(io("failed to read the container"))?;
-    let state = directory
-        .state()
-        .map_err(io("failed to read the container"))?;
-    let ended = || SuperviseError::Failed("the container has ended".to_owned());
-    let init = state.ok_or_else(ended)?.container;
+        .map_err(failed(what))?;
+    let request: Program = serde_json::from_slice(&request).map_err(failed(what))?;
+
+    let what = "failed to read the container";
+    let bundle = directory.bundle().map_err(failed(what))?;
+    let state = directory.state().map_err(failed(what))?;
+    let init = state.ok_or_else(container_exited)?.container;
     let container = init
         .open()
-        .map_err(io("failed to read the container's state"))?
-        .ok_or_else(ended)?;
-    let root = Root::of_process(init.pid).map_err(io("failed to open the container's root"))?;
+        .map_err(failed("failed to read the container's state"))?
+        .ok_or_else(container_exited)?;
+
+    let root = Root::of_process(init.pid).map_err(failed("failed to open the container's root"))?;
     let (spec, streams) = prepare(directory, &bundle, &root, &request)?;
     drop(root);
+
     match enter(&bundle, &container, spec) {
         Ok(pid) => Ok((pid, streams)),
         Err(SuperviseError::Invalid(reason)) => Err(exec_failed(None, reason)),
         Err(error) => Err(error),
     }
+}
+
+fn container_exited() -> SuperviseError {
+    SuperviseError::Failed("the container has ended".to_owned())
 }
 
 /// Resolves what depends on the container's files, and opens the program's streams. Also returns the daemon's ends of
@@ -112,7 +110,6 @@ fn prepare(
     root: &Root,
     request: &Program,
 ) -> Result<(ExecSpec, Vec<OwnedFd>), SuperviseError> {
-    let io = |what: &'static str| move |error: io::Error| SuperviseError::io(what, error);
     let user = if request.user.is_empty() {
         &bundle.user
     } else {
@@ -124,19 +121,8 @@ fn prepare(
     } else {
         &request.dir
     };
-    if !dir.starts_with('/') {
-        return Err(exec_failed(None, "Cwd must be an absolute path"));
-    }
-    if root
-        .directory(dir)
-        .map_err(io("failed to open the working directory"))?
-        .is_none()
-    {
-        let reason = format!(
-            "chdir to cwd (\"{dir}\") set in config.json failed: no such file or directory"
-        );
-        return Err(exec_failed(Some(ExecFailure::NotFound), reason));
-    }
+    check_working_directory(root, dir)?;
+
     let env = environment(
         &bundle.env,
         &request.env,
@@ -154,22 +140,39 @@ fn prepare(
     let program = root
         .program(name, dir, search)
         .map_err(|error| exec_failed(error.exec_failure(), error))?;
+
     let process =
         runtime_spec::exec_process(runtime_spec::process(directory)?, &user, &request.args, dir)
             .map_err(|error| {
                 SuperviseError::Failed(format!("failed to build the program's settings: {error}"))
             })?;
-    let Streams { inside, outside } =
-        Streams::open(root, request, &user).map_err(io("failed to open the program's streams"))?;
-    Ok((
-        ExecSpec {
-            program,
-            env,
-            process,
-            streams: inside,
-        },
-        outside,
-    ))
+    let Streams { inside, outside } = Streams::open(root, request, &user)
+        .map_err(failed("failed to open the program's streams"))?;
+    let spec = ExecSpec {
+        program,
+        env,
+        process,
+        streams: inside,
+    };
+    Ok((spec, outside))
+}
+
+/// Fails unless `dir` is the absolute path of a directory in the container.
+fn check_working_directory(root: &Root, dir: &str) -> Result<(), SuperviseError> {
+    if !dir.starts_with('/') {
+        return Err(exec_failed(None, "Cwd must be an absolute path"));
+    }
+
+    let found = root
+        .directory(dir)
+        .map_err(failed("failed to open the working directory"))?;
+    if found.is_none() {
+        let reason = format!(
+            "chdir to cwd (\"{dir}\") set in config.json failed: no such file or directory"
+        );
+        return Err(exec_failed(Some(ExecFailure::NotFound), reason));
+    }
+    Ok(())
 }
 
 /// Returns an error with Docker's text, which clients match. Source: moby and runc, as captured.
@@ -202,27 +205,40 @@ impl Streams {
                 outside: vec![controller],
             });
         }
+
         let mut outside = Vec::new();
-        let mut open = |is_wanted: bool, is_read: bool| -> io::Result<OwnedFd> {
-            if !is_wanted {
-                return Ok(root.null()?.into());
-            }
+        let stdin = if request.stdin {
             let (reader, writer) = pipe_for(user.uid)?;
-            let (inside, ours) = if is_read {
-                (reader, writer)
-            } else {
-                (writer, reader)
-            };
-            outside.push(ours);
-            Ok(inside)
+            outside.push(writer);
+            reader
+        } else {
+            root.null()?.into()
         };
-        let inside = [
-            open(request.stdin, true)?,
-            open(request.stdout, false)?,
-            open(request.stderr, false)?,
-        ];
-        Ok(Self { inside, outside })
+        let stdout = open_output(root, user, request.stdout, &mut outside)?;
+        let stderr = open_output(root, user, request.stderr, &mut outside)?;
+
+        Ok(Self {
+            inside: [stdin, stdout, stderr],
+            outside,
+        })
     }
+}
+
+/// Returns the program's end of an output stream. If the stream was requested, that is a pipe whose other end is added
+/// to `outside`; otherwise it is `/dev/null`.
+fn open_output(
+    root: &Root,
+    user: &User,
+    is_requested: bool,
+    outside: &mut Vec<OwnedFd>,
+) -> io::Result<OwnedFd> {
+    if !is_requested {
+        return Ok(root.null()?.into());
+    }
+
+    let (reader, writer) = pipe_for(user.uid)?;
+    outside.push(reader);
+    Ok(writer)
 }
 
 /// Returns the program's variables: the container's, `TERM` if it has a terminal, and those of the request, which take
@@ -243,6 +259,7 @@ fn environment(
             None => variables.remove(variable.as_str()),
         };
     }
+
     variables
         .into_iter()
         .map(|(name, value)| format!("{name}={value}"))

@@ -29,17 +29,17 @@ pub struct FilteringExecutor {
     pub args: Vec<String>,
     /// The whole environment, as `NAME=VALUE`.
     pub env: Vec<String>,
-    /// True if this process stays as the container's init process, and the program becomes its child.
+    /// True if this process remains as the container's init process, and the program becomes its child.
     pub is_init: bool,
     pub filters: Filters,
     pub capabilities: LinuxCapabilities,
     /// Receives the errno if the program cannot be executed; close-on-exec.
     pub error_pipe: Arc<File>,
-    /// Receives the master side of the terminal, if the program is to have one.
+    /// Receives the master side of the terminal, if the program needs one.
     pub terminal: Option<Arc<UnixStream>>,
 }
 
-/// Reads the other end of [`FilteringExecutor::error_pipe`]. Returns when the program runs, or with the error of
+/// Reads the other end of [`FilteringExecutor::error_pipe`]. Returns once the program is running, or with the error of
 /// execve(2).
 pub fn await_exec(mut error_pipe: impl Read) -> io::Result<()> {
     let mut errno = [0; size_of::<i32>()];
@@ -62,17 +62,22 @@ impl Executor for FilteringExecutor {
             .arg0(&self.args[0])
             .env_clear()
             .envs(pairs);
+
         reset_signals();
         let forked = if self.is_init {
             init::fork_program(self.error_pipe.as_fd())
         } else {
             Ok(())
         };
-        let error = forked.err().unwrap_or_else(|| command.exec());
-        let _ = (&*self.error_pipe)
-            .write_all(&error.raw_os_error().unwrap_or(libc::EINVAL).to_ne_bytes());
+        let error = match forked {
+            Ok(()) => command.exec(), // returns only on failure
+            Err(error) => error,
+        };
+
+        let errno = error.raw_os_error().unwrap_or(libc::EINVAL);
+        let _ = (&*self.error_pipe).write_all(&errno.to_ne_bytes());
         if self.is_init {
-            // SAFETY: this only ends the process. The runtime must not go on, as its descriptors are closed.
+            // SAFETY: this only exits the process. The runtime must not continue, because its descriptors are closed.
             unsafe { libc::_exit(libc::EXIT_FAILURE) };
         }
         Err(ExecutorError::Other(format!(
@@ -86,19 +91,21 @@ impl Executor for FilteringExecutor {
     fn validate(&self, _spec: &Spec) -> Result<(), ExecutorValidationError> {
         // libcontainer calls this link `/dev/kcore`, and runc `/dev/core`. Some kernels have no such file.
         let _ = fs::rename("/dev/kcore", "/dev/core");
-        let failed = |what, error| {
-            ExecutorValidationError::ArgValidationError(format!("failed to {what}: {error}"))
-        };
-        self.terminal
-            .as_deref()
-            .map_or(Ok(()), set_up_terminal)
-            .map_err(|error| failed("open a terminal", error))?;
+
+        if let Some(supervisor) = &self.terminal {
+            set_up_terminal(supervisor)
+                .map_err(|error| validation_error("open a terminal", error))?;
+        }
         restrict(&self.capabilities, &self.filters)
-            .map_err(|error| failed("drop privileges", error))
+            .map_err(|error| validation_error("drop privileges", error))
     }
 
     /// Does nothing, because `exec` passes the whole environment.
     fn setup_envs(&self, _envs: HashMap<String, String>) -> Result<(), ExecutorSetEnvsError> {
         Ok(())
     }
+}
+
+fn validation_error(action: &str, error: io::Error) -> ExecutorValidationError {
+    ExecutorValidationError::ArgValidationError(format!("failed to {action}: {error}"))
 }

@@ -1,7 +1,7 @@
 //! The health of one container: starts its checks when they are due, and stores the results.
 //!
-//! This decides nothing: [`Checks`] determines when a check is due and what follows from its result. The state is in
-//! the supervisor, so checks continue while the daemon is down.
+//! This module makes no decisions: [`Checks`] determines when a check is due and what follows from its result. The
+//! state is in the supervisor, so checks continue while the daemon is down.
 
 use std::io::{self, Read};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -29,7 +29,7 @@ const PAUSED_POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Monitor {
     directory: BundleDir,
     cgroup: String,
-    /// No check begins before this time, as the container was paused.
+    /// No check starts before this time, because the container was paused.
     not_before: Time,
     policy: Policy,
     checks: Checks,
@@ -51,85 +51,82 @@ struct RunningCheck {
 impl Monitor {
     /// Starts the checks of a container that was just started.
     pub fn new(directory: &BundleDir, cgroup: &str, policy: &Policy) -> Self {
-        let checks = Checks::new(policy, Time(0));
-        let directory = directory.clone();
-        let cgroup = cgroup.to_owned();
-        let policy = policy.clone();
-        let origin = Instant::now();
-        let record = HealthRecord::starting();
         Self {
-            directory,
-            cgroup,
+            directory: directory.clone(),
+            cgroup: cgroup.to_owned(),
             not_before: Time(0),
-            policy,
-            checks,
-            origin,
+            policy: policy.clone(),
+            checks: Checks::new(policy, Time(0)),
+            origin: Instant::now(),
             running: None,
-            record,
+            record: HealthRecord::starting(),
         }
     }
 
-    /// Returns a descriptor that becomes readable when [`Monitor::tick`] has something to do; `None` if no check runs.
+    /// Returns a descriptor that becomes readable when [`Monitor::tick`] has work; `None` if no check is running.
     pub fn poll_fds(&self) -> Option<BorrowedFd<'_>> {
         self.running.as_ref().map(|running| running.output.as_fd())
     }
 
-    /// Returns the time after which [`Monitor::tick`] has something to do in any case.
+    /// Returns the time after which [`Monitor::tick`] has work even if the descriptor stays idle.
     pub fn timeout(&self) -> Duration {
-        let due = self
-            .running
-            .as_ref()
-            .map_or(self.due(), |running| self.deadline(running));
+        let due = match &self.running {
+            Some(running) => self.deadline(running),
+            None => self.due(),
+        };
         due.since(self.now())
     }
 
     /// Starts a check that is due, or reads the output of the running one and stores its result if it has exited.
     pub fn tick(&mut self) {
-        if let Some(mut running) = self.running.take() {
-            if running.read_output() {
-                if self.now() < self.deadline(&running) {
-                    self.running = Some(running);
-                    return;
-                }
-                let _ = running.child.kill();
-            }
-            let code = running
-                .child
-                .wait()
-                .ok()
-                .and_then(|status| status.code())
-                .unwrap_or(-1);
-            let output = String::from_utf8_lossy(&running.text).into_owned();
-            let check = CheckRecord {
-                began: running.began_wall,
-                ended: wall_now(),
-                code,
-                output,
-            };
-            // A check in a paused container says nothing about its program.
-            if !cgroup::is_frozen(&self.cgroup) {
-                self.take_result(running.began, check);
-            }
+        if let Some(running) = self.running.take() {
+            self.poll_check(running);
         } else if self.now() >= self.due() {
-            if cgroup::is_frozen(&self.cgroup) {
-                self.not_before = self.now() + PAUSED_POLL_INTERVAL;
+            self.start_check();
+        }
+    }
+
+    /// Reads the output of a check, and records its result if it has exited or is overdue.
+    fn poll_check(&mut self, mut running: RunningCheck) {
+        if running.read_output() {
+            if self.now() < self.deadline(&running) {
+                self.running = Some(running);
                 return;
             }
-            let began = self.now();
-            match RunningCheck::spawn(&self.directory, began) {
-                Ok(running) => self.running = Some(running),
-                Err(error) => {
-                    let output = format!("failed to run the health check: {error}");
-                    self.take_result(
-                        began,
-                        CheckRecord {
-                            began: wall_now(),
-                            ended: wall_now(),
-                            code: -1,
-                            output,
-                        },
-                    );
-                }
+            let _ = running.child.kill();
+        }
+
+        let status = running.child.wait().ok();
+        let check = CheckRecord {
+            began: running.began_wall,
+            ended: wall_now(),
+            code: status.and_then(|status| status.code()).unwrap_or(-1),
+            output: String::from_utf8_lossy(&running.text).into_owned(),
+        };
+        // A check in a paused container says nothing about its program.
+        if !cgroup::is_frozen(&self.cgroup) {
+            self.record_result(running.began, check);
+        }
+    }
+
+    /// Starts a check, or postpones it if the container is paused.
+    fn start_check(&mut self) {
+        if cgroup::is_frozen(&self.cgroup) {
+            self.not_before = self.now() + PAUSED_POLL_INTERVAL;
+            return;
+        }
+
+        let began = self.now();
+        match RunningCheck::spawn(&self.directory, began) {
+            Ok(running) => self.running = Some(running),
+            Err(error) => {
+                let check = CheckRecord {
+                    began: wall_now(),
+                    ended: wall_now(),
+                    code: -1,
+                    output: format!("failed to run the health check: {error}"),
+                };
+                self.record_result(began, check);
             }
         }
     }
@@ -146,7 +143,7 @@ impl Monitor {
         running.began + self.policy.timeout.saturating_add(KILL_MARGIN)
     }
 
-    fn take_result(&mut self, began: Time, check: CheckRecord) {
+    fn record_result(&mut self, began: Time, check: CheckRecord) {
         self.checks
             .record_result(&self.policy, began, check.code == 0, self.now());
         let status = self.checks.status();
@@ -154,13 +151,15 @@ impl Monitor {
             self.record.status = status;
             self.record.output = check.output.clone();
         }
+
         self.record.failures = self.checks.failures();
         self.record.totals.all += 1;
         self.record.totals.failed += u64::from(check.code != 0);
         self.record.log.push(check);
         let excess = self.record.log.len().saturating_sub(CHECK_LOG_MAX);
         self.record.log.drain(..excess);
-        // This fails on a full disk. Then the next check writes the record.
+
+        // This fails on a full disk, in which case the next check writes the record.
         let _ = write_json(&self.directory.path("health.json"), &self.record);
     }
 }
@@ -177,6 +176,7 @@ impl RunningCheck {
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
             .spawn()?;
+
         match child.stdout.take() {
             Some(output) if rustix::io::ioctl_fionbio(&output, true).is_ok() => Ok(Self {
                 child,
@@ -192,7 +192,7 @@ impl RunningCheck {
         }
     }
 
-    /// Reads the output so far. Returns true if more will come: the process keeps its output open until it ends.
+    /// Reads the available output. Returns true if more will come: the process keeps its output open until it exits.
     fn read_output(&mut self) -> bool {
         let mut buffer = [0; OUTPUT_BYTES_MAX];
         loop {

@@ -20,13 +20,13 @@ use crate::embedded::cgroup;
 const NESTING: &str = "if this machine is an LXC container, allow nesting ('pct set ID --features nesting=1' on a Proxmox \
                        host) and restart it";
 
-/// Returns why no container can start on this machine, as a text for operators; `None` if they can. `scratch` names a
-/// directory below the data directory, which is created and removed.
+/// Returns a message for operators that says why no container can start on this machine; `None` if containers can
+/// start. `scratch` names a directory below the data directory, which is created and removed.
 pub fn find_problem(data_dir: &Path, scratch: &str) -> Option<String> {
     let directory = data_dir.join(scratch);
     let path = directory.as_path();
 
-    // The mounts are in a namespace of this thread's own, which ends with it.
+    // The mounts are in a namespace that is private to the thread, and is destroyed with it.
     let result = std::thread::scope(|scope| scope.spawn(|| try_all(path)).join());
     if let Err(error) = remove_tree(path) {
         tracing::warn!(directory = %path.display(), %error, "failed to clean up after the host check");
@@ -101,6 +101,7 @@ fn layer_message(data_dir: &Path, error: &io::Error) -> String {
         return "this kernel has no overlayfs, which containers need: load the module overlay"
             .to_owned();
     }
+
     let path = data_dir
         .canonicalize()
         .unwrap_or_else(|_| data_dir.to_owned());
@@ -119,9 +120,10 @@ fn file_system<'a>(mounts: &'a str, path: &Path) -> Option<&'a str> {
         let (mount, source) = line.split_once(" - ")?;
         Some((mount.split(' ').nth(4)?, source.split(' ').next()?))
     });
-    // Of several mounts on one directory the last one is seen.
-    let above = mounts.filter(|(point, _)| path.starts_with(point.replace("\\040", " ")));
-    above
+
+    // If several mounts share a mount point, the last one is visible.
+    mounts
+        .filter(|(point, _)| path.starts_with(point.replace("\\040", " ")))
         .max_by_key(|(point, _)| point.len())
         .map(|(_, kind)| kind)
 }

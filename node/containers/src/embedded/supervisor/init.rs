@@ -15,10 +15,10 @@ use rustix::thread::{CapabilitySet, CapabilitySets, set_capabilities, set_name};
 /// The first descriptor after the standard streams.
 const FIRST_OTHER_FD: u32 = 3;
 
-/// Starts the process that is to execute the program, and returns in that process only. All descriptors but the
-/// standard streams and `error_pipe` are closed, so the caller must end by exec or `_exit`, and drop nothing.
+/// Forks the process that will execute the program, and returns in that process only. All descriptors except the
+/// standard streams and `error_pipe` are closed, so the caller must finish with exec or `_exit`, and drop nothing.
 pub(super) fn fork_program(error_pipe: BorrowedFd<'_>) -> io::Result<()> {
-    // The program can see the descriptors of its init process, and these lead to the node's files.
+    // The program can see the descriptors of its init process, and these give access to the node's files.
     let kept = error_pipe.as_raw_fd().unsigned_abs();
     if kept > FIRST_OTHER_FD {
         close_range(FIRST_OTHER_FD, kept - 1)?;
@@ -41,7 +41,7 @@ pub(super) fn fork_program(error_pipe: BorrowedFd<'_>) -> io::Result<()> {
             become_init()?;
             close_range(kept, kept)?;
             let status = supervise(program, &signals);
-            // SAFETY: this ends the process without running any code of the supervisor.
+            // SAFETY: this exits the process without running any code of the supervisor.
             unsafe { libc::_exit(status) }
         }
     }
@@ -58,11 +58,12 @@ fn become_init() -> io::Result<()> {
         set_capabilities(None, none)?;
     }
     set_name(c"docker-init")?;
-    // Scripts write to the container's log by `/proc/1/fd/1`.
+    // Scripts write to the container's log through `/proc/1/fd/1`.
     Ok(set_dumpable_behavior(DumpableBehavior::Dumpable)?)
 }
 
-/// Returns the exit code of the program, or 128 and the number of the signal that has ended it.
+/// Forwards signals and reaps children until the program exits. Returns its exit code, or 128 + the signal that killed
+/// it.
 fn supervise(program: libc::pid_t, signals: &libc::sigset_t) -> i32 {
     loop {
         // SAFETY: the set is initialised, and no details are asked for.
@@ -75,11 +76,11 @@ fn supervise(program: libc::pid_t, signals: &libc::sigset_t) -> i32 {
 
         let mut status = 0;
         // SAFETY: the status outlives the call.
-        while let ended @ 1.. = unsafe { libc::waitpid(-1, &raw mut status, libc::WNOHANG) } {
-            if ended == program && libc::WIFSIGNALED(status) {
+        while let child @ 1.. = unsafe { libc::waitpid(-1, &raw mut status, libc::WNOHANG) } {
+            if child == program && libc::WIFSIGNALED(status) {
                 return 128 + libc::WTERMSIG(status);
             }
-            if ended == program {
+            if child == program {
                 return libc::WEXITSTATUS(status);
             }
         }

@@ -9,7 +9,7 @@ use shoal_network::interfaces::{
 };
 use shoal_protocol::spec::NodeNetwork;
 
-use super::error::SuperviseError;
+use super::error::{SuperviseError, failed};
 use crate::embedded::bundle::Bundle;
 
 pub mod etc_files;
@@ -24,34 +24,38 @@ pub fn configure(bundle: &Bundle) -> Result<(), SuperviseError> {
     if network == NodeNetwork::Host {
         return Ok(()); // the network is the node's, which a task must not change
     }
-    // This comes before the task's own kernel parameters, which may enable IPv6.
+
+    // This precedes the task's own kernel parameters, which may enable IPv6.
     let interface = if network == NodeNetwork::None {
         "lo"
     } else {
         INTERFACE
     };
-    let failed = |error| SuperviseError::io("failed to set up the network", error);
-    disable_ipv6(interface).map_err(failed)?;
+    let what = "failed to set up the network";
+    disable_ipv6(interface).map_err(failed(what))?;
     for (interface, attachment) in bundle.interfaces() {
-        configure_ipv6(&interface, &attachment).map_err(failed)?;
+        configure_ipv6(&interface, &attachment).map_err(failed(what))?;
     }
+
+    set_sysctls(bundle)?;
+    with_netlink(async |handle| bring_up(&handle, bundle).await).map_err(failed(what))
+}
+
+/// Sets the kernel parameters of the network namespace: Docker's defaults, and then the task's own.
+fn set_sysctls(bundle: &Bundle) -> Result<(), SuperviseError> {
     // As in Docker, users other than root may listen on low ports and send pings. A kernel without these settings needs
     // no other change.
     let _ = fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0");
     let _ = fs::write("/proc/sys/net/ipv4/ping_group_range", "0 2147483647");
-    for (name, value) in bundle
-        .plan
-        .spec
-        .sysctls
-        .iter()
-        .filter(|(name, _)| is_network(name))
-    {
-        // The names contain no path separators: that was checked with the spec.
+
+    let sysctls = &bundle.plan.spec.sysctls;
+    for (name, value) in sysctls.iter().filter(|(name, _)| is_network(name)) {
+        // Validation of the spec has ensured that the names contain no path separators.
         let path = format!("/proc/sys/{}", name.replace('.', "/"));
         fs::write(path, value)
             .map_err(|error| SuperviseError::invalid(&format!("sysctl {name}={value}"), &error))?;
     }
-    with_netlink(async |handle| bring_up(&handle, bundle).await).map_err(failed)
+    Ok(())
 }
 
 /// Returns true if a kernel parameter belongs to the network namespace. The supervisor sets those itself, as it owns
@@ -70,15 +74,17 @@ async fn bring_up(handle: &Handle, bundle: &Bundle) -> Result<(), rtnetlink::Err
     if bundle.plan.network == NodeNetwork::None {
         return Ok(());
     }
+
     if bundle.is_on_bridge() {
         bring_up_interface(handle, INTERFACE, bundle.address, bundle.prefix).await?;
     }
     for (interface, attachment) in bundle.interfaces() {
         bring_up_attachment(handle, &interface, &attachment).await?;
     }
-    let default_route = bundle.default_route().map(|attachment| attachment.gateway);
-    match default_route.or(Some(bundle.gateway).filter(|_| bundle.is_on_bridge())) {
-        Some(gateway) => set_default_route(handle, gateway).await,
+
+    match bundle.default_route() {
+        Some(attachment) => set_default_route(handle, attachment.gateway).await,
+        None if bundle.is_on_bridge() => set_default_route(handle, bundle.gateway).await,
         None => Ok(()),
     }
 }

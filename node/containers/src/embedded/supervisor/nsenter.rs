@@ -2,7 +2,7 @@
 //! user, capabilities and the seccomp filter.
 //!
 //! The runtime could do this, too, but not safely: its process is visible in the container while it still has the
-//! host's files, and a container that may trace (`SYS_PTRACE`) reaches them by `/proc/PID/root`.
+//! host's files, and a container that may trace (`SYS_PTRACE`) reaches them through `/proc/PID/root`.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -24,7 +24,7 @@ use rustix::thread::{
     set_no_new_privs, set_thread_groups, set_thread_res_gid, set_thread_res_uid,
 };
 
-use super::error::SuperviseError;
+use super::error::{SuperviseError, failed};
 use super::security::seccomp::Filters;
 use super::{OOM_SCORE, filters};
 use crate::embedded::bundle::Bundle;
@@ -36,14 +36,14 @@ pub struct ExecSpec {
     pub program: String,
     /// The whole environment, as `NAME=VALUE`.
     pub env: Vec<String>,
-    /// Arguments, directory, user, rights and limits, as the runtime specification has them.
+    /// Arguments, directory, user, privileges and limits, in the format of the runtime specification.
     pub process: Process,
     /// Standard input, output and error.
     pub streams: [OwnedFd; 3],
 }
 
-/// Executes a program in a container and returns its process ID. The program is a child of this process, which itself
-/// is in the container's namespaces afterwards. `container` is the container's first process.
+/// Executes a program in a container and returns its process ID. The program is a child of this process, which remains
+/// in the container's namespaces afterwards. `container` is the pidfd of the container's first process.
 pub fn enter(bundle: &Bundle, container: &OwnedFd, spec: ExecSpec) -> Result<Pid, SuperviseError> {
     let ExecSpec {
         program,
@@ -54,6 +54,7 @@ pub fn enter(bundle: &Bundle, container: &OwnedFd, spec: ExecSpec) -> Result<Pid
     let filters = filters(bundle).map_err(|error| {
         SuperviseError::Failed(format!("failed to compile the seccomp filter: {error}"))
     })?;
+
     let args = process.args().clone().unwrap_or_default();
     let mut command = Command::new(&program);
     command
@@ -66,22 +67,20 @@ pub fn enter(bundle: &Bundle, container: &OwnedFd, spec: ExecSpec) -> Result<Pid
     command.stdin(stdin).stdout(stdout).stderr(stderr);
 
     if let Some(score) = process.oom_score_adj() {
-        fs::write(OOM_SCORE, score.to_string())
-            .map_err(|error| SuperviseError::io("failed to set the OOM score", error))?;
+        fs::write(OOM_SCORE, score.to_string()).map_err(failed("failed to set the OOM score"))?;
     }
-    let groups = cgroup::open_procs_files(&bundle.cgroup).map_err(|error| {
-        SuperviseError::io("failed to open the container's control group", error)
-    })?;
+    let groups = cgroup::open_procs_files(&bundle.cgroup)
+        .map_err(failed("failed to open the container's control group"))?;
     // Processes in the container must not see which files this process and its child have open.
-    set_dumpable_behavior(DumpableBehavior::NotDumpable).map_err(|error| {
-        SuperviseError::io("failed to protect this process from the container", error)
-    })?;
+    set_dumpable_behavior(DumpableBehavior::NotDumpable)
+        .map_err(failed("failed to protect this process from the container"))?;
     if let Some(profile) = process.apparmor_profile() {
         // The profile applies at the next exec. It is set now, because the container's `/proc` cannot be trusted.
         apparmor::apply_profile(profile).map_err(|error| {
             SuperviseError::Failed(format!("failed to apply the AppArmor profile: {error}"))
         })?;
     }
+
     // All namespaces are entered at once, before the container can see a process. The pidfd guards against PID reuse.
     let namespaces = ThreadNameSpaceType::MOUNT
         | ThreadNameSpaceType::PROCESS_ID
@@ -90,7 +89,8 @@ pub fn enter(bundle: &Bundle, container: &OwnedFd, spec: ExecSpec) -> Result<Pid
         | ThreadNameSpaceType::HOST_NAME_AND_NIS_DOMAIN_NAME
         | ThreadNameSpaceType::CONTROL_GROUP;
     move_into_thread_name_spaces(container.as_fd(), namespaces)
-        .map_err(|error| SuperviseError::io("failed to enter the container's namespaces", error))?;
+        .map_err(failed("failed to enter the container's namespaces"))?;
+
     // SAFETY: this process has one thread, so its child may call any function.
     unsafe { command.pre_exec(move || confine(&groups, &process, &filters)) };
     let child = command
@@ -105,11 +105,13 @@ fn confine(groups: &[File], process: &Process, filters: &Filters) -> io::Result<
     for mut group in groups {
         group.write_all(b"0")?; // 0 means the writer itself
     }
+
     reset_signals();
     setsid()?;
     if isatty(io::stdin()) {
         ioctl_tiocsctty(io::stdin())?;
     }
+
     let system = create_syscall();
     for limit in process.rlimits().iter().flatten() {
         system.set_rlimit(limit).map_err(io::Error::other)?;
@@ -118,6 +120,7 @@ fn confine(groups: &[File], process: &Process, filters: &Filters) -> io::Result<
     if process.no_new_privileges() == Some(true) {
         set_no_new_privs(true)?;
     }
+
     let uid = Uid::from_raw(process.user().uid());
     let gid = Gid::from_raw(process.user().gid());
     let supplementary: Vec<Gid> = process
@@ -131,6 +134,7 @@ fn confine(groups: &[File], process: &Process, filters: &Filters) -> io::Result<
     set_keep_capabilities(true)?; // across the change of user
     set_thread_res_gid(gid, gid, gid)?;
     set_thread_res_uid(uid, uid, uid)?;
+
     reset_effective(&*system).map_err(io::Error::other)?;
     let capabilities = process
         .capabilities()
@@ -148,12 +152,13 @@ pub fn reset_signals() {
     }
 }
 
-/// Installs the seccomp filter and drops capabilities. The process must have changed its user already, and still have
-/// all capabilities.
+/// Installs the seccomp filter and drops capabilities. The process must already have changed its user, and must still
+/// have all capabilities.
 pub fn restrict(capabilities: &LinuxCapabilities, filters: &Filters) -> io::Result<()> {
     // Without `no_new_privs` this needs `CAP_SYS_ADMIN`, so it comes first. The filter allows the calls below.
     filters.install()?;
     drop_privileges(capabilities, &*create_syscall()).map_err(io::Error::other)?;
+
     // Without its parent, no process would read the program's output or record its exit code. The program can undo this
     // setting, and so does a set-user-ID program. So containers are killed by their cgroups.
     Ok(set_parent_process_death_signal(Some(Signal::KILL))?)

@@ -1,6 +1,6 @@
 //! The preflight check of a container: finds its user and its program in its file system without starting it.
 
-use super::error::SuperviseError;
+use super::error::{SuperviseError, failed};
 use super::find_program;
 use super::rootfs::{self, Root, mounts};
 use crate::embedded::bundle::{Bundle, BundleDir};
@@ -15,12 +15,13 @@ pub fn check_program(directory: &BundleDir, bundle: &Bundle) -> Result<(), Super
 }
 
 fn check_bundle(directory: &BundleDir, bundle: &Bundle) -> Result<(), SuperviseError> {
-    let failed = |error| SuperviseError::io("failed to mount the layers of the image", error);
+    let what = "failed to mount the layers of the image";
     // This needs a separate writable layer, because overlayfs allows each in one mount only.
     let scratch = BundleDir(directory.path(DIRECTORY));
-    rootfs::mount_layers(&scratch.0, &bundle.layers, false).map_err(failed)?;
-    let root = Root::open(&scratch.0).map_err(failed)?;
+    rootfs::mount_layers(&scratch.0, &bundle.layers, false).map_err(failed(what))?;
+    let root = Root::open(&scratch.0).map_err(failed(what))?;
     let is_complete = mounts::mount_existing(&scratch, bundle, &root)?;
+
     let found = root
         .user(&bundle.user, &bundle.plan.spec.groups)
         .and_then(|_| find_program(&root, bundle));

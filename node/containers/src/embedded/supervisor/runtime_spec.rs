@@ -17,7 +17,7 @@ use libcontainer::rootfs::utils::is_bind;
 use shoal_fs::read_json;
 use shoal_protocol::spec::container::Ulimit;
 
-use super::error::SuperviseError;
+use super::error::{SuperviseError, failed};
 use super::network;
 use super::network::etc_files::NETWORK_FILES;
 use super::rootfs::User;
@@ -75,6 +75,15 @@ pub struct Mounted {
     pub deferred: Vec<Mount>,
 }
 
+impl Mounted {
+    /// Returns true if a path is at or below a bind mount that is left to the runtime.
+    fn is_in_deferred_bind(&self, path: &Path) -> bool {
+        self.deferred
+            .iter()
+            .any(|mount| is_bind(mount) && path.starts_with(mount.destination()))
+    }
+}
+
 /// Builds the specification. It names no network namespace, because the container uses the supervisor's.
 pub fn build(
     bundle: &Bundle,
@@ -84,50 +93,48 @@ pub fn build(
     devices: &Devices,
     is_cgroup_v2: bool,
 ) -> Result<Spec> {
+    let process = main_process(bundle, user)?;
+    let root = RootBuilder::default()
+        .path(directory.join("rootfs"))
+        .readonly(bundle.plan.spec.read_only)
+        .build()?;
+
+    SpecBuilder::default()
+        .version("1.1.0")
+        .hostname(&bundle.hostname)
+        .root(root)
+        .process(process)
+        .mounts(mounts(directory, bundle, mounted)?)
+        .linux(linux(bundle, mounted, devices, is_cgroup_v2)?)
+        .build()
+}
+
+/// Builds the specification of the container's first process.
+fn main_process(bundle: &Bundle, user: &User) -> Result<Process> {
     let settings = &bundle.plan.spec;
-    let bounding = capabilities::granted(settings, devices::are_controlled(settings));
-    let bounding = bounding
+    let bounding = capabilities::granted(settings, devices::are_controlled(settings))
         .iter()
         .filter_map(|name| name.strip_prefix("CAP_")?.parse().ok())
         .collect();
+    let no_new_privileges = settings
+        .privileges
+        .is_some_and(|privileges| privileges.no_new_privileges);
+    let rlimits: Result<Vec<_>> = settings.ulimits.iter().map(rlimit).collect();
+
     let mut process = ProcessBuilder::default();
     if let Some(profile) = &bundle.profile {
         process = process.apparmor_profile(profile);
     }
-    let process = process
+    process
         .terminal(false)
         .user(user_of(user)?)
         .args(bundle.args.clone())
         .env(bundle.env.clone())
         .cwd(&bundle.dir)
-        .no_new_privileges(
-            settings
-                .privileges
-                .as_ref()
-                .is_some_and(|privileges| privileges.no_new_privileges),
-        )
+        .no_new_privileges(no_new_privileges)
         .oom_score_adj(settings.oom_score_adj) // without it, containers would be as protected as the daemon is
-        .rlimits(
-            settings
-                .ulimits
-                .iter()
-                .map(rlimit)
-                .collect::<Result<Vec<_>>>()?,
-        )
+        .rlimits(rlimits?)
         .capabilities(capability_sets(bounding, user)?)
-        .build()?;
-    SpecBuilder::default()
-        .version("1.1.0")
-        .hostname(&bundle.hostname)
-        .root(
-            RootBuilder::default()
-                .path(directory.join("rootfs"))
-                .readonly(settings.read_only)
-                .build()?,
-        )
-        .process(process)
-        .mounts(mounts(directory, bundle, mounted)?)
-        .linux(linux(bundle, mounted, devices, is_cgroup_v2)?)
         .build()
 }
 
@@ -143,9 +150,8 @@ pub fn without_capabilities(mut spec: Spec) -> Option<(Spec, LinuxCapabilities)>
 
 /// Returns the container's own process from its specification.
 pub fn process(directory: &BundleDir) -> std::result::Result<Process, SuperviseError> {
-    let spec: Option<Spec> = read_json(&directory.path(FILE)).map_err(|error| {
-        SuperviseError::io("failed to read the container's specification", error)
-    })?;
+    let spec: Option<Spec> = read_json(&directory.path(FILE))
+        .map_err(failed("failed to read the container's specification"))?;
     spec.and_then(|spec| spec.process().clone())
         .ok_or_else(|| SuperviseError::Failed("the container has no specification".to_owned()))
 }
@@ -162,6 +168,7 @@ pub fn exec_process(
         .as_ref()
         .and_then(|own| own.bounding().clone())
         .unwrap_or_default();
+
     process.set_capabilities(Some(capability_sets(bounding, user)?));
     process.set_user(user_of(user)?);
     process.set_args(Some(args.to_vec()));
@@ -169,7 +176,7 @@ pub fn exec_process(
     Ok(process)
 }
 
-/// Returns the capabilities of a process. As with Docker, users other than root have the bounding set alone.
+/// Returns the capabilities of a process. As with Docker, users other than root have only the bounding set.
 fn capability_sets(bounding: Capabilities, user: &User) -> Result<LinuxCapabilities> {
     let effective = if user.uid == 0 {
         bounding.clone()
@@ -212,39 +219,32 @@ fn linux(
     let namespaces = namespaces
         .into_iter()
         .map(|kind| LinuxNamespaceBuilder::default().typ(kind).build());
-    let sysctls = bundle
-        .plan
-        .spec
+
+    let settings = &bundle.plan.spec;
+    let sysctls: HashMap<_, _> = settings
         .sysctls
         .iter()
-        .filter(|(name, _)| !network::is_network(name));
-    let (masked, readonly) = if bundle.plan.spec.privileged {
+        .filter(|(name, _)| !network::is_network(name))
+        .map(|(name, value)| (name.clone(), value.clone()))
+        .collect();
+    let (masked, readonly) = if settings.privileged {
         Default::default()
     } else {
         (masked_paths(), readonly_paths())
     };
     // A node below a bind mount would be created on the host.
-    let is_mounted = |path: &Path| {
-        mounted
-            .deferred
-            .iter()
-            .any(|mount| is_bind(mount) && path.starts_with(mount.destination()))
-    };
     let nodes: Vec<_> = devices
         .nodes
         .values()
-        .filter(|node| !is_mounted(node.path()))
+        .filter(|node| !mounted.is_in_deferred_bind(node.path()))
         .cloned()
         .collect();
+
     LinuxBuilder::default()
         .cgroups_path(format!("/{}", bundle.cgroup))
         .namespaces(namespaces.collect::<Result<Vec<_>>>()?)
         .resources(resources(bundle, devices)?)
-        .sysctl(
-            sysctls
-                .map(|(name, value)| (name.clone(), value.clone()))
-                .collect::<HashMap<_, _>>(),
-        )
+        .sysctl(sysctls)
         .devices(nodes)
         .masked_paths(masked)
         .readonly_paths(readonly)
@@ -253,48 +253,70 @@ fn linux(
 
 /// Returns the paths that a container cannot read.
 fn masked_paths() -> Vec<String> {
-    let processors = fs::read_dir(CPU_DIRECTORY).into_iter().flatten().flatten();
-    let thermal = processors
-        .map(|processor| processor.path().join("thermal_throttle"))
-        .filter(|path| path.exists());
-    let mut thermal: Vec<String> = thermal
+    let cpus = fs::read_dir(CPU_DIRECTORY).into_iter().flatten().flatten();
+    let mut thermal: Vec<String> = cpus
+        .map(|cpu| cpu.path().join("thermal_throttle"))
+        .filter(|path| path.exists())
         .filter_map(|path| path.into_os_string().into_string().ok())
         .collect();
     thermal.sort_unstable();
-    let services = (!cgroup::is_unified()).then(|| SYSTEMD_CGROUPS.to_owned());
-    MASKED_PATHS
-        .map(str::to_owned)
-        .into_iter()
-        .chain(thermal)
-        .chain(services)
-        .collect()
+
+    let mut paths = Vec::from(MASKED_PATHS.map(str::to_owned));
+    paths.extend(thermal);
+    if !cgroup::is_unified() {
+        paths.push(SYSTEMD_CGROUPS.to_owned());
+    }
+    paths
 }
 
 /// Returns the paths that are read-only in a container. The hierarchies of cgroup v1 are among them, because the
 /// runtime mounts them writable whatever the mount's options say.
 fn readonly_paths() -> Vec<String> {
-    let hierarchies = fs::read_dir(CGROUP_ROOT).into_iter().flatten().flatten();
-    let hierarchies = hierarchies.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-    let names = hierarchies.map(|entry| entry.path().to_string_lossy().into_owned());
-    let names = names
-        .filter(|_| !cgroup::is_unified())
-        .chain([CGROUP_ROOT.to_owned()]);
-    READONLY_PATHS
-        .map(str::to_owned)
-        .into_iter()
-        .chain(names)
-        .collect()
+    let mut paths = Vec::from(READONLY_PATHS.map(str::to_owned));
+    if !cgroup::is_unified() {
+        let entries = fs::read_dir(CGROUP_ROOT).into_iter().flatten().flatten();
+        let hierarchies = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+        paths.extend(hierarchies.map(|entry| entry.path().to_string_lossy().into_owned()));
+    }
+    paths.push(CGROUP_ROOT.to_owned());
+    paths
 }
 
 /// Returns the mounts that the runtime adds to the root file system, except those whose targets the service uses
 /// itself.
 fn mounts(directory: &Path, bundle: &Bundle, mounted: &Mounted) -> Result<Vec<Mount>> {
-    let sysfs_access = if bundle.plan.spec.privileged {
-        "rw"
-    } else {
+    let mut mounts = default_mounts(bundle.plan.spec.privileged)?;
+
+    let access = if bundle.plan.spec.read_only {
         "ro"
+    } else {
+        "rw"
     };
-    let mut mounts = vec![
+    for name in NETWORK_FILES {
+        let target = format!("/etc/{name}");
+        let options = ["rbind", "rprivate", access];
+        mounts.push(mount(&target, "bind", directory.join(name), &options)?);
+    }
+    if let Some(init) = &bundle.init {
+        let options = ["bind", "ro", "nosuid", "nodev"];
+        mounts.push(mount(INIT, "bind", init, &options)?);
+    }
+
+    mounts.retain(|mount| {
+        !mounted
+            .targets
+            .iter()
+            .any(|target| mount.destination() == Path::new(target))
+    });
+    mounts.extend(mounted.deferred.iter().cloned());
+    Ok(mounts)
+}
+
+/// Returns the kernel's file systems, which every container gets.
+fn default_mounts(is_privileged: bool) -> Result<Vec<Mount>> {
+    let sysfs_access = if is_privileged { "rw" } else { "ro" };
+
+    Ok(vec![
         mount("/proc", "proc", "proc", &["nosuid", "noexec", "nodev"])?,
         mount(
             "/dev",
@@ -339,36 +361,7 @@ fn mounts(directory: &Path, bundle: &Bundle, mounted: &Mounted) -> Result<Vec<Mo
             "shm",
             &["nosuid", "noexec", "nodev", "mode=1777", "size=67108864"],
         )?,
-    ];
-    let access = if bundle.plan.spec.read_only {
-        "ro"
-    } else {
-        "rw"
-    };
-    for name in NETWORK_FILES {
-        mounts.push(mount(
-            &format!("/etc/{name}"),
-            "bind",
-            directory.join(name),
-            &["rbind", "rprivate", access],
-        )?);
-    }
-    if let Some(init) = &bundle.init {
-        mounts.push(mount(
-            INIT,
-            "bind",
-            init,
-            &["bind", "ro", "nosuid", "nodev"],
-        )?);
-    }
-    mounts.retain(|mount| {
-        !mounted
-            .targets
-            .iter()
-            .any(|target| mount.destination() == Path::new(target))
-    });
-    mounts.extend(mounted.deferred.iter().cloned());
-    Ok(mounts)
+    ])
 }
 
 /// Returns a mount in the format of the specification.
@@ -389,14 +382,14 @@ pub fn mount(
 
 /// Converts a limit. -1 means no limit.
 fn rlimit(limit: &Ulimit) -> Result<PosixRlimit> {
-    let value = |limit: i64| u64::try_from(limit).unwrap_or(u64::MAX);
-    let kind = format!("RLIMIT_{}", limit.name.to_ascii_uppercase()).parse::<PosixRlimitType>();
-    let kind =
-        kind.map_err(|_| OciSpecError::Other(format!("invalid ulimit type: {}", limit.name)))?;
+    let kind = format!("RLIMIT_{}", limit.name.to_ascii_uppercase())
+        .parse::<PosixRlimitType>()
+        .map_err(|_| OciSpecError::Other(format!("invalid ulimit type: {}", limit.name)))?;
+
     PosixRlimitBuilder::default()
         .typ(kind)
-        .soft(value(limit.soft))
-        .hard(value(limit.hard))
+        .soft(u64::try_from(limit.soft).unwrap_or(u64::MAX))
+        .hard(u64::try_from(limit.hard).unwrap_or(u64::MAX))
         .build()
 }
 
@@ -408,6 +401,7 @@ fn resources(bundle: &Bundle, devices: &Devices) -> Result<LinuxResources> {
         .build()?;
     let mut resources =
         LinuxResourcesBuilder::default().devices([&[default], &devices.rules[..]].concat());
+
     if let Some(limit) = limits.memory {
         let mut memory = LinuxMemoryBuilder::default().limit(limit);
         if cgroup::limits_swap() {
@@ -417,12 +411,10 @@ fn resources(bundle: &Bundle, devices: &Devices) -> Result<LinuxResources> {
         resources = resources.memory(memory.build()?);
     }
     if let Some(quota) = limits.quota {
-        resources = resources.cpu(
-            LinuxCpuBuilder::default()
-                .quota(quota)
-                .period(cgroup::CPU_PERIOD_MICROS)
-                .build()?,
-        );
+        let cpu = LinuxCpuBuilder::default()
+            .quota(quota)
+            .period(cgroup::CPU_PERIOD_MICROS);
+        resources = resources.cpu(cpu.build()?);
     }
     if let Some(limit) = limits.processes {
         resources = resources.pids(LinuxPidsBuilder::default().limit(limit).build()?);

@@ -1,7 +1,7 @@
 //! Handles SIGTERM for the supervisor, as at a shutdown of the host: stops the container gracefully first.
 //!
-//! Init systems signal all processes at once, also those in the container, and kill the rest after a timeout (systemd:
-//! 90 s). If the unit `shoal-containers` is installed, it has stopped the containers before.
+//! Init systems signal all processes at once, including those in the container, and kill the rest after a timeout
+//! (systemd: 90 s). If the unit `shoal-containers` is installed, it has already stopped the containers.
 
 use std::io::{self, PipeReader, Read, pipe};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -14,10 +14,10 @@ use crate::embedded::{cgroup, process};
 
 /// Upper bound on the stop timeout. Every init system times out much earlier.
 const GRACE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
-/// Time after which a container that is still there is killed again.
+/// Interval at which the kill is repeated while the container has not exited.
 const KILL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A handler for SIGTERM that ends a container.
+/// A handler for SIGTERM that stops a container.
 pub struct Termination {
     /// Has one byte for each signal received.
     signals: PipeReader,
@@ -29,7 +29,7 @@ pub struct Termination {
 }
 
 impl Termination {
-    /// Starts to handle SIGTERM. A container that is started later does not inherit this.
+    /// Installs the handler for SIGTERM. A container that is started later does not inherit it.
     pub fn new(bundle: &Bundle) -> io::Result<Self> {
         let (signals, writer) = pipe()?;
         signal_hook::low_level::pipe::register(Signal::TERM.as_raw(), writer)?;

@@ -6,7 +6,7 @@ use shoal_protocol::spec::container::Ulimit;
 use super::error::SuperviseError;
 
 /// Raises the hard limits of this process to those of its container. Whether the kernel allows that depends on
-/// capabilities, user namespaces and `fs.nr_open`, so only the attempt tells.
+/// capabilities, user namespaces and `fs.nr_open`, so the only way to find out is to try.
 pub(super) fn check(ulimits: &[Ulimit]) -> Result<(), SuperviseError> {
     for Ulimit { name, hard, .. } in ulimits {
         let Some(resource) = resource(name) else {

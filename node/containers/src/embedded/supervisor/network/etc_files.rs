@@ -23,38 +23,13 @@ const LOCAL_HOSTS: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip
 
 /// Writes the files to the container's directory, from which they are mounted.
 pub fn write(directory: &Path, bundle: &Bundle) -> io::Result<()> {
-    let mut hosts = match bundle.plan.network {
-        NodeNetwork::Host => read_host_file()?,
-        NodeNetwork::Bridge | NodeNetwork::None => LOCAL_HOSTS.to_owned(),
-    };
-    for entry in &bundle.plan.spec.hosts {
-        hosts.push_str(&host_entry(entry, &bundle.gateway.to_string()));
-    }
-    // A container without a network of its own has only loopback addresses. Source: Debian's installer, which uses this
-    // one for such hosts.
-    let address = match bundle.plan.network {
-        NodeNetwork::Bridge => Some(bundle.address).filter(|_| bundle.is_on_bridge()),
-        NodeNetwork::Host | NodeNetwork::None => Some(Ipv4Addr::new(127, 0, 1, 1)),
-    };
-    // The addresses in the cluster's networks come first, because databases announce the first one that they find.
-    for address in bundle
-        .plan
-        .attachments
-        .iter()
-        .map(|attachment| attachment.address)
-        .chain(address)
-    {
-        let short = bundle
-            .hostname
-            .split_once('.')
-            .map_or_else(String::new, |(short, _)| format!(" {short}"));
-        hosts.push_str(&format!("{address}\t{}{short}\n", bundle.hostname));
-    }
-    let resolv = resolv_conf(&bundle.plan).to_string();
-    for (name, text) in NETWORK_FILES
-        .iter()
-        .zip([hosts, format!("{}\n", bundle.hostname), resolv])
-    {
+    let contents = [
+        hosts(bundle)?,
+        format!("{}\n", bundle.hostname),
+        resolv_conf(&bundle.plan).to_string(),
+    ];
+
+    for (name, text) in NETWORK_FILES.iter().zip(contents) {
         let path = directory.join(name);
         fs::write(&path, text)?;
         // They must be world-readable, whatever the daemon's umask is.
@@ -63,13 +38,44 @@ pub fn write(directory: &Path, bundle: &Bundle) -> io::Result<()> {
     Ok(())
 }
 
+/// Returns the content of a container's `/etc/hosts`.
+fn hosts(bundle: &Bundle) -> io::Result<String> {
+    let mut hosts = match bundle.plan.network {
+        NodeNetwork::Host => read_host_file()?,
+        NodeNetwork::Bridge | NodeNetwork::None => LOCAL_HOSTS.to_owned(),
+    };
+    for entry in &bundle.plan.spec.hosts {
+        hosts.push_str(&host_entry(entry, &bundle.gateway.to_string()));
+    }
+
+    // The addresses in the cluster's networks come first, because databases announce the first one that they find.
+    let attachments = bundle.plan.attachments.iter();
+    let mut addresses: Vec<Ipv4Addr> = attachments.map(|attachment| attachment.address).collect();
+    match bundle.plan.network {
+        NodeNetwork::Bridge if bundle.is_on_bridge() => addresses.push(bundle.address),
+        NodeNetwork::Bridge => {}
+        // A container without a network of its own has only loopback addresses. Source: Debian's installer, which uses
+        // this one for such hosts.
+        NodeNetwork::Host | NodeNetwork::None => addresses.push(Ipv4Addr::new(127, 0, 1, 1)),
+    }
+
+    let names = match bundle.hostname.split_once('.') {
+        Some((short, _)) => format!("{} {short}", bundle.hostname),
+        None => bundle.hostname.clone(),
+    };
+    for address in addresses {
+        hosts.push_str(&format!("{address}\t{names}\n"));
+    }
+    Ok(hosts)
+}
+
 /// Returns true if a container is in no network, and its `resolv.conf` points to the daemon's DNS server.
 pub fn uses_daemon_dns(directory: &Path, plan: &ContainerPlan) -> bool {
     let is_bridge_only = plan.attachments.is_empty() && plan.network == NodeNetwork::Bridge;
     is_bridge_only && ResolvConf::read(&directory.join("resolv.conf")).servers == [RESOLVER.into()]
 }
 
-/// Returns the machine's own entries, which Docker gives to a container in the machine's network.
+/// Returns the host's own entries, which Docker gives to a container in the host's network.
 fn read_host_file() -> io::Result<String> {
     match fs::read("/etc/hosts") {
         Ok(bytes) => Ok(format!("{}\n", String::from_utf8_lossy(&bytes).trim_end())),
@@ -80,28 +86,29 @@ fn read_host_file() -> io::Result<String> {
 
 fn host_entry(entry: &str, gateway: &str) -> String {
     let words: Vec<&str> = entry.split_whitespace().collect();
-    match words.split_first() {
-        Some((&address, names)) => {
-            let address = if address == HOST_GATEWAY {
-                gateway
-            } else {
-                address
-            };
-            format!("{address}\t{}\n", names.join(" "))
-        }
-        None => String::new(),
-    }
+    let Some((&address, names)) = words.split_first() else {
+        return String::new();
+    };
+
+    let address = if address == HOST_GATEWAY {
+        gateway
+    } else {
+        address
+    };
+    format!("{address}\t{}\n", names.join(" "))
 }
 
 fn resolv_conf(plan: &ContainerPlan) -> ResolvConf {
     if plan.network == NodeNetwork::Host {
         return ResolvConf::from_host().with_overrides(&plan.spec.dns);
     }
+
     let mut conf = ResolvConf::from_host_upstream();
     // A container reaches neither the machine's loopback interface nor IPv6 addresses outside the cluster's networks.
     conf.servers
         .retain(|server| server.address.is_ipv4() && !server.address.is_loopback());
     conf = conf.with_overrides(&plan.spec.dns);
+
     if !plan.attachments.is_empty() {
         // This resolver asks the container's own servers for names that no network has.
         conf.servers = vec![RESOLVER.into()];

@@ -20,7 +20,7 @@ use rustix::thread::{UnshareFlags, unshare_unsafe};
 
 pub use self::init_layer::is_init_layer_path;
 pub use self::users::User;
-use super::error::SuperviseError;
+use super::error::{SuperviseError, failed};
 use crate::driver::{ExecFailure, path_lookup};
 
 pub mod access;
@@ -36,7 +36,7 @@ const LINKS_MAX: usize = 40;
 /// Upper bound on the part of `/etc/passwd` or `/etc/group` that is read, in bytes. Entries after it are not found.
 const DATABASE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-/// Hides mounts that are made from now on from the host. Unmounts by the host still take effect here.
+/// Hides future mounts from the host. Unmounts by the host still take effect here.
 pub fn detach_mounts() -> io::Result<()> {
     Ok(mount_change(
         "/",
@@ -44,27 +44,34 @@ pub fn detach_mounts() -> io::Result<()> {
     )?)
 }
 
-/// Calls `work` on a thread with a mount namespace of its own, which ends with it.
+/// Calls `work` on a thread with its own mount namespace, which is destroyed when the thread exits.
 pub fn in_mount_namespace<T: Send>(
     work: impl FnOnce() -> Result<T, SuperviseError> + Send,
 ) -> Result<T, SuperviseError> {
-    let unshared = || {
-        let failed = |error| SuperviseError::io("failed to create a mount namespace", error);
-        // SAFETY: only mounts are separated; file descriptor tables stay shared.
-        unsafe { unshare_unsafe(UnshareFlags::NEWNS) }.map_err(|error| failed(error.into()))?;
-        detach_mounts().map_err(failed)?;
-        work()
-    };
-    let done = thread::scope(|scope| scope.spawn(unshared).join());
-    done.unwrap_or_else(|_| {
+    let joined = thread::scope(|scope| {
+        let thread = scope.spawn(|| {
+            unshare_mounts().map_err(failed("failed to create a mount namespace"))?;
+            work()
+        });
+        thread.join()
+    });
+
+    joined.unwrap_or_else(|_| {
         Err(SuperviseError::Failed(
             "failed to access the container's files: the thread panicked".to_owned(),
         ))
     })
 }
 
-/// Mounts the layers of a container, lowest first, and its writable directory on `<directory>/rootfs`. Makes the files
-/// and directories there that every container has.
+/// Moves this thread to a new mount namespace whose mounts the host does not see.
+fn unshare_mounts() -> io::Result<()> {
+    // SAFETY: only mounts are separated; file descriptor tables stay shared.
+    unsafe { unshare_unsafe(UnshareFlags::NEWNS) }?;
+    detach_mounts()
+}
+
+/// Mounts the layers of a container, lowest first, and its writable directory on `<directory>/rootfs`. Creates the
+/// files and directories there that every container has.
 pub fn mount_layers(
     directory: &Path,
     layers: &[impl AsRef<Path>],
@@ -73,32 +80,24 @@ pub fn mount_layers(
     for name in ["rootfs", "upper", "work", "lower"] {
         fs::create_dir_all(directory.join(name))?;
     }
+
     // Use descriptors, not paths: the kernel accepts one page of options, and a path may contain a separator.
-    let open = |path: &Path| -> io::Result<OwnedFd> {
-        openat(
-            CWD,
-            path,
-            OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC,
-            Mode::empty(),
-        )
-        .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
-    };
-    let name = |handle: &OwnedFd| format!("/proc/self/fd/{}", handle.as_raw_fd());
     let mut lower: Vec<OwnedFd> = highest_first(layers)
         .into_iter()
-        .map(open)
+        .map(open_layer)
         .collect::<Result<_, _>>()?;
     if lower.is_empty() {
-        lower.push(open(&directory.join("lower"))?);
+        lower.push(open_layer(&directory.join("lower"))?);
     }
-    let upper = open(&directory.join("upper"))?;
-    let work = open(&directory.join("work"))?;
-    let lower_names: Vec<String> = lower.iter().map(name).collect();
+    let upper = open_layer(&directory.join("upper"))?;
+    let work = open_layer(&directory.join("work"))?;
+
+    let lower_paths: Vec<String> = lower.iter().map(fd_path).collect();
     let options = format!(
         "lowerdir={},upperdir={},workdir={}{}",
-        lower_names.join(":"),
-        name(&upper),
-        name(&work),
+        lower_paths.join(":"),
+        fd_path(&upper),
+        fd_path(&work),
         shoal_images::overlayfs::mount_options()
     );
     let options = CString::new(options)?;
@@ -109,6 +108,7 @@ pub fn mount_layers(
     } else {
         MountFlags::NODEV
     };
+
     mount(
         "overlay",
         directory.join("rootfs"),
@@ -117,6 +117,22 @@ pub fn mount_layers(
         options.as_c_str(),
     )?;
     Ok(init_layer::create(Root::open(directory)?.0)?)
+}
+
+fn open_layer(path: &Path) -> io::Result<OwnedFd> {
+    open_directory_path(path)
+        .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
+}
+
+/// Opens a directory of the host with `O_PATH`.
+fn open_directory_path(path: impl rustix::path::Arg) -> rustix::io::Result<OwnedFd> {
+    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    openat(CWD, path, flags, Mode::empty())
+}
+
+/// Returns the path by which this process can name an open file.
+fn fd_path(handle: &OwnedFd) -> String {
+    format!("/proc/self/fd/{}", handle.as_raw_fd())
 }
 
 /// Returns the layers from the top down, without duplicates. Builders write equal layers for instructions that change
@@ -146,24 +162,12 @@ pub struct Root(OwnedFd);
 impl Root {
     /// Opens the root of a container whose layers are mounted.
     pub fn open(directory: &Path) -> io::Result<Self> {
-        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        Ok(Self(openat(
-            CWD,
-            directory.join("rootfs"),
-            flags,
-            Mode::empty(),
-        )?))
+        Ok(Self(open_directory_path(directory.join("rootfs"))?))
     }
 
     /// Opens the root of a running container, with everything that is mounted there.
     pub fn of_process(pid: u32) -> io::Result<Self> {
-        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        Ok(Self(openat(
-            CWD,
-            format!("/proc/{pid}/root"),
-            flags,
-            Mode::empty(),
-        )?))
+        Ok(Self(open_directory_path(format!("/proc/{pid}/root"))?))
     }
 
     /// Opens the container's `/dev/null`. With the host's, a container could change its permissions.
@@ -171,8 +175,8 @@ impl Root {
         self.device("/dev/null", makedev(1, 3))
     }
 
-    /// Opens a device and checks that it is the right one: a container may replace it by another one that only the host
-    /// may open.
+    /// Opens a device after checking its number, because a container may replace it with one that only the host may
+    /// open.
     pub fn device(&self, path: &str, number: u64) -> io::Result<File> {
         let handle = self.resolve(path, OFlags::PATH)?;
         let status = fstat(&handle)?;
@@ -183,10 +187,11 @@ impl Root {
                 "{path} in the container is not the device of that name"
             )));
         }
+
         File::options()
             .read(true)
             .write(true)
-            .open(format!("/proc/self/fd/{}", handle.as_raw_fd()))
+            .open(fd_path(&handle))
     }
 
     /// Opens a path as the container would.
@@ -211,29 +216,24 @@ impl Root {
         Ok(())
     }
 
-    /// Opens a path, and creates what is missing of it: directories, and a file at the end unless `is_directory`. A
-    /// dangling link is followed, too, and its target created. Returns whether the last part was created.
+    /// Opens a path, creating its missing components: directories, and a file at the end unless `is_directory`. A
+    /// dangling link is followed too, and its target is created. Also returns whether the last component was created.
     fn open_or_create(
         &self,
         path: &str,
         is_directory: bool,
     ) -> rustix::io::Result<(OwnedFd, bool)> {
-        let parts = |path: &[u8]| -> Vec<Vec<u8>> {
-            path.split(|byte| *byte == b'/')
-                .rev()
-                .filter(|part| !matches!(*part, b"" | b"."))
-                .map(<[u8]>::to_vec)
-                .collect()
-        };
         let mut ancestors = vec![self.resolve("/", OFlags::PATH | OFlags::DIRECTORY)?];
-        let mut pending = parts(path.as_bytes());
+        let mut pending = reversed_components(path.as_bytes());
         let mut links = 0;
         let mut is_new = false;
+
         while let Some(name) = pending.pop() {
             if name == b".." {
                 ancestors.truncate(ancestors.len().saturating_sub(1).max(1));
                 continue;
             }
+
             let parent = &ancestors[ancestors.len() - 1];
             let kind = if is_directory || !pending.is_empty() {
                 OFlags::DIRECTORY
@@ -244,12 +244,10 @@ impl Root {
                 Ok(_) if links == LINKS_MAX => return Err(Errno::LOOP),
                 Ok(target) => {
                     links += 1;
-                    pending.extend(parts(target.as_bytes()));
-                    ancestors.truncate(if target.as_bytes().starts_with(b"/") {
-                        1
-                    } else {
-                        ancestors.len()
-                    });
+                    pending.extend(reversed_components(target.as_bytes()));
+                    if target.as_bytes().starts_with(b"/") {
+                        ancestors.truncate(1);
+                    }
                     continue;
                 }
                 Err(Errno::NOENT) if kind.is_empty() => {
@@ -261,12 +259,14 @@ impl Root {
                     mkdirat(parent, name.as_slice(), Mode::from_raw_mode(0o755))?;
                     true
                 }
-                Err(Errno::INVAL) => false, // no link
+                Err(Errno::INVAL) => false, // not a link
                 Err(error) => return Err(error),
             };
+
             let flags = kind | OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
             ancestors.push(openat(parent, name.as_slice(), flags, Mode::empty())?);
         }
+
         let last = ancestors.pop().expect("the root stays");
         Ok((last, is_new))
     }
@@ -295,13 +295,9 @@ impl Root {
     /// must not be opened with the privileges of this process.
     fn read(&self, path: &str) -> String {
         let mut text = Vec::new();
-        let is_file = |handle: &OwnedFd| {
-            fstat(handle).is_ok_and(|status| {
-                FileType::from_raw_mode(status.st_mode) == FileType::RegularFile
-            })
-        };
-        if let Some(handle) = self.resolve(path, OFlags::PATH).ok().filter(is_file)
-            && let Ok(file) = File::open(format!("/proc/self/fd/{}", handle.as_raw_fd()))
+        if let Ok(handle) = self.resolve(path, OFlags::PATH)
+            && fstat(&handle).is_ok_and(|status| is_regular_file(status.st_mode))
+            && let Ok(file) = File::open(fd_path(&handle))
         {
             let _ = file.take(DATABASE_BYTES_MAX).read_to_end(&mut text);
         }
@@ -319,31 +315,30 @@ impl Root {
     }
 
     /// Returns the path by which a program in the container is executed, as a shell with this working directory and
-    /// `PATH` finds it. Scripts see this path, so one that is relative to the working directory stays so.
+    /// `PATH` would find it. Scripts see this path, so a path that is relative to the working directory stays relative.
     pub fn program(
         &self,
         name: &str,
         directory: &str,
         search: &str,
     ) -> Result<String, SuperviseError> {
-        let mut found = None;
+        let mut not_executable = None;
         for candidate in path_lookup::candidates(name, directory, search) {
             let Ok(file) = self.resolve(&candidate, OFlags::PATH) else {
                 continue;
             };
-            let status = fstat(&file)
-                .map_err(|error| SuperviseError::io("failed to stat the program", error))?;
-            let regular = FileType::from_raw_mode(status.st_mode) == FileType::RegularFile;
-            if regular && status.st_mode & 0o111 != 0 {
+            let status = fstat(&file).map_err(failed("failed to stat the program"))?;
+            if is_regular_file(status.st_mode) && status.st_mode & 0o111 != 0 {
                 return Ok(if name.contains('/') {
                     name.to_owned()
                 } else {
                     candidate
                 });
             }
-            found = Some(candidate);
+            not_executable = Some(candidate);
         }
-        Err(match found {
+
+        Err(match not_executable {
             Some(path) => SuperviseError::CannotExecute(
                 ExecFailure::NotExecutable,
                 format!("exec: \"{path}\": permission denied"),
@@ -354,6 +349,19 @@ impl Root {
             ),
         })
     }
+}
+
+/// Returns the components of a path in reverse order, without empty ones and `.`.
+fn reversed_components(path: &[u8]) -> Vec<Vec<u8>> {
+    path.split(|byte| *byte == b'/')
+        .rev()
+        .filter(|part| !matches!(*part, b"" | b"."))
+        .map(<[u8]>::to_vec)
+        .collect()
+}
+
+fn is_regular_file(mode: u32) -> bool {
+    FileType::from_raw_mode(mode) == FileType::RegularFile
 }
 
 #[cfg(test)]

@@ -1,9 +1,10 @@
 //! Creates a volume, and fills an empty one with the image's files at its target, as Docker does.
 //!
-//! Files in a volume are never overwritten, and each copy appears in it as a whole. So the next container completes a
+//! Files in a volume are never overwritten, and each copy appears in it atomically. So the next container completes a
 //! copy that was interrupted. Other containers may use the volume at the same time, so no symbolic link in it is
 //! followed.
 
+use std::ffi::CStr;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -22,7 +23,7 @@ use crate::embedded::volumes::device::Device;
 
 /// Upper bound on nested directories; an image with more cannot fill a volume. Each level keeps two descriptors open.
 const DEPTH_MAX: usize = 200;
-/// Upper bound on an extended attribute, and on the names of all of a file, in bytes. Source: Linux, `XATTR_SIZE_MAX`.
+/// Upper bound in bytes on an extended attribute, and on a file's list of their names. Source: Linux, `XATTR_SIZE_MAX`.
 const ATTRIBUTE_BYTES_MAX: usize = 64 * 1024;
 
 /// Name of a file that exists while a volume is being filled.
@@ -42,47 +43,51 @@ pub fn provide(
     target: &str,
     root: &Root,
 ) -> io::Result<()> {
-    let device = options
+    let driver_options = options
         .driver_config
         .as_ref()
         .map(|driver| driver.options.clone())
         .unwrap_or_default();
-    let (record, _lock) = volume.provide(&options.labels, &device)?;
-    let record = volume.update_options(record, &device)?;
+    let (record, _lock) = volume.provide(&options.labels, &driver_options)?;
+    let record = volume.update_options(record, &driver_options)?;
+
     let device = Device::parse(&record.options).map_err(io::Error::other)?;
     let is_mounted = device.is_some();
     if let Some(device) = device {
-        // Only this container sees the mount, which ends with it.
+        // Only this container sees the mount, which is removed when it exits.
         device.mount(&volume.data())?;
     }
+
     let filling = volume.0.join(FILLING);
     let is_empty = fs::read_dir(volume.data())?.next().is_none();
-    if options.no_copy || !is_empty && !filling.try_exists()? {
+    if options.no_copy || (!is_empty && !filling.try_exists()?) {
         return Ok(());
     }
     let Some(source) = root.directory(target)? else {
         return Ok(());
     };
+
     File::create(&filling)?;
     let staging = openat(CWD, &volume.0, DIRECTORY, Mode::empty())?;
     let data = openat(&staging, "_data", DIRECTORY, Mode::empty())?;
-    let copier = match is_mounted {
-        false => Copier {
-            staging,
-            partial: PARTIAL.to_owned(),
-        },
+    let copier = if is_mounted {
         // A rename cannot cross mounts. The name is unique, because other nodes may fill the same storage.
-        true => Copier {
+        Copier {
             staging: data.try_clone()?,
             partial: format!(".{PARTIAL}-{}", record.created.0),
-        },
+        }
+    } else {
+        Copier {
+            staging,
+            partial: PARTIAL.to_owned(),
+        }
     };
     copier.fill(&source, &data, 0)?;
     fs::remove_file(filling)
 }
 
 struct Copier {
-    /// The directory in which a file is written before it is moved to its place, and its name there.
+    /// The directory in which a file is written before it is moved into place, and its name there.
     staging: OwnedFd,
     partial: String,
 }
@@ -95,48 +100,33 @@ impl Copier {
                 "the image has directories nested deeper than {DEPTH_MAX} levels"
             )));
         }
+
         for entry in Dir::read_from(source)? {
             let entry = entry?;
             let name = entry.file_name();
             if name == c"." || name == c".." {
                 continue;
             }
+
             let status = statat(source, name, AtFlags::SYMLINK_NOFOLLOW)?;
             match FileType::from_raw_mode(status.st_mode) {
                 FileType::Directory => {
                     ignore(Errno::EXIST, mkdirat(target, name, Mode::RWXU))?;
-                    let inner = openat(source, name, DIRECTORY, Mode::empty())?;
-                    self.fill(
-                        &inner,
-                        &openat(target, name, DIRECTORY, Mode::empty())?,
-                        depth + 1,
-                    )?;
+                    let inner_source = openat(source, name, DIRECTORY, Mode::empty())?;
+                    let inner_target = openat(target, name, DIRECTORY, Mode::empty())?;
+                    self.fill(&inner_source, &inner_target, depth + 1)?;
                 }
-                FileType::RegularFile => self.file(source, target, name, &status)?,
+                FileType::RegularFile => self.copy_file(source, target, name, &status)?,
                 FileType::Symlink => {
                     let link = readlinkat(source, name, Vec::new())?;
                     if ignore(Errno::EXIST, symlinkat(link, target, name))? {
-                        let (uid, gid) = owner(&status);
-                        chownat(
-                            target,
-                            name,
-                            Some(uid),
-                            Some(gid),
-                            AtFlags::SYMLINK_NOFOLLOW,
-                        )?;
+                        copy_owner(target, name, &status)?;
                     }
                 }
                 kind @ FileType::Fifo => {
                     let mode = Mode::from_raw_mode(status.st_mode & 0o7777);
                     if ignore(Errno::EXIST, mknodat(target, name, kind, mode, 0))? {
-                        let (uid, gid) = owner(&status);
-                        chownat(
-                            target,
-                            name,
-                            Some(uid),
-                            Some(gid),
-                            AtFlags::SYMLINK_NOFOLLOW,
-                        )?;
+                        copy_owner(target, name, &status)?;
                     }
                 }
                 // These do not work as copies: containers cannot open devices, and no program listens on a copied
@@ -147,18 +137,20 @@ impl Copier {
                 | FileType::Unknown => {}
             }
         }
+
         copy_attributes(source, target, &fstat(source)?)
     }
 
-    fn file(
+    fn copy_file(
         &self,
         source: &OwnedFd,
         target: &OwnedFd,
-        name: &std::ffi::CStr,
+        name: &CStr,
         status: &Stat,
     ) -> io::Result<()> {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let mut from = File::from(openat(source, name, flags, Mode::empty())?);
+
         ignore(
             Errno::NOENT,
             unlinkat(&self.staging, &self.partial, AtFlags::empty()),
@@ -172,27 +164,44 @@ impl Copier {
         )?);
         io::copy(&mut from, &mut to)?;
         copy_attributes(&from, &to, status)?;
-        let moved = match renameat_with(
+
+        if !ignore(Errno::EXIST, self.move_into_place(target, name))? {
+            unlinkat(&self.staging, &self.partial, AtFlags::empty())?;
+        }
+        Ok(())
+    }
+
+    /// Renames the staged file to `name` in `target`. Fails with `EEXIST` instead of replacing a file.
+    fn move_into_place(&self, target: &OwnedFd, name: &CStr) -> rustix::io::Result<()> {
+        match renameat_with(
             &self.staging,
             &self.partial,
             target,
             name,
             RenameFlags::NOREPLACE,
         ) {
-            // NFS and others lack that flag.
-            Err(Errno::INVAL) => match statat(target, name, AtFlags::SYMLINK_NOFOLLOW) {
-                Err(Errno::NOENT) => {
-                    rustix::fs::renameat(&self.staging, &self.partial, target, name)
-                }
-                found => found.and(Err(Errno::EXIST)),
-            },
-            moved => moved,
-        };
-        if !ignore(Errno::EXIST, moved)? {
-            unlinkat(&self.staging, &self.partial, AtFlags::empty())?;
+            Err(Errno::INVAL) => {} // NFS and others do not support that flag
+            result => return result,
         }
-        Ok(())
+
+        match statat(target, name, AtFlags::SYMLINK_NOFOLLOW) {
+            Ok(_) => Err(Errno::EXIST),
+            Err(Errno::NOENT) => rustix::fs::renameat(&self.staging, &self.partial, target, name),
+            Err(error) => Err(error),
+        }
     }
+}
+
+/// Gives an entry of `target` the owner in `status`, without following a symbolic link.
+fn copy_owner(target: &OwnedFd, name: &CStr, status: &Stat) -> rustix::io::Result<()> {
+    let (uid, gid) = owner(status);
+    chownat(
+        target,
+        name,
+        Some(uid),
+        Some(gid),
+        AtFlags::SYMLINK_NOFOLLOW,
+    )
 }
 
 /// Copies owner, mode, extended attributes and times, in an order in which none undoes another.
@@ -200,13 +209,24 @@ fn copy_attributes(source: impl AsFd, target: impl AsFd, status: &Stat) -> io::R
     let (uid, gid) = owner(status);
     fchown(&target, Some(uid), Some(gid))?;
     fchmod(&target, Mode::from_raw_mode(status.st_mode & 0o7777))?;
-    let mut names = vec![0u8; ATTRIBUTE_BYTES_MAX];
-    let length = flistxattr(&source, &mut names).unwrap_or(0); // a file system without them has none
-    let mut value = vec![0u8; ATTRIBUTE_BYTES_MAX];
-    for name in names[..length]
+    copy_extended_attributes(&source, &target)?;
+
+    let times = Timestamps {
+        last_access: timespec(status.st_atime, status.st_atime_nsec),
+        last_modification: timespec(status.st_mtime, status.st_mtime_nsec),
+    };
+    Ok(futimens(&target, &times)?)
+}
+
+fn copy_extended_attributes(source: impl AsFd, target: impl AsFd) -> io::Result<()> {
+    let mut list = vec![0u8; ATTRIBUTE_BYTES_MAX];
+    let length = flistxattr(&source, &mut list).unwrap_or(0); // a file system that does not support them has none
+    let names = list[..length]
         .split(|byte| *byte == 0)
-        .filter_map(|name| std::str::from_utf8(name).ok())
-    {
+        .filter_map(|name| std::str::from_utf8(name).ok());
+
+    let mut value = vec![0u8; ATTRIBUTE_BYTES_MAX];
+    for name in names {
         // Other attributes belong to the file system, such as those of overlayfs, or to the machine.
         if name.starts_with("user.")
             || name == "security.capability"
@@ -219,21 +239,14 @@ fn copy_attributes(source: impl AsFd, target: impl AsFd, status: &Stat) -> io::R
             )?;
         }
     }
-    let time = |secs, nanos| Timespec {
-        tv_sec: secs,
-        tv_nsec: nanos,
-    };
-    let times = Timestamps {
-        last_access: time(
-            status.st_atime,
-            i64::try_from(status.st_atime_nsec).unwrap_or_default(),
-        ),
-        last_modification: time(
-            status.st_mtime,
-            i64::try_from(status.st_mtime_nsec).unwrap_or_default(),
-        ),
-    };
-    Ok(futimens(&target, &times)?)
+    Ok(())
+}
+
+fn timespec(seconds: i64, nanos: u64) -> Timespec {
+    Timespec {
+        tv_sec: seconds,
+        tv_nsec: i64::try_from(nanos).unwrap_or_default(),
+    }
 }
 
 fn owner(status: &Stat) -> (Uid, Gid) {

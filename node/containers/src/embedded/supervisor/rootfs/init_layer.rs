@@ -40,6 +40,7 @@ pub fn create(root: impl AsFd) -> Result<()> {
             Some((parent, name)) => (make_directory(&root, parent)?, name),
             None => (open_directory(&root, ".")?, *path),
         };
+
         match kind {
             Kind::Directory => drop(make_directory(&parent, name)?),
             Kind::File => {

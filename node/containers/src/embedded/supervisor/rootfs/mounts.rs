@@ -1,9 +1,9 @@
 //! Mounts a service's volumes, directories and tmpfs on the root file system, before the runtime adds its own mounts.
 //!
-//! Every target is resolved inside the container's root, whatever symbolic links the image or a volume has. It is
-//! mounted on by descriptor, so that it cannot be swapped in between. Mounts in `/dev` and `/sys` are left to the
-//! runtime, which mounts these anew. Devices in a mount can be opened only if the container has requested devices, or
-//! if they are common ones.
+//! Every target is resolved inside the container's root, whatever symbolic links the image or a volume has. The mount
+//! uses a descriptor of the target, so that the target cannot be swapped in between. Mounts in `/dev` and `/sys` are
+//! left to the runtime, which mounts new file systems there. Devices in a mount can be opened only if the container has
+//! requested devices, or if they are common ones.
 
 use std::fs;
 use std::io;
@@ -18,9 +18,9 @@ use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 use shoal_protocol::spec::Mount;
 use shoal_protocol::spec::mount::{MountKind, Propagation};
 
-use super::{MountPoint, Root, copy_up, tmpfs};
+use super::{MountPoint, Root, copy_up, fd_path, open_directory_path, tmpfs};
 use crate::embedded::bundle::{Bundle, BundleDir};
-use crate::embedded::supervisor::error::SuperviseError;
+use crate::embedded::supervisor::error::{SuperviseError, failed};
 use crate::embedded::supervisor::runtime_spec::{self, Mounted};
 use crate::embedded::supervisor::security::devices;
 use crate::embedded::volumes::{Content, VolumeDir};
@@ -33,6 +33,53 @@ pub fn mount_all(
 ) -> Result<Mounted, SuperviseError> {
     let mounts = outer_first(bundle);
     // This comes before all mounts, so that a volume gets the image's files and not those of another volume.
+    provide_volumes(bundle, &mounts, root)?;
+
+    let allows_devices = devices::are_requested(&bundle.plan.spec);
+    let mut mounted = Mounted::default();
+    let mut read_only = Vec::new();
+    for mount in mounts {
+        let tree = clone_source(bundle, mount, allows_devices)?;
+        let point = root
+            .mount_point(&mount.target, tree.as_ref().is_none_or(is_directory))
+            .map_err(mount_failed(mount))?;
+        let target = real_target(directory, mount, &point)?;
+
+        match tree {
+            Some(tree) if is_deferred(&target) => {
+                let staged =
+                    stage(directory, mount, &tree, &target).map_err(mount_failed(mount))?;
+                mounted.deferred.push(staged);
+            }
+            Some(tree) => attach(&tree, &point).map_err(mount_failed(mount))?,
+            None if is_deferred(&target) => {
+                let tmpfs = tmpfs::describe(mount, &target, &point).map_err(mount_failed(mount))?;
+                mounted.deferred.push(tmpfs);
+            }
+            None => {
+                let tmpfs = tmpfs::describe(mount, &target, &point).map_err(mount_failed(mount))?;
+                tmpfs::mount(&tmpfs, &point).map_err(mount_failed(mount))?;
+                if mount.read_only {
+                    let top = root
+                        .mount_point(&target, true)
+                        .map_err(mount_failed(mount))?;
+                    read_only.push(top.handle);
+                }
+            }
+        }
+        mounted.targets.push(target);
+    }
+
+    // This comes last, because the targets of mounts below a tmpfs are created in it.
+    for tmpfs in read_only {
+        set_attributes(&tmpfs, libc::MOUNT_ATTR_RDONLY, 0, 0)
+            .map_err(failed("failed to make a tmpfs read-only"))?;
+    }
+    Ok(mounted)
+}
+
+/// Creates the missing volumes among `mounts`, and fills the empty ones.
+fn provide_volumes(bundle: &Bundle, mounts: &[&Mount], root: &Root) -> Result<(), SuperviseError> {
     for mount in mounts
         .iter()
         .filter(|mount| mount.kind == MountKind::Volume)
@@ -46,62 +93,37 @@ pub fn mount_all(
             )
         })?;
     }
-    let allows_devices = devices::are_requested(&bundle.plan.spec);
-    let mut mounted = Mounted::default();
-    let mut read_only = Vec::new();
-    for mount in mounts {
-        let mount_failed = |error: io::Error| {
-            SuperviseError::invalid(
-                &format!("failed to mount {} at {}", mount.kind.name(), mount.target),
-                &error,
-            )
-        };
-        let tree = match mount.kind {
-            MountKind::Bind => Some(bind(mount, allows_devices)?),
-            MountKind::Volume => Some(
-                clone_volume(&volume_of(bundle, mount)?.data(), mount, allows_devices)
-                    .map_err(mount_failed)?,
-            ),
-            MountKind::Tmpfs => None,
-            // Only a newer version can have accepted these kinds.
-            kind
-            @ (MountKind::Unset | MountKind::Npipe | MountKind::Cluster | MountKind::Image) => {
-                return Err(SuperviseError::Invalid(format!(
-                    "mounts of type '{}' are not supported yet",
-                    kind.name()
-                )));
-            }
-        };
-        let is_directory = tree.as_ref().is_none_or(is_directory);
-        let point = root
-            .mount_point(&mount.target, is_directory)
-            .map_err(mount_failed)?;
-        let target = real_target(directory, mount, &point)?;
-        let describe_tmpfs = || tmpfs::describe(mount, &target, &point).map_err(mount_failed);
-        match (tree, is_deferred(&target)) {
-            (Some(tree), true) => mounted
-                .deferred
-                .push(stage(directory, mount, &tree, &target).map_err(mount_failed)?),
-            (Some(tree), false) => attach(&tree, &point).map_err(mount_failed)?,
-            (None, true) => mounted.deferred.push(describe_tmpfs()?),
-            (None, false) => {
-                tmpfs::mount(&describe_tmpfs()?, &point).map_err(mount_failed)?;
-                if mount.read_only {
-                    read_only.push(
-                        root.mount_point(&target, true)
-                            .map_err(mount_failed)?
-                            .handle,
-                    );
-                }
-            }
+    Ok(())
+}
+
+/// Returns a detached copy of a mount's source; `None` for a tmpfs, which has no source.
+fn clone_source(
+    bundle: &Bundle,
+    mount: &Mount,
+    allows_devices: bool,
+) -> Result<Option<OwnedFd>, SuperviseError> {
+    match mount.kind {
+        MountKind::Bind => bind(mount, allows_devices).map(Some),
+        MountKind::Volume => clone_volume(&volume_of(bundle, mount)?.data(), mount, allows_devices)
+            .map(Some)
+            .map_err(mount_failed(mount)),
+        MountKind::Tmpfs => Ok(None),
+        // Only a newer version can have accepted these kinds.
+        MountKind::Unset | MountKind::Npipe | MountKind::Cluster | MountKind::Image => {
+            Err(SuperviseError::Invalid(format!(
+                "mounts of type '{}' are not supported yet",
+                mount.kind.name()
+            )))
         }
-        mounted.targets.push(target);
     }
-    for tmpfs in read_only {
-        set_attributes(&tmpfs, libc::MOUNT_ATTR_RDONLY, 0, 0)
-            .map_err(|error| SuperviseError::io("failed to make a tmpfs read-only", error))?;
+}
+
+/// Returns a function for `map_err` that names the mount.
+fn mount_failed(mount: &Mount) -> impl FnOnce(io::Error) -> SuperviseError {
+    move |error| {
+        let what = format!("failed to mount {} at {}", mount.kind.name(), mount.target);
+        SuperviseError::invalid(&what, &error)
     }
-    Ok(mounted)
 }
 
 /// Mounts the existing sources, and neither creates nor fills a volume. Returns false if a volume is missing whose
@@ -113,21 +135,20 @@ pub fn mount_existing(
 ) -> Result<bool, SuperviseError> {
     let mut is_complete = true;
     for mount in outer_first(bundle) {
-        let mount_failed = |error: io::Error| {
-            SuperviseError::invalid(
-                &format!("failed to mount {} at {}", mount.kind.name(), mount.target),
-                &error,
-            )
-        };
-        // The files of this version are merged into the volume only before the task starts.
+        // The files of this version are merged into the volume only just before the task starts.
         is_complete &= mount.archive().is_none();
         let tree = match mount.kind {
             MountKind::Bind => bind(mount, false)?,
-            MountKind::Volume => match volume_of(bundle, mount)?.content().map_err(mount_failed)? {
-                Content::Files(data) => clone_volume(&data, mount, false).map_err(mount_failed)?,
+            MountKind::Volume => match volume_of(bundle, mount)?
+                .content()
+                .map_err(mount_failed(mount))?
+            {
+                Content::Files(data) => {
+                    clone_volume(&data, mount, false).map_err(mount_failed(mount))?
+                }
                 Content::Empty => continue,
                 Content::Unknown => {
-                    is_complete &= mount.source.is_empty(); // an unnamed one gets the image's files
+                    is_complete &= mount.source.is_empty(); // an anonymous volume gets the image's files
                     continue;
                 }
             },
@@ -137,11 +158,12 @@ pub fn mount_existing(
             | MountKind::Cluster
             | MountKind::Image => continue,
         };
+
         let point = root
             .mount_point(&mount.target, is_directory(&tree))
-            .map_err(mount_failed)?;
+            .map_err(mount_failed(mount))?;
         if !is_deferred(&real_target(directory, mount, &point)?) {
-            attach(&tree, &point).map_err(mount_failed)?;
+            attach(&tree, &point).map_err(mount_failed(mount))?;
         }
     }
     Ok(is_complete)
@@ -172,48 +194,30 @@ fn volume_of(bundle: &Bundle, mount: &Mount) -> Result<VolumeDir, SuperviseError
     })
 }
 
-/// Returns a copy of the mount of a volume, or of the part that the spec asks for. Symbolic links cannot lead out of
-/// the volume.
+/// Returns a copy of the mount of a volume, or of the subpath that the spec asks for. Symbolic links cannot escape the
+/// volume.
 fn clone_volume(data: &Path, mount: &Mount, allows_devices: bool) -> io::Result<OwnedFd> {
+    let attributes = attributes(mount, allows_devices);
     let subpath = mount
         .volume_options
         .as_ref()
         .map_or("", |options| &options.subpath);
     if subpath.is_empty() {
-        return clone_tree(
-            data,
-            false,
-            attributes(mount, allows_devices),
-            Propagation::Rprivate,
-        );
+        return clone_tree(data, false, attributes, Propagation::Rprivate);
     }
-    let volume = openat(
-        CWD,
-        data,
-        OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC,
-        Mode::empty(),
-    )?;
+
+    let volume = open_directory_path(data)?;
+    let flags = OFlags::PATH | OFlags::CLOEXEC;
     let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
-    let part = openat2(
-        &volume,
-        subpath,
-        OFlags::PATH | OFlags::CLOEXEC,
-        Mode::empty(),
-        resolve,
-    );
-    let part = part.map_err(|error| {
+    let part = openat2(&volume, subpath, flags, Mode::empty(), resolve).map_err(|error| {
         io::Error::new(
             error.kind(),
             format!("cannot access {subpath} in the volume: {error}"),
         )
     })?;
-    let source = format!("/proc/self/fd/{}", part.as_raw_fd());
-    clone_tree(
-        Path::new(&source),
-        false,
-        attributes(mount, allows_devices),
-        Propagation::Rprivate,
-    )
+
+    let source = fd_path(&part);
+    clone_tree(Path::new(&source), false, attributes, Propagation::Rprivate)
 }
 
 fn is_directory(tree: &OwnedFd) -> bool {
@@ -227,9 +231,8 @@ fn real_target(
     mount: &Mount,
     point: &MountPoint,
 ) -> Result<String, SuperviseError> {
-    let path = fs::read_link(format!("/proc/self/fd/{}", point.handle.as_raw_fd()));
-    let path =
-        path.map_err(|error| SuperviseError::io("failed to resolve a mount's target", error))?;
+    let path = fs::read_link(fd_path(&point.handle))
+        .map_err(failed("failed to resolve a mount's target"))?;
     let below = path.strip_prefix(directory.path("rootfs")).map_err(|_| {
         SuperviseError::Failed(format!(
             "the target {} is outside of the container: {}",
@@ -237,10 +240,11 @@ fn real_target(
             path.display()
         ))
     })?;
-    // Monitoring agents bind the host's `/sys`. The spec has to ask for that itself, and not a link in the image.
+
+    // Monitoring agents bind the host's `/sys`. The spec itself must ask for that; a link in the image is not enough.
     let is_explicit_bind =
         mount.kind == MountKind::Bind && Path::new("/").join(below) == Path::new(&mount.target);
-    let is_protected = below.starts_with("proc") || below.starts_with("sys") && !is_explicit_bind;
+    let is_protected = below.starts_with("proc") || (below.starts_with("sys") && !is_explicit_bind);
     if below == Path::new("") || below == Path::new("dev") || is_protected {
         let name = below
             .components()
@@ -252,19 +256,22 @@ fn real_target(
             name.unwrap_or_default()
         )));
     }
+
     Ok(format!("/{}", below.display()))
 }
 
 fn bind(mount: &Mount, allows_devices: bool) -> Result<OwnedFd, SuperviseError> {
     let options = mount.bind_options.clone().unwrap_or_default();
     let source = Path::new(&mount.source);
-    clone_tree(
+    let attributes = attributes(mount, allows_devices);
+
+    let tree = clone_tree(
         source,
         !options.non_recursive,
-        attributes(mount, allows_devices),
+        attributes,
         options.propagation,
-    )
-    .map_err(|error| match error.kind() {
+    );
+    tree.map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => {
             SuperviseError::Invalid(crate::driver::missing_source_message(&mount.source))
         }
@@ -274,16 +281,14 @@ fn bind(mount: &Mount, allows_devices: bool) -> Result<OwnedFd, SuperviseError> 
 
 /// Returns the attributes of a bind mount or volume, for mount_setattr(2).
 fn attributes(mount: &Mount, allows_devices: bool) -> u64 {
-    let access = if mount.read_only {
-        libc::MOUNT_ATTR_RDONLY
-    } else {
-        0
-    };
-    if allows_devices {
-        access
-    } else {
-        access | libc::MOUNT_ATTR_NODEV
+    let mut attributes = 0;
+    if mount.read_only {
+        attributes |= libc::MOUNT_ATTR_RDONLY;
     }
+    if !allows_devices {
+        attributes |= libc::MOUNT_ATTR_NODEV;
+    }
+    attributes
 }
 
 /// Tries the system calls that bind mounts need.
@@ -306,8 +311,9 @@ fn clone_tree(
     if devices::is_common(&fstat(&tree)?) {
         attributes &= !libc::MOUNT_ATTR_NODEV;
     }
-    // All mounts in the supervisor's namespace are slaves of the host's already.
-    let (all, top) = match propagation {
+
+    // All mounts in the supervisor's namespace are already slaves of the host's.
+    let (tree_propagation, top_propagation) = match propagation {
         Propagation::Unset | Propagation::Rprivate => (libc::MS_PRIVATE, 0),
         Propagation::Private => (0, libc::MS_PRIVATE),
         // The driver refuses shared mounts, which would propagate in both directions.
@@ -315,9 +321,9 @@ fn clone_tree(
             (0, 0)
         }
     };
-    set_attributes(&tree, attributes, all, libc::AT_RECURSIVE)?;
-    if top != 0 {
-        set_attributes(&tree, 0, top, 0)?;
+    set_attributes(&tree, attributes, tree_propagation, libc::AT_RECURSIVE)?;
+    if top_propagation != 0 {
+        set_attributes(&tree, 0, top_propagation, 0)?;
     }
     Ok(tree)
 }
@@ -336,12 +342,14 @@ pub(crate) fn set_attributes(
         propagation: u64,
         user_namespace: u64,
     }
+
     let attributes = Attributes {
         set,
         clear: 0,
         propagation,
         user_namespace: 0,
     };
+
     // SAFETY: the kernel reads the path and the structure, both of which outlive the call, and no more than their
     // sizes.
     let result = unsafe {
@@ -384,13 +392,13 @@ fn stage(
     };
     let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
     move_mount(tree, "", &handle, "", flags)?;
+
     let mut options = vec!["rbind"];
-    options.extend(mount.read_only.then_some("ro"));
-    options.extend(
-        fstatvfs(tree)?
-            .f_flag
-            .contains(StatVfsMountFlags::NODEV)
-            .then_some("nodev"),
-    );
+    if mount.read_only {
+        options.push("ro");
+    }
+    if fstatvfs(tree)?.f_flag.contains(StatVfsMountFlags::NODEV) {
+        options.push("nodev");
+    }
     runtime_spec::mount(target, "bind", staged, &options).map_err(io::Error::other)
 }

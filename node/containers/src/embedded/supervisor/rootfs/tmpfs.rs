@@ -2,20 +2,19 @@
 
 use std::ffi::CString;
 use std::io;
-use std::os::fd::AsRawFd;
 
 use libcontainer::oci_spec::runtime;
 use libcontainer::rootfs::utils::parse_mount;
 use rustix::mount::MountFlags;
 use shoal_protocol::spec::Mount;
 
-use super::MountPoint;
+use super::{MountPoint, fd_path};
 use crate::embedded::supervisor::runtime_spec;
 
 /// Mode of a tmpfs for which neither the spec nor the image sets one. Source: Linux.
 const MODE_DEFAULT: u32 = 0o1777;
 
-/// Returns a tmpfs in the format of the runtime's specification. Of two conflicting options the later counts.
+/// Returns a tmpfs in the format of the runtime's specification. If two options conflict, the later one wins.
 pub fn describe(mount: &Mount, target: &str, point: &MountPoint) -> io::Result<runtime::Mount> {
     let mode = format!("mode={:o}", point.mode.unwrap_or(MODE_DEFAULT));
     let requested = mount
@@ -23,6 +22,7 @@ pub fn describe(mount: &Mount, target: &str, point: &MountPoint) -> io::Result<r
         .clone()
         .unwrap_or_default()
         .mount_options();
+
     let mut options = vec![
         if mount.read_only { "ro" } else { "rw" },
         "nosuid",
@@ -40,7 +40,8 @@ pub fn mount(tmpfs: &runtime::Mount, point: &MountPoint) -> io::Result<()> {
     let flags =
         MountFlags::from_bits_retain(options.flags.bits().try_into().map_err(io::Error::other)?);
     let data = CString::new(options.data.join(","))?;
-    let target = format!("/proc/self/fd/{}", point.handle.as_raw_fd());
+    let target = fd_path(&point.handle);
+
     Ok(rustix::mount::mount(
         "tmpfs",
         target,

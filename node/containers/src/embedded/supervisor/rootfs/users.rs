@@ -1,7 +1,7 @@
 //! Resolves a user and its groups in the container's `/etc/passwd` and `/etc/group`, as Docker does.
 //!
-//! Images have databases of all kinds: lines with few fields, blanks or comments, or none at all. Missing fields are
-//! empty or 0 then. Sources: passwd(5), group(5); moby, `sys/user`.
+//! Images have databases of all kinds: lines with too few fields, blank lines or comments, or no database at all.
+//! Missing fields count as empty or 0. Sources: passwd(5), group(5); moby, `sys/user`.
 
 use crate::embedded::supervisor::error::SuperviseError;
 
@@ -34,6 +34,12 @@ struct Group<'a> {
     members: &'a str,
 }
 
+impl Group<'_> {
+    fn has_member(&self, name: &str) -> bool {
+        self.members.split(',').any(|member| member == name)
+    }
+}
+
 /// Resolves `user`, `uid`, `user:group` or `uid:gid`; empty means root. Adds the supplementary groups, given by name or
 /// number.
 pub fn find(
@@ -45,6 +51,7 @@ pub fn find(
     let mut parts = wanted.split(':');
     let wanted_user = parts.next().unwrap_or_default();
     let wanted_group = parts.next().unwrap_or_default();
+
     let number = if wanted_user.is_empty() {
         Some(0)
     } else {
@@ -63,16 +70,18 @@ pub fn find(
             return Err(SuperviseError::Invalid(text));
         }
     };
+
     let mut groups = Vec::new();
     if !wanted_group.is_empty() {
         gid = find_group(wanted_group, group)?;
     } else if !name.is_empty() {
-        let is_member = |group: &Group| group.members.split(',').any(|member| member == name);
-        groups.extend(self::groups(group).filter(is_member).map(|group| group.gid));
+        let memberships = self::groups(group).filter(|group| group.has_member(name));
+        groups.extend(memberships.map(|group| group.gid));
     }
     for name in supplementary {
         groups.push(find_group(name, group)?);
     }
+
     // The primary group is a supplementary one too. Otherwise a set-group-ID program could drop it, and bypass
     // permissions that deny this group. Source: CVE-2022-36109.
     let mut all = vec![gid];
@@ -85,7 +94,8 @@ pub fn find(
     if let Some(id) = all.iter().chain([&uid]).find(|id| **id > ID_MAX) {
         return Err(out_of_range(&id.to_string()));
     }
-    // Several names may share a number, and then the first one decides on the home directory.
+
+    // Several names may share a UID, in which case the first one determines the home directory.
     let home = accounts(passwd)
         .find(|account| account.uid == uid)
         .map_or("/", |account| account.home);
@@ -119,22 +129,23 @@ fn find_group(wanted: &str, group: &str) -> Result<u32, SuperviseError> {
     if let Some(gid) = number(wanted)? {
         return Ok(gid);
     }
-    let found = groups(group)
-        .find(|group| group.name == wanted)
-        .map(|group| group.gid);
-    let text = || format!("unable to find group {wanted}: no matching entries in group file");
-    found.ok_or_else(|| SuperviseError::Invalid(text()))
+
+    match groups(group).find(|group| group.name == wanted) {
+        Some(group) => Ok(group.gid),
+        None => Err(SuperviseError::Invalid(format!(
+            "unable to find group {wanted}: no matching entries in group file"
+        ))),
+    }
 }
 
 fn accounts(passwd: &str) -> impl Iterator<Item = Account<'_>> {
     lines(passwd).map(|line| {
-        let mut fields = line.split(':');
-        let mut next = |skipped: usize| fields.nth(skipped).unwrap_or_default();
+        let [name, _password, uid, gid, _comment, home] = fields(line);
         Account {
-            name: next(0),
-            uid: id(next(1)),
-            gid: id(next(0)),
-            home: next(1),
+            name,
+            uid: id(uid),
+            gid: id(gid),
+            home,
         }
     })
 }
@@ -143,14 +154,19 @@ fn groups(group: &str) -> impl Iterator<Item = Group<'_>> {
     lines(group)
         .filter(|line| !line.starts_with('#'))
         .map(|line| {
-            let mut fields = line.split(':');
-            let mut next = |skipped: usize| fields.nth(skipped).unwrap_or_default();
+            let [name, _password, gid, members] = fields(line);
             Group {
-                name: next(0),
-                gid: id(next(1)),
-                members: next(0),
+                name,
+                gid: id(gid),
+                members,
             }
         })
+}
+
+/// Returns the first `N` fields of a line. Missing ones are empty.
+fn fields<const N: usize>(line: &str) -> [&str; N] {
+    let mut fields = line.split(':');
+    std::array::from_fn(|_| fields.next().unwrap_or_default())
 }
 
 fn lines(text: &str) -> impl Iterator<Item = &str> {

@@ -28,7 +28,8 @@ pub fn granted(settings: &ContainerSpec, limited_devices: bool) -> Vec<&'static 
     if limited_devices {
         default.push("CAP_MKNOD");
     }
-    // As with Docker 23 and later, "all" are those that the daemon can have. A machine may be a container itself.
+
+    // As with Docker 23 and later, "all" means those that the daemon can have. The host may be a container itself.
     let has_all = settings.privileged
         || settings
             .capability_add
@@ -40,6 +41,7 @@ pub fn granted(settings: &ContainerSpec, limited_devices: bool) -> Vec<&'static 
         .take(known_to_kernel())
         .zip(0..)
         .filter(|(_, bit)| possible >> bit & 1 == 1);
+
     let wanted = combine(settings, &default);
     known
         .map(|(name, _)| name)
@@ -56,36 +58,37 @@ fn bounding_set() -> u64 {
         .unwrap_or(u64::MAX)
 }
 
+/// Applies a container's added and dropped capabilities to the default ones.
 fn combine(settings: &ContainerSpec, default: &[&'static str]) -> Vec<&'static str> {
-    let read = |names: &[String]| {
-        names
-            .iter()
-            .filter_map(|name| capability(name))
-            .collect::<Vec<_>>()
-    };
-    let add = read(&settings.capability_add);
-    let drop = read(&settings.capability_drop);
-    let has = |name: &str| {
+    let added = canonical_names(&settings.capability_add);
+    let dropped = canonical_names(&settings.capability_drop);
+
+    let mut granted = CAPABILITIES.to_vec();
+    granted.retain(|name| {
         if settings.privileged {
             true
-        } else if add.contains(&CAPABILITY_ALL) {
-            !drop.contains(&name)
-        } else if drop.contains(&CAPABILITY_ALL) {
-            add.contains(&name)
+        } else if added.contains(&CAPABILITY_ALL) {
+            !dropped.contains(name)
+        } else if dropped.contains(&CAPABILITY_ALL) {
+            added.contains(name)
         } else {
-            add.contains(&name) || default.contains(&name) && !drop.contains(&name)
+            added.contains(name) || (default.contains(name) && !dropped.contains(name))
         }
-    };
-    CAPABILITIES.into_iter().filter(|name| has(name)).collect()
+    });
+    granted
 }
 
+fn canonical_names(names: &[String]) -> Vec<&'static str> {
+    names.iter().filter_map(|name| capability(name)).collect()
+}
+
+/// Returns how many of [`CAPABILITIES`] this kernel supports.
 fn known_to_kernel() -> usize {
-    let last = fs::read_to_string("/proc/sys/kernel/cap_last_cap")
-        .ok()
-        .and_then(|text| text.trim().parse().ok());
-    last.map_or(CAPABILITIES.len(), |last: usize| {
-        CAPABILITIES.len().min(last.saturating_add(1))
-    })
+    let text = fs::read_to_string("/proc/sys/kernel/cap_last_cap").unwrap_or_default();
+    match text.trim().parse::<usize>() {
+        Ok(last) => CAPABILITIES.len().min(last.saturating_add(1)),
+        Err(_) => CAPABILITIES.len(),
+    }
 }
 
 #[cfg(test)]

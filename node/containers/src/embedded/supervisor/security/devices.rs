@@ -1,8 +1,8 @@
 //! The devices of a container: the nodes in its `/dev`, and the cgroup rules that allow them. Source: moby,
 //! `WithDevices` and `DevicesFromPath`; runc, `AllowedDevices`.
 //!
-//! Most containers cannot reach other devices than the default ones: their mounts are `nodev`, and with cgroup v2 they
-//! lack `CAP_MKNOD`. Only the others need a device filter there, so the former also run where eBPF is forbidden.
+//! Most containers can reach only the default devices: their mounts are `nodev`, and with cgroup v2 they lack
+//! `CAP_MKNOD`. With cgroup v2 they therefore need no device filter, so they also run where eBPF is forbidden.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
@@ -32,7 +32,7 @@ const TERMINALS: [(u32, Option<u32>); 3] = [(5, Some(0)), (5, Some(2)), (136, No
 /// With these capabilities, a container can create the node of any device.
 const CREATES_NODES: [&str; 3] = ["CAP_MKNOD", "CAP_SYS_ADMIN", CAPABILITY_ALL];
 
-/// Upper bound on the entries of a directory of devices, with all below it. A larger one is refused.
+/// Upper bound on the entries of a directory of devices, counted recursively. A larger one is refused.
 const ENTRIES_MAX: usize = 65_536;
 
 /// The devices of a container.
@@ -52,17 +52,20 @@ impl Devices {
         if spec.privileged {
             nodes.extend(walk(Path::new("/dev"), Path::new("/dev"))?);
         }
-        // A privileged container has these already, if they exist.
-        let is_implied =
-            |mapping: &&DeviceMapping| spec.privileged && mapping.path_on_host == mapping.target();
-        for mapping in spec.devices.iter().filter(|mapping| !is_implied(mapping)) {
-            let failed = |error| {
+
+        for mapping in &spec.devices {
+            // A privileged container already has this device, if it exists.
+            if spec.privileged && mapping.path_on_host == mapping.target() {
+                continue;
+            }
+
+            let resolved = resolve(mapping).map_err(|error| {
                 io::Error::other(format!(
                     "{MISSING_DEVICE} {:?}: {error}",
                     mapping.path_on_host
                 ))
-            };
-            for (path, node) in resolve(mapping).map_err(failed)? {
+            })?;
+            for (path, node) in resolved {
                 rules.push(allow(
                     node.typ(),
                     Some(node.major()),
@@ -72,6 +75,7 @@ impl Devices {
                 nodes.insert(path, node);
             }
         }
+
         Ok(Self {
             nodes,
             rules: if spec.privileged { Vec::new() } else { rules },
@@ -79,7 +83,7 @@ impl Devices {
     }
 }
 
-/// Returns true if a container has other device nodes than the default ones, or can create them.
+/// Returns true if a container has device nodes other than the default ones, or can create them.
 pub fn are_requested(spec: &ContainerSpec) -> bool {
     let mut added = spec
         .capability_add
@@ -93,7 +97,7 @@ pub fn are_controlled(spec: &ContainerSpec) -> bool {
     !cgroup::is_unified() || are_requested(spec)
 }
 
-/// Returns true for a device that every container may open. People mount `/dev/null` to hide a file.
+/// Returns true for a device that every container may open. Users mount `/dev/null` to hide a file.
 pub fn is_common(status: &Stat) -> bool {
     FileType::from_raw_mode(status.st_mode) == FileType::CharacterDevice
         && COMMON.contains(&(major(status.st_rdev), minor(status.st_rdev)))
@@ -104,16 +108,16 @@ fn default_rules() -> Vec<LinuxDeviceCgroup> {
         .map(|(major, minor)| (major, Some(minor)))
         .into_iter()
         .chain(TERMINALS);
-    let open = numbers.map(|(major, minor)| {
-        allow(
-            LinuxDeviceType::C,
-            Some(major.into()),
-            minor.map(i64::from),
-            ALL_PERMISSIONS,
-        )
-    });
-    open.chain([LinuxDeviceType::C, LinuxDeviceType::B].map(|kind| allow(kind, None, None, "m")))
-        .collect()
+    let mut rules = Vec::new();
+    for (major, minor) in numbers {
+        let (major, minor) = (Some(major.into()), minor.map(i64::from));
+        rules.push(allow(LinuxDeviceType::C, major, minor, ALL_PERMISSIONS));
+    }
+
+    // Any other node may be created, but not opened.
+    rules.push(allow(LinuxDeviceType::C, None, None, "m"));
+    rules.push(allow(LinuxDeviceType::B, None, None, "m"));
+    rules
 }
 
 fn allow(
@@ -141,11 +145,11 @@ fn resolve(mapping: &DeviceMapping) -> io::Result<Vec<(PathBuf, LinuxDevice)>> {
     } else {
         Vec::from_iter(node(target, &status))
     };
+
     if nodes.is_empty() {
-        Err(io::Error::other("not a device node"))
-    } else {
-        Ok(nodes)
+        return Err(io::Error::other("not a device node"));
     }
+    Ok(nodes)
 }
 
 /// Returns the devices below `source` as nodes below `target`. Follows no symbolic links.
@@ -153,6 +157,7 @@ fn walk(source: &Path, target: &Path) -> io::Result<Vec<(PathBuf, LinuxDevice)>>
     let mut nodes = Vec::new();
     let mut pending = vec![(source.to_owned(), target.to_owned())];
     let mut entries = 0;
+
     while let Some((directory, target)) = pending.pop() {
         // Errors are skipped, because devices come and go.
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
@@ -163,12 +168,12 @@ fn walk(source: &Path, target: &Path) -> io::Result<Vec<(PathBuf, LinuxDevice)>>
                     source.display()
                 )));
             }
+
             let path = target.join(entry.file_name());
+            if is_per_container(&path) {
+                continue;
+            }
             match entry.metadata() {
-                Ok(_)
-                    if PER_CONTAINER
-                        .iter()
-                        .any(|name| path == Path::new("/dev").join(name)) => {}
                 Ok(status) if status.is_dir() => pending.push((entry.path(), path)),
                 Ok(status) => nodes.extend(node(path, &status)),
                 Err(_) => {}
@@ -178,12 +183,19 @@ fn walk(source: &Path, target: &Path) -> io::Result<Vec<(PathBuf, LinuxDevice)>>
     Ok(nodes)
 }
 
+fn is_per_container(path: &Path) -> bool {
+    PER_CONTAINER
+        .iter()
+        .any(|name| path == Path::new("/dev").join(name))
+}
+
 fn node(path: PathBuf, status: &Metadata) -> Option<(PathBuf, LinuxDevice)> {
     let kind = match status.file_type() {
         kind if kind.is_char_device() => LinuxDeviceType::C,
         kind if kind.is_block_device() => LinuxDeviceType::B,
         _ => return None,
     };
+
     let mut node = LinuxDevice::default();
     node.set_path(path.clone()).set_typ(kind);
     node.set_major(major(status.rdev()).into())

@@ -1,9 +1,9 @@
 //! The seccomp filter of a container: Docker's default profile for the container's capabilities.
 //!
 //! Source: github.com/moby/profiles, `seccomp`, of November 2026. A test compares the two call by call. 32-bit programs
-//! are killed here, because their way to a socket (`socketcall`) hides its family from filters, so that `AF_ALG` would
-//! be open to every program. Calls newer than the table fail with ENOSYS, as with runc, so that C libraries fall back
-//! to older ones.
+//! are killed here, because they create sockets with `socketcall`, which hides the family from filters, so that
+//! `AF_ALG` would be open to every program. Calls newer than the table fail with ENOSYS, as with runc, so that C
+//! libraries fall back to older ones.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,9 +17,9 @@ use seccompiler::{
 const NEWER: std::ops::RangeInclusive<i64> = 467..=511;
 /// `CLONE_NEWNS | NEWCGROUP | NEWUTS | NEWIPC | NEWUSER | NEWPID | NEWNET`.
 const CLONE_NAMESPACES: u64 = 0x7e02_0000;
-/// Families of sockets that are allowed. Newer kernels no longer have the others below 46, except for `AF_ALG` (38), by
-/// which programs become root on many kernels (CVE-2026-31431), and `AF_VSOCK` (40), which reaches virtual machines of
-/// the host.
+/// The allowed socket families. Newer kernels no longer have the others below 46, except for `AF_ALG` (38), through
+/// which programs can become root on many kernels (CVE-2026-31431), and `AF_VSOCK` (40), which reaches virtual machines
+/// of the host.
 const FAMILIES: [u64; 32] = [
     0, 1, 2, 7, 8, 9, 10, 13, 14, 15, 16, 17, 18, 21, 22, 24, 26, 27, 28, 29, 30, 31, 32, 33, 35,
     36, 39, 41, 42, 43, 44, 45,
@@ -46,25 +46,20 @@ impl Filters {
         );
         rules.insert(libc::SYS_socket, one_of(&FAMILIES)?);
         rules.insert(libc::SYS_personality, one_of(&PERSONALITIES)?);
-        let granted = BY_CAPABILITY
-            .iter()
-            .filter(|(name, _)| capabilities.contains(name));
-        rules.extend(
-            granted
-                .flat_map(|(_, calls)| calls.iter())
-                .map(|number| (*number, Vec::new())),
-        );
+        for (capability, calls) in BY_CAPABILITY {
+            if capabilities.contains(capability) {
+                rules.extend(calls.iter().map(|number| (*number, Vec::new())));
+            }
+        }
         let refuse = SeccompAction::Errno(libc::EPERM as u32);
         let allow = SeccompFilter::new(rules, refuse, SeccompAction::Allow, arch)?.try_into()?;
 
-        // If both filters refuse a call, the one that was installed last determines the error. The arguments of
-        // `clone3` cannot be looked at.
-        let clone3 = (!capabilities.contains(&"CAP_SYS_ADMIN")).then_some(libc::SYS_clone3);
-        let unknown = clone3
-            .into_iter()
-            .chain(NEWER)
-            .map(|number| (number, Vec::new()))
-            .collect();
+        // If both filters refuse a call, the one that was installed last determines the error.
+        let mut unknown: BTreeMap<_, _> = NEWER.map(|number| (number, Vec::new())).collect();
+        if !capabilities.contains(&"CAP_SYS_ADMIN") {
+            // A filter cannot inspect the arguments of `clone3`.
+            unknown.insert(libc::SYS_clone3, Vec::new());
+        }
         let absent = SeccompAction::Errno(libc::ENOSYS as u32);
         let newer = SeccompFilter::new(unknown, SeccompAction::Allow, absent, arch)?.try_into()?;
         Ok(Self(vec![allow, newer]))
@@ -84,6 +79,7 @@ fn install(filter: &BpfProgram) -> io::Result<()> {
         len: length,
         filter: filter.as_ptr().cast_mut().cast(),
     };
+
     // SAFETY: the kernel copies the instructions, which outlive the call. They have the layout of `libc::sock_filter`.
     let result = unsafe {
         libc::syscall(

@@ -10,7 +10,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::pipe::fcntl_setpipe_size;
 
-/// Upper bound on the clients of a stream. A further one evicts the oldest.
+/// Upper bound on the clients of a stream. An additional one evicts the oldest.
 const CLIENTS_MAX: usize = 16;
 
 /// Size in bytes to which a client's pipe grows at the container's exit, so that the last write does not block.
@@ -25,13 +25,11 @@ struct Client {
 impl Client {
     /// Returns false if the other end of the pipe is closed.
     fn is_connected(&self) -> bool {
-        poll(
-            &mut [PollFd::new(&self.pipe, PollFlags::empty())],
-            Some(&Timespec::default()),
-        ) != Ok(1)
+        let mut fds = [PollFd::new(&self.pipe, PollFlags::empty())];
+        poll(&mut fds, Some(&Timespec::default())) != Ok(1)
     }
 
-    /// Writes as much as fits. Returns false if the client has gone.
+    /// Writes as much as fits. Returns false if the client has disconnected.
     fn flush(&mut self) -> bool {
         while !self.pending.is_empty() {
             match self.pipe.write(&self.pending) {
@@ -53,6 +51,7 @@ impl AttachedClients {
     pub(crate) fn add(&mut self, first: &[u8]) -> io::Result<OwnedFd> {
         let (reader, pipe) = pipe()?;
         rustix::io::ioctl_fionbio(&pipe, true)?;
+
         self.0.retain(Client::is_connected);
         if self.0.len() == CLIENTS_MAX {
             self.0.pop_front();
@@ -72,7 +71,7 @@ impl AttachedClients {
         });
     }
 
-    /// Returns the pipes for which output waits. No more should be read from the container while there are any.
+    /// Returns the pipes that have pending output. No more should be read from the container while there are any.
     pub(crate) fn blocked(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
         self.0
             .iter()
@@ -83,7 +82,7 @@ impl AttachedClients {
     /// Enlarges the pipes for the remaining output of a container that has exited.
     pub(crate) fn grow_pipes(&self) {
         for client in &self.0 {
-            let _ = fcntl_setpipe_size(&client.pipe, FINAL_PIPE_BYTES); // else a slow client loses the end
+            let _ = fcntl_setpipe_size(&client.pipe, FINAL_PIPE_BYTES); // on failure, a slow client loses the end
         }
     }
 }

@@ -18,7 +18,7 @@ use crate::clock::wall_now;
 use crate::driver::container_ops::AttachOptions;
 use crate::embedded::process::fd_passing;
 
-/// Timeout for the daemon's request, which it sends at once. The container's output is not read meanwhile.
+/// Timeout for the daemon's request, which it sends immediately. The container's output is not read during the wait.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Upper bound on a request or a reply in bytes.
@@ -42,7 +42,7 @@ pub(crate) fn socket_path(directory: &File) -> PathBuf {
 
 /// The descriptors by which clients write to the container.
 pub struct Inputs {
-    /// The writing end of its input; `None` if that is not open.
+    /// The write end of its input; `None` if that is not open.
     pub stdin: Option<OwnedFd>,
     /// True if only the first client gets stdin, so that the program sees EOF when that client leaves.
     pub is_once: bool,
@@ -60,7 +60,7 @@ impl Console {
     /// Listens in a container's directory.
     pub fn open(directory: &Path, inputs: Inputs) -> io::Result<Self> {
         let directory = File::open(directory)?;
-        let _ = fs::remove_file(socket_path(&directory)); // of an earlier attempt
+        let _ = fs::remove_file(socket_path(&directory)); // left by an earlier attempt
         let socket = UnixListener::bind(socket_path(&directory))?;
         socket.set_nonblocking(true)?;
         Ok(Self { socket, inputs })
@@ -71,7 +71,7 @@ impl Console {
         self.socket.as_fd()
     }
 
-    /// Serves one attach request. `copy` opens a pipe with the further output of stdout (0) or stderr (1), if the
+    /// Serves one attach request. `copy` opens a pipe with the future output of stdout (0) or stderr (1), if the
     /// container has that stream.
     pub fn accept(
         &mut self,
@@ -79,25 +79,25 @@ impl Console {
     ) -> io::Result<()> {
         let (daemon, _) = self.socket.accept()?;
         let options = read_request(&daemon)?;
-        let clone = |end: &Option<OwnedFd>| end.as_ref().map(OwnedFd::try_clone).transpose();
+
         let stdin = match options.stdin {
             true if self.inputs.is_once => self.inputs.stdin.take(),
-            true => clone(&self.inputs.stdin)?,
+            true => duplicate(self.inputs.stdin.as_ref())?,
             false => None,
         };
-        let mut output = |stream, is_requested| {
-            if is_requested {
-                copy(stream, &options)
-            } else {
-                Ok(None)
-            }
+        let stdout = if options.stdout {
+            copy(0, &options)?
+        } else {
+            None
         };
-        let files = [
-            stdin,
-            output(0, options.stdout)?,
-            output(1, options.stderr)?,
-            clone(&self.inputs.terminal)?,
-        ];
+        let stderr = if options.stderr {
+            copy(1, &options)?
+        } else {
+            None
+        };
+        let terminal = duplicate(self.inputs.terminal.as_ref())?;
+
+        let files = [stdin, stdout, stderr, terminal];
         let [stdin, stdout, stderr, terminal] = files.each_ref().map(Option::is_some);
         let reply = serde_json::to_vec(&AttachReply {
             stdin,
@@ -106,12 +106,13 @@ impl Console {
             terminal,
             since: wall_now(),
         })?;
-        fd_passing::send(
-            &daemon,
-            &reply,
-            &files.into_iter().flatten().collect::<Vec<_>>(),
-        )
+        let files: Vec<OwnedFd> = files.into_iter().flatten().collect();
+        fd_passing::send(&daemon, &reply, &files)
     }
+}
+
+fn duplicate(file: Option<&OwnedFd>) -> io::Result<Option<OwnedFd>> {
+    file.map(OwnedFd::try_clone).transpose()
 }
 
 fn read_request(mut daemon: &UnixStream) -> io::Result<AttachOptions> {

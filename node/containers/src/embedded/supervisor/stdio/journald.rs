@@ -9,19 +9,20 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde_json::json;
+use shoal_protocol::spec::LogDriver;
 use shoal_template::Template;
 
 use crate::driver::DriverError;
 use crate::embedded::bundle::Bundle;
 
 const SOCKET: &str = "/run/systemd/journal/socket";
-/// Time for which a line waits for a busy journal. Then lines are left out of the journal until it takes one again, as
-/// the supervisor also has to check the container's health and to stop it.
+/// How long a line waits for a busy journal. After that, lines are dropped from the journal until it accepts one again,
+/// because the supervisor must also check the container's health and stop it.
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
-/// Upper bound on the fields beside the message, so that an entry fits into a datagram.
+/// Upper bound on the fields other than the message, so that an entry fits into a datagram.
 const FIELDS_BYTES_MAX: usize = 64 << 10;
 
-/// The way of one stream into the journal.
+/// Sends the lines of one stream to the journal.
 pub(super) struct Journal {
     socket: UnixDatagram,
     /// The encoded fields that all entries have.
@@ -29,7 +30,7 @@ pub(super) struct Journal {
     is_stalled: bool,
 }
 
-/// Refuses a container whose output should go to the journal, and cannot.
+/// Refuses a container that logs to the journal if the host has none.
 pub fn check(bundle: &Bundle) -> Result<(), DriverError> {
     if fields(bundle)?.is_some() && !Path::new(SOCKET).exists() {
         return Err(DriverError::Refused(
@@ -49,13 +50,6 @@ pub(super) fn fields(bundle: &Bundle) -> Result<Option<Vec<u8>>, DriverError> {
     else {
         return Ok(None);
     };
-    let listed = |option: &str| {
-        driver
-            .options
-            .get(option)
-            .into_iter()
-            .flat_map(|names| names.split(','))
-    };
 
     let labels = &plan.spec.labels;
     let variables: BTreeMap<&str, &str> = bundle
@@ -64,15 +58,15 @@ pub(super) fn fields(bundle: &Bundle) -> Result<Option<Vec<u8>>, DriverError> {
         .filter_map(|entry| entry.split_once('='))
         .collect();
     let mut fields: BTreeMap<String, &str> = BTreeMap::new();
-    for name in listed("labels") {
-        fields.extend(
-            labels
-                .get(name)
-                .map(|value| (field_name(name), value.as_str())),
-        );
+    for name in list_option(driver, "labels") {
+        if let Some(value) = labels.get(name) {
+            fields.insert(field_name(name), value);
+        }
     }
-    for name in listed("env") {
-        fields.extend(variables.get(name).map(|value| (field_name(name), *value)));
+    for name in list_option(driver, "env") {
+        if let Some(value) = variables.get(name) {
+            fields.insert(field_name(name), value);
+        }
     }
 
     let tag = tag(
@@ -102,6 +96,12 @@ pub(super) fn fields(bundle: &Bundle) -> Result<Option<Vec<u8>>, DriverError> {
     Ok(Some(encoded))
 }
 
+/// Returns the comma-separated items of a log option.
+fn list_option<'a>(driver: &'a LogDriver, option: &str) -> impl Iterator<Item = &'a str> + use<'a> {
+    let list = driver.options.get(option);
+    list.into_iter().flat_map(|list| list.split(','))
+}
+
 /// Expands the option `tag`. Source: Docker's manual, "Customize log driver output".
 fn tag(bundle: &Bundle, template: &str) -> Result<String, DriverError> {
     let data = json!({
@@ -125,13 +125,13 @@ fn short(id: &str) -> &str {
     digits.get(..12).unwrap_or(digits)
 }
 
-/// The journal takes only capitals, digits and `_` in a name, and keeps those that begin with `_` for itself.
+/// The journal accepts only capitals, digits and `_` in a name, and reserves names that begin with `_`.
 fn field_name(name: &str) -> String {
     let name = name.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
     name.trim_start_matches('_').to_ascii_uppercase()
 }
 
-/// Uses the form with a length, in which no value can pass for another field.
+/// Encodes a field in the length-prefixed form, in which a value cannot inject another field.
 fn encode_field(name: &str, value: &[u8], entry: &mut Vec<u8>) {
     entry.extend_from_slice(name.as_bytes());
     entry.push(b'\n');
@@ -140,14 +140,14 @@ fn encode_field(name: &str, value: &[u8], entry: &mut Vec<u8>) {
     entry.push(b'\n');
 }
 
-/// Opens the ways of standard output and error, whose lines have the priorities "info" and "err".
+/// Opens the senders for standard output and error, whose lines have the priorities "info" and "err".
 pub(super) fn open(fields: &[u8]) -> io::Result<[Journal; 2]> {
     Ok([Journal::new(fields, b"6")?, Journal::new(fields, b"3")?])
 }
 
 impl Journal {
     fn new(fields: &[u8], priority: &[u8]) -> io::Result<Self> {
-        // It is not connected, so it outlasts a restart of the journal.
+        // The socket is not connected, so it survives a restart of the journal.
         let socket = UnixDatagram::unbound()?;
         socket.set_write_timeout(Some(SEND_TIMEOUT))?;
         let mut fields = fields.to_vec();
@@ -159,7 +159,7 @@ impl Journal {
         })
     }
 
-    /// Sends a line, or the part of one that no line feed ends.
+    /// Sends a line, or a partial line without a line feed.
     pub(super) fn send(&mut self, line: &[u8]) {
         let mut entry = self.fields.clone();
         let whole = line.strip_suffix(b"\n");

@@ -1,10 +1,10 @@
 //! Reads the output of a container from its pipes, and writes it to rotated log files and to attached clients.
 //!
-//! A line of a file is `<seconds>.<nanoseconds> <F or P> <bytes>`. F means that a line feed ended the line. P means
-//! that this is only a part of a line, because the line was too long or was never ended. Output that cannot be written,
-//! because the disk is full, is lost, and the container continues: it waits only for attached clients.
+//! A line of a file is `<seconds>.<nanoseconds> <F or P> <bytes>`. F means a full line, which ended with a line feed. P
+//! means a partial one, because the line was too long or was never terminated. Output that cannot be written because
+//! the disk is full is lost, and the container keeps running: it blocks only on attached clients.
 //!
-//! Each file after the first begins with `# <number>`, by which a reader notices that it has missed one.
+//! Each file after the first begins with `# <number>`, so that a reader can detect that it has missed one.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -27,13 +27,13 @@ use crate::embedded::supervisor::termination::Termination;
 /// Upper bound on a stored line in bytes; a longer one is stored in parts.
 pub const LINE_BYTES_MAX: usize = 16 * 1024;
 
-/// The start of the line that has the number of a file.
+/// The prefix of the line that holds the number of a file.
 pub const FILE_NUMBER_PREFIX: &str = "# ";
 
 /// Number of reads from one stream before the other is served. Together they are more than a pipe holds.
 const READS_PER_POLL: usize = 32;
 
-/// Returns the names of a stream's files, oldest first, if it has so many.
+/// Returns the names of a stream's files, oldest first, assuming that it has `files` of them.
 pub fn file_names(stream: &str, files: usize) -> Vec<String> {
     (1..files)
         .rev()
@@ -42,7 +42,7 @@ pub fn file_names(stream: &str, files: usize) -> Vec<String> {
         .collect()
 }
 
-/// Appends a line, or a part of one, to `text` as the files have it.
+/// Appends a line, or a part of one, to `text` in the format of the files.
 pub fn encode_line(WallTime(nanos): WallTime, line: &[u8], text: &mut Vec<u8>) {
     let kind = if line.ends_with(b"\n") { 'F' } else { 'P' };
     let head = format!(
@@ -50,6 +50,7 @@ pub fn encode_line(WallTime(nanos): WallTime, line: &[u8], text: &mut Vec<u8>) {
         nanos / 1_000_000_000,
         nanos % 1_000_000_000
     );
+
     text.extend_from_slice(head.as_bytes());
     text.extend_from_slice(line);
     if kind == 'P' {
@@ -79,8 +80,10 @@ impl Recorder {
         pipe: Option<OwnedFd>,
         limits: LogLimits,
     ) -> io::Result<Self> {
-        pipe.iter()
-            .try_for_each(|pipe| rustix::io::ioctl_fionbio(pipe, true))?;
+        if let Some(pipe) = &pipe {
+            rustix::io::ioctl_fionbio(pipe, true)?;
+        }
+
         let mut recorder = Self {
             pipe: pipe.map(File::from),
             directory: directory.to_owned(),
@@ -109,33 +112,35 @@ impl Recorder {
 
     /// Returns the descriptors to poll: the pipes of blocked clients, or else the container's output.
     fn poll_fds(&self) -> Vec<PollFd<'_>> {
-        let full: Vec<_> = self
+        let blocked: Vec<_> = self
             .clients
             .blocked()
             .map(|pipe| PollFd::from_borrowed_fd(pipe, PollFlags::OUT))
             .collect();
-        if full.is_empty() {
-            self.pipe
-                .iter()
-                .map(|pipe| PollFd::new(pipe, PollFlags::IN))
-                .collect()
-        } else {
-            full
+        if !blocked.is_empty() {
+            return blocked;
+        }
+
+        match &self.pipe {
+            Some(pipe) => vec![PollFd::new(pipe, PollFlags::IN)],
+            None => Vec::new(),
         }
     }
 
-    /// Reads the output so far, but only a limited amount: the other stream and the end of the container must not be
-    /// delayed. Drops the pipe at its end. Slow clients are waited for unless this is the last time.
+    /// Reads a limited amount of the available output, so that neither the other stream nor the handling of the
+    /// container's exit is delayed. Drops the pipe at EOF. Stops for slow clients unless this is the last read.
     fn read(&mut self, buffer: &mut [u8], is_last: bool) {
         if is_last {
             self.clients.grow_pipes();
         }
         self.clients.broadcast(&[]);
+
         for _ in 0..READS_PER_POLL {
-            let is_blocked = !is_last && self.clients.blocked().next().is_some();
-            let Some(pipe) = self.pipe.as_mut().filter(|_| !is_blocked) else {
+            if !is_last && self.clients.blocked().next().is_some() {
                 return;
-            };
+            }
+            let Some(pipe) = &mut self.pipe else { return };
+
             match pipe.read(buffer) {
                 Ok(0) => self.close(),
                 Ok(count) => {
@@ -151,9 +156,11 @@ impl Recorder {
         }
     }
 
+    /// Splits output into lines, and stores the complete ones.
     fn record(&mut self, bytes: &[u8]) {
         let time = wall_now();
         let mut text = Vec::with_capacity(bytes.len() + 64);
+
         for chunk in bytes.split_inclusive(|byte| *byte == b'\n') {
             let mut rest = chunk;
             while !rest.is_empty() {
@@ -166,6 +173,7 @@ impl Recorder {
                 }
             }
         }
+
         self.write(&text);
     }
 
@@ -209,6 +217,7 @@ impl Recorder {
         for pair in names.windows(2) {
             let _ = fs::rename(self.directory.join(&pair[1]), self.directory.join(&pair[0]));
         }
+
         // If no new file can be opened, output still goes to the old one.
         if self.open().is_ok() {
             self.rotations += 1;
@@ -216,7 +225,7 @@ impl Recorder {
         }
     }
 
-    /// Drops the pipe, and writes the last line even if no line feed has ended it.
+    /// Drops the pipe, and writes the last line even if it has no line feed.
     fn close(&mut self) {
         self.pipe = None;
         if !self.line.is_empty() {
@@ -225,6 +234,13 @@ impl Recorder {
             self.write(&text);
         }
     }
+}
+
+/// The descriptors that [`Streams::poll`] found readable.
+struct Readiness {
+    has_exited: bool,
+    got_sigterm: bool,
+    has_client: bool,
 }
 
 /// The standard streams of a container.
@@ -236,7 +252,7 @@ pub struct Streams {
 }
 
 impl Streams {
-    /// Starts to store what arrives at these pipes in the directory of the container. A terminal has all output, as
+    /// Starts storing the output from these pipes in the container's directory. With a terminal, all output arrives as
     /// `stdout`.
     pub fn new(
         directory: &Path,
@@ -244,11 +260,10 @@ impl Streams {
         limits: LogLimits,
         console: Console,
     ) -> io::Result<Self> {
-        let recorder = |stream, pipe| Recorder::new(directory, stream, pipe, limits);
         Ok(Self {
             outputs: [
-                recorder("stdout", Some(stdout))?,
-                recorder("stderr", stderr)?,
+                Recorder::new(directory, "stdout", Some(stdout), limits)?,
+                Recorder::new(directory, "stderr", stderr, limits)?,
             ],
             console,
             awaits_client_until: None,
@@ -267,97 +282,98 @@ impl Streams {
         self.awaits_client_until = Some(Instant::now() + limit);
     }
 
-    /// Attaches the clients that wait. If that fails, the daemon sees its connection end.
+    /// Attaches the waiting clients. If that fails, the daemon sees its connection close.
     fn attach(&mut self) {
         let mut copy = |stream: usize, options: &AttachOptions| {
-            let Recorder {
-                pipe: Some(_),
-                line,
-                clients,
-                ..
-            } = &mut self.outputs[stream]
-            else {
+            let recorder = &mut self.outputs[stream];
+            if recorder.pipe.is_none() {
                 return Ok(None);
-            };
-            self.awaits_client_until.take_if(|_| options.from_start);
+            }
+            if !options.from_start {
+                return recorder.clients.add(&[]).map(Some);
+            }
+
+            self.awaits_client_until = None;
             // An incomplete line, such as a prompt, is not in the log yet.
-            clients
-                .add(if options.from_start { line } else { &[] })
-                .map(Some)
+            recorder.clients.add(&recorder.line).map(Some)
         };
         while self.console.accept(&mut copy).is_ok() {}
     }
 
-    /// Stores output until `ended`, the pidfd of the container's first process, becomes readable, including everything
-    /// written until then. Meanwhile, runs the container's health checks, and ends the container if this process gets
-    /// SIGTERM.
+    /// Stores all output until the container's first process, `pidfd`, exits. In the meantime, runs the container's
+    /// health checks, and stops the container if this process receives SIGTERM.
     pub fn record_until(
         mut self,
-        ended: BorrowedFd<'_>,
+        pidfd: BorrowedFd<'_>,
         termination: &mut Termination,
         mut health: Option<Monitor>,
     ) -> io::Result<()> {
         let mut buffer = vec![0; 64 * 1024];
         loop {
-            let watched = [ended, termination.requested(), self.console.listener()];
-            let mut waiting = watched
-                .map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN))
-                .to_vec();
             let held = self
                 .awaits_client_until
                 .and_then(|until| until.checked_duration_since(Instant::now()));
-            waiting.extend(
-                self.outputs
-                    .iter()
-                    .filter(|_| held.is_none())
-                    .flat_map(Recorder::poll_fds),
-            );
-            waiting.extend(
-                health
-                    .as_ref()
-                    .and_then(Monitor::poll_fds)
-                    .map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)),
-            );
-            let timeout = health
-                .as_ref()
-                .map(Monitor::timeout)
-                .into_iter()
-                .chain(termination.timeout())
-                .chain(held)
-                .min();
-            let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
-            match poll(&mut waiting, timeout.as_ref()) {
-                Ok(_) | Err(rustix::io::Errno::INTR) => {}
-                Err(error) => return Err(error.into()),
-            }
-            let [has_exited, got_sigterm, has_client] =
-                [0, 1, 2].map(|index: usize| !waiting[index].revents().is_empty());
-            drop(waiting);
-            if has_client {
+            let ready = self.poll(pidfd, termination, health.as_ref(), held)?;
+
+            if ready.has_client {
                 self.attach();
             }
-            for recorder in self
-                .outputs
-                .iter_mut()
-                .filter(|_| has_exited || held.is_none())
-            {
-                recorder.read(&mut buffer, has_exited);
+            if ready.has_exited || held.is_none() {
+                for recorder in &mut self.outputs {
+                    recorder.read(&mut buffer, ready.has_exited);
+                }
             }
-            if got_sigterm {
+            if ready.got_sigterm {
                 // If the signal cannot be sent, the container is killed after its stop timeout.
-                let _ = termination.begin(ended);
+                let _ = termination.begin(pidfd);
                 self.awaits_client_until = None;
-                health = None; // a container that is about to end fails its checks
+                health = None; // a container that is about to exit fails its checks
             }
-            if has_exited {
-                self.outputs.iter_mut().for_each(Recorder::close);
+            if ready.has_exited {
+                for recorder in &mut self.outputs {
+                    recorder.close();
+                }
                 return Ok(());
             }
+
             termination.enforce();
             if let Some(health) = &mut health {
                 health.tick();
             }
         }
+    }
+
+    /// Waits for the next event or timeout. `held` is how much longer the output is left unread for a client.
+    fn poll(
+        &self,
+        pidfd: BorrowedFd<'_>,
+        termination: &Termination,
+        health: Option<&Monitor>,
+        held: Option<Duration>,
+    ) -> io::Result<Readiness> {
+        let mut fds = [pidfd, termination.requested(), self.console.listener()]
+            .map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN))
+            .to_vec();
+        if held.is_none() {
+            fds.extend(self.outputs.iter().flat_map(Recorder::poll_fds));
+        }
+        if let Some(fd) = health.and_then(Monitor::poll_fds) {
+            fds.push(PollFd::from_borrowed_fd(fd, PollFlags::IN));
+        }
+
+        let timeouts = [health.map(Monitor::timeout), termination.timeout(), held];
+        let timeout = timeouts.into_iter().flatten().min();
+        let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
+        match poll(&mut fds, timeout.as_ref()) {
+            Ok(_) | Err(rustix::io::Errno::INTR) => {}
+            Err(error) => return Err(error.into()),
+        }
+
+        Ok(Readiness {
+            has_exited: !fds[0].revents().is_empty(),
+            got_sigterm: !fds[1].revents().is_empty(),
+            has_client: !fds[2].revents().is_empty(),
+        })
     }
 }
 

@@ -33,12 +33,14 @@ pub(crate) fn set_up_terminal(supervisor: &UnixStream) -> io::Result<()> {
         Mode::empty(),
     )?;
     let terminal = open_peer(&controller)?;
-    // This only fails if the process leads a session already, and then it is not needed.
+
+    // This fails only if the process already leads a session, in which case it is not needed.
     let _ = setsid();
     ioctl_tiocsctty(&terminal)?;
     dup2_stdin(&terminal)
         .and(dup2_stdout(&terminal))
         .and(dup2_stderr(&terminal))?;
+
     fd_passing::send(supervisor, b"t", &[controller])
 }
 

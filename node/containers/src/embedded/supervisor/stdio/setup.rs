@@ -31,34 +31,30 @@ pub(crate) enum SupervisorEnds {
 
 /// Opens both ends for a program that runs as the user `uid`.
 pub(crate) fn open(bundle: &Bundle, uid: u32) -> io::Result<(ContainerEnds, SupervisorEnds)> {
-    let null = || {
-        File::options()
-            .read(true)
-            .write(true)
-            .open("/dev/null")
-            .map(OwnedFd::from)
-    };
     if bundle.plan.spec.tty {
-        let (ours, theirs) = UnixStream::pair()?;
-        return Ok((
-            ContainerEnds {
-                streams: [null()?, null()?, null()?],
-                terminal: Some(theirs),
-            },
-            SupervisorEnds::Terminal(ours),
-        ));
+        let (supervisor, container) = UnixStream::pair()?;
+        let container_ends = ContainerEnds {
+            streams: [open_null()?, open_null()?, open_null()?],
+            terminal: Some(container),
+        };
+        return Ok((container_ends, SupervisorEnds::Terminal(supervisor)));
     }
-    let (input, stdin) = match bundle.plan.spec.open_stdin {
-        true => pipe_for(uid).map(|(reader, writer)| (reader, Some(writer)))?,
-        false => (File::open("/dev/null")?.into(), None),
+
+    let (stdin_reader, stdin) = if bundle.plan.spec.open_stdin {
+        let (reader, writer) = pipe_for(uid)?;
+        (reader, Some(writer))
+    } else {
+        (File::open("/dev/null")?.into(), None)
     };
-    let (stdout, output) = pipe_for(uid)?;
-    let (stderr, errors) = pipe_for(uid)?;
+    let (stdout, stdout_writer) = pipe_for(uid)?;
+    let (stderr, stderr_writer) = pipe_for(uid)?;
+
+    let container_ends = ContainerEnds {
+        streams: [stdin_reader, stdout_writer, stderr_writer],
+        terminal: None,
+    };
     Ok((
-        ContainerEnds {
-            streams: [input, output, errors],
-            terminal: None,
-        },
+        container_ends,
         SupervisorEnds::Pipes {
             stdin,
             stdout,
@@ -67,8 +63,13 @@ pub(crate) fn open(bundle: &Bundle, uid: u32) -> io::Result<(ContainerEnds, Supe
     ))
 }
 
+fn open_null() -> io::Result<OwnedFd> {
+    let null = File::options().read(true).write(true).open("/dev/null")?;
+    Ok(null.into())
+}
+
 impl SupervisorEnds {
-    /// Begins to serve the streams of a container that has been created.
+    /// Starts serving the streams of a container that has been created.
     pub(crate) fn serve(self, directory: &Path, bundle: &Bundle) -> io::Result<Streams> {
         let spec = &bundle.plan.spec;
         let (stdin, outputs, terminal) = match self {
@@ -79,25 +80,24 @@ impl SupervisorEnds {
             } => (stdin, (stdout, Some(stderr)), None),
             Self::Terminal(container) => {
                 let controller = pty::controller(&container)?;
-                let stdin = spec
-                    .open_stdin
-                    .then(|| controller.try_clone())
-                    .transpose()?;
+                let stdin = if spec.open_stdin {
+                    Some(controller.try_clone()?)
+                } else {
+                    None
+                };
                 (stdin, (controller.try_clone()?, None), Some(controller))
             }
         };
+
         // A terminal cannot be half-closed.
         let inputs = Inputs {
             stdin,
             is_once: spec.is_stdin_once() && terminal.is_none(),
             terminal,
         };
-        let mut streams = Streams::new(
-            directory,
-            outputs,
-            bundle.log,
-            Console::open(directory, inputs)?,
-        )?;
+        let console = Console::open(directory, inputs)?;
+        let mut streams = Streams::new(directory, outputs, bundle.log, console)?;
+
         if let Some(fields) = journald::fields(bundle).map_err(io::Error::other)? {
             streams.copy_to(journald::open(&fields)?);
         }

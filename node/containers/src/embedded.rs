@@ -28,9 +28,11 @@ use tokio::sync::OnceCell;
 
 use self::bundle::{Bundle, BundleDir, ProcessState};
 pub use self::config::EmbeddedConfig;
-use self::container::lifecycle::{self, PendingDeletes, RunState, read_state, remove_container};
+use self::container::lifecycle::{
+    self, PendingDeletes, RunState, read_state, remove_container, run_state,
+};
 use self::container::{health, logs, write_limit};
-use self::error::failed;
+use self::error::{blocking, failed};
 use self::network::ipam::AddressPool;
 use self::network::{Network, dns};
 use self::prepare::confinement::Confinement;
@@ -68,7 +70,7 @@ pub mod volumes;
 /// Error text for a container whose health cannot be read.
 const HEALTH_READ_FAILED: &str = "failed to read the container's health";
 
-/// The driver that runs containers itself. See the module's documentation.
+/// The driver that runs containers without Docker Engine. See the [module documentation](self).
 pub struct EmbeddedDriver {
     config: EmbeddedConfig,
     storage: Arc<Storage>,
@@ -76,9 +78,9 @@ pub struct EmbeddedDriver {
     addresses: Mutex<AddressPool>,
     pending_deletes: PendingDeletes,
     confinement: Confinement,
-    /// Why no container can start on this machine.
+    /// The reason why no container can start on this host, if there is one.
     host_problem: Option<String>,
-    /// The copy of `shoald` from which supervisors run. It is created for the first one.
+    /// The copy of `shoald` from which supervisors run. It is created on first use.
     sealed_exe: OnceCell<SealedExe>,
     standalone: StandaloneStore,
 }
@@ -102,46 +104,40 @@ impl EmbeddedDriver {
     ) -> Result<Self, DriverError> {
         config.data_dir.clone_from(&storage.data_dir);
         let containers = storage.containers.clone();
+
         let network = Network::open(&config.data_dir, config.node, config.container_pool, true)
             .await
             .map_err(failed("failed to create the containers' network"))?;
         let network = Arc::new(network);
         Network::spawn_rule_repair(&network);
+
         let pending_deletes = PendingDeletes::default();
         recovery::recover(&containers, &config, &network, &pending_deletes).await?;
         let standalone = StandaloneStore::open(&config, &containers).await?;
+
         let mut bundles = bundle::list(&containers).map_err(failed("failed to list containers"))?;
         // A standalone container has an address only while it runs.
         bundles.retain(|(_, bundle)| {
             bundle.standalone.is_none() || standalone.is_running(bundle.plan.task)
         });
-        for (directory, bundle) in &bundles {
-            let Ok(RunState::Running(state)) = read_state(directory) else {
-                continue;
-            };
-            let task = bundle.plan.task;
-            if !bundle.plan.attachments.is_empty() {
-                network
-                    .adopt(&config.overlay, bundle, state.container.pid)
-                    .await;
-            } else if let Err(error) = dns::serve(directory, bundle, state.supervisor.pid).await {
-                tracing::warn!(%task, %error, "failed to start the DNS server of a container");
-            }
-        }
+        adopt_running(&bundles, &network, &config).await;
         let addresses = bundles.iter().map(|(_, bundle)| bundle.address).collect();
         let addresses = Mutex::new(AddressPool::new(network.subnet(), addresses));
+
         let data_dir = config.data_dir.clone();
         let host_problem =
-            tokio::task::spawn_blocking(move || host_check::find_problem(&data_dir, "trial"));
-        let host_problem = host_problem.await.map_err(failed(
-            "failed to check whether this host can run containers",
-        ))?;
+            tokio::task::spawn_blocking(move || host_check::find_problem(&data_dir, "trial"))
+                .await
+                .map_err(failed(
+                    "failed to check whether this host can run containers",
+                ))?;
         if let Some(host_problem) = &host_problem {
             tracing::error!("no container can start on this node: {host_problem}");
         }
         for warning in cgroup::missing_controller_warnings() {
             tracing::warn!("{warning}");
         }
+
         let confinement = Confinement::load(&config.data_dir, config.processes).await;
         Ok(Self {
             config,
@@ -162,13 +158,12 @@ impl EmbeddedDriver {
 
     fn allocate_address(&self) -> Result<Ipv4Addr, DriverError> {
         let address = self.addresses.lock().allocate();
-        let exhausted = || {
+        address.ok_or_else(|| {
             DriverError::Refused(format!(
                 "no free address for a container in {}",
                 self.network.subnet()
             ))
-        };
-        address.ok_or_else(exhausted)
+        })
     }
 
     fn release_address(&self, address: Ipv4Addr) {
@@ -182,28 +177,31 @@ impl EmbeddedDriver {
         }
         volumes::check(plan)?;
         settings::check(plan)?;
+
         let image = self
             .storage
             .images
             .find(&plan.spec.image)
             .map_err(|error| self.storage.image_error(error))?;
-        resolve::resolve(plan, &image, &self.config, self.network.subnet())
-            .map(|bundle| self.confinement.apply(bundle))
+        let bundle = resolve::resolve(plan, &image, &self.config, self.network.subnet())?;
+        Ok(self.confinement.apply(bundle))
     }
 
     /// Returns the sealed copy of `shoald`, from which supervisors and exec helpers run.
     async fn sealed_exe(&self) -> Result<&SealedExe, DriverError> {
-        let what = "failed to create a sealed copy of shoald in memory";
-        let copy = || async {
-            let program = self.config.supervisor_exe.clone();
-            let containers = self.storage.containers.clone();
-            let copy = move || SealedExe::copy_of(&program, lifecycle::supervisors(&containers)?);
-            tokio::task::spawn_blocking(copy)
-                .await
-                .map_err(failed(what))?
-                .map_err(failed(what))
-        };
-        self.sealed_exe.get_or_try_init(copy).await
+        self.sealed_exe
+            .get_or_try_init(|| self.create_sealed_exe())
+            .await
+    }
+
+    async fn create_sealed_exe(&self) -> Result<SealedExe, DriverError> {
+        let binary = self.config.supervisor_exe.clone();
+        let containers = self.storage.containers.clone();
+        blocking(
+            "failed to create a sealed copy of shoald in memory",
+            move || SealedExe::copy_of(&binary, lifecycle::supervisors(&containers)?),
+        )
+        .await
     }
 }
 
@@ -258,23 +256,22 @@ impl Driver for EmbeddedDriver {
 
     async fn close(&self) -> Result<(), DriverError> {
         // All steps run even if one fails, so that as little as possible is left on the host.
-        let removed = self.standalone.close().await.and(remove_all(self).await);
+        let containers = self.standalone.close().await.and(remove_all(self).await);
         let network = self
             .network
             .remove()
             .await
             .map_err(failed("failed to remove the containers' network"));
-        let closed = self
+        let overlay = self
             .config
             .overlay
             .close()
             .await
             .map_err(failed("failed to remove the cluster's networks"));
-        let groups = cgroup::remove_node_groups(self.config.node);
-        removed
-            .and(network)
-            .and(closed)
-            .and(groups.map_err(failed("failed to remove control groups")))
+        let groups = cgroup::remove_node_groups(self.config.node)
+            .map_err(failed("failed to remove control groups"));
+
+        containers.and(network).and(overlay).and(groups)
     }
 
     async fn check(&self) -> Result<PathBuf, DriverError> {
@@ -312,6 +309,7 @@ impl Driver for EmbeddedDriver {
             Err(DriverError::NoSuchTask(_)) => {}
             Err(error) => return Err(error),
         }
+
         let resolved = self.resolve(plan)?;
         let bundle = Bundle {
             address: self.allocate_address()?,
@@ -332,21 +330,24 @@ impl Driver for EmbeddedDriver {
             &self.config.data_dir,
             &directory.0,
         );
-        let check = move || check_program(&directory, &bundle);
-        let found = tokio::task::spawn_blocking(check)
+
+        let what = "failed to look for the program";
+        let found = tokio::task::spawn_blocking(move || check_program(&directory, &bundle))
             .await
-            .map_err(failed("failed to look for the program"))?;
-        found.map_err(|error| match error {
-            error if error.is_invalid() => {
-                DriverError::invalid(error.exec_failure(), error.to_string())
-            }
-            error => failed("failed to look for the program")(error),
-        })
+            .map_err(failed(what))?;
+        match found {
+            Ok(()) => Ok(()),
+            Err(error) if error.is_invalid() => Err(DriverError::invalid(
+                error.exec_failure(),
+                error.to_string(),
+            )),
+            Err(error) => Err(failed(what)(error)),
+        }
     }
 
     async fn start(&self, task: TaskId) -> Result<Running, DriverError> {
         let (directory, bundle) = self.bundle(task)?;
-        match read_state(&directory).map_err(failed("failed to read the container's state"))? {
+        match run_state(&directory)? {
             RunState::Created => {}
             RunState::Running(state) => return running(&directory, &bundle, &state),
             RunState::Exited(_) => {
@@ -360,19 +361,22 @@ impl Driver for EmbeddedDriver {
                 "the node's container addresses changed since the task was prepared".to_owned(),
             ));
         }
+
         self.supervise(&directory, &bundle, Vec::new()).await?;
+
         let state = directory
             .state()
-            .map_err(failed("failed to read the container's state"))?;
-        let state = state.ok_or_else(|| DriverError::NoSuchTask(task))?;
+            .map_err(failed("failed to read the container's state"))?
+            .ok_or_else(|| DriverError::NoSuchTask(task))?;
         running(&directory, &bundle, &state)
     }
 
     async fn wait(&self, task: TaskId) -> Result<Exit, DriverError> {
         let (directory, bundle) = self.bundle(task)?;
         let limit = self.config.write_limit_bytes;
+
         loop {
-            match read_state(&directory).map_err(failed("failed to read the container's state"))? {
+            match run_state(&directory)? {
                 RunState::Exited(exit) => {
                     return Ok(Exit {
                         code: exit.code,
@@ -386,12 +390,12 @@ impl Driver for EmbeddedDriver {
                 }
                 RunState::Running(state) => {
                     tokio::select! {
-                        ended = state.supervisor.exited() => ended.map_err(failed("failed to wait for container"))?,
+                        exited = state.supervisor.exited() => exited.map_err(failed("failed to wait for container"))?,
                         () = write_limit::exceeded(&directory, limit) => {
                             write_limit::enforce(&directory, &bundle, &state, limit).await?;
                         }
                     }
-                    // This fails if the container was removed meanwhile.
+                    // This fails if the container was removed in the meantime.
                     self.bundle(task)?;
                 }
             }
@@ -407,6 +411,7 @@ impl Driver for EmbeddedDriver {
         let Some(policy) = bundle.health else {
             return Ok(None);
         };
+
         health::next_change(&directory, &policy, known)
             .await
             .map(Some)
@@ -415,9 +420,7 @@ impl Driver for EmbeddedDriver {
 
     async fn stop(&self, task: TaskId) -> Result<(), DriverError> {
         let (directory, bundle) = self.bundle(task)?;
-        let RunState::Running(state) =
-            read_state(&directory).map_err(failed("failed to read the container's state"))?
-        else {
+        let RunState::Running(state) = run_state(&directory)? else {
             return Ok(());
         };
         lifecycle::stop(&bundle, &state).await
@@ -429,6 +432,7 @@ impl Driver for EmbeddedDriver {
             Err(DriverError::NoSuchTask(_)) => return Ok(()),
             Err(error) => return Err(error),
         };
+
         if remove_container(&directory, &self.network, &self.pending_deletes).await? {
             self.release_address(address);
         }
@@ -436,16 +440,16 @@ impl Driver for EmbeddedDriver {
     }
 
     async fn list(&self) -> Result<Vec<FoundContainer>, DriverError> {
-        let mut found = Vec::new();
         let bundles =
             bundle::list(&self.storage.containers).map_err(failed("failed to list containers"))?;
-        for (directory, bundle) in bundles
-            .into_iter()
-            .filter(|(_, bundle)| bundle.standalone.is_none())
-        {
-            let state = match read_state(&directory)
-                .map_err(failed("failed to read the container's state"))?
-            {
+
+        let mut found = Vec::new();
+        for (directory, bundle) in bundles {
+            if bundle.standalone.is_some() {
+                continue;
+            }
+
+            let state = match run_state(&directory)? {
                 RunState::Created => FoundState::Created,
                 RunState::Running(state) => {
                     FoundState::Running(running(&directory, &bundle, &state)?)
@@ -455,22 +459,16 @@ impl Driver for EmbeddedDriver {
                     error: exit.error,
                 },
             };
-            let networks = bundle
-                .plan
+            let plan = bundle.plan;
+            let networks = plan
                 .attachments
                 .iter()
                 .map(|attachment| (attachment.network, attachment.address))
                 .collect();
-            let ContainerPlan {
-                task,
-                service,
-                slot,
-                ..
-            } = bundle.plan;
             found.push(FoundContainer {
-                task,
-                service,
-                slot,
+                task: plan.task,
+                service: plan.service,
+                slot: plan.slot,
                 state,
                 networks,
             });
@@ -489,15 +487,14 @@ impl Driver for EmbeddedDriver {
                 "configured logging driver does not support reading".to_owned(),
             ));
         }
+
         let path = directory.0.clone();
-        // Unlike a task, a standalone container may never start.
-        let has_ended = move || match read_state(&directory) {
-            Ok(RunState::Created) => bundle.standalone.is_some(),
-            state => !matches!(state, Ok(RunState::Running(_))),
-        };
-        let lines = logs::stream(path, query, has_ended)
-            .await
-            .map_err(failed("failed to read output"))?;
+        let is_standalone = bundle.standalone.is_some();
+        let lines = logs::stream(path, query, move || {
+            has_output_ended(&directory, is_standalone)
+        })
+        .await
+        .map_err(failed("failed to read output"))?;
         Ok(lines
             .map(|line| line.map_err(failed("failed to read output")))
             .boxed())
@@ -528,6 +525,39 @@ impl Driver for EmbeddedDriver {
 
     async fn remove_image(&self, image: &str, force: bool) -> Result<RemovedImage, DriverError> {
         self.storage.remove_image(image, force).await
+    }
+}
+
+/// Reconnects the running containers of an earlier daemon to the router, or restarts their DNS servers.
+async fn adopt_running(
+    bundles: &[(BundleDir, Bundle)],
+    network: &Network,
+    config: &EmbeddedConfig,
+) {
+    for (directory, bundle) in bundles {
+        let Ok(RunState::Running(state)) = read_state(directory) else {
+            continue;
+        };
+
+        let task = bundle.plan.task;
+        tracing::debug!(%task, "adopting a running container");
+        if !bundle.plan.attachments.is_empty() {
+            network
+                .adopt(&config.overlay, bundle, state.container.pid)
+                .await;
+        } else if let Err(error) = dns::serve(directory, bundle, state.supervisor.pid).await {
+            tracing::warn!(%task, %error, "failed to start the DNS server of a container");
+        }
+    }
+}
+
+/// Reports whether a client that follows a container's logs should stop waiting for more.
+fn has_output_ended(directory: &BundleDir, is_standalone: bool) -> bool {
+    match read_state(directory) {
+        Ok(RunState::Running(_)) => false,
+        // Unlike a task, a standalone container may never start.
+        Ok(RunState::Created) => is_standalone,
+        Ok(RunState::Exited(_)) | Err(_) => true,
     }
 }
 

@@ -1,11 +1,10 @@
 //! The bundle of a container: the directory and the files that the driver shares with the container's supervisor.
 //!
-//! The directory `containers/<task id>/` has:
-//! - `bundle.json`: what to run. The driver writes that of a task once, and that of a standalone container at each
-//!   change.
+//! The directory `containers/<task id>/` contains:
+//! - `bundle.json`: what to run. The driver writes it once for a task, and at each change for a standalone container.
 //! - `state.json`: the processes. The supervisor writes it before the container's program starts.
 //! - `health.json`: results of the health checks, if there are any. The supervisor writes it after each check.
-//! - `exit.json`: how the container ended. The supervisor writes it, or the driver if the supervisor died.
+//! - `exit.json`: how the container exited. The supervisor writes it, or the driver if the supervisor died.
 //! - `console`: the socket at which the supervisor attaches clients.
 //! - the logs and the file systems.
 //!
@@ -40,10 +39,10 @@ use crate::driver::persistent_data;
 /// Exit code of a container that was killed: 128 + SIGKILL.
 pub const KILLED_CODE: i32 = 137;
 
-/// Start of the error of a container that was killed because its state cannot be read.
+/// Prefix of the error of a container that was killed because its state is unreadable.
 pub const DAMAGED: &str = "a record of the container was damaged";
 
-/// A container to run: its plan, and everything that the image decides.
+/// A container to run: its plan, combined with the settings of its image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bundle {
     /// The plan from which it was created.
@@ -73,7 +72,7 @@ pub struct Bundle {
     /// Its health check; `None` if it has none.
     #[serde(default)]
     pub health: Option<Policy>,
-    /// Path of the init process on the node that starts its program; `None` if it has none.
+    /// Host path of the init binary that starts its program; `None` if it has none.
     #[serde(default)]
     pub init: Option<PathBuf>,
     /// Limits for its stored output.
@@ -109,20 +108,21 @@ pub fn store(containers: &Path, bundle: &Bundle) -> io::Result<()> {
     let partial = containers.join(format!("partial-{}", bundle.plan.task));
     remove_tree(&partial)?;
     fs::create_dir(&partial)?;
+
     // Unlike a task's container, a standalone one is not recreated after a power loss.
     let is_durable = bundle.standalone.is_some();
-    let write = if is_durable {
-        write_json_durably
+    let file = partial.join("bundle.json");
+    if is_durable {
+        write_json_durably(&file, bundle)?;
     } else {
-        write_json
-    };
-    write(&partial.join("bundle.json"), bundle)?;
+        write_json(&file, bundle)?;
+    }
+
     fs::rename(&partial, containers.join(bundle.plan.task.to_string()))?;
     if is_durable {
-        File::open(containers)?.sync_all()
-    } else {
-        Ok(())
+        File::open(containers)?.sync_all()?;
     }
+    Ok(())
 }
 
 /// The processes of a container that was started.
@@ -152,7 +152,7 @@ pub struct HealthRecord {
     pub status: HealthStatus,
     /// Output of the check that led to this status.
     pub output: String,
-    /// Number of consecutive failures up to now.
+    /// Number of consecutive failures so far.
     #[serde(default)]
     pub failures: u64,
     #[serde(default)]
@@ -176,7 +176,7 @@ pub struct CheckRecord {
 }
 
 impl HealthRecord {
-    /// Returns the record for a container whose first check has not ended yet.
+    /// Returns the record for a container whose first check has not finished yet.
     pub fn starting() -> Self {
         Self {
             status: HealthStatus::Starting,
@@ -198,18 +198,18 @@ pub struct ExitRecord {
     pub ended: WallTime,
 }
 
-/// A message of a supervisor to the driver that started it. Each is a line with a JSON object on standard output.
+/// A message from a supervisor to the driver that started it. Each is one line of JSON on standard output.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Progress {
-    /// The container's network namespace exists and can get interfaces. The supervisor continues when [`CONNECTED`]
-    /// arrives.
+    /// The container's network namespace exists and is ready for interfaces. The supervisor continues when
+    /// [`CONNECTED`] arrives.
     Waiting,
-    /// Clients can attach, and miss none of the program's output.
+    /// Clients can attach now without missing any of the program's output.
     Listening,
-    /// The program runs, and `state.json` is written.
+    /// The program is running, and `state.json` is written.
     Started,
-    /// Nothing runs, and the supervisor has exited.
+    /// Nothing is running, and the supervisor has exited.
     Failed {
         /// True if the task's own settings are at fault.
         invalid: bool,
@@ -234,7 +234,7 @@ impl BundleDir {
         self.0.join(name)
     }
 
-    /// Reads the bundle, also in the format of earlier versions.
+    /// Reads the bundle. Also accepts the format of earlier versions.
     pub fn bundle(&self) -> io::Result<Bundle> {
         let path = self.path("bundle.json");
         let stored: Value = read_json(&path)?.ok_or_else(|| {
@@ -243,6 +243,7 @@ impl BundleDir {
                 format!("{} has no bundle.json", self.0.display()),
             )
         })?;
+
         serde_json::from_value(upgrade_format(stored)).map_err(|error| {
             io::Error::new(
                 io::ErrorKind::InvalidData,
@@ -269,20 +270,17 @@ impl BundleDir {
         self.read_run_file("exit.json")
     }
 
-    /// Reads a file of the supervisor. One that a power loss has left empty counts as missing.
+    /// Reads a file that the supervisor writes. A file that a power loss has left empty counts as missing.
     fn read_run_file<T: DeserializeOwned>(&self, name: &str) -> io::Result<Option<T>> {
         let path = self.path(name);
-        read_json(&path).or_else(|error| {
-            if path.metadata()?.len() == 0 {
-                Ok(None)
-            } else {
-                Err(error)
-            }
-        })
+        match read_json(&path) {
+            Err(_) if path.metadata()?.len() == 0 => Ok(None),
+            result => result,
+        }
     }
 
-    /// Removes the records of the last run, so that the container can start again. Its writable layer and its logs
-    /// stay.
+    /// Removes the records of the last run, so that the container can start again. Keeps its writable layer and its
+    /// logs.
     pub fn clear_run_files(&self) -> io::Result<()> {
         // `exit.json` goes last, so that the container still counts as exited after a crash in between.
         for name in ["state.json", "health.json", "exit.json"] {
@@ -294,12 +292,13 @@ impl BundleDir {
         Ok(())
     }
 
-    /// Returns the reason for which the driver kills a container with damaged records, whether it has recorded that
-    /// yet or not.
+    /// Returns the reason why the driver kills a container with damaged records, whether or not the driver has recorded
+    /// it yet.
     pub fn reason_for_kill(&self) -> Option<String> {
         match self.state().and_then(|_| self.exit()) {
             Ok(exit) => exit.map(|exit| exit.error),
-            Err(error) => is_corrupt(&error).then(|| format!("{DAMAGED}: {error}")),
+            Err(error) if is_corrupt(&error) => Some(format!("{DAMAGED}: {error}")),
+            Err(_) => None,
         }
     }
 
@@ -324,49 +323,61 @@ impl Bundle {
     /// Returns the container's address on the node's bridge, or else one in an overlay network. Without an address it
     /// gets no traffic.
     fn reachable_address(&self) -> Option<IpAddr> {
-        let in_networks = self
-            .plan
-            .attachments
-            .iter()
+        if self.is_on_bridge() || self.default_route().is_some() {
+            return Some(IpAddr::V4(self.address));
+        }
+
+        let attachments = self.plan.attachments.iter();
+        attachments
             .map(|attachment| attachment.address)
-            .min();
-        let is_outside = self.is_on_bridge() || self.default_route().is_some();
-        Some(self.address)
-            .filter(|_| is_outside)
-            .or(in_networks)
+            .min()
             .map(IpAddr::V4)
     }
 
-    /// Returns true if the container itself is connected to the node's bridge. One that has only internal networks is
-    /// not: it would reach the machine there.
+    /// Returns true if the container itself is connected to the node's bridge. A container with only internal networks
+    /// is not, because it could reach the host through the bridge.
     pub fn is_on_bridge(&self) -> bool {
         self.plan.network == NodeNetwork::Bridge && !self.plan.is_isolated && !self.is_behind_router
     }
 
     /// Returns the attachment with the container's default route, if its egress goes through the router.
     pub fn default_route(&self) -> Option<&Attachment> {
+        if !self.is_behind_router || self.plan.is_isolated {
+            return None;
+        }
+
         let attachments = &self.plan.attachments;
-        let external = attachments
+        attachments
             .iter()
             .find(|attachment| !attachment.is_internal)
-            .or(attachments.first());
-        external.filter(|_| self.is_behind_router && !self.plan.is_isolated)
+            .or(attachments.first())
     }
 
     /// Returns the container's attachments, each with the name of its interface.
     pub fn interfaces(&self) -> Vec<(String, Attachment)> {
-        let first = usize::from(!self.is_behind_router);
-        let number = |index: usize| {
-            let endpoint = self
-                .standalone
-                .as_ref()
-                .and_then(|record| record.endpoints.get(index));
-            endpoint.map_or(first + index, |endpoint| endpoint.interface)
-        };
         let attachments = self.plan.attachments.iter().enumerate();
         attachments
-            .map(|(index, attachment)| (format!("eth{}", number(index)), attachment.clone()))
+            .map(|(index, attachment)| {
+                let name = format!("eth{}", self.interface_number(index));
+                (name, attachment.clone())
+            })
             .collect()
+    }
+
+    /// Returns the `N` of `ethN` for the attachment at `index`.
+    fn interface_number(&self, index: usize) -> usize {
+        if let Some(record) = &self.standalone
+            && let Some(endpoint) = record.endpoints.get(index)
+        {
+            return endpoint.interface;
+        }
+
+        // Unless the container is behind the router, `eth0` is reserved for the node's bridge.
+        if self.is_behind_router {
+            index
+        } else {
+            index + 1
+        }
     }
 
     /// Returns the limits of the container's cgroup.
@@ -376,26 +387,26 @@ impl Bundle {
 
     /// Returns the running container as the agent sees it.
     pub fn running(&self, directory: &BundleDir, state: &ProcessState) -> io::Result<Running> {
-        let health = self
-            .health
-            .as_ref()
-            .map(|_| directory.health())
-            .transpose()?;
+        let health = match self.health {
+            Some(_) => Some(directory.health()?.status),
+            None => None,
+        };
         let written = persistent_data::written(state.container.pid, &[self.plan.task.to_string()]);
+
         Ok(Running {
             container_id: self.container_id.clone(),
             pid: state.container.pid,
             address: self.reachable_address(),
             started: state.started,
-            health: health.map(|record| record.status),
+            health,
             keeps_data: written.keeps_data,
             unnamed_volumes: written.unnamed_volumes,
         })
     }
 }
 
-/// Converts a bundle to the current format. In earlier ones, the container's settings were beside those of the task,
-/// and only the record of a standalone container said that it is privileged.
+/// Converts a bundle to the current format. Earlier formats keep the container's settings next to the task's, and mark
+/// a container as privileged only in its standalone record.
 fn upgrade_format(mut bundle: Value) -> Value {
     const NAMES: [(&str, &str); 12] = [
         ("image", "Image"),
@@ -411,30 +422,34 @@ fn upgrade_format(mut bundle: Value) -> Value {
         ("mounts", "Mounts"),
         ("healthcheck", "Healthcheck"),
     ];
+
     if bundle["standing"]["settings"]["is_privileged"] == true
         && let Some(Value::Object(spec)) = bundle.pointer_mut("/plan/spec")
     {
         spec.insert("Privileged".to_owned(), true.into());
     }
-    let plan = bundle
-        .get_mut("plan")
-        .and_then(Value::as_object_mut)
-        .filter(|plan| !plan.contains_key("spec"));
-    let Some(plan) = plan else { return bundle };
+
+    let Some(plan) = bundle.get_mut("plan").and_then(Value::as_object_mut) else {
+        return bundle;
+    };
+    if plan.contains_key("spec") {
+        return bundle;
+    }
+
     let mut spec = match plan.remove("settings") {
         Some(Value::Object(settings)) => settings,
         Some(_) | None => Map::new(),
     };
-    spec.extend(
-        NAMES
-            .iter()
-            .filter_map(|(old, new)| Some(((*new).to_owned(), plan.remove(*old)?))),
-    );
+    for (old, new) in NAMES {
+        if let Some(value) = plan.remove(old) {
+            spec.insert(new.to_owned(), value);
+        }
+    }
     plan.insert("spec".to_owned(), Value::Object(spec));
     bundle
 }
 
-/// Lists the containers in a directory, ordered by task. Those with a damaged bundle are logged and left out.
+/// Lists the containers in a directory, ordered by task. Those with a damaged bundle are logged and skipped.
 pub fn list(containers: &Path) -> io::Result<Vec<(BundleDir, Bundle)>> {
     list_with(containers, |error| {
         tracing::error!(%error, "failed to read a container; the next start of the daemon sets it aside");
@@ -458,14 +473,11 @@ fn list_with(
     let mut found = Vec::new();
     for entry in fs::read_dir(containers)? {
         let entry = entry?;
-        if entry
-            .file_name()
-            .to_string_lossy()
-            .parse::<TaskId>()
-            .is_err()
-        {
+        let name = entry.file_name();
+        if name.to_string_lossy().parse::<TaskId>().is_err() {
             continue;
         }
+
         let directory = BundleDir(entry.path());
         match directory.bundle() {
             Ok(bundle) => found.push((directory, bundle)),
@@ -475,6 +487,7 @@ fn list_with(
             Err(error) => return Err(error),
         }
     }
+
     found.sort_by_key(|(_, bundle)| bundle.plan.task);
     Ok(found)
 }

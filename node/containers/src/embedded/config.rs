@@ -15,7 +15,7 @@ pub struct EmbeddedConfig {
     /// Directory for images, volumes and containers.
     pub data_dir: PathBuf,
     pub node: NodeId,
-    /// The node's cluster. Containers of another cluster that are in the data directory are removed.
+    /// The node's cluster. Containers in the data directory that belong to another cluster are removed.
     pub cluster: ClusterId,
     /// Host name of the node, for messages.
     pub hostname: String,
@@ -25,16 +25,16 @@ pub struct EmbeddedConfig {
     pub registries: RegistrySettings,
     /// The node's part of the cluster's networks.
     pub overlay: Overlay,
-    /// The program with the subcommand `supervise`: `shoald` itself. Supervisors run from a copy of it.
+    /// The binary with the subcommand `supervise`: `shoald` itself. Supervisors run from a copy of it.
     pub supervisor_exe: PathBuf,
-    /// Limit on the processes of a container whose service sets none; 0 means half of what the machine can have.
+    /// Limit on the processes of a container whose service sets none; 0 means half of the machine's maximum.
     pub processes: u64,
     /// Limit on what a container writes outside of its volumes; 0 means none.
     pub write_limit_bytes: u64,
 }
 
 impl EmbeddedConfig {
-    /// Returns true if a container was made by this node in its current cluster.
+    /// Returns true if a container was created by this node in its current cluster.
     pub(super) fn owns(&self, bundle: &Bundle) -> bool {
         bundle.plan.node == self.node && bundle.cluster == self.cluster
     }

@@ -4,7 +4,7 @@ use std::io;
 
 use crate::driver::DriverError;
 
-/// Returns a function for `map_err`. `what` begins the message, such as `failed to remove container`.
+/// Returns a function for `map_err`. `what` is the message's prefix, such as `failed to remove container`.
 pub(super) fn failed<E: Into<Box<dyn std::error::Error + Send + Sync>>>(
     what: &str,
 ) -> impl FnOnce(E) -> DriverError {
@@ -15,7 +15,7 @@ pub(super) fn failed<E: Into<Box<dyn std::error::Error + Send + Sync>>>(
     }
 }
 
-/// Runs I/O on a blocking thread. `what` begins its error message.
+/// Runs I/O on a blocking thread. `what` is the prefix of its error message.
 pub(super) async fn blocking<T: Send + 'static>(
     what: &str,
     call: impl FnOnce() -> io::Result<T> + Send + 'static,

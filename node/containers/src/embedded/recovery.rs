@@ -1,7 +1,7 @@
 //! Crash recovery at the daemon's start: removes leftover container directories, and sets damaged ones aside.
 //!
-//! Only a proven leftover is removed. A directory with an unreadable bundle may have the only copy of a user's files,
-//! so it moves to `damaged/`, where it stays until a user removes it.
+//! Only a proven leftover is removed. A directory with an unreadable bundle may hold the only copy of a user's files,
+//! so it is moved to `damaged/`, where it stays until a user removes it.
 
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
@@ -14,7 +14,7 @@ use super::bundle::BundleDir;
 use super::cgroup;
 use super::config::EmbeddedConfig;
 use super::container::lifecycle::{PendingDeletes, remove_container};
-use super::error::failed;
+use super::error::{blocking, failed};
 use super::network::Network;
 use crate::driver::DriverError;
 
@@ -28,8 +28,11 @@ pub(super) async fn recover(
     network: &Network,
     pending_deletes: &PendingDeletes,
 ) -> Result<(), DriverError> {
-    let entries = fs::read_dir(containers).and_then(Iterator::collect::<io::Result<Vec<_>>>);
-    for entry in entries.map_err(failed("failed to list containers"))? {
+    let entries = fs::read_dir(containers)
+        .and_then(Iterator::collect::<io::Result<Vec<_>>>)
+        .map_err(failed("failed to list containers"))?;
+
+    for entry in entries {
         let directory = BundleDir(entry.path());
         let task = entry.file_name().to_string_lossy().parse::<TaskId>().ok();
         let result = match task.map(|task| (task, directory.bundle())) {
@@ -37,25 +40,22 @@ pub(super) async fn recover(
                 continue;
             }
             // It is incomplete, half removed, or a task of a former cluster.
-            Some((_, Ok(_))) | None => remove_container(&directory, network, pending_deletes)
-                .await
-                .map(drop),
+            Some((_, Ok(_))) | None => remove_leftover(&directory, network, pending_deletes).await,
             Some((task, Err(error)))
                 if is_corrupt(&error) || error.kind() == io::ErrorKind::NotFound =>
             {
                 match kill_without_bundle(task, config, network).await {
                     Ok(()) if is_blank(&directory) => {
-                        remove_container(&directory, network, pending_deletes)
-                            .await
-                            .map(drop)
+                        remove_leftover(&directory, network, pending_deletes).await
                     }
                     Ok(()) => set_aside(&directory, task, &config.data_dir, &error),
-                    // The directory stays, because it is the only trace of processes that may still run.
+                    // The directory is kept, because it is the only trace of processes that may still be running.
                     Err(error) => Err(error),
                 }
             }
             Some((_, Err(error))) => return Err(failed("failed to read a container")(error)),
         };
+
         if let Err(error) = result {
             tracing::error!(directory = %directory.0.display(), %error, "failed to clean up; the next start tries again");
         }
@@ -63,18 +63,26 @@ pub(super) async fn recover(
     Ok(())
 }
 
-/// Returns a warning for each container that was set aside, or one that says that they cannot be listed.
+async fn remove_leftover(
+    directory: &BundleDir,
+    network: &Network,
+    pending_deletes: &PendingDeletes,
+) -> Result<(), DriverError> {
+    tracing::debug!(directory = %directory.0.display(), "removing a leftover container");
+    remove_container(directory, network, pending_deletes).await?;
+    Ok(())
+}
+
+/// Returns a warning for each container that was set aside, or a single warning if listing them fails.
 pub(super) fn damage_warnings(data_dir: &Path) -> Vec<String> {
     let directory = data_dir.join(DAMAGED);
-    let warning = |entry: fs::DirEntry| {
-        let path = entry.path().display().to_string();
-        format!(
-            "a container of this node was damaged; what it wrote is in {path}/upper: save that, then remove {path}"
-        )
-    };
-    match fs::read_dir(&directory)
-        .and_then(|entries| entries.map(|entry| entry.map(warning)).collect())
-    {
+    let warnings = fs::read_dir(&directory).and_then(|entries| {
+        entries
+            .map(|entry| Ok(damage_warning(&entry?.path())))
+            .collect()
+    });
+
+    match warnings {
         Ok(warnings) => warnings,
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         Err(error) => {
@@ -86,7 +94,14 @@ pub(super) fn damage_warnings(data_dir: &Path) -> Vec<String> {
     }
 }
 
-/// Kills the processes of a container without its bundle. Its cgroup is below that of the node and has the task's name.
+fn damage_warning(directory: &Path) -> String {
+    let path = directory.display();
+    format!(
+        "a container of this node was damaged; what it wrote is in {path}/upper: save that, then remove {path}"
+    )
+}
+
+/// Kills the processes of a container without reading its bundle. Its cgroup is below the node's, named after the task.
 async fn kill_without_bundle(
     task: TaskId,
     config: &EmbeddedConfig,
@@ -96,26 +111,38 @@ async fn kill_without_bundle(
     network.disconnect(task).await.map_err(failed(what))?;
 
     let parents = cgroup::node_groups(config.node);
-    let removed = tokio::task::spawn_blocking(move || {
-        parents.iter().try_for_each(|parent| {
+    blocking(what, move || {
+        for parent in parents {
             let group = format!("{parent}/{task}");
-            cgroup::kill(&group).and_then(|()| cgroup::remove(&group))
-        })
-    });
-    removed.await.map_err(failed(what))?.map_err(failed(what))
+            cgroup::kill(&group)?;
+            cgroup::remove(&group)?;
+        }
+        Ok(())
+    })
+    .await
 }
 
 /// Returns true if a container has no bundle and has written nothing, as after a power loss right after its creation.
 fn is_blank(directory: &BundleDir) -> bool {
-    let or_missing = |found: io::Result<bool>| {
-        found.unwrap_or_else(|error| error.kind() == io::ErrorKind::NotFound)
-    };
-    let is_empty = |name: &str| {
-        or_missing(fs::read_dir(directory.path(name)).map(|mut entries| entries.next().is_none()))
-    };
-    or_missing(fs::metadata(directory.path("bundle.json")).map(|file| file.len() == 0))
-        && is_empty("upper")
-        && is_empty(super::volumes::DIRECTORY)
+    is_empty_file(&directory.path("bundle.json"))
+        && is_empty_directory(&directory.path("upper"))
+        && is_empty_directory(&directory.path(super::volumes::DIRECTORY))
+}
+
+/// Returns true if a file is empty or missing.
+fn is_empty_file(path: &Path) -> bool {
+    match fs::metadata(path) {
+        Ok(metadata) => metadata.len() == 0,
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
+    }
+}
+
+/// Returns true if a directory is empty or missing.
+fn is_empty_directory(path: &Path) -> bool {
+    match fs::read_dir(path) {
+        Ok(mut entries) => entries.next().is_none(),
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
+    }
 }
 
 fn set_aside(
@@ -126,11 +153,11 @@ fn set_aside(
 ) -> Result<(), DriverError> {
     let target = data_dir.join(DAMAGED).join(task.to_string());
     tracing::error!(%error, place = %target.display(), "a container is damaged: it was killed, and is set aside with its files");
-    let created = fs::DirBuilder::new()
+
+    fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
-        .create(data_dir.join(DAMAGED));
-    created
+        .create(data_dir.join(DAMAGED))
         .and_then(|()| fs::rename(&directory.0, target))
         .map_err(failed("failed to set a damaged container aside"))
 }

@@ -16,12 +16,12 @@ use crate::driver::DriverError;
 /// Sends each container in a data directory its stop signal, and kills it after its stop timeout. Returns their number.
 /// After the boot, their tasks restart as after a failure.
 ///
-/// The daemon must have exited before: it would start the tasks again.
+/// The daemon must have exited first, or it would start the tasks again.
 pub async fn stop_all(data_dir: &Path) -> Result<usize, DriverError> {
     stop_tasks(data_dir, |_| true).await
 }
 
-/// Like [`stop_all`], for some of the tasks.
+/// Like [`stop_all`], but only for the tasks that `is_chosen` selects.
 pub async fn stop_tasks(
     data_dir: &Path,
     is_chosen: impl Fn(TaskId) -> bool,
@@ -31,6 +31,7 @@ pub async fn stop_tasks(
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0), // a node without containers of its own
         bundles => bundles.map_err(failed(what))?,
     };
+
     let mut running = Vec::new();
     for (directory, bundle) in bundles {
         if is_chosen(bundle.plan.task)
@@ -39,16 +40,14 @@ pub async fn stop_tasks(
             running.push((directory, bundle, state));
         }
     }
-    let results = join_all(
-        running
-            .iter()
-            .map(|(directory, bundle, state)| stop_for_shutdown(directory, bundle, state)),
-    )
-    .await;
-    results
-        .into_iter()
-        .collect::<Result<Vec<()>, _>>()
-        .map(|results| results.len())
+
+    let stops = running
+        .iter()
+        .map(|(directory, bundle, state)| stop_for_shutdown(directory, bundle, state));
+    for result in join_all(stops).await {
+        result?;
+    }
+    Ok(running.len())
 }
 
 async fn stop_for_shutdown(
@@ -57,6 +56,7 @@ async fn stop_for_shutdown(
     state: &ProcessState,
 ) -> Result<(), DriverError> {
     stop(bundle, state).await?;
+
     let what = "failed to record the exit of a container";
     if let Some(exit) = directory.exit().map_err(failed(what))? {
         directory

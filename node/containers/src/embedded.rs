@@ -269,7 +269,7 @@ impl Driver for EmbeddedDriver {
             .await
             .map_err(failed("failed to remove the cluster's networks"));
         let groups = cgroup::remove_node_groups(self.config.node)
-            .map_err(failed("failed to remove control groups"));
+            .map_err(failed("failed to remove cgroups"));
 
         containers.and(network).and(overlay).and(groups)
     }
@@ -282,7 +282,7 @@ impl Driver for EmbeddedDriver {
     }
 
     async fn capacity(&self) -> Result<Capacity, DriverError> {
-        Capacity::of_host().map_err(failed("failed to count processors"))
+        Capacity::of_host().map_err(failed("failed to count CPUs"))
     }
 
     async fn has_image(&self, image: &str) -> Result<bool, DriverError> {

@@ -108,7 +108,7 @@ pub fn processes(group: &str) -> io::Result<BTreeSet<u32>> {
         seen += 1;
         if seen > GROUPS_MAX {
             return Err(io::Error::other(format!(
-                "it has more than {GROUPS_MAX} control groups"
+                "the container has more than {GROUPS_MAX} cgroups"
             )));
         }
 

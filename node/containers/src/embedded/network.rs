@@ -111,7 +111,10 @@ impl Network {
         // Held until the bridge has its address, by which other nodes on this host see that the subnet is taken.
         let pool_lock = lock_pool().await;
         if let Err(error) = &pool_lock {
-            tracing::warn!(%error, "failed to lock the container pool; another node of this host may choose the same subnet");
+            tracing::warn!(
+                %error,
+                "failed to lock the container pool; another node on this host may choose the same subnet"
+            );
         }
 
         let own_index = link_index(&self.handle, &bridge_name(self.node)).await?;
@@ -170,7 +173,7 @@ impl Network {
         }
 
         match egress {
-            nat::Egress::Open => tracing::info!("containers reach other networks again"),
+            nat::Egress::Open => tracing::info!("containers can reach other networks again"),
             nat::Egress::Limited(reason) | nat::Egress::Failed(reason) => {
                 tracing::warn!("{reason}")
             }
@@ -285,7 +288,7 @@ impl Network {
         if let Err(error) = self.remove_rules().await
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!(%error, "failed to remove packet rules");
+            tracing::warn!(%error, "failed to remove nftables rules");
         }
 
         // All nodes on a host share the return route, so the last one removes it.
@@ -316,7 +319,7 @@ impl Network {
         }
         self.bridge = link_index(&self.handle, &name)
             .await?
-            .ok_or_else(|| io::Error::other(format!("{name} is gone")))?;
+            .ok_or_else(|| io::Error::other(format!("the bridge {name} has disappeared")))?;
 
         // An earlier version may have left IPv6 enabled on the bridge, and on interfaces of containers that still run.
         disable_ipv6(&name)?;

@@ -57,7 +57,11 @@ pub(super) async fn recover(
         };
 
         if let Err(error) = result {
-            tracing::error!(directory = %directory.0.display(), %error, "failed to clean up; the next start tries again");
+            tracing::error!(
+                directory = %directory.0.display(),
+                %error,
+                "failed to clean up a container; retrying at the next start"
+            );
         }
     }
     Ok(())
@@ -97,7 +101,7 @@ pub(super) fn damage_warnings(data_dir: &Path) -> Vec<String> {
 fn damage_warning(directory: &Path) -> String {
     let path = directory.display();
     format!(
-        "a container of this node was damaged; what it wrote is in {path}/upper: save that, then remove {path}"
+        "a container of this node was damaged; its files are in {path}/upper: save them, then remove {path}"
     )
 }
 
@@ -152,7 +156,7 @@ fn set_aside(
     error: &io::Error,
 ) -> Result<(), DriverError> {
     let target = data_dir.join(DAMAGED).join(task.to_string());
-    tracing::error!(%error, place = %target.display(), "a container is damaged: it was killed, and is set aside with its files");
+    tracing::error!(%error, place = %target.display(), "killed a damaged container; setting it aside with its files");
 
     fs::DirBuilder::new()
         .recursive(true)

@@ -102,7 +102,7 @@ impl Storage {
     ) -> Result<Self, DriverError> {
         if !rustix::process::geteuid().is_root() {
             return Err(DriverError::Refused(
-                "the embedded driver needs root: run shoald as root, or let a Docker engine run containers (--driver docker)"
+                "the embedded driver needs root: run shoald as root, or use Docker Engine (--driver docker)"
                     .to_owned(),
             ));
         }

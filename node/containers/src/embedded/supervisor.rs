@@ -138,7 +138,7 @@ fn supervise(directory: &BundleDir) -> Result<(), SuperviseError> {
 
     record_exit(directory, &bundle, &termination, status)
         .map_err(failed("failed to record the exit status"))?;
-    cgroup::remove(&bundle.cgroup).map_err(failed("failed to remove the control group"))
+    cgroup::remove(&bundle.cgroup).map_err(failed("failed to remove the cgroup"))
 }
 
 /// Writes `exit.json` with the container's exit code and, if it is known, the reason for the exit.
@@ -418,7 +418,7 @@ fn create(directory: &BundleDir, prepared: Prepared) -> Result<Created, Supervis
 
     let oom_score = fs::read_to_string(OOM_SCORE);
     let membership = cgroup::TemporaryMembership::join(&bundle.cgroup)
-        .map_err(failed("failed to enter the container's control group"))?;
+        .map_err(failed("failed to enter the container's cgroup"))?;
     let container = build_container(&runtime, executor, container_ends.streams)
         .map_err(|error| SuperviseError::Failed(error_chain(&error)))?;
     drop(membership);
@@ -471,7 +471,7 @@ fn await_connection() -> Result<(), SuperviseError> {
     match io::stdin().lock().read_line(&mut line) {
         Ok(_) if line.trim_end() == CONNECTED => Ok(()),
         Ok(_) => Err(SuperviseError::Failed(
-            "the daemon ended while the container was being started".to_owned(),
+            "the daemon exited while the container was starting".to_owned(),
         )),
         Err(error) => Err(SuperviseError::io("failed to read from the daemon", error)),
     }

@@ -16,7 +16,8 @@ const CONTROLLERS: [(&str, &str, &str); 3] = [
     (
         "memory",
         "memory",
-        "add 'cgroup_enable=memory' to the kernel's command line (/boot/firmware/cmdline.txt on a Raspberry Pi) and reboot",
+        "add 'cgroup_enable=memory' to the kernel's command line (/boot/firmware/cmdline.txt on a Raspberry Pi) \
+         and reboot",
     ),
     ("cpu", "CPU", "use a kernel with CONFIG_CFS_BANDWIDTH"),
     ("pids", "process", "use a kernel with CONFIG_CGROUP_PIDS"),

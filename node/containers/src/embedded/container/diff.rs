@@ -64,7 +64,9 @@ fn ensure_not_removed(directory: &BundleDir) -> io::Result<()> {
     if directory.0.exists() {
         Ok(())
     } else {
-        Err(io::Error::other("the container was removed meanwhile"))
+        Err(io::Error::other(
+            "the container was removed while its files were being read",
+        ))
     }
 }
 
@@ -99,8 +101,10 @@ fn compare(image: &OwnedFd, current: &OwnedFd) -> io::Result<Vec<Change>> {
             bytes += path.len();
             if changes.len() >= ENTRIES_MAX || bytes > PATHS_BYTES_MAX {
                 let limits =
-                    format!("{ENTRIES_MAX} changes, or {PATHS_BYTES_MAX} bytes of their names");
-                return Err(io::Error::other(format!("it has more than {limits}")));
+                    format!("{ENTRIES_MAX} changes, or {PATHS_BYTES_MAX} bytes of changed paths");
+                return Err(io::Error::other(format!(
+                    "the container has more than {limits}"
+                )));
             }
 
             mark_parents_modified(&mut changes, &path);

@@ -71,7 +71,7 @@ impl EmbeddedDriver {
         bundle: &Bundle,
         mut clients: Vec<PendingAttach>,
     ) -> Result<(), DriverError> {
-        let what = "failed to talk to the supervisor of the container";
+        let what = "failed to communicate with the container's supervisor";
         let (Some(pid), Some(mut input), Some(output)) =
             (child.id(), child.stdin.take(), child.stdout.take())
         else {
@@ -87,7 +87,8 @@ impl EmbeddedDriver {
                         return Err(invalid_setting(&mut lines).await.unwrap_or(error));
                     }
                     if let Err(error) = dns::serve(directory, bundle, pid).await {
-                        tracing::warn!(task = %bundle.plan.task, %error, "failed to start the DNS server of a container");
+                        let task = bundle.plan.task;
+                        tracing::warn!(%task, %error, "failed to start the DNS server of a container");
                     }
                 }
                 Progress::Listening => {
@@ -113,7 +114,7 @@ impl EmbeddedDriver {
         }
 
         let stderr = fs::read_to_string(directory.path("supervisor.log")).unwrap_or_default();
-        Err(failed("the supervisor of the container ended")(
+        Err(failed("the container's supervisor exited")(
             stderr.trim().to_owned(),
         ))
     }

@@ -157,7 +157,7 @@ pub async fn remove_container(
         tokio::task::spawn_blocking(move || cgroup::remove(&group))
             .await
             .map_err(failed(what))?
-            .map_err(failed("failed to remove the container's control group"))?;
+            .map_err(failed("failed to remove the container's cgroup"))?;
     }
 
     remove_files(directory, pending_deletes).await

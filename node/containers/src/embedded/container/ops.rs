@@ -100,7 +100,7 @@ impl ContainerOps for Storage {
 
         if error.kind() == io::ErrorKind::NotFound {
             return Err(DriverError::Refused(
-                "an earlier version of shoal has started this container: restart its service"
+                "this container was started by an earlier version of shoal; restart its service to attach"
                     .to_owned(),
             ));
         }

@@ -25,7 +25,7 @@ impl EmbeddedDriver {
         };
 
         let mut stats = counters::stats(&|name| cgroup::read(&bundle.cgroup, name))
-            .ok_or_else(|| io::Error::other("the kernel does not count its processor time"))
+            .ok_or_else(|| io::Error::other("the kernel does not account for its CPU time"))
             .map_err(failed(what))?;
 
         let host_stat = fs::read_to_string("/proc/stat").map_err(failed(what))?;

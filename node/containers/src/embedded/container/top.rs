@@ -50,7 +50,7 @@ async fn run_ps(args: &[&str]) -> Result<Output, DriverError> {
 
     output.map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => {
-            DriverError::Refused("there is no ps on this node: install procps".to_owned())
+            DriverError::Refused("ps is not installed on this node; install procps".to_owned())
         }
         _ => failed("failed to run ps")(error),
     })

@@ -58,11 +58,11 @@ fn advice(table: &str, rules: &str) -> Option<String> {
             "run 'firewall-cmd --permanent --zone=trusted --add-interface=shl-+ && firewall-cmd --reload'"
         }
         _ => {
-            "add the rules 'iifname \"shl-*\" accept' and 'oifname \"shl-*\" accept' to its chain for forwarding"
+            "add the rules 'iifname \"shl-*\" accept' and 'oifname \"shl-*\" accept' to its forward chain"
         }
     };
     Some(format!(
-        "the firewall's table {table} may keep containers of this node from other machines: {remedy}"
+        "the firewall's table {table} may prevent this node's containers from reaching other machines: {remedy}"
     ))
 }
 

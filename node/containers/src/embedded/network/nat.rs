@@ -196,10 +196,10 @@ impl Network {
 
         let mut faults = Vec::new();
         if !host.has_own_rules {
-            faults.push("the packet rules of containers were removed");
+            faults.push("the nftables rules for containers were removed");
         }
         if !host.shared_rules.is_empty() {
-            faults.push("the chain FORWARD refuses packets of containers");
+            faults.push("the chain FORWARD blocks container traffic");
         }
         if !host.is_forwarding {
             faults.push("forwarding was turned off");
@@ -302,7 +302,10 @@ impl Network {
             match self.set_transparent_rules(&host).await {
                 Ok(()) => is_transparent = true,
                 Err(error) => {
-                    tracing::warn!(%error, "failed to set up transparent proxying; tasks will not see client addresses on ports in host mode");
+                    tracing::warn!(
+                        %error,
+                        "failed to set up transparent proxying; tasks will not see client addresses on host-mode ports"
+                    );
                 }
             }
         }

@@ -52,7 +52,10 @@ impl Confinement {
                 None
             }
             Err(error) => {
-                tracing::warn!(%error, "failed to load the AppArmor profile, so containers run without it; install the package apparmor");
+                tracing::warn!(
+                    %error,
+                    "failed to load the AppArmor profile, so containers run without it; install the package apparmor"
+                );
                 None
             }
         };

@@ -67,7 +67,8 @@ pub fn resolve(
         .any(|text| text.contains('\0'));
     if has_nul {
         return Err(DriverError::Invalid(
-            "a NUL byte in command, health check, environment, directory or host name".to_owned(),
+            "the command, health check, environment, directory or host name contains a NUL byte"
+                .to_owned(),
         ));
     }
 
@@ -144,9 +145,7 @@ fn health_policy(
 ) -> Result<Option<Policy>, DriverError> {
     let image_check: Option<Healthcheck> = match from_image {
         Some(check) => serde_json::from_value(check).map_err(|error| {
-            DriverError::Invalid(format!(
-                "cannot read the health check of the image: {error}"
-            ))
+            DriverError::Invalid(format!("failed to read the image's health check: {error}"))
         })?,
         None => None,
     };

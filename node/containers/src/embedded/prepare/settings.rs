@@ -62,7 +62,7 @@ pub fn check(plan: &ContainerPlan) -> Result<(), DriverError> {
             .find(|name| name.starts_with("net."))
     {
         return Err(DriverError::Invalid(format!(
-            "sysctl \"{name}\" is not allowed in the network of the host"
+            "sysctl \"{name}\" is not allowed in the host's network"
         )));
     }
     if let Some(setting) = settings.engine_only_setting() {
@@ -135,7 +135,8 @@ pub fn log_limits(driver: Option<&LogDriver>) -> Result<LogLimits, DriverError> 
         "journald" if !driver.needs_engine() => default,
         "journald" => {
             return Err(DriverError::Refused(
-                "the embedded driver has no '-regex' options for journald: list the names in 'labels' or 'env'".to_owned(),
+                "the embedded driver has no '-regex' options for journald: list the names in 'labels' or 'env'"
+                    .to_owned(),
             ));
         }
         "json-file" if driver.options.is_empty() => default,
@@ -161,7 +162,8 @@ pub fn log_limits(driver: Option<&LogDriver>) -> Result<LogLimits, DriverError> 
         }
         other => {
             return Err(DriverError::Refused(format!(
-                "the log driver '{other}' is not supported by the embedded driver: it has json-file, local, journald and none"
+                "the log driver '{other}' is not supported by the embedded driver; use json-file, local, journald \
+                 or none"
             )));
         }
     };
@@ -188,7 +190,7 @@ fn with_options(
             "compress" | "mode" | "max-buffer-size" => {}
             other => {
                 return Err(DriverError::Refused(format!(
-                    "the log option '{other}' is not supported by the embedded driver: it has max-size and max-file"
+                    "the log option '{other}' is not supported by the embedded driver; use max-size or max-file"
                 )));
             }
         }

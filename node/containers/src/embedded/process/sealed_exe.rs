@@ -61,7 +61,7 @@ impl SealedExe {
         match fcntl_get_seals(&file) {
             Ok(seals) if seals.contains(SEALS) => Ok(Self(file)),
             Ok(_) | Err(Errno::INVAL) => Err(io::Error::other(
-                "the program is not run from a sealed copy",
+                "the process is not running from a sealed copy",
             )),
             Err(error) => Err(error.into()),
         }

@@ -28,7 +28,7 @@ const FIRST_BLOCK: u32 = 2 << 8;
 /// Why a new network gets no subnet.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 enum SubnetError {
-    #[error("no subnet of {pool} is free: name one with --subnet")]
+    #[error("no subnet of {pool} is free; specify one with --subnet")]
     Exhausted { pool: Subnet },
     #[error("invalid pool request: Pool overlaps with other one on this address space: {other}")]
     Overlaps { other: Subnet },

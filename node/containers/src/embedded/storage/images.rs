@@ -177,7 +177,7 @@ impl Storage {
                     tracing::info!(
                         image,
                         unused_hours = time.as_secs() / 3600,
-                        "removed an image that has long been unused"
+                        "removed an image that was unused for a long time"
                     );
                 }
                 Reason::LowSpace(free_percent) => {

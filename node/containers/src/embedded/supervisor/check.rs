@@ -33,7 +33,7 @@ enum CheckError {
     NoHealthCheck,
     #[error("the container was never started")]
     NeverStarted,
-    #[error("the container has ended")]
+    #[error("the container has exited")]
     Exited,
     #[error(transparent)]
     Enter(#[from] SuperviseError),

@@ -99,7 +99,7 @@ fn spawn(directory: &BundleDir) -> Result<(Pid, Vec<OwnedFd>), SuperviseError> {
 }
 
 fn container_exited() -> SuperviseError {
-    SuperviseError::Failed("the container has ended".to_owned())
+    SuperviseError::Failed("the container has exited".to_owned())
 }
 
 /// Resolves what depends on the container's files, and opens the program's streams. Also returns the daemon's ends of

@@ -17,8 +17,8 @@ use super::rootfs::{self, mounts};
 use crate::embedded::cgroup;
 
 /// The remedy for an operation that the machine's own container denies.
-const NESTING: &str = "if this machine is an LXC container, allow nesting ('pct set ID --features nesting=1' on a Proxmox \
-                       host) and restart it";
+const NESTING: &str = "if this machine is an LXC container, allow nesting ('pct set ID --features nesting=1' on a \
+                       Proxmox host) and restart it";
 
 /// Returns a message for operators that says why no container can start on this machine; `None` if containers can
 /// start. `scratch` names a directory below the data directory, which is created and removed.
@@ -35,7 +35,7 @@ pub fn find_problem(data_dir: &Path, scratch: &str) -> Option<String> {
     match result {
         Ok(Ok(())) => None,
         Ok(Err(problem)) => Some(describe(&problem, data_dir)),
-        Err(_) => Some("failed to try a container's mounts: the thread panicked".to_owned()),
+        Err(_) => Some("failed to test a container's mounts: the thread panicked".to_owned()),
     }
 }
 
@@ -107,8 +107,8 @@ fn layer_message(data_dir: &Path, error: &io::Error) -> String {
         .unwrap_or_else(|_| data_dir.to_owned());
     let mounts = fs::read_to_string("/proc/thread-self/mountinfo").unwrap_or_default();
     format!(
-        "the data directory {} is on the file system {}, which cannot hold the writable layers of containers ({error}): set data-dir to a \
-         directory on ext4, xfs or btrfs",
+        "the data directory {} is on the file system {}, which cannot hold the writable layers of containers \
+         ({error}): set data-dir to a directory on ext4, xfs or btrfs",
         path.display(),
         file_system(&mounts, &path).unwrap_or("of an unknown type")
     )

@@ -70,7 +70,7 @@ pub fn enter(bundle: &Bundle, container: &OwnedFd, spec: ExecSpec) -> Result<Pid
         fs::write(OOM_SCORE, score.to_string()).map_err(failed("failed to set the OOM score"))?;
     }
     let groups = cgroup::open_procs_files(&bundle.cgroup)
-        .map_err(failed("failed to open the container's control group"))?;
+        .map_err(failed("failed to open the container's cgroup"))?;
     // Processes in the container must not see which files this process and its child have open.
     set_dumpable_behavior(DumpableBehavior::NotDumpable)
         .map_err(failed("failed to protect this process from the container"))?;
@@ -97,7 +97,7 @@ pub fn enter(bundle: &Bundle, container: &OwnedFd, spec: ExecSpec) -> Result<Pid
         .spawn()
         .map_err(|error| SuperviseError::Invalid(format!("exec: \"{program}\": {error}")))?;
     let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
-    pid.ok_or_else(|| SuperviseError::Failed("the program has no process".to_owned()))
+    pid.ok_or_else(|| SuperviseError::Failed("the program has no valid process ID".to_owned()))
 }
 
 /// Applies the restrictions of the container's own program. This is the last step before the program is executed.

@@ -184,7 +184,7 @@ impl Root {
             || status.st_rdev != number
         {
             return Err(io::Error::other(format!(
-                "{path} in the container is not the device of that name"
+                "{path} in the container is not the expected device"
             )));
         }
 

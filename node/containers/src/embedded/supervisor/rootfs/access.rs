@@ -61,7 +61,9 @@ pub fn with_writable_root<T: Send>(
     let _lock = match lock(directory, || Ok(running_root(directory)?.is_some())) {
         Err(SuperviseError::AlreadyStarted) => {
             let root = running_root(directory)
-                .and_then(|root| root.ok_or_else(|| io::Error::other("it has just ended")))
+                .and_then(|root| {
+                    root.ok_or_else(|| io::Error::other("the container has just exited"))
+                })
                 .map_err(failed(OPEN_FAILED))?;
             return Ok(work(&root));
         }

@@ -212,7 +212,7 @@ fn clone_volume(data: &Path, mount: &Mount, allows_devices: bool) -> io::Result<
     let part = openat2(&volume, subpath, flags, Mode::empty(), resolve).map_err(|error| {
         io::Error::new(
             error.kind(),
-            format!("cannot access {subpath} in the volume: {error}"),
+            format!("failed to access {subpath} in the volume: {error}"),
         )
     })?;
 

@@ -121,7 +121,7 @@ fn number(text: &str) -> Result<Option<u32>, SuperviseError> {
 
 fn out_of_range(id: &str) -> SuperviseError {
     SuperviseError::Invalid(format!(
-        "uids and gids must be in range 0-{ID_MAX}, unlike {id}"
+        "uids and gids must be in range 0-{ID_MAX}, got {id}"
     ))
 }
 

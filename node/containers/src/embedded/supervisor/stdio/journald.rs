@@ -90,7 +90,7 @@ pub(super) fn fields(bundle: &Bundle) -> Result<Option<Vec<u8>>, DriverError> {
     }
     if encoded.len() > FIELDS_BYTES_MAX {
         return Err(DriverError::Invalid(format!(
-            "the log options tag, labels and env add more than {FIELDS_BYTES_MAX} bytes to each line: name fewer"
+            "the log options tag, labels and env add more than {FIELDS_BYTES_MAX} bytes to each line; list fewer"
         )));
     }
     Ok(Some(encoded))

@@ -74,15 +74,9 @@ impl<'v> Evaluator<'v> {
                     self.variables.truncate(outer);
                 }
             }
+
             if self.output.len() > self.limits.bytes {
-                let text = format!(
-                    ": an output of more than {} bytes is not supported",
-                    self.limits.bytes
-                );
-                return Err(TemplateError {
-                    text,
-                    is_unknown_field: false,
-                });
+                return Err(self.output_too_large());
             }
         }
         Ok(())
@@ -101,41 +95,54 @@ impl<'v> Evaluator<'v> {
             BranchKind::If if is_true(&value) => self.list(body, dot),
             BranchKind::With if is_true(&value) => self.list(body, &value),
             BranchKind::If | BranchKind::With => self.list(otherwise, dot),
-            BranchKind::Range => {
-                let items = items(value, self.limits.steps)
-                    .map_err(|reason| self.error(&pipeline.commands[0].first, reason))?;
-                if items.is_empty() {
-                    return self.list(otherwise, dot);
-                }
-                let inner = self.variables.len();
-                for (key, item) in items {
-                    let values = [Cow::Owned(key), item.clone()];
-                    let skipped = values.len() - pipeline.variables.len().min(values.len());
-                    for (name, value) in pipeline
-                        .variables
-                        .iter()
-                        .zip(values.into_iter().skip(skipped))
-                    {
-                        self.bind(name, value, pipeline.assigns);
-                    }
-                    self.list(body, &item)?;
-                    self.variables.truncate(inner);
-                    self.step(&pipeline.commands[0].first)?;
-                }
-                Ok(())
-            }
+            BranchKind::Range => self.range(pipeline, value, body, otherwise, dot),
         }
     }
 
+    /// Executes `body` for each item of `value`, or `otherwise` if there are none.
+    fn range(
+        &mut self,
+        pipeline: &'v Pipeline,
+        value: Item<'v>,
+        body: &'v [Node],
+        otherwise: &'v [Node],
+        dot: &Item<'v>,
+    ) -> Result<(), TemplateError> {
+        let operand = &pipeline.commands[0].first;
+        let items =
+            items(value, self.limits.steps).map_err(|reason| self.error(operand, reason))?;
+        if items.is_empty() {
+            return self.list(otherwise, dot);
+        }
+
+        let inner = self.variables.len();
+        for (key, item) in items {
+            // A single variable gets the item. Two get the key and the item.
+            let values = [Cow::Owned(key), item.clone()];
+            let skipped = values.len().saturating_sub(pipeline.variables.len());
+            for (name, value) in pipeline
+                .variables
+                .iter()
+                .zip(values.into_iter().skip(skipped))
+            {
+                self.bind(name, value, pipeline.assigns);
+            }
+
+            self.list(body, &item)?;
+            self.variables.truncate(inner);
+            self.step(operand)?;
+        }
+        Ok(())
+    }
+
+    /// Declares a variable or, if `assigns` is set, changes the innermost one with this name.
     fn bind(&mut self, name: &'v str, value: Item<'v>, assigns: bool) {
-        match self
-            .variables
-            .iter_mut()
-            .rev()
-            .find(|(known, _)| assigns && *known == name)
+        if assigns
+            && let Some((_, current)) = self.variables.iter_mut().rfind(|(known, _)| *known == name)
         {
-            Some((_, known)) => *known = value,
-            None => self.variables.push((name, value)),
+            *current = value;
+        } else {
+            self.variables.push((name, value));
         }
     }
 
@@ -149,6 +156,7 @@ impl<'v> Evaluator<'v> {
             value = Some(self.command(command, dot, value)?);
         }
         let value = value.unwrap_or(Cow::Owned(Value::Null));
+
         // A range sets its variables in each iteration instead.
         if let [name] = pipeline.variables.as_slice() {
             self.bind(name, value.clone(), pipeline.assigns);
@@ -156,6 +164,7 @@ impl<'v> Evaluator<'v> {
         Ok(value)
     }
 
+    /// Evaluates a command. `last` is the value of the previous command in the pipeline.
     fn command(
         &mut self,
         command: &'v Command,
@@ -163,6 +172,7 @@ impl<'v> Evaluator<'v> {
         last: Option<Item<'v>>,
     ) -> Result<Item<'v>, TemplateError> {
         self.step(&command.first)?;
+
         let OperandKind::Function(name) = &command.first.kind else {
             if !command.arguments.is_empty() || last.is_some() {
                 let reason = format!(
@@ -173,21 +183,23 @@ impl<'v> Evaluator<'v> {
             }
             return self.operand(&command.first, dot);
         };
+
         let mut arguments = Vec::new();
         for operand in &command.arguments {
             let argument = self.operand(operand, dot)?;
-            // `and` and `or` do not evaluate the arguments after the one that decides.
-            let decides = match name.as_str() {
+            // `and` and `or` short-circuit.
+            let is_decisive = match name.as_str() {
                 "and" => !is_true(&argument),
                 "or" => is_true(&argument),
                 _ => false,
             };
-            if decides {
+            if is_decisive {
                 return Ok(argument);
             }
             arguments.push(argument);
         }
         arguments.extend(last);
+
         let value = functions::call(name, arguments, self.mode).map_err(|reason| {
             self.error(&command.first, format!("error calling {name}: {reason}"))
         })?;
@@ -233,36 +245,7 @@ impl<'v> Evaluator<'v> {
         // Go reports the position of the field, not that of the path.
         let mut at = operand.start;
         for name in path {
-            let found = match &value {
-                Cow::Borrowed(Value::Object(fields)) => fields.get(name).map(Cow::Borrowed),
-                Cow::Owned(Value::Object(fields)) => {
-                    fields.get(name).map(|value| Cow::Owned(value.clone()))
-                }
-                Cow::Borrowed(Value::Null) | Cow::Owned(Value::Null) => {
-                    return Err(self.error_at(
-                        operand,
-                        at,
-                        format!("nil pointer evaluating {parent}.{name}"),
-                    ));
-                }
-                other => {
-                    let reason = format!(
-                        "can't evaluate field {name} in type {}",
-                        functions::type_name(other)
-                    );
-                    return Err(self.error_at(operand, at, reason));
-                }
-            };
-            value = match found.or_else(|| (self.absent)(parent, name).map(Cow::Owned)) {
-                Some(value) => value,
-                None => {
-                    let reason = format!("can't evaluate field {name}: there is no such field");
-                    return Err(TemplateError {
-                        is_unknown_field: true,
-                        ..self.error_at(operand, at, reason)
-                    });
-                }
-            };
+            value = self.field(&value, parent, name, operand, at)?;
             parent = name;
             if matches!(operand.kind, OperandKind::Field(_)) {
                 at += 1 + name.len();
@@ -271,19 +254,68 @@ impl<'v> Evaluator<'v> {
         Ok(value)
     }
 
+    /// Returns the field `name` of `value`, which is itself the field `parent`. `operand` and `at` locate errors.
+    fn field(
+        &self,
+        value: &Item<'v>,
+        parent: &str,
+        name: &str,
+        operand: &Operand,
+        at: usize,
+    ) -> Result<Item<'v>, TemplateError> {
+        let found = match value {
+            Cow::Borrowed(Value::Object(fields)) => fields.get(name).map(Cow::Borrowed),
+            Cow::Owned(Value::Object(fields)) => fields.get(name).cloned().map(Cow::Owned),
+            Cow::Borrowed(Value::Null) | Cow::Owned(Value::Null) => {
+                let reason = format!("nil pointer evaluating {parent}.{name}");
+                return Err(self.error_at(operand, at, reason));
+            }
+            other => {
+                let reason = format!(
+                    "can't evaluate field {name} in type {}",
+                    functions::type_name(other)
+                );
+                return Err(self.error_at(operand, at, reason));
+            }
+        };
+
+        if let Some(value) = found {
+            return Ok(value);
+        }
+        if let Some(default) = (self.absent)(parent, name) {
+            return Ok(Cow::Owned(default));
+        }
+
+        let reason = format!("can't evaluate field {name}: there is no such field");
+        Err(TemplateError {
+            is_unknown_field: true,
+            ..self.error_at(operand, at, reason)
+        })
+    }
+
+    /// Counts one step. Fails if that exceeds the limit.
     fn step(&mut self, operand: &Operand) -> Result<(), TemplateError> {
         self.steps += 1;
         if self.steps > self.limits.steps {
-            return Err(self.error(
-                operand,
-                format!("more than {} steps are not supported", self.limits.steps),
-            ));
+            let reason = format!("more than {} steps are not supported", self.limits.steps);
+            return Err(self.error(operand, reason));
         }
         Ok(())
     }
 
     fn text_of(&self, operand: &Operand) -> &'v str {
         &self.template.source[operand.start..operand.end]
+    }
+
+    fn output_too_large(&self) -> TemplateError {
+        let text = format!(
+            ": an output of more than {} bytes is not supported",
+            self.limits.bytes
+        );
+        TemplateError {
+            text,
+            is_unknown_field: false,
+        }
     }
 
     fn error(&self, operand: &Operand, reason: impl std::fmt::Display) -> TemplateError {
@@ -331,22 +363,26 @@ fn items(value: Item<'_>, count_max: usize) -> Result<Vec<(Value, Item<'_>)>, St
             .map(|(key, item)| (Value::from(key), Cow::Owned(item)))
             .collect()),
         Cow::Borrowed(Value::Null) | Cow::Owned(Value::Null) => Ok(Vec::new()),
-        // An absent value reads as an empty text, whatever its type.
+        // An absent value is an empty string, whatever its type.
         other if other.as_str() == Some("") => Ok(Vec::new()),
-        other => match other
-            .as_i64()
-            .map(|count| usize::try_from(count).unwrap_or(0))
-        {
-            Some(count) if count > count_max => {
-                Err(format!("range over more than {count_max} is not supported"))
-            }
-            Some(count) => Ok((0..count)
-                .map(|index| (Value::from(index), Cow::Owned(Value::from(index))))
-                .collect()),
-            None => Err(format!(
-                "range can't iterate over {}",
-                format::action_output(&other)
-            )),
-        },
+        other => numbers_below(&other, count_max),
     }
+}
+
+/// Returns the items of a range over an integer. A negative one has none.
+fn numbers_below<'v>(value: &Value, count_max: usize) -> Result<Vec<(Value, Item<'v>)>, String> {
+    let Some(count) = value.as_i64() else {
+        return Err(format!(
+            "range can't iterate over {}",
+            format::action_output(value)
+        ));
+    };
+    let count = usize::try_from(count).unwrap_or(0);
+    if count > count_max {
+        return Err(format!("range over more than {count_max} is not supported"));
+    }
+
+    Ok((0..count)
+        .map(|index| (Value::from(index), Cow::Owned(Value::from(index))))
+        .collect())
 }

@@ -36,7 +36,7 @@ fn nested_value(value: &Value) -> String {
     }
 }
 
-/// Formats values, with a space between two neighbours if neither is a text.
+/// Formats values, with a space between two neighbours if neither is a string.
 pub(super) fn print(first: &Value, rest: &[Cow<'_, Value>]) -> String {
     let mut text = nested_value(first);
     let mut previous = first;
@@ -74,26 +74,26 @@ pub(super) fn printf(format: &str, arguments: &[Cow<'_, Value>]) -> Result<Strin
     let mut arguments = arguments.iter();
     let mut text = String::new();
     let mut rest = format;
+
     while let Some((before, after)) = rest.split_once('%') {
         text.push_str(before);
         let (layout, after) = parse_layout(after)?;
         let mut chars = after.chars();
         let verb = chars.next().ok_or("the format ends with %")?;
         rest = chars.as_str();
+
         if verb == '%' {
             text.push('%');
             continue;
         }
+
         let argument = arguments
             .next()
             .ok_or_else(|| format!("missing argument for %{verb}"))?;
-        push_padded(
-            &mut text,
-            &format_verb(verb, argument, layout.precision)?,
-            &layout,
-            argument.is_number(),
-        );
+        let formatted = format_verb(verb, argument, layout.precision)?;
+        push_padded(&mut text, &formatted, &layout, argument.is_number());
     }
+
     text.push_str(rest);
     match arguments.next() {
         Some(argument) => Err(format!("extra argument {}", nested_value(argument))),
@@ -101,21 +101,18 @@ pub(super) fn printf(format: &str, arguments: &[Cow<'_, Value>]) -> Result<Strin
     }
 }
 
+/// Parses the flags, width and precision at the start of `text`. Also returns the rest.
 fn parse_layout(mut text: &str) -> Result<(Layout, &str), String> {
     let mut layout = Layout::default();
     loop {
-        text = match text.as_bytes().first() {
-            Some(b'-') => {
-                layout.left = true;
-                &text[1..]
-            }
-            Some(b'0') => {
-                layout.zeros = true;
-                &text[1..]
-            }
+        match text.as_bytes().first() {
+            Some(b'-') => layout.left = true,
+            Some(b'0') => layout.zeros = true,
             _ => break,
-        };
+        }
+        text = &text[1..];
     }
+
     (layout.width, text) = digits(text)?;
     if let Some(after) = text.strip_prefix('.') {
         let (precision, after) = digits(after)?;
@@ -124,61 +121,51 @@ fn parse_layout(mut text: &str) -> Result<(Layout, &str), String> {
     Ok((layout, text))
 }
 
+/// Parses the number at the start of `text`, which is 0 if there are no digits. Also returns the rest.
 fn digits(text: &str) -> Result<(usize, &str), String> {
     let end = text
         .find(|char: char| !char.is_ascii_digit())
         .unwrap_or(text.len());
-    let number = if end == 0 {
-        Some(0)
-    } else {
-        text[..end].parse().ok()
-    };
-    match number.filter(|number| *number <= WIDTH_MAX) {
-        Some(number) => Ok((number, &text[end..])),
-        None => Err(format!("a width of more than {WIDTH_MAX} is not supported")),
+    if end == 0 {
+        return Ok((0, text));
+    }
+
+    match text[..end].parse() {
+        Ok(number) if number <= WIDTH_MAX => Ok((number, &text[end..])),
+        Ok(_) | Err(_) => Err(format!("a width of more than {WIDTH_MAX} is not supported")),
     }
 }
 
 fn format_verb(verb: char, value: &Value, precision: Option<usize>) -> Result<String, String> {
-    let wrong = || format!("%{verb} does not fit {}", nested_value(value));
-    let cut = |text: String| match precision {
-        Some(chars) => text.chars().take(chars).collect(),
-        None => text,
-    };
-    match verb {
-        'v' => Ok(nested_value(value)),
-        's' => Ok(cut(nested_value(value))),
-        'q' => value
+    let formatted = match (verb, value) {
+        ('v', _) => Some(nested_value(value)),
+        ('s', _) => match precision {
+            Some(chars) => Some(nested_value(value).chars().take(chars).collect()),
+            None => Some(nested_value(value)),
+        },
+        ('q', _) => value
             .as_str()
-            .map(|text| format!("\"{}\"", text.escape_debug()))
-            .ok_or_else(wrong),
-        't' => value
-            .as_bool()
-            .map(|truth| truth.to_string())
-            .ok_or_else(wrong),
-        'd' => value
+            .map(|text| format!("\"{}\"", text.escape_debug())),
+        ('t', _) => value.as_bool().map(|truth| truth.to_string()),
+        ('d', _) => value
             .as_i64()
             .map(|number| number.to_string())
-            .or(value.as_u64().map(|number| number.to_string()))
-            .ok_or_else(wrong),
-        'x' => match value {
-            Value::String(text) => Ok(hex::encode(text)),
-            _ => value
-                .as_u64()
-                .map(|number| format!("{number:x}"))
-                .ok_or_else(wrong),
-        },
-        'f' => value
+            .or(value.as_u64().map(|number| number.to_string())),
+        ('x', Value::String(text)) => Some(hex::encode(text)),
+        ('x', _) => value.as_u64().map(|number| format!("{number:x}")),
+        ('f', _) => value
             .as_f64()
-            .map(|number| format!("{number:.0$}", precision.unwrap_or(6)))
-            .ok_or_else(wrong),
-        _ => Err(format!("the verb %{verb} is not supported")),
-    }
+            .map(|number| format!("{number:.0$}", precision.unwrap_or(6))),
+        _ => return Err(format!("the verb %{verb} is not supported")),
+    };
+
+    formatted.ok_or_else(|| format!("%{verb} does not fit {}", nested_value(value)))
 }
 
 fn push_padded(text: &mut String, written: &str, layout: &Layout, is_number: bool) {
     let missing = layout.width.saturating_sub(written.chars().count());
     let zeros = layout.zeros && is_number && !layout.left;
+
     if layout.left {
         text.push_str(written);
         text.push_str(&" ".repeat(missing));

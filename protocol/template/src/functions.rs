@@ -65,44 +65,19 @@ pub(super) fn call<'v>(
     arguments: Vec<Cow<'v, Value>>,
     mode: Mode<'_>,
 ) -> Result<Cow<'v, Value>, String> {
-    let count = arguments.len();
-    let wanted = match name {
-        "not" | "len" | "json" | "lower" | "upper" | "title" | "secret" | "config" | "env" => 1..=1,
-        "join" if matches!(mode, Mode::Expansion(_)) => 1..=usize::MAX,
-        "ne" | "lt" | "le" | "gt" | "ge" | "join" | "split" | "truncate" => 2..=2,
-        "pad" => 3..=3,
-        "eq" => 2..=usize::MAX,
-        "and" | "or" | "index" | "printf" => 1..=usize::MAX,
-        _ => 0..=usize::MAX,
-    };
-    if !wanted.contains(&count) {
-        let least = if wanted.end() == wanted.start() {
-            ""
-        } else {
-            "at least "
-        };
-        return Err(format!(
-            "wrong number of args: want {least}{} got {count}",
-            wanted.start()
-        ));
-    }
-    let is_of_text = matches!(
-        name,
-        "json" | "lower" | "upper" | "title" | "join" | "split" | "truncate" | "pad"
-    );
+    check_argument_count(name, arguments.len(), mode)?;
+
     let mut arguments = arguments.into_iter();
     let Some(first) = arguments.next() else {
         // Only `print` and `println` can be called without arguments.
-        return Ok(Cow::Owned(Value::from(if name == "println" {
-            "\n"
-        } else {
-            ""
-        })));
+        let output = if name == "println" { "\n" } else { "" };
+        return Ok(Cow::Owned(Value::from(output)));
     };
     let rest: Vec<Cow<'v, Value>> = arguments.collect();
+
     match mode {
-        Mode::Headings if is_of_text => return Ok(first),
-        // Swarm's `join` takes the separator first and then the texts.
+        Mode::Headings if is_string_function(name) => return Ok(first),
+        // Swarm's `join` takes the separator first and then the strings.
         Mode::Expansion(_) if name == "join" => {
             let texts: Vec<&str> = rest
                 .iter()
@@ -115,6 +90,7 @@ pub(super) fn call<'v>(
         }
         Mode::Values | Mode::Headings | Mode::Expansion(_) => {}
     }
+
     match name {
         "and" | "or" => Ok(rest.into_iter().next_back().unwrap_or(first)),
         "index" => index(first, &rest, mode),
@@ -122,11 +98,41 @@ pub(super) fn call<'v>(
     }
 }
 
+fn check_argument_count(name: &str, count: usize, mode: Mode<'_>) -> Result<(), String> {
+    let wanted = match name {
+        "not" | "len" | "json" | "lower" | "upper" | "title" | "secret" | "config" | "env" => 1..=1,
+        "join" if matches!(mode, Mode::Expansion(_)) => 1..=usize::MAX,
+        "ne" | "lt" | "le" | "gt" | "ge" | "join" | "split" | "truncate" => 2..=2,
+        "pad" => 3..=3,
+        "eq" => 2..=usize::MAX,
+        "and" | "or" | "index" | "printf" => 1..=usize::MAX,
+        _ => 0..=usize::MAX,
+    };
+    if wanted.contains(&count) {
+        return Ok(());
+    }
+
+    let least = if wanted.end() == wanted.start() {
+        ""
+    } else {
+        "at least "
+    };
+    Err(format!(
+        "wrong number of args: want {least}{} got {count}",
+        wanted.start()
+    ))
+}
+
+/// Returns true for the functions that leave a table's headings unchanged.
+fn is_string_function(name: &str) -> bool {
+    matches!(
+        name,
+        "json" | "lower" | "upper" | "title" | "join" | "split" | "truncate" | "pad"
+    )
+}
+
 /// Calls a function that returns a new value.
 fn compute(name: &str, first: &Value, rest: &[Cow<'_, Value>]) -> Result<Value, String> {
-    let compared = |wanted: fn(Ordering) -> bool| {
-        compare(first, &rest[0]).map(|order| Value::from(wanted(order)))
-    };
     Ok(match name {
         "not" => Value::from(!is_true(first)),
         "eq" => {
@@ -137,10 +143,10 @@ fn compute(name: &str, first: &Value, rest: &[Cow<'_, Value>]) -> Result<Value, 
             Value::from(equal)
         }
         "ne" => Value::from(!equals(first, &rest[0])?),
-        "lt" => compared(Ordering::is_lt)?,
-        "le" => compared(Ordering::is_le)?,
-        "gt" => compared(Ordering::is_gt)?,
-        "ge" => compared(Ordering::is_ge)?,
+        "lt" => Value::from(compare(first, &rest[0])?.is_lt()),
+        "le" => Value::from(compare(first, &rest[0])?.is_le()),
+        "gt" => Value::from(compare(first, &rest[0])?.is_gt()),
+        "ge" => Value::from(compare(first, &rest[0])?.is_ge()),
         "len" => Value::from(length(first)?),
         "json" => Value::from(first.to_string()),
         "lower" => Value::from(text(first)?.to_lowercase()),
@@ -197,9 +203,10 @@ fn index<'v>(
             {
                 value
             }
-            (Cow::Borrowed(Value::Object(fields)), Value::String(key)) => fields
-                .get(key)
-                .map_or_else(|| Cow::Owned(Value::from("")), Cow::Borrowed),
+            (Cow::Borrowed(Value::Object(fields)), Value::String(key)) => match fields.get(key) {
+                Some(field) => Cow::Borrowed(field),
+                None => Cow::Owned(Value::from("")),
+            },
             (Cow::Owned(Value::Object(mut fields)), Value::String(key)) => {
                 Cow::Owned(fields.remove(key).unwrap_or_else(|| Value::from("")))
             }
@@ -208,7 +215,7 @@ fn index<'v>(
                 let at = element(&list, key)?;
                 Cow::Owned(list.swap_remove(at))
             }
-            // An absent object reads as an empty text, and so do its labels.
+            // An absent object is an empty string, and so are its labels.
             (value, Value::String(_)) if value.as_str() == Some("") => value,
             (value, _) if value.is_null() => return Err("index of untyped nil".to_owned()),
             (value, key) => {
@@ -223,6 +230,7 @@ fn index<'v>(
     Ok(value)
 }
 
+/// Converts `key` to a valid index of `list`.
 fn element(list: &[Value], key: &Value) -> Result<usize, String> {
     let at = key
         .as_i64()
@@ -258,22 +266,22 @@ fn compare(one: &Value, other: &Value) -> Result<Ordering, String> {
     order.ok_or_else(|| "incompatible types for comparison".to_owned())
 }
 
+/// Converts the first letter of each word to upper case.
 fn title(text: &str) -> String {
-    let mut follows = false;
-    text.chars()
-        .flat_map(|char| {
-            let begins = char.is_alphanumeric() && !follows;
-            follows = char.is_alphanumeric() || char == '_';
-            if begins {
-                char.to_uppercase().collect::<Vec<_>>()
-            } else {
-                vec![char]
-            }
-        })
-        .collect()
+    let mut titled = String::new();
+    let mut is_in_word = false;
+    for char in text.chars() {
+        if char.is_alphanumeric() && !is_in_word {
+            titled.extend(char.to_uppercase());
+        } else {
+            titled.push(char);
+        }
+        is_in_word = char.is_alphanumeric() || char == '_';
+    }
+    titled
 }
 
-/// Cuts a text after a number of characters. Docker's client counts bytes and may cut a character in two.
+/// Truncates a string to a number of characters. Docker's client counts bytes and may cut a character in two.
 fn truncate(text: &str, chars: usize) -> Value {
     Value::from(text.chars().take(chars).collect::<String>())
 }

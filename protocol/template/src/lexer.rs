@@ -1,4 +1,4 @@
-//! Splits a template into tokens. Removes comments and trims white space.
+//! Splits a template into tokens. Removes comments and trims whitespace.
 
 use serde_json::Value;
 
@@ -50,6 +50,7 @@ pub(super) fn lex(source: &str) -> Result<Vec<Token>, TemplateError> {
         at: 0,
         tokens: Vec::new(),
     };
+
     let mut trims = false;
     while let Some(found) = lexer.rest().find("{{") {
         let open = lexer.at + found;
@@ -62,6 +63,7 @@ pub(super) fn lex(source: &str) -> Result<Vec<Token>, TemplateError> {
             lexer.action(open)?
         };
     }
+
     lexer.text(source.len(), trims, false);
     Ok(lexer.tokens)
 }
@@ -108,6 +110,7 @@ impl<'a> Lexer<'a> {
         if trims_end {
             text = text.trim_ascii_end();
         }
+
         if !text.is_empty() {
             self.tokens.push(Token {
                 kind: TokenKind::Text(text.to_owned()),
@@ -125,12 +128,14 @@ impl<'a> Lexer<'a> {
             .find("*/")
             .ok_or_else(|| self.error("unclosed comment"))?;
         self.at += end + 2;
+
         let after = self.rest().trim_ascii_start();
         let has_blank = after.len() < self.rest().len();
         let trims = has_blank && after.starts_with("-}}");
         if !trims && (has_blank || !after.starts_with("}}")) {
             return Err(self.error("comment ends before closing delimiter"));
         }
+
         self.at = self.source.len() - after.len() + if trims { 3 } else { 2 };
         Ok(trims)
     }
@@ -142,10 +147,12 @@ impl<'a> Lexer<'a> {
             start: open,
             end: self.at,
         });
+
         loop {
             let trimmed = self.rest().trim_ascii_start();
             let has_blank = trimmed.len() < self.rest().len();
             self.at = self.source.len() - trimmed.len();
+
             if trimmed.starts_with("}}") {
                 self.push(TokenKind::Close, 2);
                 return Ok(false);
@@ -163,6 +170,7 @@ impl<'a> Lexer<'a> {
         let Some(first) = rest.chars().next() else {
             return Err(self.error("unclosed action"));
         };
+
         match first {
             '(' => self.push(TokenKind::LeftParen, 1),
             ')' => self.push(TokenKind::RightParen, 1),
@@ -223,6 +231,7 @@ impl<'a> Lexer<'a> {
             if name.is_empty() {
                 break;
             }
+
             path.push(name.to_owned());
             bytes += 1 + name.len();
         }
@@ -257,14 +266,14 @@ impl<'a> Lexer<'a> {
 
     fn number(&mut self) -> Result<(), TemplateError> {
         let rest = self.rest();
-        let is_part =
-            |char: char| char.is_ascii_alphanumeric() || matches!(char, '.' | '_' | '+' | '-');
-        let text = &rest[..rest.find(|char| !is_part(char)).unwrap_or(rest.len())];
+        let end = rest.find(|char| !is_number_char(char));
+        let text = &rest[..end.unwrap_or(rest.len())];
         // A minus sign before the closing delimiter is a trim marker and not part of the number.
         let text = text
             .strip_suffix('-')
             .filter(|number| !number.is_empty())
             .unwrap_or(text);
+
         let value = match (text.parse::<i64>(), text.parse::<f64>()) {
             (Ok(integer), _) => Value::from(integer),
             (_, Ok(float)) if float.is_finite() => Value::from(float),
@@ -275,11 +284,15 @@ impl<'a> Lexer<'a> {
     }
 }
 
+fn is_number_char(char: char) -> bool {
+    char.is_ascii_alphanumeric() || matches!(char, '.' | '_' | '+' | '-')
+}
+
 fn is_word(char: char) -> bool {
     char.is_alphanumeric() || char == '_'
 }
 
-/// Returns the word at the start of a text; empty if there is none.
+/// Returns the word at the start of a string; empty if there is none.
 fn word(text: &str) -> &str {
     &text[..text.find(|char| !is_word(char)).unwrap_or(text.len())]
 }

@@ -1,9 +1,9 @@
 //! Templates in Go's notation (`text/template`), for `--format` and for specs.
 //!
-//! The lexer makes tokens of a text, the parser a tree, and the evaluator output. Pure: the data are JSON, the output
-//! is a text. Supported are paths, pipelines, variables, `if`, `with`, `range`, comments, trimming and the functions of
-//! a [`Dialect`]; Go's other features are refused by name. Every template ends with output or an error after a bounded
-//! number of steps.
+//! The lexer turns the source into tokens, the parser builds a tree, and the evaluator produces the output. Pure: the
+//! data is JSON, the output is a string. Paths, pipelines, variables, `if`, `with`, `range`, comments, trimming and the
+//! functions of a [`Dialect`] are supported; Go's other features are refused by name. Every template terminates with
+//! output or an error after a bounded number of steps.
 //!
 //! Source: Go 1.24, `text/template`; docker/cli 28, `templates`; SwarmKit, `template`.
 
@@ -35,7 +35,7 @@ struct Limits {
     source: usize,
     /// Number of steps, which bounds the cost of nested ranges.
     steps: usize,
-    /// Size in bytes of the output and of any intermediate text.
+    /// Size in bytes of the output and of any intermediate string.
     bytes: usize,
 }
 
@@ -51,7 +51,7 @@ pub enum Dialect {
 }
 
 impl Dialect {
-    /// Returns the template's name in error texts.
+    /// Returns the template's name in error messages.
     fn name(self) -> &'static str {
         match self {
             Self::Client => "",
@@ -59,8 +59,8 @@ impl Dialect {
         }
     }
 
-    /// Returns the limits. They are strict for specs, because nodes expand these beside other work; a client's user
-    /// waits for the result.
+    /// Returns the limits. They are strict for specs, because nodes expand those alongside other work, whereas the
+    /// user of a client waits for the result.
     fn limits(self) -> Limits {
         match self {
             Self::Client => Limits {
@@ -82,7 +82,7 @@ impl Dialect {
     }
 }
 
-/// An error of parsing or executing a template, in Go's words.
+/// An error in parsing or executing a template, with Go's message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("template: {text}")]
 pub struct TemplateError {
@@ -98,7 +98,7 @@ impl TemplateError {
         }
     }
 
-    /// Prepends the template's name to the error text.
+    /// Prepends the template's name to the error message.
     fn named(self, dialect: Dialect) -> Self {
         Self {
             text: format!("{}{}", dialect.name(), self.text),
@@ -117,8 +117,8 @@ impl TemplateError {
 /// The arguments are the name of the object, empty at the top, and the name of the field.
 pub type MissingField<'a> = &'a dyn Fn(&str, &str) -> Option<Value>;
 
-/// Calls a function that reads data of a task, given its name and argument. Returns an error text if the data are not
-/// available.
+/// Calls a function that reads data of a task, given its name and argument. Returns an error message if the data is
+/// not available.
 pub type Read<'a> = &'a dyn Fn(&str, &str) -> Result<String, String>;
 
 /// The behaviour of a template's functions.
@@ -126,7 +126,7 @@ pub type Read<'a> = &'a dyn Fn(&str, &str) -> Result<String, String>;
 enum Mode<'a> {
     /// Functions compute their values.
     Values,
-    /// Functions that change texts return them unchanged, because the data are the headings of a table.
+    /// String functions return their argument unchanged, because the data is the headings of a table.
     Headings,
     /// Functions behave as in specs, and read data of the task with the given callback.
     Expansion(Read<'a>),
@@ -153,6 +153,7 @@ impl Template {
             let reason = format!("a template of more than {bytes_max} bytes is not supported");
             return Err(TemplateError::parse(source, 0, reason).named(dialect));
         }
+
         let nodes = lexer::lex(source).and_then(|tokens| parser::parse(dialect, source, tokens));
         Ok(Self {
             dialect,

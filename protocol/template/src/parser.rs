@@ -24,6 +24,7 @@ pub(super) fn parse(
         depth: 0,
         variables: Vec::new(),
     };
+
     let (nodes, stop) = parser.list()?;
     match stop {
         Terminator::End => Err(parser.error("unexpected {{end}}")),
@@ -79,13 +80,14 @@ impl Parser<'_> {
         found
     }
 
-    fn next_word(&self) -> Option<String> {
+    fn peek_word(&self) -> Option<String> {
         match self.peek(0) {
             Some(TokenKind::Word(word)) => Some(word.clone()),
             _ => None,
         }
     }
 
+    /// Enters a block or parenthesis. Fails if the nesting is too deep.
     fn descend(&mut self) -> Result<(), TemplateError> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
@@ -94,18 +96,21 @@ impl Parser<'_> {
         Ok(())
     }
 
+    /// Parses nodes up to the next `{{end}}` or `{{else}}`, or the end of the template.
     fn list(&mut self) -> Result<(Vec<Node>, Terminator), TemplateError> {
         let mut nodes = Vec::new();
         while let Some(token) = self.next() {
-            // Outside of actions there are only texts and opening delimiters.
+            // Outside of actions, the only tokens are text and opening delimiters.
             if let TokenKind::Text(text) = token.kind {
                 nodes.push(Node::Text(text));
                 continue;
             }
-            let word = self.next_word().unwrap_or_default();
+
+            let word = self.peek_word().unwrap_or_default();
             if KEYWORDS_UNSUPPORTED.contains(&word.as_str()) {
                 return Err(self.error(format!("{{{{{word}}}}} is not supported")));
             }
+
             if let Some(kind) = BranchKind::from_keyword(&word) {
                 self.next();
                 nodes.push(self.branch(kind)?);
@@ -115,15 +120,7 @@ impl Parser<'_> {
                 return Ok((nodes, Terminator::End));
             } else if word == "else" {
                 self.next();
-                let Some(kind) = self
-                    .next_word()
-                    .and_then(|word| BranchKind::from_keyword(&word))
-                else {
-                    self.close("else")?;
-                    return Ok((nodes, Terminator::Else));
-                };
-                self.next();
-                return Ok((nodes, Terminator::ElseBranch(kind)));
+                return Ok((nodes, self.else_clause()?));
             } else {
                 let pipeline = self.pipeline("command")?;
                 self.close("command")?;
@@ -133,6 +130,20 @@ impl Parser<'_> {
         Ok((nodes, Terminator::Eof))
     }
 
+    /// Parses what follows the keyword `else`.
+    fn else_clause(&mut self) -> Result<Terminator, TemplateError> {
+        if let Some(word) = self.peek_word()
+            && let Some(kind) = BranchKind::from_keyword(&word)
+        {
+            self.next();
+            return Ok(Terminator::ElseBranch(kind));
+        }
+
+        self.close("else")?;
+        Ok(Terminator::Else)
+    }
+
+    /// Consumes the closing delimiter of an action.
     fn close(&mut self, context: &str) -> Result<(), TemplateError> {
         match self.next() {
             Some(token) if token.kind == TokenKind::Close => Ok(()),
@@ -151,6 +162,7 @@ impl Parser<'_> {
     /// Parses a block after its keyword, up to its end.
     fn branch(&mut self, kind: BranchKind) -> Result<Node, TemplateError> {
         self.descend()?;
+
         let outer = self.variables.len();
         let context = match kind {
             BranchKind::If => "if",
@@ -162,6 +174,7 @@ impl Parser<'_> {
         if pipeline.variables.len() > 1 && kind != BranchKind::Range {
             return Err(self.error(format!("too many declarations in {context}")));
         }
+
         let (body, stop) = self.list()?;
         let otherwise = match stop {
             Terminator::End => Vec::new(),
@@ -178,6 +191,7 @@ impl Parser<'_> {
             },
             Terminator::Eof => return Err(self.error("unexpected EOF")),
         };
+
         self.variables.truncate(outer);
         self.depth -= 1;
         Ok(Node::Branch {
@@ -190,6 +204,7 @@ impl Parser<'_> {
 
     fn pipeline(&mut self, context: &str) -> Result<Pipeline, TemplateError> {
         let (variables, assigns) = self.declaration(context)?;
+
         let mut commands = Vec::new();
         loop {
             let Some(first) = self.operand()? else {
@@ -199,6 +214,7 @@ impl Parser<'_> {
                 let text = &self.source[first.start..first.end];
                 return Err(self.error(format!("non executable command in pipeline: {text}")));
             }
+
             let mut command = Command {
                 first,
                 arguments: Vec::new(),
@@ -211,6 +227,7 @@ impl Parser<'_> {
                 break;
             }
         }
+
         if !assigns {
             self.variables.extend(variables.iter().cloned());
         }
@@ -221,39 +238,44 @@ impl Parser<'_> {
         })
     }
 
-    /// Parses `$a :=`, `$a, $b :=` or `$a =`; returns no names if there is none of them.
+    /// Parses `$a :=`, `$a, $b :=` or `$a =`. Returns the names, if any, and true for an assignment.
     fn declaration(&mut self, context: &str) -> Result<(Vec<String>, bool), TemplateError> {
-        let variable = |ahead| match self.peek(ahead) {
-            Some(TokenKind::Variable(name, path)) if path.is_empty() && !name.is_empty() => {
-                Some(name.clone())
-            }
-            _ => None,
-        };
-        let Some(first) = variable(0) else {
+        let Some(first) = self.peek_variable(0) else {
             return Ok((Vec::new(), false));
         };
         let mut names = vec![first];
         if self.peek(1) == Some(&TokenKind::Comma) {
-            let Some(second) = variable(2).filter(|_| context == "range") else {
-                return Err(self.error(format!("unexpected \",\" in {context}")));
-            };
-            names.push(second);
+            match self.peek_variable(2) {
+                Some(second) if context == "range" => names.push(second),
+                Some(_) | None => return Err(self.error(format!("unexpected \",\" in {context}"))),
+            }
         }
-        let assigns = match self.peek(names.len() * 2 - 1) {
+
+        // Each name is followed by one token: a comma or the operator.
+        let token_count = names.len() * 2;
+        let assigns = match self.peek(token_count - 1) {
             Some(TokenKind::Declare) => false,
             Some(TokenKind::Assign) => true,
             _ => return Ok((Vec::new(), false)),
         };
-        for _ in 0..names.len() * 2 {
+        for _ in 0..token_count {
             self.next();
         }
-        if let Some(name) = names
-            .iter()
-            .find(|name| assigns && !self.variables.contains(name))
-        {
+
+        if assigns && let Some(name) = names.iter().find(|name| !self.variables.contains(name)) {
             return Err(self.error(format!("undefined variable \"${name}\"")));
         }
         Ok((names, assigns))
+    }
+
+    /// Returns the name of the token at `ahead` if it is a named variable without a path.
+    fn peek_variable(&self, ahead: usize) -> Option<String> {
+        match self.peek(ahead) {
+            Some(TokenKind::Variable(name, path)) if path.is_empty() && !name.is_empty() => {
+                Some(name.clone())
+            }
+            _ => None,
+        }
     }
 
     fn operand(&mut self) -> Result<Option<Operand>, TemplateError> {
@@ -264,6 +286,7 @@ impl Parser<'_> {
         ) {
             return Ok(None);
         }
+
         let Some(token) = self.next() else {
             return Ok(None);
         };
@@ -288,6 +311,7 @@ impl Parser<'_> {
             }
             _ => self.nested()?,
         };
+
         Ok(Some(Operand {
             kind,
             start,
@@ -303,6 +327,7 @@ impl Parser<'_> {
             return Err(self.error("unclosed left paren"));
         }
         self.depth -= 1;
+
         let mut path = Vec::new();
         if let Some(Token {
             kind: TokenKind::Field(names),

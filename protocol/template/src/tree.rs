@@ -5,7 +5,7 @@ use serde_json::Value;
 /// A part of a template.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Node {
-    /// A text that is written unchanged.
+    /// Text that is written unchanged.
     Text(String),
     /// An action whose value is written, unless it sets variables.
     Output(Pipeline),

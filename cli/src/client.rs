@@ -1,5 +1,6 @@
 //! A client of the daemon's HTTP/1.1 API over its Unix socket, its TCP port or ssh.
 
+use std::fmt;
 use std::io::{self, Write};
 use std::path::Path;
 use std::pin::Pin;
@@ -45,17 +46,17 @@ pub(crate) use target::{OVERRIDING_VARIABLES, Target, TargetArgs};
 /// Default socket of the daemon.
 pub(crate) const SOCKET_DEFAULT: &str = "/run/shoal/shoal.sock";
 
-/// Timeout for an sshd to answer, unless the user has configured one.
+/// Timeout for connecting to sshd, unless the user has configured one.
 pub(crate) const SSH_CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for connecting, including a TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for learning why a connection ended.
+/// Timeout for learning why a connection was closed.
 const REASON_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout for the start of an answer. Long, because writes wait while a lease changes its holder.
+/// Timeout for the start of a response. Long, because writes wait while a lease moves to another holder.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for loading an image.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
-/// Upper bound on the bytes of an answer that is kept in memory.
+/// Upper bound on the size of a response that is buffered in memory.
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
 /// Number of bytes of an image archive that are read at once.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -74,7 +75,7 @@ const REGISTRY_AUTH: HeaderName = HeaderName::from_static("x-registry-auth");
 #[derive(Debug)]
 pub(crate) struct Client {
     target: Target,
-    /// The way to the daemon by ssh, which the first request finds.
+    /// Opens connections over ssh. Initialised by the first request.
     dialer: OnceCell<Dialer>,
     pool: Pool,
 }
@@ -85,7 +86,7 @@ type RequestBody = BoxBody<Bytes, io::Error>;
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// A connection that carries the streams of a program.
+/// A connection that carries the standard streams of a process.
 pub(crate) struct Hijacked {
     pub(crate) connection: TokioIo<Upgraded>,
     /// True if the daemon sends an empty frame after the last output.
@@ -106,12 +107,12 @@ impl Client {
         &self.target
     }
 
-    /// Returns the machine to which a request has logged in by ssh.
+    /// Returns the machine that the client has logged in to over ssh, if any.
     pub(crate) fn remote(&self) -> Option<&Remote> {
         self.dialer.get().map(Dialer::remote)
     }
 
-    /// Sends a GET request and decodes the answer.
+    /// Sends a GET request and decodes the response.
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, CliError> {
         let response = self
             .send(Method::GET, path, empty(), RESPONSE_TIMEOUT)
@@ -119,7 +120,7 @@ impl Client {
         decode(&collect(response).await?)
     }
 
-    /// Sends a GET request and returns the answer as text.
+    /// Sends a GET request and returns the response as text.
     pub(crate) async fn get_text(&self, path: &str) -> Result<String, CliError> {
         let response = self
             .send(Method::GET, path, empty(), RESPONSE_TIMEOUT)
@@ -127,7 +128,7 @@ impl Client {
         Ok(String::from_utf8_lossy(&collect(response).await?).into_owned())
     }
 
-    /// Sends a POST request and decodes the answer; an empty answer reads as JSON's `null`.
+    /// Sends a POST request and decodes the response. An empty body is decoded as `null`.
     pub(crate) async fn post<B: Serialize, T: DeserializeOwned>(
         &self,
         path: &str,
@@ -156,15 +157,14 @@ impl Client {
         decode(&collect(response).await?)
     }
 
-    /// Sends a POST request without a body, for something that may take as long as `timeout`.
+    /// Sends a POST request without a body, for an operation that may take up to `timeout`.
     pub(crate) async fn post_and_wait(
         &self,
         path: &str,
         timeout: Duration,
     ) -> Result<(), CliError> {
-        collect(self.send(Method::POST, path, empty(), timeout).await?)
-            .await
-            .map(drop)
+        let response = self.send(Method::POST, path, empty(), timeout).await?;
+        collect(response).await.map(drop)
     }
 
     /// Sends a POST request that switches from HTTP to another protocol. Returns the connection for further use.
@@ -176,7 +176,7 @@ impl Client {
         let headers = [
             (CONNECTION, "Upgrade"),
             (UPGRADE, "tcp"),
-            (hyper::header::HeaderName::from_static(MARK_END), "1"),
+            (HeaderName::from_static(MARK_END), "1"),
         ];
         let response = self
             .send_with(&headers, Method::POST, path, json(body)?, RESPONSE_TIMEOUT)
@@ -186,6 +186,7 @@ impl Client {
                 "the daemon did not switch protocols".to_owned(),
             ));
         }
+
         let marks_end = response.headers().contains_key(MARK_END);
         let connection = hyper::upgrade::on(response)
             .await
@@ -196,29 +197,25 @@ impl Client {
         })
     }
 
-    /// Sends a POST request and writes the answer to `to` while it arrives. Returns the number of bytes.
+    /// Sends a POST request and streams the response body to `to`. Returns the number of bytes written.
     pub(crate) async fn post_to<B: Serialize, W: Write>(
         &self,
         path: &str,
         body: &B,
         to: &mut W,
     ) -> Result<u64, CliError> {
-        write_to(
-            self.send(Method::POST, path, json(body)?, RESPONSE_TIMEOUT)
-                .await?,
-            to,
-        )
-        .await
+        let response = self
+            .send(Method::POST, path, json(body)?, RESPONSE_TIMEOUT)
+            .await?;
+        write_to(response, to).await
     }
 
-    /// Sends a GET request and writes the answer to `to` while it arrives. Returns the number of bytes.
+    /// Sends a GET request and streams the response body to `to`. Returns the number of bytes written.
     pub(crate) async fn get_to<W: Write>(&self, path: &str, to: &mut W) -> Result<u64, CliError> {
-        write_to(
-            self.send(Method::GET, path, empty(), RESPONSE_TIMEOUT)
-                .await?,
-            to,
-        )
-        .await
+        let response = self
+            .send(Method::GET, path, empty(), RESPONSE_TIMEOUT)
+            .await?;
+        write_to(response, to).await
     }
 
     /// Returns a registry's data about an image, fetched with credentials if there are any.
@@ -230,6 +227,7 @@ impl Client {
         // The daemon expects slashes and colons unescaped in this path.
         let path = format!("/distribution/{image}/json");
         let auth = auth.map(|auth| (REGISTRY_AUTH, auth));
+
         let response = self
             .send_with(
                 auth.as_slice(),
@@ -242,7 +240,7 @@ impl Client {
         decode(&collect(response).await?)
     }
 
-    /// Writes the cluster's settings. Fails if they were changed after they were read. `query` adds requests such as
+    /// Writes the cluster's settings. Fails if they have changed since they were read. `query` adds parameters such as
     /// `&rotateWorkerToken=true`.
     pub(crate) async fn update_swarm(&self, swarm: &Swarm, query: &str) -> Result<(), CliError> {
         let path = format!("/swarm/update?version={}{query}", swarm.version.index);
@@ -257,16 +255,16 @@ impl Client {
         collect(response).await.map(drop)
     }
 
-    /// Sends a GET request and returns the body, for answers that are read while they arrive.
+    /// Sends a GET request and returns the response body as a stream.
     pub(crate) async fn stream(&self, path: &str) -> Result<Incoming, CliError> {
-        Ok(self
+        let response = self
             .send(Method::GET, path, empty(), RESPONSE_TIMEOUT)
-            .await?
-            .into_body())
+            .await?;
+        Ok(response.into_body())
     }
 
-    /// Sends a POST request without a body, with registry credentials if there are any. Returns the body of the answer,
-    /// which is read while it arrives.
+    /// Sends a POST request without a body, with registry credentials if there are any. Returns the response body as a
+    /// stream.
     pub(crate) async fn post_stream(
         &self,
         auth: Option<&str>,
@@ -285,7 +283,7 @@ impl Client {
         Ok(response.into_body())
     }
 
-    /// Sends a HEAD request, and returns one header of the answer.
+    /// Sends a HEAD request and returns one header of the response.
     pub(crate) async fn header(&self, path: &str, name: &str) -> Result<Vec<u8>, CliError> {
         let response = self
             .send(Method::HEAD, path, empty(), RESPONSE_TIMEOUT)
@@ -297,7 +295,7 @@ impl Client {
         value.ok_or_else(|| CliError::Failed(format!("the daemon's answer has no header {name}")))
     }
 
-    /// Sends everything that `reader` yields, and returns the whole answer.
+    /// Sends the content of `reader` as the request body, and returns the whole response body.
     pub(crate) async fn upload<R>(
         &self,
         method: Method,
@@ -335,11 +333,9 @@ impl Client {
         timeout: Duration,
     ) -> Result<Response<Incoming>, CliError> {
         let is_ssh = matches!(self.target, Target::Ssh(_) | Target::Context(_));
-        let (_turn, idle) = if is_ssh {
-            (
-                Some(self.pool.wait_for_turn().await),
-                self.pool.take().await,
-            )
+        let (_permit, idle) = if is_ssh {
+            let permit = self.pool.acquire_permit().await;
+            (Some(permit), self.pool.take().await)
         } else {
             (None, None)
         };
@@ -378,50 +374,46 @@ impl Client {
         body: RequestBody,
         timeout: Duration,
     ) -> Result<Response<Incoming>, CliError> {
-        let request = Request::builder()
+        let mut request = Request::builder()
             .method(method)
             .uri(path)
             .header(HOST, self.target.authority())
             .header(USER_AGENT, concat!("shoal/", env!("CARGO_PKG_VERSION")))
             .header(CONTENT_TYPE, "application/json");
-        let request = headers.iter().fold(request, |request, (name, value)| {
-            request.header(name, *value)
-        });
+        for (name, value) in headers {
+            request = request.header(name, *value);
+        }
         let request = request
             .body(body)
             .map_err(|error| CliError::Misused(format!("'{path}': {error}")))?;
-        let response = tokio::time::timeout(timeout, connection.sender.send_request(request))
-            .await
-            .map_err(|_| {
-                CliError::Failed(format!(
-                    "the daemon did not answer within {} s",
-                    timeout.as_secs()
-                ))
-            })?;
-        let response = match response {
-            Ok(response) => response,
-            Err(error) => {
-                // Only the connection's task learns why a daemon refuses a certificate, and only after the request was
-                // sent.
-                let ended = tokio::time::timeout(REASON_TIMEOUT, &mut connection.task).await;
-                return Err(match ended {
-                    Ok(Ok(Err(reason))) => self.connection_error(&reason),
-                    Ok(_) | Err(_) => self.connection_error(&error),
-                });
-            }
+
+        let sent = connection.sender.send_request(request);
+        let response = match tokio::time::timeout(timeout, sent).await {
+            Ok(Ok(response)) => response,
+            Ok(Err(error)) => return Err(self.send_error(connection, &error).await),
+            Err(_) => return Err(response_timeout(timeout)),
         };
-        let is_done =
-            response.status().is_success() || response.status() == StatusCode::SWITCHING_PROTOCOLS;
-        if is_done {
+
+        let status = response.status();
+        if status.is_success() || status == StatusCode::SWITCHING_PROTOCOLS {
             Ok(response)
         } else {
             Err(response_error(response).await)
         }
     }
 
+    /// Returns the error for a failed request, preferring the reason why its connection was closed.
+    async fn send_error(&self, connection: &mut Connection, error: &hyper::Error) -> CliError {
+        // Only the connection's task learns why a daemon refuses a certificate, and only after the request was sent.
+        match tokio::time::timeout(REASON_TIMEOUT, &mut connection.task).await {
+            Ok(Ok(Err(reason))) => self.connection_error(&reason),
+            Ok(_) | Err(_) => self.connection_error(error),
+        }
+    }
+
     /// Opens a connection to the daemon.
     pub(crate) async fn connect(&self) -> Result<Box<dyn Stream>, CliError> {
-        // What ssh needs is boxed, so that the future of every request does not grow by it.
+        // The futures for ssh are boxed, so that they do not enlarge the future of every request.
         let dialer = match &self.target {
             Target::Unix(path) => return self.connect_unix(path).await,
             Target::Tcp(tcp, tls) => {
@@ -432,23 +424,26 @@ impl Client {
                     .unwrap_or_else(|_| Err(self.unreachable(io::ErrorKind::TimedOut.into())));
             }
             Target::Ssh(remote) => {
-                let open = || Box::pin(Dialer::open(remote, SSH_CONNECT_TIMEOUT));
-                self.dialer.get_or_try_init(open).await?
+                self.dialer
+                    .get_or_try_init(|| Box::pin(Dialer::open(remote, SSH_CONNECT_TIMEOUT)))
+                    .await?
             }
             Target::Context(name) => {
-                let open = || Box::pin(failover::connect(name));
-                self.dialer.get_or_try_init(open).await?
+                self.dialer
+                    .get_or_try_init(|| Box::pin(failover::connect(name)))
+                    .await?
             }
         };
+
         Box::pin(dialer.connect()).await
     }
 
     async fn connect_unix(&self, socket: &Path) -> Result<Box<dyn Stream>, CliError> {
-        let connected = tokio::time::timeout(CONNECT_TIMEOUT, UnixStream::connect(socket)).await;
-        let connected = connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-        Ok(Box::new(
-            connected.map_err(|error| self.unreachable(error))?,
-        ))
+        match tokio::time::timeout(CONNECT_TIMEOUT, UnixStream::connect(socket)).await {
+            Ok(Ok(stream)) => Ok(Box::new(stream)),
+            Ok(Err(error)) => Err(self.unreachable(error)),
+            Err(_) => Err(self.unreachable(io::ErrorKind::TimedOut.into())),
+        }
     }
 
     async fn connect_tcp(
@@ -462,15 +457,15 @@ impl Client {
         let Some(config) = config else {
             return Ok(Box::new(stream));
         };
+
         let name = tcp.host.clone().try_into();
         let name = name
             .map_err(|_| CliError::Misused(format!("'{}' is not a valid host name", tcp.host)))?;
         let stream = TlsConnector::from(Arc::new(config))
             .connect(name, stream)
-            .await;
-        Ok(Box::new(
-            stream.map_err(|error| self.connection_error(&error))?,
-        ))
+            .await
+            .map_err(|error| self.connection_error(&error))?;
+        Ok(Box::new(stream))
     }
 
     fn unreachable(&self, source: io::Error) -> CliError {
@@ -482,12 +477,12 @@ impl Client {
 
     /// Returns an error that explains why a connection failed.
     fn connection_error(&self, error: &(dyn std::error::Error + 'static)) -> CliError {
-        let is_unread = error
+        let is_parse_error = error
             .downcast_ref::<hyper::Error>()
             .is_some_and(hyper::Error::is_parse);
         let reason = match &self.target {
             Target::Tcp(_, Some(files)) => tls::explain(error, files),
-            Target::Tcp(_, None) if is_unread => {
+            Target::Tcp(_, None) if is_parse_error => {
                 Some("the answer is not HTTP; if the daemon uses TLS, add --tlsverify".to_owned())
             }
             Target::Ssh(_) | Target::Context(_) => self.dialer.get().map(|dialer| {
@@ -498,6 +493,7 @@ impl Client {
             }),
             Target::Tcp(_, None) | Target::Unix(_) => None,
         };
+
         let reason = reason.unwrap_or_else(|| error.to_string());
         CliError::Failed(format!(
             "failed to communicate with the daemon at {}: {reason}",
@@ -506,31 +502,44 @@ impl Client {
     }
 }
 
-/// Escapes a text for use in a path or query.
+/// Percent-encodes a string for use in a path or query.
 pub(crate) fn escape(text: &str) -> String {
     utf8_percent_encode(text, RESERVED).to_string()
 }
 
+/// Returns the error for a daemon that did not respond within `timeout`.
+pub(crate) fn response_timeout(timeout: Duration) -> CliError {
+    CliError::Failed(format!(
+        "the daemon did not answer within {} s",
+        timeout.as_secs()
+    ))
+}
+
+/// Converts a response with an error status to an error.
 async fn response_error(response: Response<Incoming>) -> CliError {
     let status = response.status();
     let body = match collect(response).await {
         Ok(body) => body,
         Err(error) => return error,
     };
-    let message = serde_json::from_slice::<Value>(&body)
-        .ok()
-        .and_then(|value| {
-            value
-                .get("message")
-                .and_then(|text| text.as_str().map(str::to_owned))
-        })
-        .unwrap_or_else(|| match std::str::from_utf8(&body) {
-            Ok(text) if !text.trim().is_empty() => text.trim().to_owned(),
-            _ => status.to_string(),
-        });
+
     CliError::Daemon {
         status: status.as_u16(),
-        message,
+        message: error_message(&body).unwrap_or_else(|| status.to_string()),
+    }
+}
+
+/// Returns the `message` field of a JSON body, or else the body as text; `None` if it is blank or not UTF-8.
+fn error_message(body: &[u8]) -> Option<String> {
+    if let Ok(value) = serde_json::from_slice::<Value>(body)
+        && let Some(message) = value.get("message").and_then(Value::as_str)
+    {
+        return Some(message.to_owned());
+    }
+
+    match std::str::from_utf8(body).ok()?.trim() {
+        "" => None,
+        text => Some(text.to_owned()),
     }
 }
 
@@ -538,49 +547,56 @@ async fn collect(response: Response<Incoming>) -> Result<Bytes, CliError> {
     let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX);
     match tokio::time::timeout(RESPONSE_TIMEOUT, body.collect()).await {
         Ok(Ok(collected)) => Ok(collected.to_bytes()),
-        Ok(Err(error)) => Err(CliError::Failed(format!(
-            "failed to read the daemon's answer: {error}"
-        ))),
-        Err(_) => Err(CliError::Failed(
-            "the daemon's answer did not end in time".to_owned(),
-        )),
+        Ok(Err(error)) => Err(body_error(error)),
+        Err(_) => Err(body_timeout()),
     }
 }
 
 async fn write_to<W: Write>(response: Response<Incoming>, to: &mut W) -> Result<u64, CliError> {
-    let mut answer = response.into_body();
-    let mut bytes = 0;
-    loop {
-        let frame = tokio::time::timeout(RESPONSE_TIMEOUT, answer.frame()).await;
-        let frame = frame
-            .map_err(|_| CliError::Failed("the daemon's answer did not end in time".to_owned()))?;
-        let Some(frame) = frame else { break };
-        let frame = frame.map_err(|error| {
-            CliError::Failed(format!("failed to read the daemon's answer: {error}"))
-        })?;
-        let Ok(data) = frame.into_data() else {
-            continue;
-        };
-        to.write_all(&data)
-            .map_err(|error| CliError::Failed(format!("failed to write: {error}")))?;
-        bytes += data.len() as u64;
+    let mut body = response.into_body();
+    let mut written = 0;
+    while let Some(frame) = next_frame(&mut body).await? {
+        if let Ok(data) = frame.into_data() {
+            to.write_all(&data).map_err(write_error)?;
+            written += data.len() as u64;
+        }
     }
-    to.flush()
-        .map_err(|error| CliError::Failed(format!("failed to write: {error}")))?;
-    Ok(bytes)
+
+    to.flush().map_err(write_error)?;
+    Ok(written)
 }
 
-/// Decodes an answer; an empty one reads as `null`.
+async fn next_frame(body: &mut Incoming) -> Result<Option<Frame<Bytes>>, CliError> {
+    match tokio::time::timeout(RESPONSE_TIMEOUT, body.frame()).await {
+        Ok(frame) => frame.transpose().map_err(body_error),
+        Err(_) => Err(body_timeout()),
+    }
+}
+
+fn body_error(error: impl fmt::Display) -> CliError {
+    CliError::Failed(format!("failed to read the daemon's answer: {error}"))
+}
+
+fn body_timeout() -> CliError {
+    CliError::Failed("the daemon's answer did not end in time".to_owned())
+}
+
+fn write_error(error: io::Error) -> CliError {
+    CliError::Failed(format!("failed to write: {error}"))
+}
+
+/// Decodes a response body. An empty one is decoded as `null`.
 pub(crate) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, CliError> {
-    let failed = |error: &dyn std::fmt::Display| {
-        CliError::Failed(format!("failed to decode the daemon's answer: {error}"))
-    };
     let value = if body.is_empty() {
         Value::Null
     } else {
-        serde_json::from_slice(body).map_err(|error| failed(&error))?
+        serde_json::from_slice(body).map_err(decode_error)?
     };
-    shoal_protocol::json::read_value(value).map_err(|error| failed(&error))
+    shoal_protocol::json::read_value(value).map_err(decode_error)
+}
+
+fn decode_error(error: impl fmt::Display) -> CliError {
+    CliError::Failed(format!("failed to decode the daemon's answer: {error}"))
 }
 
 fn json<B: Serialize>(body: &B) -> Result<RequestBody, CliError> {
@@ -594,7 +610,7 @@ fn empty() -> RequestBody {
     Empty::new().map_err(|never| match never {}).boxed()
 }
 
-/// A request body that is read while it is sent.
+/// A request body that is streamed from a reader.
 struct ReaderBody<R> {
     reader: R,
     buffer: Vec<u8>,
@@ -613,12 +629,12 @@ impl<R: AsyncRead + Unpin> Body for ReaderBody<R> {
         if let Err(error) = ready!(Pin::new(&mut this.reader).poll_read(context, &mut buffer)) {
             return Poll::Ready(Some(Err(error)));
         }
+
         let filled = buffer.filled();
-        Poll::Ready(if filled.is_empty() {
-            None
-        } else {
-            Some(Ok(Frame::data(Bytes::copy_from_slice(filled))))
-        })
+        if filled.is_empty() {
+            return Poll::Ready(None);
+        }
+        Poll::Ready(Some(Ok(Frame::data(Bytes::copy_from_slice(filled)))))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Finds a manager of a context that answers.
+//! Finds a reachable manager of a context.
 //!
 //! This happens once, before a command's first request. No request is sent twice, so no write can happen twice.
 
@@ -14,16 +14,17 @@ use crate::context::ContextStore;
 use crate::error::CliError;
 use crate::table::printable;
 
-/// Upper bound on the machines that are tried: as many as may vote.
+/// Upper bound on the machines that are tried: the maximum number of voters.
 const ATTEMPTS_MAX: usize = 7;
-/// Timeout for a machine's sshd to answer, unless the user has configured one, and then for its daemon.
+/// Timeout for connecting to a machine's sshd, unless the user has configured one, and then for its daemon to respond.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Connects to the first manager of a context that has a quorum, and remembers it for the next command. If none has,
-/// the first that answers will do, as it serves reads.
+/// Connects to the first manager of a context that has a quorum, and remembers it for the next command. If none has
+/// one, falls back to the first that responds, which can still serve reads.
 pub(super) async fn connect(name: &str) -> Result<Dialer, CliError> {
     let store = ContextStore::locate()?;
     let context = store.load(name)?;
+
     let mut chosen = None;
     for (index, machine) in context.machines.iter().take(ATTEMPTS_MAX).enumerate() {
         if chosen.is_some() && !machine.manager {
@@ -43,6 +44,7 @@ pub(super) async fn connect(name: &str) -> Result<Dialer, CliError> {
             "no manager of the context '{name}' answers; name a node with -H ssh://USER@HOST"
         ))
     })?;
+
     if index > 0 {
         eprintln!("Using the manager {}.", dialer.remote().authority());
         let host = &context.machines[index].host;
@@ -66,12 +68,13 @@ async fn attempt(host: &str, cluster: &str) -> Result<(Dialer, StatusReport), Cl
     let mut connection = client.handshake(stream).await?;
 
     let info: Info = get(&client, &mut connection, "/info").await?;
-    // Only managers tell their cluster. The machine may have been given to another one since it was remembered.
+    // Only managers report their cluster. The machine may have joined another cluster since the context was saved.
     if info.swarm.cluster.is_none_or(|swarm| swarm.id != cluster) {
         return Err(CliError::Failed(format!(
             "{host} is locked, or is not a manager of this cluster"
         )));
     }
+
     let status: StatusReport = get(&client, &mut connection, "/shoal/status").await?;
     let dialer = client.dialer.into_inner().expect("it was set above");
     Ok((dialer, status))

@@ -1,4 +1,4 @@
-//! Keeps connections over ssh for further requests, as each new one starts a shell and costs several round trips.
+//! A pool of keep-alive connections over ssh, where each new connection starts a shell and costs several round trips.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -9,10 +9,10 @@ use tokio::task::JoinHandle;
 
 use super::RequestBody;
 
-/// Upper bound on the requests that wait for the start of their answer; others wait for their turn. By default, sshd
-/// allows ten sessions in one login.
+/// Upper bound on the requests that wait for the start of their response; further ones are queued. By default, sshd
+/// allows ten sessions per login.
 const REQUESTS_MAX: usize = 6;
-/// Time after which a connection is no longer used. The daemon closes it after 120 s, and no request is sent twice.
+/// Idle time after which a connection is discarded. The daemon closes it after 120 s, and requests are never retried.
 const IDLE_MAX: Duration = Duration::from_secs(30);
 
 /// An HTTP connection to the daemon.
@@ -24,27 +24,28 @@ pub(super) struct Connection {
 
 #[derive(Debug)]
 pub(super) struct Pool {
-    /// Each with the time at which its last answer began. That may still be arriving.
+    /// Each connection with the time at which its last response began. The body may still be arriving.
     connections: Mutex<Vec<(Connection, Instant)>>,
-    turns: Semaphore,
+    permits: Semaphore,
 }
 
 impl Pool {
     pub(super) fn new() -> Self {
         Self {
             connections: Mutex::default(),
-            turns: Semaphore::new(REQUESTS_MAX),
+            permits: Semaphore::new(REQUESTS_MAX),
         }
     }
 
-    pub(super) async fn wait_for_turn(&self) -> SemaphorePermit<'_> {
-        self.turns.acquire().await.expect("it is never closed")
+    pub(super) async fn acquire_permit(&self) -> SemaphorePermit<'_> {
+        self.permits.acquire().await.expect("it is never closed")
     }
 
-    /// Returns a connection whose last answer was read to its end.
+    /// Returns a connection whose last response has been read completely.
     pub(super) async fn take(&self) -> Option<Connection> {
-        // The connections' tasks have yet to notice what has just ended.
+        // Let the connections' tasks notice the responses that have just ended.
         tokio::task::yield_now().await;
+
         let mut connections = self.lock();
         connections.retain(|(connection, since)| {
             !connection.sender.is_closed() && since.elapsed() < IDLE_MAX

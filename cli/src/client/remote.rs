@@ -11,10 +11,10 @@ use tokio::process::Command;
 use super::SOCKET_DEFAULT;
 use super::ssh_config::SshConfig;
 
-/// The command that the login shell gets. csh and fish quote in other ways than `sh`, so all the rest is in its input.
+/// The command for the login shell. csh and fish quote differently from `sh`, so everything else is sent as its input.
 pub(crate) const RUN_FIRST_LINE: &str = r#"exec sh -c 'read -r line && eval "$line"'"#;
 
-/// Turns off what the user has set up for terminals, as scp does.
+/// Disables the user's settings for interactive sessions, as scp does.
 const OPTIONS: [&str; 5] = [
     "-T",
     "-x",
@@ -23,7 +23,7 @@ const OPTIONS: [&str; 5] = [
     "-oRemoteCommand=none",
 ];
 
-/// Timeout for `ssh` to print its configuration, for which it may ask DNS.
+/// Timeout for `ssh` to print its configuration, which may involve DNS queries.
 const CONFIG_TIMEOUT: Duration = Duration::from_secs(10);
 
 const EXPECTED: &str = "expected ssh://[USER@]HOST[:PORT][/PATH]";
@@ -31,7 +31,7 @@ const EXPECTED: &str = "expected ssh://[USER@]HOST[:PORT][/PATH]";
 /// A socket on another machine: `ssh://[USER@]HOST[:PORT][/PATH]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Remote {
-    /// As in a URL; empty leaves it to `ssh`.
+    /// Percent-encoded, as in a URL. If it is empty, `ssh` chooses the user.
     user: String,
     /// A name, an alias or an address, without brackets.
     host: String,
@@ -40,11 +40,12 @@ pub(crate) struct Remote {
 }
 
 impl Remote {
-    /// Reads what follows `ssh://`. `socket` is the path if that names none.
+    /// Parses the part after `ssh://`. `socket` is the default path.
     pub(crate) fn parse(text: &str, socket: &str) -> Result<Self, &'static str> {
         let (authority, path) = text.split_at(text.find('/').unwrap_or(text.len()));
         let (user, host) = authority.rsplit_once('@').unwrap_or(("", authority));
         let (host, port) = split_port(host).ok_or(EXPECTED)?;
+
         if host.is_empty() || host.starts_with('-') || text.contains(char::is_control) {
             return Err(EXPECTED);
         }
@@ -67,9 +68,11 @@ impl Remote {
     pub(crate) fn authority(&self) -> String {
         let Self { user, host, .. } = self;
         let at = if user.is_empty() { "" } else { "@" };
-        let port = self
-            .port
-            .map_or_else(String::new, |port| format!(":{port}"));
+        let port = match self.port {
+            Some(port) => format!(":{port}"),
+            None => String::new(),
+        };
+
         if host.contains(':') {
             format!("{user}{at}[{host}]{port}")
         } else {
@@ -81,7 +84,7 @@ impl Remote {
         &self.socket
     }
 
-    /// Returns an `ssh` to the machine, to which a command may be added.
+    /// Returns an `ssh` command for the machine, to which a remote command may be appended.
     pub(super) fn ssh(&self, options: &[&str]) -> Command {
         let mut ssh = Command::new("ssh");
         ssh.args(OPTIONS)
@@ -91,7 +94,7 @@ impl Remote {
         ssh
     }
 
-    /// Returns the command by which the user can try the login.
+    /// Returns the command with which the user can test the login.
     pub(crate) fn login_command(&self) -> String {
         format!("ssh {}", self.destination().join(" "))
     }
@@ -101,7 +104,7 @@ impl Remote {
         self.config().await.hostname
     }
 
-    /// Returns the user's settings for the machine; the defaults if `ssh` does not tell them.
+    /// Returns the user's settings for the machine, or the defaults if `ssh` does not report them.
     pub(super) async fn config(&self) -> SshConfig {
         let output = self.ssh(&["-G"]).output();
         match tokio::time::timeout(CONFIG_TIMEOUT, output).await {
@@ -110,7 +113,7 @@ impl Remote {
         }
     }
 
-    /// The parts are separate, as `ssh` takes no IPv6 address in a URL.
+    /// Returns the destination as separate arguments, because `ssh` does not accept an IPv6 address in a URL.
     fn destination(&self) -> Vec<String> {
         let mut words = Vec::new();
         if !self.user.is_empty() {
@@ -125,7 +128,7 @@ impl Remote {
     }
 }
 
-/// An IPv6 address needs its brackets only before a port.
+/// Splits `HOST[:PORT]`. An IPv6 address needs brackets only if a port follows.
 fn split_port(text: &str) -> Option<(&str, Option<u16>)> {
     let without_zone = text.split('%').next()?;
     let (host, rest) = match text.strip_prefix('[') {
@@ -133,13 +136,14 @@ fn split_port(text: &str) -> Option<(&str, Option<u16>)> {
         None if without_zone.parse::<Ipv6Addr>().is_ok() => (text, ""),
         None => text.split_at(text.find(':').unwrap_or(text.len())),
     };
+
     match rest {
         "" | ":" => Some((host, None)),
         port => Some((host, Some(port.strip_prefix(':')?.parse().ok()?))),
     }
 }
 
-/// Reads the address of a node, with or without `ssh://`.
+/// Parses the address of a node, with or without `ssh://`.
 impl FromStr for Remote {
     type Err = &'static str;
 

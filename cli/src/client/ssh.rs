@@ -1,7 +1,7 @@
 //! Reaches a daemon's socket on another machine through `ssh`, with the user's own keys and settings.
 //!
-//! Each connection is a session which runs `system dial-stdio`, as with Docker's client, so the server need not forward
-//! anything. Only to a machine without that command is the socket forwarded.
+//! Each connection is a session that runs `system dial-stdio`, as with Docker's client, so the server need not allow
+//! forwarding. The socket is forwarded only if the machine lacks that command.
 
 use std::io;
 use std::path::PathBuf;
@@ -18,17 +18,17 @@ mod login;
 mod session;
 
 pub(crate) use login::start_session;
-use login::{SESSION_TIMEOUT, in_time};
+use login::{SESSION_TIMEOUT, with_timeout};
 pub(crate) use session::{READY, Session};
 
-/// Timeout for a session to end after its last output. The command then continues.
+/// How long to wait for a session to close after its last output, before continuing anyway.
 const END_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Some servers give a command a shorter `PATH` than a terminal.
 const SET_PATH: &str = "PATH=$PATH:/usr/local/bin";
 
-/// Prints nothing unless the user has joined the group `shoal` since the login: then `sg` if that program gives a
-/// session the group, or else `outdated`.
+/// Prints nothing unless the user has joined the group `shoal` since logging in. In that case it prints `sg` if `sg`
+/// can give a session the group, and `outdated` otherwise.
 const CHECK_GROUP: &str = r#"is_member() { id -nG "$@" | tr ' ' '\n' | grep -qx shoal; }; if is_member || ! is_member "$(id -un)"; then :; elif sg shoal -c true >&2; then echo sg; else echo outdated; fi"#;
 
 /// Opens connections to the daemon of a machine.
@@ -48,7 +48,7 @@ enum Method {
 }
 
 impl Dialer {
-    /// Finds out how the machine's daemon is reached. Logs in unless the command has done so.
+    /// Determines how to reach the machine's daemon. Logs in unless this process already has.
     pub(super) async fn open(remote: &Remote, connect_timeout: Duration) -> Result<Self, CliError> {
         let method = find_method(remote, connect_timeout).await;
         Ok(Self {
@@ -62,13 +62,13 @@ impl Dialer {
         &self.remote
     }
 
-    /// Returns what the user should look at if a connection ends without an answer.
+    /// Returns what the user should check if a connection closes without a response.
     pub(super) fn advice(&self) -> &'static str {
         match self.method {
             Method::Session(_) => "does the daemon run there, and may this user open its socket?",
             Method::Forwarded(_) => {
-                "does the daemon run there, and may this user open its socket? The machine has no shoal 0.3 or newer in \
-                 its PATH, so its sshd_config must also have AllowTcpForwarding and AllowStreamLocalForwarding on"
+                "does the daemon run there, and may this user open its socket? The machine has no shoal 0.3 or newer \
+                 in its PATH, so its sshd_config must also have AllowTcpForwarding and AllowStreamLocalForwarding on"
             }
         }
     }
@@ -85,9 +85,10 @@ impl Dialer {
                 let (session, _) = start_session(&self.remote, self.connect_timeout, input).await?;
                 Ok(Box::new(session))
             }
-            Method::Forwarded(socket) => Ok(Box::new(
-                in_time(SESSION_TIMEOUT, UnixStream::connect(socket)).await?,
-            )),
+            Method::Forwarded(socket) => {
+                let stream = with_timeout(SESSION_TIMEOUT, UnixStream::connect(socket)).await?;
+                Ok(Box::new(stream))
+            }
         }
     }
 }
@@ -102,6 +103,7 @@ async fn find_method(remote: &Remote, connect_timeout: Duration) -> io::Result<M
     let Some(program) = found.program else {
         return login::forward_socket(remote).await.map(Method::Forwarded);
     };
+
     let dial = dial_command(remote, program);
     let line = format!("{SET_PATH}; echo {READY}; exec {dial}");
     if found.group == Group::BySg {
@@ -111,7 +113,7 @@ async fn find_method(remote: &Remote, connect_timeout: Duration) -> io::Result<M
     Ok(Method::Session(line))
 }
 
-/// Looks for a program with `system dial-stdio`. `shoal import` reads from machines with Docker alone.
+/// Looks for a binary that has `system dial-stdio`. `shoal import` reads from machines that only have Docker.
 async fn examine(remote: &Remote, connect_timeout: Duration) -> io::Result<Findings> {
     let line = format!(
         "{SET_PATH}; found=$(exec </dev/null 2>/dev/null; {CHECK_GROUP}; \
@@ -124,7 +126,7 @@ async fn examine(remote: &Remote, connect_timeout: Duration) -> io::Result<Findi
         io::Error::other(format!("{error}; try '{}' alone", remote.login_command()))
     })?;
 
-    // Until it has ended, the session counts towards the server's MaxSessions.
+    // Until it closes, the session counts towards the server's MaxSessions.
     let _ = tokio::time::timeout(END_TIMEOUT, session.read_u8()).await;
     Ok(Findings::parse(&found))
 }
@@ -139,7 +141,7 @@ struct Findings {
 /// How a session gets the group `shoal`. A login keeps the groups that the user had when it began.
 #[derive(Debug, PartialEq, Eq)]
 enum Group {
-    /// The login has it, or the user is no member.
+    /// The login already has it, or the user is not a member.
     Current,
     BySg,
     ByNewLogin,

@@ -5,7 +5,7 @@ use std::time::Duration;
 /// The default of `ServerAliveCountMax`. Source: ssh_config(5).
 const ALIVE_COUNT_DEFAULT: u32 = 3;
 
-/// The effective settings. `ssh` does not tell whether a default value was configured, so it counts as not set.
+/// The effective settings. `ssh` does not report whether a default value was set explicitly, so it counts as unset.
 #[derive(Debug, Default)]
 pub(super) struct SshConfig {
     pub(super) hostname: Option<String>,
@@ -17,7 +17,7 @@ pub(super) struct SshConfig {
 }
 
 impl SshConfig {
-    /// Reads the output of `ssh -G`.
+    /// Parses the output of `ssh -G`.
     pub(super) fn parse(text: &str) -> Self {
         let mut config = Self::default();
         for (key, value) in text.lines().filter_map(|line| line.split_once(' ')) {
@@ -47,7 +47,7 @@ impl SshConfig {
             options.push(format!("-oConnectTimeout={}", connect_timeout.as_secs()));
         }
 
-        // A dead connection is noticed after 30 s.
+        // A dead connection is detected after 30 s.
         if !self.has_alive_interval {
             options.push("-oServerAliveInterval=5".to_owned());
             if !self.has_alive_count {

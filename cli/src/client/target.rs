@@ -12,7 +12,7 @@ use crate::context;
 use crate::error::CliError;
 
 const CONTEXT_VARIABLE: &str = "SHOAL_CONTEXT";
-/// Environment variables that win over the current context, in the order of their priority.
+/// Environment variables that override the current context, in order of precedence.
 pub(crate) const OVERRIDING_VARIABLES: [&str; 3] = ["SHOAL_HOST", CONTEXT_VARIABLE, "DOCKER_HOST"];
 
 /// Flags of all commands that say how to reach the daemon.
@@ -86,7 +86,7 @@ impl fmt::Display for Target {
 }
 
 impl Target {
-    /// Returns the value for the `Host` header. For a Unix socket, this is a fixed word without a meaning.
+    /// Returns the value for the `Host` header. For a Unix socket, this is a placeholder.
     pub(crate) fn authority(&self) -> String {
         match self {
             Self::Unix(_) | Self::Ssh(_) | Self::Context(_) => "shoal".to_owned(),
@@ -100,15 +100,16 @@ impl Target {
 }
 
 impl TargetArgs {
-    /// Returns the address of the daemon. Asks for the current context only if no flag or variable names one.
+    /// Returns the address of the daemon. Reads the current context only if no flag or variable selects a daemon.
     pub(crate) fn target(
         &self,
         variable: impl Fn(&str) -> Option<String>,
         current_context: impl FnOnce() -> Result<Option<String>, CliError>,
     ) -> Result<Target, CliError> {
-        let set = |name| Some((name, variable(name).filter(|value| !value.is_empty())?));
-        let named = OVERRIDING_VARIABLES.into_iter().find_map(set);
-        let context = match (&self.host, &self.context, &named) {
+        let from_variable = OVERRIDING_VARIABLES
+            .into_iter()
+            .find_map(|name| Some((name, non_empty(variable(name))?)));
+        let context = match (&self.host, &self.context, &from_variable) {
             (None, Some(name), _) | (None, None, Some((CONTEXT_VARIABLE, name))) => {
                 Some(name.clone())
             }
@@ -117,6 +118,7 @@ impl TargetArgs {
             }
             (None, None, None) => current_context()?,
         };
+
         match context.filter(|name| name != context::DEFAULT) {
             Some(name) => self.without_tls(Target::Context(name.clone()), &name),
             None => self.target_at(
@@ -127,30 +129,29 @@ impl TargetArgs {
         }
     }
 
-    /// Returns the address that `host` means. `socket` is the path for an `ssh://` that names none.
+    /// Parses `host` as the address of a daemon. `socket` is the default path for `ssh://`.
     pub(crate) fn target_at(
         &self,
         host: &str,
         socket: &str,
         variable: impl Fn(&str) -> Option<String>,
     ) -> Result<Target, CliError> {
-        let variable = |name: &str| variable(name).filter(|value| !value.is_empty());
-        let invalid = |why: &dyn fmt::Display| {
-            CliError::Misused(format!("'{host}' is not the address of a daemon: {why}"))
-        };
-        let target = match host.strip_prefix("ssh://") {
-            Some(remote) => {
-                Target::Ssh(Remote::parse(remote, socket).map_err(|why| invalid(&why))?)
+        if let Some(remote) = host.strip_prefix("ssh://") {
+            let remote = Remote::parse(remote, socket).map_err(|why| invalid_host(host, why))?;
+            return self.without_tls(Target::Ssh(remote), host);
+        }
+
+        let endpoint: Endpoint = host.parse().map_err(|why| invalid_host(host, why))?;
+        match endpoint {
+            Endpoint::Unix(path) => self.without_tls(Target::Unix(path), host),
+            Endpoint::Tcp(tcp) => {
+                let tls = self.tls(|name| non_empty(variable(name)))?;
+                Ok(Target::Tcp(tcp, tls))
             }
-            None => match host.parse::<Endpoint>().map_err(|why| invalid(&why))? {
-                Endpoint::Unix(path) => Target::Unix(path),
-                Endpoint::Tcp(tcp) => return Ok(Target::Tcp(tcp, self.tls(variable)?)),
-            },
-        };
-        self.without_tls(target, host)
+        }
     }
 
-    /// Returns a target that has no TLS, unless a flag asks for that.
+    /// Returns `target`, which does not support TLS. Fails if a TLS flag was given.
     fn without_tls(&self, target: Target, host: &str) -> Result<Target, CliError> {
         match self.flag_for_tcp() {
             None => Ok(target),
@@ -191,23 +192,49 @@ impl TargetArgs {
                 ))),
             };
         }
-        let home = || variable("HOME").map(|home| PathBuf::from(home).join(".docker"));
-        let directory = variable("DOCKER_CERT_PATH")
-            .or_else(|| variable("DOCKER_CONFIG"))
-            .map(PathBuf::from);
-        let directory = directory.or_else(home).unwrap_or_default();
-        let or = |file: &Option<PathBuf>, name: &str| {
-            file.clone().unwrap_or_else(|| directory.join(name))
-        };
+
+        let directory = certificate_directory(variable);
+        let ca = self
+            .tlscacert
+            .clone()
+            .unwrap_or_else(|| directory.join("ca.pem"));
+        let cert = self
+            .tlscert
+            .clone()
+            .unwrap_or_else(|| directory.join("cert.pem"));
+        let key = self
+            .tlskey
+            .clone()
+            .unwrap_or_else(|| directory.join("key.pem"));
         Ok(Some(TlsFiles {
-            ca: verify.then(|| or(&self.tlscacert, "ca.pem")),
+            ca: verify.then_some(ca),
             pair: KeyPair {
-                cert: or(&self.tlscert, "cert.pem"),
-                key: or(&self.tlskey, "key.pem"),
+                cert,
+                key,
                 named: self.tlscert.is_some() || self.tlskey.is_some(),
             },
         }))
     }
+}
+
+/// Returns the directory of the certificates and keys that no flag names.
+fn certificate_directory(variable: impl Fn(&str) -> Option<String>) -> PathBuf {
+    if let Some(directory) = variable("DOCKER_CERT_PATH").or_else(|| variable("DOCKER_CONFIG")) {
+        return PathBuf::from(directory);
+    }
+    match variable("HOME") {
+        Some(home) => PathBuf::from(home).join(".docker"),
+        None => PathBuf::new(),
+    }
+}
+
+/// Treats an empty environment variable as unset.
+fn non_empty(value: Option<String>) -> Option<String> {
+    value.filter(|value| !value.is_empty())
+}
+
+fn invalid_host(host: &str, why: impl fmt::Display) -> CliError {
+    CliError::Misused(format!("'{host}' is not the address of a daemon: {why}"))
 }
 
 #[cfg(test)]

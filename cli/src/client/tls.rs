@@ -31,32 +31,35 @@ pub(super) fn config(files: &TlsFiles) -> Result<ClientConfig, CliError> {
             .dangerous()
             .with_custom_certificate_verifier(NoVerifier::new()),
     };
+
     let config = match read_key_pair(&files.pair)? {
         None => builder.with_no_client_auth(),
-        Some((chain, key)) => {
-            builder
-                .with_client_auth_cert(chain, key)
-                .map_err(|error| match error {
-                    rustls::Error::InconsistentKeys(_) => CliError::Failed(format!(
-                        "failed to use TLS key {}: it is not the key of {}",
-                        files.pair.key.display(),
-                        files.pair.cert.display()
-                    )),
-                    error => unusable("TLS certificate", &files.pair.cert, &error),
-                })?
-        }
+        Some((chain, key)) => builder
+            .with_client_auth_cert(chain, key)
+            .map_err(|error| key_pair_error(&files.pair, error))?,
     };
     Ok(with_http1(config))
+}
+
+fn key_pair_error(pair: &KeyPair, error: rustls::Error) -> CliError {
+    match error {
+        rustls::Error::InconsistentKeys(_) => CliError::Failed(format!(
+            "failed to use TLS key {}: it is not the key of {}",
+            pair.key.display(),
+            pair.cert.display()
+        )),
+        error => unusable("TLS certificate", &pair.cert, &error),
+    }
 }
 
 /// Reads this client's certificate and key; `None` if the user named none and the default files do not exist.
 fn read_key_pair(
     pair: &KeyPair,
 ) -> Result<Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>, CliError> {
-    let exists = |path: &Path| path.try_exists().unwrap_or(true);
-    if !pair.named && !exists(&pair.cert) && !exists(&pair.key) {
+    if !pair.named && is_missing(&pair.cert) && is_missing(&pair.key) {
         return Ok(None);
     }
+
     let chain = certificates("TLS certificate", &pair.cert)?;
     let bytes = read("TLS key", &pair.key)?;
     let key = PrivateKeyDer::from_pem_slice(&bytes).map_err(|error| {
@@ -70,6 +73,11 @@ fn read_key_pair(
         unusable("TLS key", &pair.key, &error)
     })?;
     Ok(Some((chain, key)))
+}
+
+/// Reports whether a file is known not to exist.
+fn is_missing(path: &Path) -> bool {
+    matches!(path.try_exists(), Ok(false))
 }
 
 fn certificates(what: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>, CliError> {
@@ -102,50 +110,60 @@ fn unusable(what: &str, path: &Path, error: &dyn std::fmt::Display) -> CliError 
 
 /// Explains a failed connection if the cause is TLS. Searches `source` and its causes.
 pub(super) fn explain(source: &(dyn Error + 'static), files: &TlsFiles) -> Option<String> {
-    let error = find_error(source)?;
-    let ca = files.ca.as_deref().unwrap_or(Path::new("")).display();
-    let cert = files.pair.cert.display();
-    Some(match error {
-        rustls::Error::InvalidCertificate(reason) => match reason {
-            CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-                "the daemon's certificate has expired".to_owned()
-            }
-            CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-                "the daemon's certificate is not valid yet: do the clocks agree?".to_owned()
-            }
-            CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-                format!(
-                    "the daemon's certificate is signed by an unknown authority: {ca} did not sign it"
-                )
-            }
-            CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
-                format!("the daemon's certificate is for other names: {reason}")
-            }
-            reason => format!("the daemon's certificate is refused: {reason}"),
-        },
-        rustls::Error::AlertReceived(alert) => match alert {
-            AlertDescription::CertificateRequired => {
-                "the daemon requires a client certificate; name it with --tlscert and --tlskey"
-                    .to_owned()
-            }
-            AlertDescription::UnknownCA => {
-                format!("the daemon does not know who signed this client's certificate {cert}")
-            }
-            AlertDescription::CertificateExpired => {
-                format!("this client's certificate {cert} has expired")
-            }
-            AlertDescription::BadCertificate
-            | AlertDescription::CertificateUnknown
-            | AlertDescription::UnsupportedCertificate
-            | AlertDescription::CertificateRevoked
-            | AlertDescription::DecryptError => {
-                format!("the daemon refuses this client's certificate {cert} ({alert:?})")
-            }
-            alert => format!("the daemon refuses the connection ({alert:?})"),
-        },
+    let explanation = match find_error(source)? {
+        rustls::Error::InvalidCertificate(reason) => explain_certificate(reason, files),
+        rustls::Error::AlertReceived(alert) => explain_alert(alert, files),
         rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
             "the daemon does not use TLS on this port; leave out --tlsverify and --tls".to_owned()
         }
         error => error.to_string(),
-    })
+    };
+    Some(explanation)
+}
+
+/// Explains why this client rejected the daemon's certificate.
+fn explain_certificate(reason: &CertificateError, files: &TlsFiles) -> String {
+    let ca = files.ca.as_deref().unwrap_or(Path::new("")).display();
+    match reason {
+        CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
+            "the daemon's certificate has expired".to_owned()
+        }
+        CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
+            "the daemon's certificate is not valid yet: do the clocks agree?".to_owned()
+        }
+        CertificateError::UnknownIssuer | CertificateError::BadSignature => {
+            format!(
+                "the daemon's certificate is signed by an unknown authority: {ca} did not sign it"
+            )
+        }
+        CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
+            format!("the daemon's certificate is for other names: {reason}")
+        }
+        reason => format!("the daemon's certificate is refused: {reason}"),
+    }
+}
+
+/// Explains why the daemon rejected this client.
+fn explain_alert(alert: &AlertDescription, files: &TlsFiles) -> String {
+    let cert = files.pair.cert.display();
+    match alert {
+        AlertDescription::CertificateRequired => {
+            "the daemon requires a client certificate; name it with --tlscert and --tlskey"
+                .to_owned()
+        }
+        AlertDescription::UnknownCA => {
+            format!("the daemon does not know who signed this client's certificate {cert}")
+        }
+        AlertDescription::CertificateExpired => {
+            format!("this client's certificate {cert} has expired")
+        }
+        AlertDescription::BadCertificate
+        | AlertDescription::CertificateUnknown
+        | AlertDescription::UnsupportedCertificate
+        | AlertDescription::CertificateRevoked
+        | AlertDescription::DecryptError => {
+            format!("the daemon refuses this client's certificate {cert} ({alert:?})")
+        }
+        alert => format!("the daemon refuses the connection ({alert:?})"),
+    }
 }

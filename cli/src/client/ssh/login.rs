@@ -1,7 +1,8 @@
-//! The logins of this process. Everything that runs on another machine is a session that [`start_session`] has started.
+//! The ssh logins of this process. Every remote command runs in a session started by [`start_session`].
 //!
-//! A command logs in to a machine once, since each login may ask for a password or a touch, and firewalls limit their
-//! rate. It logs in again only if the server takes no more sessions (`MaxSessions`), or the login is lost or retired.
+//! A command logs in to each machine once, since a login may ask for a password or the touch of a security key, and
+//! firewalls rate-limit logins. It logs in again only if the server accepts no more sessions (`MaxSessions`), or the
+//! login is lost or retired.
 
 use std::fs::Permissions;
 use std::io;
@@ -20,14 +21,16 @@ use crate::client::remote::{RUN_FIRST_LINE, Remote};
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for a step within a login.
 pub(super) const SESSION_TIMEOUT: Duration = Duration::from_secs(120);
-/// Upper bound on the temporary directory's path. That of a socket has 104 bytes on macOS, and `ssh` adds 17 to ours.
+/// Upper bound on the length of the temporary directory's path. macOS limits a socket's path to 104 bytes, and `ssh`
+/// appends 17 to ours.
 const TMPDIR_BYTES_MAX: usize = 64;
 
-/// Ends the login and removes the directory `$1` once its input ends: when this program does, in whatever way.
+/// Closes the login and removes the directory `$1` at the end of its input, which is when this process exits for any
+/// reason.
 const CLEANUP_SCRIPT: &str =
     r#"cat; cd "$1" && ssh -F /dev/null -S control -O exit host; rm -rf "$1""#;
 
-/// The lock is held during a login, so that sessions which wait for one share it.
+/// Locked while logging in, so that sessions that are waiting for a login share it.
 static LOGINS: Mutex<Vec<Login>> = Mutex::const_new(Vec::new());
 
 /// Runs a line on a machine, as [`Session::start`] does. `connect_timeout` applies unless the user has configured one.
@@ -78,6 +81,7 @@ pub(super) async fn forward_socket(remote: &Remote) -> io::Result<PathBuf> {
     let mut logins = LOGINS.lock().await;
     let login = logins.iter_mut().rfind(|login| login.serves(remote));
     let login = login.ok_or_else(|| io::Error::other("ssh has ended"))?;
+
     login.forwarded_sockets += 1;
     let socket = login
         .directory
@@ -90,18 +94,18 @@ pub(super) async fn forward_socket(remote: &Remote) -> io::Result<PathBuf> {
         .arg("host")
         .stdin(Stdio::null())
         .kill_on_drop(true);
-    if in_time(SESSION_TIMEOUT, ssh.status()).await?.success() {
+    if with_timeout(SESSION_TIMEOUT, ssh.status()).await?.success() {
         Ok(socket)
     } else {
         Err(io::Error::other("ssh does not forward the socket"))
     }
 }
 
-/// A login to a machine. It ends when this is dropped, or with the process.
+/// A login to a machine. It is closed when this value is dropped or the process exits.
 struct Login {
     /// `[USER@]HOST[:PORT]`.
     machine: String,
-    /// Has the sockets, and is closed to other users.
+    /// Holds the sockets. Other users have no access to it.
     directory: PathBuf,
     forwarded_sockets: usize,
     is_retired: bool,
@@ -109,9 +113,9 @@ struct Login {
 }
 
 impl Login {
-    /// Logs in. Unless `is_quiet`, `ssh` prints its own errors and questions.
+    /// Logs in. Unless `is_quiet`, `ssh` prints its own errors and prompts.
     ///
-    /// A login of the user's is not shared, as it may be older than the user's membership in the socket's group.
+    /// The user's own master connection is not reused, as it may predate the user's membership in the socket's group.
     async fn open(remote: &Remote, connect_timeout: Duration, is_quiet: bool) -> io::Result<Self> {
         let config = remote.config().await;
         let (directory, cleanup) = private_directory()?;
@@ -121,20 +125,20 @@ impl Login {
         let mut options = vec!["-fN", "-oControlMaster=yes", "-oControlPersist=2h"];
         options.extend(["-S", &control]);
         options.extend(timeouts.iter().map(String::as_str));
-        let mut errors = Stdio::inherit();
+        let mut stderr = Stdio::inherit();
         if is_quiet {
             options.push("-oBatchMode=yes");
-            errors = Stdio::piped();
+            stderr = Stdio::piped();
         }
 
         let mut ssh = remote.ssh(&options);
         ssh.stdin(Stdio::null())
             .stdout(Stdio::null())
-            .stderr(errors);
+            .stderr(stderr);
         let ssh = ssh.spawn();
         let ssh = ssh.map_err(|error| io::Error::other(format!("failed to run ssh: {error}")))?;
         let limit = LOGIN_TIMEOUT + config.connect_timeout.unwrap_or_default();
-        in_time(limit, wait(ssh)).await?;
+        with_timeout(limit, wait(ssh)).await?;
 
         Ok(Self {
             machine: remote.authority(),
@@ -154,16 +158,16 @@ impl Login {
     }
 }
 
-/// Starts a session in the login that has this directory.
+/// Starts a session in the login that owns `directory`.
 async fn start_in(directory: &Path, remote: &Remote, line: &str) -> io::Result<(Session, String)> {
-    // If the session is refused, `ssh` connects by itself. The proxy command makes that fail.
+    // If the session is refused, `ssh` falls back to a connection of its own. The proxy command makes that fail.
     let control = control_path(directory);
     let mut ssh = remote.ssh(&["-oControlMaster=no", "-oProxyCommand=false", "-S", &control]);
     // Ctrl-C must not reach the session, as a command may have requests to send after it.
     ssh.arg(RUN_FIRST_LINE)
         .process_group(0)
         .stderr(Stdio::piped());
-    in_time(SESSION_TIMEOUT, Session::start(ssh, line)).await
+    with_timeout(SESSION_TIMEOUT, Session::start(ssh, line)).await
 }
 
 fn control_path(directory: &Path) -> String {
@@ -192,7 +196,7 @@ fn private_directory() -> io::Result<(PathBuf, Child)> {
     Ok((directory.keep(), cleanup))
 }
 
-pub(super) async fn in_time<T>(
+pub(super) async fn with_timeout<T>(
     limit: Duration,
     step: impl Future<Output = io::Result<T>>,
 ) -> io::Result<T> {

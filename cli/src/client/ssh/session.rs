@@ -12,23 +12,23 @@ use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::task::JoinSet;
 
-/// Upper bound on what the other machine's shell prints before it runs a command, and on the errors of a session.
+/// Upper bound on what the remote shell prints before it runs a command, and on the error output of a session.
 const TEXT_BYTES_MAX: u64 = 64 << 10;
 
-/// The word that ends what the login shell prints.
+/// The marker that ends the output of the login shell.
 pub(crate) const READY: &str = "shoal-is-connected";
 
-/// The input and output of a command on the machine. If that or `ssh` fails, the output ends with an error.
+/// The input and output of a remote command. If the command or `ssh` fails, the output ends with an error.
 pub(crate) struct Session {
     stream: BufReader<UnixStream>,
-    /// Waits for `ssh`, which ends when this is dropped.
+    /// Waits for `ssh`, which is killed when this is dropped.
     exit: JoinSet<io::Result<()>>,
 }
 
 impl Session {
-    /// Runs a line that prints [`READY`], and returns what follows that word in its line.
+    /// Runs a command line that prints [`READY`]. Returns the session and the rest of the line with that marker.
     pub(crate) async fn start(mut ssh: Command, line: &str) -> io::Result<(Self, String)> {
-        // Unlike a pipe, a socket passes on that it was shut down.
+        // Unlike a pipe, a socket propagates a shutdown to its other end.
         let (mut ours, theirs) = UnixStream::pair()?;
         ours.write_all(format!("{line}\n").as_bytes()).await?;
         let theirs = theirs.into_std()?;
@@ -44,6 +44,7 @@ impl Session {
             exit: JoinSet::new(),
         };
         session.exit.spawn(wait(child));
+
         let mut greeting = (&mut session.stream).take(TEXT_BYTES_MAX).split(b'\n');
         while let Ok(Some(line)) = greeting.next_segment().await {
             if let Some((_, rest)) = String::from_utf8_lossy(&line).split_once(READY) {
@@ -56,19 +57,19 @@ impl Session {
     }
 }
 
-/// Waits for the end of `ssh`. If it has failed, its last words are the error.
+/// Waits for `ssh` to exit. If it fails, the last line of its standard error becomes the error.
 pub(super) async fn wait(mut ssh: Child) -> io::Result<()> {
-    let mut said = Vec::new();
-    if let Some(errors) = ssh.stderr.take() {
-        errors.take(TEXT_BYTES_MAX).read_to_end(&mut said).await?;
+    let mut stderr = Vec::new();
+    if let Some(pipe) = ssh.stderr.take() {
+        pipe.take(TEXT_BYTES_MAX).read_to_end(&mut stderr).await?;
     }
     if ssh.wait().await?.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&said);
-    Err(io::Error::other(
-        said.trim().lines().last().unwrap_or("ssh has ended"),
-    ))
+
+    let stderr = String::from_utf8_lossy(&stderr);
+    let last_line = stderr.trim().lines().last();
+    Err(io::Error::other(last_line.unwrap_or("ssh has ended")))
 }
 
 impl AsyncRead for Session {
@@ -77,9 +78,10 @@ impl AsyncRead for Session {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let room = buffer.remaining();
+        let capacity = buffer.remaining();
         let result = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
-        let has_ended = room > 0 && buffer.remaining() == room;
+
+        let has_ended = capacity > 0 && buffer.remaining() == capacity;
         if has_ended && let Some(exit) = ready!(self.exit.poll_join_next(context)) {
             return Poll::Ready(exit?);
         }

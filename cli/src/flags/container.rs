@@ -164,6 +164,7 @@ impl FromStr for HostEntry {
         let Some((name, address)) = split.filter(|(name, _)| !name.is_empty()) else {
             return Err(format!("bad format for add-host: \"{text}\""));
         };
+
         let address = address
             .strip_prefix('[')
             .and_then(|inner| inner.strip_suffix(']'))
@@ -171,6 +172,7 @@ impl FromStr for HostEntry {
         if address != HOST_GATEWAY && address.parse::<IpAddr>().is_err() {
             return Err(format!("invalid IP address in add-host: \"{address}\""));
         }
+
         Ok(Self {
             name: name.to_owned(),
             address: address.to_owned(),
@@ -186,23 +188,30 @@ impl FromStr for UlimitFlag {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let invalid = || format!("invalid ulimit argument: {text}");
-        let (name, limits) = text.split_once('=').ok_or_else(invalid)?;
-        let (soft, hard) = limits.split_once(':').unwrap_or((limits, limits));
-        let number = |text: &str| text.parse::<i64>().map_err(|_| invalid());
-        let soft = number(soft)?;
-        let hard = number(hard)?;
+        let Some((name, soft, hard)) = split_ulimit(text) else {
+            return Err(format!("invalid ulimit argument: {text}"));
+        };
+
+        // -1 means unlimited.
         if hard != -1 && (soft == -1 || soft > hard) {
             return Err(format!(
                 "ulimit soft limit must be less than or equal to hard limit: {soft} > {hard}"
             ));
         }
+
         Ok(Self(Ulimit {
             name: name.to_owned(),
             soft,
             hard,
         }))
     }
+}
+
+/// Splits `NAME=SOFT[:HARD]`. The hard limit defaults to the soft limit.
+fn split_ulimit(text: &str) -> Option<(&str, i64, i64)> {
+    let (name, limits) = text.split_once('=')?;
+    let (soft, hard) = limits.split_once(':').unwrap_or((limits, limits));
+    Some((name, soft.parse().ok()?, hard.parse().ok()?))
 }
 
 impl SettingArgs {
@@ -213,10 +222,12 @@ impl SettingArgs {
         set(&mut container.tty, self.tty);
         set(&mut container.privileged, self.privileged);
         set(&mut container.oom_score_adj, self.oom_score_adj);
+
         self.apply_capabilities(container);
         for option in &self.security_opt {
             option.apply(container.privileges.get_or_insert_default());
         }
+
         if let Some(name) = self.log_driver.as_ref().filter(|name| !name.is_empty()) {
             let options = self
                 .log_opt
@@ -230,12 +241,13 @@ impl SettingArgs {
         }
     }
 
-    /// Applies the capability flags. Adding a capability undoes an earlier drop and vice versa. If a flag adds and
-    /// another drops it, it is added.
+    /// Applies the capability flags. Adding a capability undoes an earlier drop and vice versa. If the flags both add
+    /// and drop a capability, it is added.
     fn apply_capabilities(&self, container: &mut ContainerSpec) {
         if self.cap_add.is_empty() && self.cap_drop.is_empty() {
             return;
         }
+
         let mut to_add = capabilities(&self.cap_add);
         let mut to_drop = capabilities(&self.cap_drop);
         let mut added = capabilities(&container.capability_add);
@@ -246,6 +258,7 @@ impl SettingArgs {
         if to_drop.remove(CAPABILITY_RESET) {
             dropped.clear();
         }
+
         for name in to_drop.difference(&to_add) {
             if !added.remove(name) {
                 dropped.insert(name.clone());
@@ -256,33 +269,36 @@ impl SettingArgs {
                 added.insert(name);
             }
         }
-        for (place, names) in [
-            (&mut container.capability_add, added),
-            (&mut container.capability_drop, dropped),
-        ] {
-            let is_all = names.contains(CAPABILITY_ALL);
-            *place = if is_all {
-                vec![CAPABILITY_ALL.to_owned()]
-            } else {
-                names.into_iter().collect()
-            };
-        }
+
+        container.capability_add = capability_list(added);
+        container.capability_drop = capability_list(dropped);
     }
 }
 
 /// Returns capabilities in upper case with the prefix `CAP_`. Source: docker/cli, `opts.CapabilitiesMap`.
 fn capabilities(names: &[String]) -> BTreeSet<String> {
-    let normal = |name: &String| {
-        let name = name.trim().to_ascii_uppercase();
-        let is_whole =
-            [CAPABILITY_ALL, CAPABILITY_RESET].contains(&name.as_str()) || name.starts_with("CAP_");
-        if is_whole {
-            name
-        } else {
-            format!("CAP_{name}")
-        }
-    };
-    names.iter().map(normal).collect()
+    names
+        .iter()
+        .map(|name| normalize_capability(name))
+        .collect()
+}
+
+fn normalize_capability(name: &str) -> String {
+    let name = name.trim().to_ascii_uppercase();
+    if name == CAPABILITY_ALL || name == CAPABILITY_RESET || name.starts_with("CAP_") {
+        name
+    } else {
+        format!("CAP_{name}")
+    }
+}
+
+/// Converts capabilities to the list in a spec, where `ALL` replaces all others.
+fn capability_list(names: BTreeSet<String>) -> Vec<String> {
+    if names.contains(CAPABILITY_ALL) {
+        vec![CAPABILITY_ALL.to_owned()]
+    } else {
+        names.into_iter().collect()
+    }
 }
 
 impl NewSettingArgs {
@@ -292,6 +308,7 @@ impl NewSettingArgs {
         container.dns.nameservers = self.dns.iter().map(ToString::to_string).collect();
         container.dns.search = self.dns_search;
         container.dns.options = self.dns_option;
+
         let rest = ChangedSettingArgs {
             host_add: self.host,
             sysctl_add: self.sysctl,
@@ -307,6 +324,7 @@ impl ChangedSettingArgs {
     /// Applies the flags to a container's spec.
     pub(crate) fn apply(&self, container: &mut ContainerSpec) {
         change_sorted(&mut container.groups, &self.group_rm, &self.group_add);
+
         let servers: Vec<String> = self.dns_add.iter().map(ToString::to_string).collect();
         change_sorted(&mut container.dns.nameservers, &self.dns_rm, &servers);
         change_sorted(
@@ -320,14 +338,14 @@ impl ChangedSettingArgs {
             &self.dns_option_add,
         );
         self.apply_hosts(&mut container.hosts);
-        container.sysctls.extend(
-            self.sysctl_add
-                .iter()
-                .map(|Pair(name, value)| (name.clone(), value.clone())),
-        );
+
+        for Pair(name, value) in &self.sysctl_add {
+            container.sysctls.insert(name.clone(), value.clone());
+        }
         container
             .sysctls
             .retain(|name, _| !self.sysctl_rm.contains(name));
+
         self.apply_ulimits(&mut container.ulimits);
         self.apply_devices(&mut container.devices);
     }
@@ -346,16 +364,7 @@ impl ChangedSettingArgs {
     }
 
     fn apply_hosts(&self, hosts: &mut Vec<String>) {
-        let is_removed = |entry: &String| {
-            let mut words = entry.split_whitespace();
-            let address = words.next().unwrap_or_default();
-            let name = words.next().unwrap_or_default();
-            self.host_rm.iter().any(|gone| {
-                let (gone, of) = gone.split_once(':').unwrap_or((gone, ""));
-                gone == name && (of.is_empty() || of == address)
-            })
-        };
-        hosts.retain(|entry| !is_removed(entry));
+        hosts.retain(|entry| !self.removes_host(entry));
         for HostEntry { name, address } in &self.host_add {
             let entry = format!("{address} {name}");
             if !hosts.contains(&entry) {
@@ -364,13 +373,26 @@ impl ChangedSettingArgs {
         }
     }
 
+    /// Reports whether a `--host-rm` flag matches an entry of the form `ADDRESS NAME`.
+    fn removes_host(&self, entry: &str) -> bool {
+        let mut words = entry.split_whitespace();
+        let address = words.next().unwrap_or_default();
+        let name = words.next().unwrap_or_default();
+
+        self.host_rm.iter().any(|flag| {
+            let (flag_name, flag_address) = flag.split_once(':').unwrap_or((flag, ""));
+            flag_name == name && (flag_address.is_empty() || flag_address == address)
+        })
+    }
+
     fn apply_ulimits(&self, limits: &mut Vec<Ulimit>) {
         if self.ulimit_add.is_empty() && self.ulimit_rm.is_empty() {
             return;
         }
+
         limits.retain(|limit| !self.ulimit_rm.contains(&limit.name));
         for UlimitFlag(new) in &self.ulimit_add {
-            // If a limit is given twice, the last one counts.
+            // If a limit is given twice, the last one wins.
             limits.retain(|limit| limit.name != new.name);
             limits.push(new.clone());
         }
@@ -378,7 +400,7 @@ impl ChangedSettingArgs {
     }
 }
 
-/// Removes texts from a list and adds others. The result is sorted and has no duplicates.
+/// Removes strings from a list and adds others. The result is sorted and has no duplicates.
 fn change_sorted(list: &mut Vec<String>, remove: &[String], add: &[String]) {
     if remove.is_empty() && add.is_empty() {
         return;

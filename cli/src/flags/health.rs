@@ -38,25 +38,23 @@ const NONE: &str = "NONE";
 impl HealthArgs {
     /// Applies the flags to a spec. Empty and zero values leave the setting to the image.
     pub(crate) fn apply(&self, container: &mut ContainerSpec) -> Result<(), CliError> {
-        let is_given = *self
-            != Self {
-                no_healthcheck: self.no_healthcheck,
-                ..Self::default()
-            };
-        if self.no_healthcheck && is_given {
+        let has_options = self.has_health_options();
+        if self.no_healthcheck && has_options {
             return Err(CliError::Misused(
                 "--no-healthcheck conflicts with --health-* options".to_owned(),
             ));
         }
+
         if self.no_healthcheck {
             container.healthcheck = Some(Healthcheck {
                 test: vec![NONE.to_owned()],
                 ..Healthcheck::default()
             });
         }
-        if !is_given {
+        if !has_options {
             return Ok(());
         }
+
         let check = container.healthcheck.get_or_insert_default();
         if check.test.first().is_some_and(|kind| kind == NONE) {
             check.test.clear();
@@ -68,6 +66,7 @@ impl HealthArgs {
                 vec!["CMD-SHELL".to_owned(), line.clone()]
             };
         }
+
         set(
             &mut check.interval,
             self.health_interval.map(|nanos| nanos.0),
@@ -83,6 +82,15 @@ impl HealthArgs {
         );
         set(&mut check.retries, self.health_retries);
         Ok(())
+    }
+
+    /// Reports whether any `--health-*` flag was given.
+    fn has_health_options(&self) -> bool {
+        let without_options = Self {
+            no_healthcheck: self.no_healthcheck,
+            ..Self::default()
+        };
+        *self != without_options
     }
 }
 

@@ -8,7 +8,7 @@ use shoal_protocol::http::{RouteOptions, TlsMode};
 
 use crate::error::CliError;
 
-/// A route as a flag has it: `NAME[/PATH]:PORT[,OPTION=VALUE]...`.
+/// A route in the notation of the flags: `NAME[/PATH]:PORT[,OPTION=VALUE]...`.
 #[derive(Debug, Clone)]
 pub(crate) struct HttpFlag {
     name: String,
@@ -27,14 +27,8 @@ impl FromStr for HttpFlag {
             .and_then(|route| route.rsplit_once(':'));
         let (name, port) =
             route.ok_or("expected one name and the container's port, such as example.com:3000")?;
-        let option = |part: &str| {
-            let (option, value) = part.split_once('=').unwrap_or((part, ""));
-            RouteOptions::default()
-                .set(option, value)
-                .map(|()| (option.to_owned(), value.to_owned()))
-                .map_err(|error| error.to_string())
-        };
-        let options = parts.map(option).collect::<Result<_, _>>()?;
+
+        let options = parts.map(parse_option).collect::<Result<_, _>>()?;
         Ok(Self {
             name: route_name(name).map_err(|error| error.to_string())?,
             port: labels::parse_port(port).map_err(|error| error.to_string())?,
@@ -43,92 +37,142 @@ impl FromStr for HttpFlag {
     }
 }
 
+/// Parses and validates `OPTION=VALUE`.
+fn parse_option(text: &str) -> Result<(String, String), String> {
+    let (option, value) = text.split_once('=').unwrap_or((text, ""));
+    RouteOptions::default()
+        .set(option, value)
+        .map_err(|error| error.to_string())?;
+    Ok((option.to_owned(), value.to_owned()))
+}
+
 /// Parses `NAME[/PATH]` into its normal form.
 pub(crate) fn route_name(text: &str) -> Result<String, RouteError> {
     labels::parse_name(text).map(|(host, path)| host + &path)
 }
 
-/// Removes routes, then adds others. One that exists moves to its new port, which takes over the former port's options
-/// unless it has routes already. A port without routes loses its options.
+/// Removes routes, then adds others. An existing route moves to its new port, which inherits the options of the old
+/// port unless it already has routes. A port without routes loses its options.
 pub(crate) fn change(
-    all: &mut BTreeMap<String, String>,
-    gone: &[String],
-    new: &[HttpFlag],
+    labels: &mut BTreeMap<String, String>,
+    remove: &[String],
+    add: &[HttpFlag],
 ) -> Result<(), CliError> {
-    if gone.is_empty() && new.is_empty() {
+    if remove.is_empty() && add.is_empty() {
         return Ok(());
     }
-    let mut routes = Vec::new();
-    let mut options: BTreeMap<String, BTreeMap<String, String>> = BTreeMap::new();
-    for (label, value) in all.extract_if(.., |label, _| label.starts_with(PREFIX)) {
-        let suffix = &label[PREFIX.len()..];
-        if let Some((port, option)) = suffix.split_once('.') {
-            options
-                .entry(port.to_owned())
-                .or_default()
-                .insert(option.to_owned(), value);
-        } else {
-            let names = value
-                .split(',')
-                .map(|name| route_name(name).unwrap_or_else(|_| name.to_owned()));
-            routes.extend(names.map(|name| (name, suffix.to_owned())));
+
+    let mut table = RouteTable::take_from(labels);
+    table.remove(remove)?;
+    table.add(add)?;
+    table.write_to(labels);
+    Ok(())
+}
+
+/// The routes of a service while they are being edited.
+#[derive(Default)]
+struct RouteTable {
+    /// The name and the port of each route.
+    routes: Vec<(String, String)>,
+    /// The options of each port.
+    options: BTreeMap<String, BTreeMap<String, String>>,
+}
+
+impl RouteTable {
+    /// Removes the labels of routes from `labels` and parses them.
+    fn take_from(labels: &mut BTreeMap<String, String>) -> Self {
+        let mut table = Self::default();
+        for (label, value) in labels.extract_if(.., |label, _| label.starts_with(PREFIX)) {
+            let suffix = &label[PREFIX.len()..];
+            if let Some((port, option)) = suffix.split_once('.') {
+                let options = table.options.entry(port.to_owned()).or_default();
+                options.insert(option.to_owned(), value);
+            } else {
+                for name in value.split(',') {
+                    let name = route_name(name).unwrap_or_else(|_| name.to_owned());
+                    table.routes.push((name, suffix.to_owned()));
+                }
+            }
         }
+        table
     }
-    if let Some(name) = gone
-        .iter()
-        .find(|gone| routes.iter().all(|(name, _)| name != *gone))
-    {
-        return Err(CliError::Failed(format!(
-            "the service has no route {name}; see 'shoal route ls'"
-        )));
-    }
-    routes.retain(|(name, _)| !gone.contains(name));
-    let mut given = BTreeMap::new();
-    for flag in new {
-        let port = flag.port.to_string();
-        let is_new_port = routes.iter().all(|(_, used)| *used != port);
-        let former = routes.extract_if(.., |(name, _)| *name == flag.name).next();
-        let inherited = former
-            .filter(|_| is_new_port)
-            .and_then(|(_, port)| options.get(&port).cloned());
-        let of_port = options
-            .entry(port.clone())
-            .or_insert(inherited.unwrap_or_default());
-        let tls_before = tls_of(of_port);
-        of_port.extend(flag.options.clone());
-        let unnamed = routes
-            .iter()
-            .find(|(name, used)| *used == port && new.iter().all(|flag| flag.name != *name));
-        if let Some((name, _)) = unnamed.filter(|_| tls_of(of_port) != tls_before) {
-            return Err(CliError::Failed(format!(
-                "that would change tls for {name} too, which has the same port; to change all its names, use \
-                 --label-add {PREFIX}{port}.tls=VALUE"
-            )));
-        }
-        for (option, value) in &flag.options {
-            if given
-                .insert((flag.port, option), value)
-                .is_some_and(|other| other != value)
-            {
-                return Err(CliError::Misused(format!(
-                    "all routes to port {port} share {option}; give it one value"
+
+    fn remove(&mut self, names: &[String]) -> Result<(), CliError> {
+        for name in names {
+            if self.routes.iter().all(|(existing, _)| existing != name) {
+                return Err(CliError::Failed(format!(
+                    "the service has no route {name}; see 'shoal route ls'"
                 )));
             }
         }
-        routes.push((flag.name.clone(), port));
+
+        self.routes.retain(|(name, _)| !names.contains(name));
+        Ok(())
     }
-    for (name, port) in routes {
-        let of_port = options.remove(&port).unwrap_or_default();
-        all.extend(
-            of_port
-                .into_iter()
-                .map(|(option, value)| (format!("{PREFIX}{port}.{option}"), value)),
-        );
-        all.entry(format!("{PREFIX}{port}"))
-            .and_modify(|names| names.extend([",", &name]))
-            .or_insert(name);
+
+    fn add(&mut self, flags: &[HttpFlag]) -> Result<(), CliError> {
+        let mut given = BTreeMap::new();
+        for flag in flags {
+            let port = flag.port.to_string();
+            let is_new_port = self.routes.iter().all(|(_, used)| *used != port);
+            let previous = self
+                .routes
+                .extract_if(.., |(name, _)| *name == flag.name)
+                .next();
+            let inherited = match previous {
+                Some((_, old_port)) if is_new_port => self.options.get(&old_port).cloned(),
+                Some(_) | None => None,
+            };
+
+            let options = self
+                .options
+                .entry(port.clone())
+                .or_insert(inherited.unwrap_or_default());
+            let tls_before = tls_of(options);
+            options.extend(flag.options.clone());
+            if tls_of(options) != tls_before
+                && let Some(name) = self.other_route(&port, flags)
+            {
+                return Err(CliError::Failed(format!(
+                    "that would change tls for {name} too, which has the same port; to change all its names, use \
+                     --label-add {PREFIX}{port}.tls=VALUE"
+                )));
+            }
+
+            for (option, value) in &flag.options {
+                let earlier = given.insert((flag.port, option), value);
+                if earlier.is_some_and(|earlier| earlier != value) {
+                    return Err(CliError::Misused(format!(
+                        "all routes to port {port} share {option}; give it one value"
+                    )));
+                }
+            }
+
+            self.routes.push((flag.name.clone(), port));
+        }
+        Ok(())
     }
-    Ok(())
+
+    /// Returns the name of a route to `port` that none of `flags` mentions.
+    fn other_route(&self, port: &str, flags: &[HttpFlag]) -> Option<&str> {
+        self.routes
+            .iter()
+            .find(|(name, used)| used == port && flags.iter().all(|flag| flag.name != *name))
+            .map(|(name, _)| name.as_str())
+    }
+
+    /// Adds the labels for all routes, and for the options of their ports.
+    fn write_to(mut self, labels: &mut BTreeMap<String, String>) {
+        for (name, port) in self.routes {
+            for (option, value) in self.options.remove(&port).unwrap_or_default() {
+                labels.insert(format!("{PREFIX}{port}.{option}"), value);
+            }
+            labels
+                .entry(format!("{PREFIX}{port}"))
+                .and_modify(|names| names.extend([",", &name]))
+                .or_insert(name);
+        }
+    }
 }
 
 fn tls_of(options: &BTreeMap<String, String>) -> TlsMode {

@@ -1,4 +1,6 @@
-//! Mounts in the notation of `--mount`, such as `type=volume,source=…,target=…`. Source: docker/cli, `opts.MountOpt`.
+//! Mounts in the notation of `--mount`, such as `type=volume,source=…,target=…`.
+//!
+//! Source: docker/cli, `opts.MountOpt`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
@@ -25,119 +27,173 @@ impl FromStr for MountFlag {
             ..Mount::default()
         };
         for field in fields(text)? {
-            let (key, value) = field
-                .split_once('=')
-                .map_or((&*field, None), |(key, value)| (key, Some(value)));
-            let key = key.to_lowercase();
-            read_field(&mut mount, &field, &key, value)?;
+            apply_field(&mut mount, &Field::parse(&field))?;
         }
-        if mount.kind == MountKind::Unset {
-            return Err("type is required".to_owned());
-        }
-        if mount.target.is_empty() {
-            return Err("target is required".to_owned());
-        }
-        for (owner, has_options) in [
-            (MountKind::Bind, mount.bind_options.is_some()),
-            (MountKind::Volume, mount.volume_options.is_some()),
-            (MountKind::Tmpfs, mount.tmpfs_options.is_some()),
-        ] {
-            if has_options && mount.kind != owner {
-                let owner = owner.name();
-                let kind = mount.kind.name();
-                return Err(format!(
-                    "cannot mix '{owner}-*' options with mount type '{kind}'"
-                ));
-            }
-        }
-        mount
-            .refuse_unsupported()
-            .map_err(|error| error.to_string())?;
+
+        validate(&mount)?;
         Ok(Self(mount))
     }
+}
+
+fn validate(mount: &Mount) -> Result<(), String> {
+    if mount.kind == MountKind::Unset {
+        return Err("type is required".to_owned());
+    }
+    if mount.target.is_empty() {
+        return Err("target is required".to_owned());
+    }
+
+    for (owner, has_options) in [
+        (MountKind::Bind, mount.bind_options.is_some()),
+        (MountKind::Volume, mount.volume_options.is_some()),
+        (MountKind::Tmpfs, mount.tmpfs_options.is_some()),
+    ] {
+        if has_options && mount.kind != owner {
+            let owner = owner.name();
+            let kind = mount.kind.name();
+            return Err(format!(
+                "cannot mix '{owner}-*' options with mount type '{kind}'"
+            ));
+        }
+    }
+
+    mount
+        .refuse_unsupported()
+        .map_err(|error| error.to_string())
 }
 
 /// Marks an unsupported option as given.
 const GIVEN: Unsupported = Unsupported { is_set: true };
 
-fn read_field(
-    mount: &mut Mount,
-    field: &str,
-    key: &str,
-    value: Option<&str>,
-) -> Result<(), String> {
-    let invalid = || format!("invalid value for {key}: {}", value.unwrap_or_default());
-    let flag = || value.map_or(Some(true), bool_value).ok_or_else(invalid);
-    let text = || value.ok_or_else(|| format!("invalid field '{field}' must be a key=value pair"));
-    match key {
-        "readonly" | "ro" => mount.read_only = flag()?,
-        "type" => mount.kind = word(text()?).ok_or_else(invalid)?,
-        "source" | "src" => mount.source = source(text()?),
-        "target" | "dst" | "destination" => text()?.clone_into(&mut mount.target),
-        "consistency" => mount.consistency = text()?.to_lowercase(),
+fn apply_field(mount: &mut Mount, field: &Field<'_>) -> Result<(), String> {
+    match field.key.as_str() {
+        "readonly" | "ro" => mount.read_only = field.flag()?,
+        "type" => mount.kind = field.variant()?,
+        "source" | "src" => mount.source = source(field.value()?),
+        "target" | "dst" | "destination" => field.value()?.clone_into(&mut mount.target),
+        "consistency" => mount.consistency = field.value()?.to_lowercase(),
         "image-subpath" => mount.image_options = GIVEN,
-        _ if key.starts_with("bind-") => {
-            let options = mount.bind_options.get_or_insert_default();
-            match (key, value) {
-                ("bind-nonrecursive", _) => options.non_recursive = flag()?,
-                ("bind-create-src", _) => options.create_mountpoint = flag()?,
-                ("bind-propagation", _) => {
-                    options.propagation = word(text()?).ok_or_else(invalid)?
-                }
-                ("bind-recursive", Some("enabled")) => options.non_recursive = false,
-                ("bind-recursive", Some("disabled")) => options.non_recursive = true,
-                ("bind-recursive", Some("writable")) => options.read_only_non_recursive = GIVEN,
-                ("bind-recursive", Some("readonly")) => options.read_only_force_recursive = GIVEN,
-                ("bind-recursive", Some(_)) => {
-                    let words = "\"enabled\", \"disabled\", \"writable\", or \"readonly\"";
-                    return Err(format!("{} (must be {words})", invalid()));
-                }
-                _ => return Err(unknown(field, key, value)),
-            }
-        }
-        _ if key.starts_with("volume-") => {
-            let options = mount.volume_options.get_or_insert_default();
-            match key {
-                "volume-nocopy" => options.no_copy = flag()?,
-                "volume-subpath" => text()?.clone_into(&mut options.subpath),
-                "volume-label" => add_pair(&mut options.labels, text()?),
-                "volume-driver" => {
-                    text()?.clone_into(&mut options.driver_config.get_or_insert_default().name)
-                }
-                "volume-opt" => add_pair(
-                    &mut options.driver_config.get_or_insert_default().options,
-                    text()?,
-                ),
-                _ => return Err(unknown(field, key, value)),
-            }
-        }
-        _ if key.starts_with("tmpfs-") => {
-            let options = mount.tmpfs_options.get_or_insert_default();
-            match key {
-                "tmpfs-size" => {
-                    options.size_bytes = text()?.parse::<Bytes>().map_err(|_| invalid())?.0
-                }
-                "tmpfs-mode" => {
-                    options.mode = u32::from_str_radix(text()?, 8).map_err(|_| invalid())?
-                }
-                _ => return Err(unknown(field, key, value)),
-            }
-        }
-        _ => return Err(unknown(field, key, value)),
+        key if key.starts_with("bind-") => apply_bind_field(mount, field)?,
+        key if key.starts_with("volume-") => apply_volume_field(mount, field)?,
+        key if key.starts_with("tmpfs-") => apply_tmpfs_field(mount, field)?,
+        _ => return Err(field.unknown()),
     }
     Ok(())
 }
 
-fn unknown(field: &str, key: &str, value: Option<&str>) -> String {
-    match value {
-        None => format!("invalid field '{field}' must be a key=value pair"),
-        Some(_) => format!("unexpected key '{key}' in '{field}'"),
+fn apply_bind_field(mount: &mut Mount, field: &Field<'_>) -> Result<(), String> {
+    let options = mount.bind_options.get_or_insert_default();
+    match (field.key.as_str(), field.value) {
+        ("bind-nonrecursive", _) => options.non_recursive = field.flag()?,
+        ("bind-create-src", _) => options.create_mountpoint = field.flag()?,
+        ("bind-propagation", _) => options.propagation = field.variant()?,
+        ("bind-recursive", Some("enabled")) => options.non_recursive = false,
+        ("bind-recursive", Some("disabled")) => options.non_recursive = true,
+        ("bind-recursive", Some("writable")) => options.read_only_non_recursive = GIVEN,
+        ("bind-recursive", Some("readonly")) => options.read_only_force_recursive = GIVEN,
+        ("bind-recursive", Some(_)) => {
+            let words = "\"enabled\", \"disabled\", \"writable\", or \"readonly\"";
+            return Err(format!("{} (must be {words})", field.invalid()));
+        }
+        _ => return Err(field.unknown()),
     }
+    Ok(())
 }
 
-/// Parses one of the API's words, in any case.
-fn word<T: DeserializeOwned>(text: &str) -> Option<T> {
-    json::read_value(Value::from(text)).ok()
+fn apply_volume_field(mount: &mut Mount, field: &Field<'_>) -> Result<(), String> {
+    let options = mount.volume_options.get_or_insert_default();
+    match field.key.as_str() {
+        "volume-nocopy" => options.no_copy = field.flag()?,
+        "volume-subpath" => field.value()?.clone_into(&mut options.subpath),
+        "volume-label" => add_pair(&mut options.labels, field.value()?),
+        "volume-driver" => {
+            let driver = options.driver_config.get_or_insert_default();
+            field.value()?.clone_into(&mut driver.name);
+        }
+        "volume-opt" => {
+            let driver = options.driver_config.get_or_insert_default();
+            add_pair(&mut driver.options, field.value()?);
+        }
+        _ => return Err(field.unknown()),
+    }
+    Ok(())
+}
+
+fn apply_tmpfs_field(mount: &mut Mount, field: &Field<'_>) -> Result<(), String> {
+    let options = mount.tmpfs_options.get_or_insert_default();
+    match field.key.as_str() {
+        "tmpfs-size" => {
+            let size: Bytes = field.value()?.parse().map_err(|_| field.invalid())?;
+            options.size_bytes = size.0;
+        }
+        "tmpfs-mode" => {
+            options.mode = u32::from_str_radix(field.value()?, 8).map_err(|_| field.invalid())?;
+        }
+        _ => return Err(field.unknown()),
+    }
+    Ok(())
+}
+
+/// One `KEY[=VALUE]` field of a `--mount` flag.
+struct Field<'a> {
+    /// The whole field, for error messages.
+    text: &'a str,
+    /// The key in lower case.
+    key: String,
+    value: Option<&'a str>,
+}
+
+impl<'a> Field<'a> {
+    fn parse(text: &'a str) -> Self {
+        let (key, value) = match text.split_once('=') {
+            Some((key, value)) => (key, Some(value)),
+            None => (text, None),
+        };
+        Self {
+            text,
+            key: key.to_lowercase(),
+            value,
+        }
+    }
+
+    /// Returns the value. Fails if there is none.
+    fn value(&self) -> Result<&'a str, String> {
+        self.value.ok_or_else(|| self.missing_value())
+    }
+
+    /// Parses the value as a boolean. A key without a value means true.
+    fn flag(&self) -> Result<bool, String> {
+        match self.value {
+            Some(value) => bool_value(value).ok_or_else(|| self.invalid()),
+            None => Ok(true),
+        }
+    }
+
+    /// Parses the value as a variant of one of the API's enums, ignoring case.
+    fn variant<T: DeserializeOwned>(&self) -> Result<T, String> {
+        json::read_value(Value::from(self.value()?)).map_err(|_| self.invalid())
+    }
+
+    fn invalid(&self) -> String {
+        let key = &self.key;
+        format!(
+            "invalid value for {key}: {}",
+            self.value.unwrap_or_default()
+        )
+    }
+
+    fn missing_value(&self) -> String {
+        let field = self.text;
+        format!("invalid field '{field}' must be a key=value pair")
+    }
+
+    fn unknown(&self) -> String {
+        let (key, field) = (&self.key, self.text);
+        match self.value {
+            None => self.missing_value(),
+            Some(_) => format!("unexpected key '{key}' in '{field}'"),
+        }
+    }
 }
 
 fn add_pair(pairs: &mut BTreeMap<String, String>, pair: &str) {
@@ -158,11 +214,9 @@ fn bool_value(text: &str) -> Option<bool> {
 
 /// Returns an absolute path for a source that is relative to the working directory, and any other source unchanged.
 fn source(text: &str) -> String {
-    if text == "." || text.starts_with("./") {
-        return std::path::absolute(text).map_or_else(
-            |_| text.to_owned(),
-            |path| path.to_string_lossy().into_owned(),
-        );
+    let is_relative = text == "." || text.starts_with("./");
+    if is_relative && let Ok(path) = std::path::absolute(text) {
+        return path.to_string_lossy().into_owned();
     }
     text.to_owned()
 }
@@ -182,6 +236,7 @@ pub(crate) fn fields(text: &str) -> Result<Vec<String>, String> {
             (rest[..end].to_owned(), &rest[end..])
         };
         fields.push(field);
+
         match tail.strip_prefix(',') {
             Some(more) => rest = more,
             None => return Ok(fields),
@@ -191,11 +246,12 @@ pub(crate) fn fields(text: &str) -> Result<Vec<String>, String> {
 
 /// Parses a quoted field up to its closing quote. Two quotes stand for one.
 fn quoted_field(text: &str) -> Result<(String, &str), String> {
-    let unbalanced = || "extraneous or missing \" in quoted-field".to_owned();
+    const UNBALANCED: &str = "extraneous or missing \" in quoted-field";
+
     let mut field = String::new();
     let mut rest = text;
     loop {
-        let (part, tail) = rest.split_once('"').ok_or_else(unbalanced)?;
+        let (part, tail) = rest.split_once('"').ok_or(UNBALANCED)?;
         field.push_str(part);
         match tail.strip_prefix('"') {
             Some(more) => {
@@ -203,7 +259,7 @@ fn quoted_field(text: &str) -> Result<(String, &str), String> {
                 rest = more;
             }
             None if tail.is_empty() || tail.starts_with(',') => return Ok((field, tail)),
-            None => return Err(unbalanced()),
+            None => return Err(UNBALANCED.to_owned()),
         }
     }
 }
@@ -219,6 +275,7 @@ pub(crate) fn change(
     if added.len() < add.len() {
         return Err(CliError::Misused("duplicate mount target".to_owned()));
     }
+
     mounts.retain(|mount| !added.contains(&mount.target));
     mounts.extend(add.iter().map(|mount| mount.0.clone()));
     mounts.retain(|mount| !remove.contains(&mount.target));

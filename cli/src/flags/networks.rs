@@ -24,6 +24,7 @@ impl FromStr for NetworkFlag {
                 ..NetworkAttachment::default()
             }));
         }
+
         let mut network = NetworkAttachment::default();
         for field in mounts::fields(text)? {
             let (key, value) = field
@@ -44,6 +45,7 @@ impl FromStr for NetworkFlag {
                 _ => return Err(format!("invalid field key {key}")),
             }
         }
+
         if network.target.is_empty() {
             Err("network name/id is not specified".to_owned())
         } else {
@@ -81,6 +83,7 @@ pub(crate) fn change(
     add: Vec<NetworkAttachment>,
 ) -> Result<(), CliError> {
     attachments.retain(|attachment| !remove.contains(&attachment.target));
+
     let mut known: BTreeSet<String> = attachments
         .iter()
         .map(|attachment| attachment.target.clone())
@@ -95,6 +98,7 @@ pub(crate) fn change(
         }
         attachments.push(attachment);
     }
+
     attachments.sort_by(|one, other| one.target.cmp(&other.target));
     Ok(())
 }

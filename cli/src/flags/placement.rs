@@ -98,25 +98,27 @@ fn change_preferences(
     remove: &[PreferenceFlag],
     add: &[PreferenceFlag],
 ) {
-    preferences.retain(|preference| !remove.iter().any(|gone| gone.0 == *preference));
+    preferences.retain(|preference| !remove.iter().any(|flag| flag.0 == *preference));
     preferences.extend(add.iter().map(|flag| flag.0.clone()));
 }
 
 fn add_resources(resources: &mut Vec<GenericResource>, add: &[String]) -> Result<(), CliError> {
-    let misused = |reason: String| Err(CliError::Misused(reason));
-    let added = match GenericResources::parse(add.iter().map(String::as_str)) {
-        Ok(added) => added.list(),
-        Err(error) => return misused(format!("invalid generic resource specification: {error}")),
-    };
+    let added = GenericResources::parse(add.iter().map(String::as_str))
+        .map_err(|error| {
+            CliError::Misused(format!("invalid generic resource specification: {error}"))
+        })?
+        .list();
     if let Some(named) = added
         .iter()
         .find_map(|resource| resource.named_resource_spec.as_ref())
     {
-        return misused(format!(
-            "invalid generic-resource request `{}={}`, Named Generic Resources is not supported for service create or update",
+        return Err(CliError::Misused(format!(
+            "invalid generic-resource request `{}={}`, Named Generic Resources is not supported for service create or \
+             update",
             named.kind, named.value
-        ));
+        )));
     }
+
     for new in added {
         match resources.iter_mut().find(|old| kind(old) == kind(&new)) {
             Some(old) => *old = new,
@@ -142,17 +144,21 @@ fn remove_resources(
     Ok(())
 }
 
-/// Formats generic resources for people.
+/// Formats generic resources for display.
 pub(crate) fn generic(resources: &[GenericResource]) -> String {
-    let one = |resource: &GenericResource| match (
+    let formatted: Vec<String> = resources.iter().map(format_resource).collect();
+    formatted.join(", ")
+}
+
+fn format_resource(resource: &GenericResource) -> String {
+    match (
         &resource.named_resource_spec,
         &resource.discrete_resource_spec,
     ) {
         (Some(named), _) => format!("{}={}", named.kind, named.value),
         (None, Some(discrete)) => format!("{}={}", discrete.kind, discrete.value),
         (None, None) => String::new(),
-    };
-    resources.iter().map(one).collect::<Vec<_>>().join(", ")
+    }
 }
 
 fn kind(resource: &GenericResource) -> &str {

@@ -33,26 +33,26 @@ impl FromStr for Publish {
 
     fn from_str(text: &str) -> Result<Self, String> {
         if text.contains('=') {
-            long(text).map(|(port, settings)| Self(vec![port], settings))
-        } else {
-            let (ports, address) = short(text)?;
-            if address.is_some() && ports.iter().any(|port| port.published_port == 0) {
-                return Err("an address to publish on also needs a published port".to_owned());
-            }
-            Ok(Self(
-                ports,
-                PortSettings {
-                    address,
-                    ..PortSettings::default()
-                },
-            ))
+            let (port, settings) = parse_long(text)?;
+            return Ok(Self(vec![port], settings));
         }
+
+        let (ports, address) = parse_short(text)?;
+        if address.is_some() && ports.iter().any(|port| port.published_port == 0) {
+            return Err("an address to publish on also needs a published port".to_owned());
+        }
+
+        let settings = PortSettings {
+            address,
+            ..PortSettings::default()
+        };
+        Ok(Self(ports, settings))
     }
 }
 
 /// Parses `target=80,published=8080,protocol=tcp,mode=ingress`. Source: docker/cli, `opts.PortOpt`; the fields `proxy`
 /// and `connections` are specific to shoal.
-fn long(text: &str) -> Result<(PortConfig, PortSettings), String> {
+fn parse_long(text: &str) -> Result<(PortConfig, PortSettings), String> {
     let mut settings = PortSettings::default();
     let mut port = PortConfig::default();
     for field in text.split(',') {
@@ -64,31 +64,22 @@ fn long(text: &str) -> Result<(PortConfig, PortSettings), String> {
             "published" => port.published_port = if value == "0" { 0 } else { number(value)? },
             "protocol" => port.protocol = protocol(value)?,
             "proxy" => {
-                settings.proxy = Some(
-                    value
-                        .parse()
-                        .map_err(|error: SpecError| error.to_string())?,
-                )
+                let proxy = value
+                    .parse()
+                    .map_err(|error: SpecError| error.to_string())?;
+                settings.proxy = Some(proxy);
             }
             "connections" => settings.connections = Some(connections(value)?),
-            "mode" => {
-                port.publish_mode = match value.to_ascii_lowercase().as_str() {
-                    "ingress" => PublishMode::Ingress,
-                    "host" => PublishMode::Host,
-                    _ => {
-                        return Err(format!(
-                            "'{value}' is not a publish mode: expected ingress or host"
-                        ));
-                    }
-                }
-            }
+            "mode" => port.publish_mode = publish_mode(value)?,
             other => {
                 return Err(format!(
-                    "'{other}' is not a field of a port: expected target, published, protocol, mode, proxy or connections"
+                    "'{other}' is not a field of a port: expected target, published, protocol, mode, proxy or \
+                     connections"
                 ));
             }
         }
     }
+
     if port.target_port == 0 {
         return Err("missing mandatory field target".to_owned());
     }
@@ -100,6 +91,16 @@ fn long(text: &str) -> Result<(PortConfig, PortSettings), String> {
     Ok((port, settings))
 }
 
+fn publish_mode(text: &str) -> Result<PublishMode, String> {
+    match text.to_ascii_lowercase().as_str() {
+        "ingress" => Ok(PublishMode::Ingress),
+        "host" => Ok(PublishMode::Host),
+        _ => Err(format!(
+            "'{text}' is not a publish mode: expected ingress or host"
+        )),
+    }
+}
+
 fn connections(text: &str) -> Result<NonZeroU32, String> {
     text.parse()
         .map_err(|_| format!("'{text}' is not a number of connections: expected 1 or more"))
@@ -107,9 +108,10 @@ fn connections(text: &str) -> Result<NonZeroU32, String> {
 
 /// Parses `[[address:]published:]target[/protocol]`, where both ports may be ranges of the same length. The address is
 /// specific to shoal: Docker's client refuses it for services.
-fn short(text: &str) -> Result<(Vec<PortConfig>, Option<IpAddr>), String> {
+fn parse_short(text: &str) -> Result<(Vec<PortConfig>, Option<IpAddr>), String> {
     let (ports, protocol_name) = text.split_once('/').unwrap_or((text, "tcp"));
     let protocol = protocol(protocol_name)?;
+
     let mut address = None;
     let (published, target) = match ports.rsplit_once(':') {
         None => (None, ports),
@@ -121,26 +123,42 @@ fn short(text: &str) -> Result<(Vec<PortConfig>, Option<IpAddr>), String> {
             }
         },
     };
-    let targets = range(target)?;
-    let published = published.unwrap_or(0..=0);
-    let to = targets.len();
-    let from = published.len();
-    // Several published ports may lead to one target port.
-    if to.max(from) > RANGE_MAX
-        || (to != 1 && from != 1 && to != from)
-        || (to != 1 && from == 1 && published != (0..=0))
-    {
+
+    let ports = pair_ports(published.unwrap_or(0..=0), range(target)?, protocol)?;
+    Ok((ports, address))
+}
+
+/// Pairs each published port with its target port. A `published` of `0..=0` lets the cluster choose.
+fn pair_ports(
+    published: RangeInclusive<u16>,
+    targets: RangeInclusive<u16>,
+    protocol: Transport,
+) -> Result<Vec<PortConfig>, String> {
+    let count = targets.len().max(published.len());
+    // Several published ports may route to one target port.
+    let can_pair = targets.len() == 1 || targets.len() == published.len() || published == (0..=0);
+    if count > RANGE_MAX || !can_pair {
         return Err(format!(
             "both port ranges must have the same length, at most {RANGE_MAX} ports"
         ));
     }
-    let port = |number: usize| PortConfig {
+
+    let ports = (0..count).map(|index| PortConfig {
         protocol,
-        target_port: targets.start() + if to == 1 { 0 } else { number as u16 },
-        published_port: published.start() + if from == 1 { 0 } else { number as u16 },
+        target_port: nth_port(&targets, index),
+        published_port: nth_port(&published, index),
         ..PortConfig::default()
-    };
-    Ok(((0..to.max(from)).map(port).collect(), address))
+    });
+    Ok(ports.collect())
+}
+
+/// Returns the port at `index` in a range. A range of one port has that port at every index.
+fn nth_port(range: &RangeInclusive<u16>, index: usize) -> u16 {
+    if range.len() == 1 {
+        *range.start()
+    } else {
+        range.start() + index as u16
+    }
 }
 
 fn read_address(text: &str) -> Result<IpAddr, String> {
@@ -156,7 +174,7 @@ fn read_address(text: &str) -> Result<IpAddr, String> {
     })
 }
 
-/// Parses the published ports. `None` for an empty text or 0, which let the cluster choose.
+/// Parses the published ports. Returns `None` for an empty string or 0, which let the cluster choose.
 fn open_range(text: &str) -> Result<Option<RangeInclusive<u16>>, String> {
     if matches!(text, "" | "0") {
         Ok(None)
@@ -198,24 +216,26 @@ pub(crate) fn show(
     mode: PublishMode,
     labels: &BTreeMap<String, String>,
 ) -> String {
-    let settings = PortSettings::from_labels(labels);
-    let address = |port: &PortConfig| match settings
-        .get(&port.published())
-        .and_then(|settings| settings.address)
-    {
-        Some(address) => SocketAddr::new(address, port.published_port).to_string(),
-        None => format!("*:{}", port.published_port),
-    };
     let mut shown: Vec<&PortConfig> = ports
         .iter()
         .filter(|port| port.publish_mode == mode)
         .collect();
     shown.sort_by_key(|port| (port.published_port, port.target_port, port.protocol));
+
+    let settings = PortSettings::from_labels(labels);
     let texts: Vec<String> = shown
         .into_iter()
-        .map(|port| format!("{}->{}/{}", address(port), port.target_port, port.protocol))
+        .map(|port| format_port(port, settings.get(&port.published())))
         .collect();
     texts.join(", ")
+}
+
+fn format_port(port: &PortConfig, settings: Option<&PortSettings>) -> String {
+    let published = match settings.and_then(|settings| settings.address) {
+        Some(address) => SocketAddr::new(address, port.published_port).to_string(),
+        None => format!("*:{}", port.published_port),
+    };
+    format!("{published}->{}/{}", port.target_port, port.protocol)
 }
 
 #[cfg(test)]

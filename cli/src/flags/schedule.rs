@@ -28,25 +28,24 @@ impl ScheduleArgs {
         if self.schedule.as_deref() == Some("") {
             labels.retain(|label, _| !LABELS.contains(&label.as_str()));
         }
+
+        let schedule = self
+            .schedule
+            .clone()
+            .filter(|expression| !expression.is_empty());
+        let timeout = self.schedule_timeout.map(|timeout| go_duration(timeout.0));
+        let deadline = self
+            .schedule_deadline
+            .map(|deadline| go_duration(deadline.0));
         for (label, value) in [
-            (
-                SCHEDULE,
-                self.schedule
-                    .clone()
-                    .filter(|expression| !expression.is_empty()),
-            ),
+            (SCHEDULE, schedule),
             (ZONE, self.schedule_zone.clone()),
-            (
-                TIMEOUT,
-                self.schedule_timeout.map(|timeout| go_duration(timeout.0)),
-            ),
-            (
-                DEADLINE,
-                self.schedule_deadline
-                    .map(|deadline| go_duration(deadline.0)),
-            ),
+            (TIMEOUT, timeout),
+            (DEADLINE, deadline),
         ] {
-            labels.extend(value.map(|value| (label.to_owned(), value)));
+            if let Some(value) = value {
+                labels.insert(label.to_owned(), value);
+            }
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::client::Client;
 use crate::error::CliError;
 use crate::filter::{Filter, query};
 
-/// The label of a secret or config that a stack made after an edit, with the name of the first version.
+/// The label on a secret or config that a stack created after an edit. Its value is the name of the first version.
 pub(crate) const VERSION_OF_LABEL: &str = "shoal.stack.version-of";
 
 /// A secret or config that a service gets as a file.
@@ -25,51 +25,36 @@ pub(crate) struct FileFlag {
 
 /// Parses a `--secret` flag.
 pub(crate) fn secret(text: &str) -> Result<FileFlag, String> {
-    read(Kind::Secret, text)
+    parse_flag(Kind::Secret, text)
 }
 
 /// Parses a `--config` flag.
 pub(crate) fn config(text: &str) -> Result<FileFlag, String> {
-    read(Kind::Config, text)
+    parse_flag(Kind::Config, text)
 }
 
-fn read(kind: Kind, text: &str) -> Result<FileFlag, String> {
-    let fields = mounts::fields(text)?;
-    let zero = || "0".to_owned();
-    let target = FileTarget {
-        name: String::new(),
-        uid: zero(),
-        gid: zero(),
-        mode: Some(MODE_DEFAULT),
-    };
+fn parse_flag(kind: Kind, text: &str) -> Result<FileFlag, String> {
     let mut flag = FileFlag {
         source: String::new(),
-        target,
+        target: FileTarget {
+            name: String::new(),
+            uid: "0".to_owned(),
+            gid: "0".to_owned(),
+            mode: Some(MODE_DEFAULT),
+        },
     };
+
+    let fields = mounts::fields(text)?;
     if let [name] = &fields[..]
         && !name.contains('=')
     {
         flag.source.clone_from(name);
     } else {
         for field in &fields {
-            let (key, value) = field
-                .split_once('=')
-                .filter(|(key, _)| !key.is_empty())
-                .ok_or_else(|| format!("invalid field '{field}' must be a key=value pair"))?;
-            match key.to_lowercase().as_str() {
-                "source" | "src" => value.clone_into(&mut flag.source),
-                "target" => value.clone_into(&mut flag.target.name),
-                "uid" => value.clone_into(&mut flag.target.uid),
-                "gid" => value.clone_into(&mut flag.target.gid),
-                "mode" => {
-                    let mode =
-                        number(value).ok_or_else(|| format!("invalid mode specified: {value}"))?;
-                    flag.target.mode = Some(mode);
-                }
-                _ => return Err(format!("invalid field in {} request: {key}", kind.name())),
-            }
+            apply_field(kind, &mut flag, field)?;
         }
     }
+
     if flag.source.is_empty() {
         return Err("source is required".to_owned());
     }
@@ -77,6 +62,26 @@ fn read(kind: Kind, text: &str) -> Result<FileFlag, String> {
         flag.target.name.clone_from(&flag.source);
     }
     Ok(flag)
+}
+
+fn apply_field(kind: Kind, flag: &mut FileFlag, field: &str) -> Result<(), String> {
+    let (key, value) = field
+        .split_once('=')
+        .filter(|(key, _)| !key.is_empty())
+        .ok_or_else(|| format!("invalid field '{field}' must be a key=value pair"))?;
+
+    match key.to_lowercase().as_str() {
+        "source" | "src" => value.clone_into(&mut flag.source),
+        "target" => value.clone_into(&mut flag.target.name),
+        "uid" => value.clone_into(&mut flag.target.uid),
+        "gid" => value.clone_into(&mut flag.target.gid),
+        "mode" => {
+            let mode = number(value).ok_or_else(|| format!("invalid mode specified: {value}"))?;
+            flag.target.mode = Some(mode);
+        }
+        _ => return Err(format!("invalid field in {} request: {key}", kind.name())),
+    }
+    Ok(())
 }
 
 /// Parses a number with an optional prefix for its base; a leading zero means octal. Source: Go, `strconv.ParseUint`
@@ -90,9 +95,12 @@ fn number(text: &str) -> Option<u32> {
         [b'0', _, ..] => (&lower[1..], 8),
         _ => (&lower[..], 10),
     };
-    u32::from_str_radix(digits, base)
-        .ok()
-        .filter(|_| !digits.starts_with('+'))
+
+    // Unlike `ParseUint`, `from_str_radix` accepts a plus sign.
+    if digits.starts_with('+') {
+        return None;
+    }
+    u32::from_str_radix(digits, base).ok()
 }
 
 /// An existing secret or config with the flag that names it.
@@ -111,6 +119,7 @@ pub(crate) async fn resolve(
     if flags.is_empty() {
         return Ok(Vec::new());
     }
+
     let name = kind.name();
     let mut targets = BTreeSet::new();
     for flag in flags {
@@ -121,11 +130,13 @@ pub(crate) async fn resolve(
             )));
         }
     }
+
     let filters: Vec<Filter> = flags
         .iter()
         .map(|flag| Filter::new("name", &flag.source))
         .collect();
     let known: Vec<File> = client.get(&format!("/{name}s?{}", query(&filters))).await?;
+
     for FileFlag { source, .. } in flags {
         let versions = known
             .iter()
@@ -137,6 +148,7 @@ pub(crate) async fn resolve(
             );
         }
     }
+
     flags.iter().map(|flag| find(kind, flag, &known)).collect()
 }
 

@@ -181,6 +181,7 @@ impl PolicyFlags {
         if self == Self::default() {
             return;
         }
+
         let policy = policy.get_or_insert_with(UpdateConfig::swarm_default);
         set(&mut policy.parallelism, self.parallelism);
         set(&mut policy.delay, self.delay.map(|delay| delay.0));
@@ -202,9 +203,11 @@ impl SpecArgs {
         self.apply_node_loss(&mut spec.labels);
         self.apply_update(spec);
         if spec.mode.is_job() && (spec.update_config.is_some() || spec.rollback_config.is_some()) {
-            let text = "update and rollback configuration is not supported for jobs";
-            return Err(CliError::Misused(text.to_owned()));
+            return Err(misused(
+                "update and rollback configuration is not supported for jobs",
+            ));
         }
+
         self.settings.apply(&mut spec.task_template);
         let container = &mut spec.task_template.container_spec;
         self.apply_container(container)?;
@@ -212,26 +215,31 @@ impl SpecArgs {
     }
 
     fn apply_mode(&self, spec: &mut ServiceSpec) -> Result<(), CliError> {
-        let misused = |text: &str| Err(CliError::Misused(text.to_owned()));
         let is_counted = matches!(
             spec.mode.kind(),
             ModeKind::Replicated { .. } | ModeKind::ReplicatedJob { .. }
         );
         if !is_counted && self.replicas.is_some() {
-            return misused("replicas can only be used with replicated or replicated-job mode");
+            return Err(misused(
+                "replicas can only be used with replicated or replicated-job mode",
+            ));
         }
-        if !is_counted && self.replicas_max_per_node.is_some_and(|most| most > 0) {
-            return misused(
+        if !is_counted && self.replicas_max_per_node.is_some_and(|max| max > 0) {
+            return Err(misused(
                 "replicas-max-per-node can only be used with replicated or replicated-job mode",
-            );
+            ));
         }
+
         match &mut spec.mode.replicated_job {
             Some(job) => job.max_concurrent = self.max_concurrent.or(job.max_concurrent),
             None if self.max_concurrent.is_some() => {
-                return misused("max-concurrent can only be used with replicated-job mode");
+                return Err(misused(
+                    "max-concurrent can only be used with replicated-job mode",
+                ));
             }
             None => {}
         }
+
         if let Some(count) = self.replicas {
             spec.mode.scale(count);
         }
@@ -243,22 +251,21 @@ impl SpecArgs {
     }
 
     fn apply_resources(&self, spec: &mut ServiceSpec) {
-        let resources = &mut spec.task_template.resources;
+        let limits = &mut spec.task_template.resources.limits;
+        set(&mut limits.nano_cpus, self.limit_cpu.map(|cpus| cpus.0));
         set(
-            &mut resources.limits.nano_cpus,
-            self.limit_cpu.map(|cpus| cpus.0),
-        );
-        set(
-            &mut resources.limits.memory_bytes,
+            &mut limits.memory_bytes,
             self.limit_memory.map(|bytes| bytes.0),
         );
-        set(&mut resources.limits.pids, self.limit_pids);
+        set(&mut limits.pids, self.limit_pids);
+
+        let reservations = &mut spec.task_template.resources.reservations;
         set(
-            &mut resources.reservations.nano_cpus,
+            &mut reservations.nano_cpus,
             self.reserve_cpu.map(|cpus| cpus.0),
         );
         set(
-            &mut resources.reservations.memory_bytes,
+            &mut reservations.memory_bytes,
             self.reserve_memory.map(|bytes| bytes.0),
         );
     }
@@ -267,9 +274,11 @@ impl SpecArgs {
         let is_job = spec.mode.is_job();
         let condition = self.restart_condition;
         if is_job && condition == Some(RestartCondition::Any) {
-            let text = "restart-condition any cannot be used with jobs: a task that completed has done its work";
-            return Err(CliError::Misused(text.to_owned()));
+            return Err(misused(
+                "restart-condition any cannot be used with jobs: a task that completed has done its work",
+            ));
         }
+
         let delay = self.restart_delay.map(|delay| delay.0);
         let window = self.restart_window.map(|window| window.0);
         if condition.is_none()
@@ -279,6 +288,7 @@ impl SpecArgs {
         {
             return Ok(());
         }
+
         let policy = &mut spec.task_template.restart_policy;
         if policy.is_absent() {
             let condition = if is_job {
@@ -294,6 +304,7 @@ impl SpecArgs {
             }
             .into();
         }
+
         set(&mut policy.condition, condition);
         policy.delay = delay.or(policy.delay);
         set(&mut policy.max_attempts, self.restart_max_attempts);
@@ -308,13 +319,19 @@ impl SpecArgs {
                 labels.remove(TIMEOUT_LABEL); // the old value has no effect with this policy
             }
         }
+
         match self.standby {
-            Some(Nanos(0)) => drop(labels.remove(STANDBY)),
-            Some(Nanos(interval)) => drop(labels.insert(STANDBY.to_owned(), go_duration(interval))),
+            Some(Nanos(0)) => {
+                labels.remove(STANDBY);
+            }
+            Some(Nanos(interval)) => {
+                labels.insert(STANDBY.to_owned(), go_duration(interval));
+            }
             None => {}
         }
-        if let Some(patience) = self.patience {
-            labels.insert(TIMEOUT_LABEL.to_owned(), go_duration(patience.0));
+
+        if let Some(Nanos(grace_period)) = self.patience {
+            labels.insert(TIMEOUT_LABEL.to_owned(), go_duration(grace_period));
         }
     }
 
@@ -328,6 +345,7 @@ impl SpecArgs {
             order: self.update_order,
         };
         update.apply(&mut spec.update_config);
+
         let rollback = PolicyFlags {
             parallelism: self.rollback_parallelism,
             delay: self.rollback_delay,
@@ -349,6 +367,7 @@ impl SpecArgs {
         set(&mut container.user, self.user.clone());
         set(&mut container.hostname, self.hostname.clone());
         set(&mut container.read_only, self.read_only);
+
         if let Some(entrypoint) = &self.entrypoint {
             container.command = words::split(entrypoint, Dialect::Flag).map_err(|reason| {
                 CliError::Misused(format!("--entrypoint '{entrypoint}': {reason}"))
@@ -358,7 +377,11 @@ impl SpecArgs {
     }
 }
 
-/// Removes texts from a list, then adds those that it does not contain.
+fn misused(message: &str) -> CliError {
+    CliError::Misused(message.to_owned())
+}
+
+/// Removes strings from a list, then adds those that it does not contain.
 pub(crate) fn change_list(list: &mut Vec<String>, remove: &[String], add: &[String]) {
     list.retain(|item| !remove.contains(item));
     for item in add {
@@ -370,20 +393,19 @@ pub(crate) fn change_list(list: &mut Vec<String>, remove: &[String], add: &[Stri
 
 /// Removes variables by name, then adds others. A `NAME=VALUE` replaces the variable of that name.
 pub(crate) fn change_env(list: &mut Vec<String>, remove: &[String], add: &[String]) {
-    let name_of = |variable: &str| {
-        variable
-            .split_once('=')
-            .map_or(variable, |(name, _)| name)
-            .to_owned()
-    };
-    list.retain(|variable| !remove.contains(&name_of(variable)));
+    list.retain(|variable| !remove.iter().any(|name| name == variable_name(variable)));
     for variable in add {
-        let name = name_of(variable);
-        match list.iter_mut().find(|old| name_of(old) == name) {
+        let name = variable_name(variable);
+        match list.iter_mut().find(|old| variable_name(old) == name) {
             Some(old) => old.clone_from(variable),
             None => list.push(variable.clone()),
         }
     }
+}
+
+/// Returns the name in `NAME[=VALUE]`.
+fn variable_name(variable: &str) -> &str {
+    variable.split_once('=').map_or(variable, |(name, _)| name)
 }
 
 /// Adds labels given as `NAME=VALUE` or `NAME`, then removes others by name.
@@ -400,16 +422,19 @@ pub(crate) fn change_labels(
 }
 
 /// Returns true if a port has the same target, protocol and mode as one in the list.
-fn is_named(port: &PortConfig, by_target: &[PortConfig]) -> bool {
-    let name = |port: &PortConfig| (port.target_port, port.protocol, port.publish_mode);
-    by_target.iter().any(|named| name(named) == name(port))
+fn matches_target(port: &PortConfig, list: &[PortConfig]) -> bool {
+    list.iter().any(|other| {
+        other.target_port == port.target_port
+            && other.protocol == port.protocol
+            && other.publish_mode == port.publish_mode
+    })
 }
 
-/// Removes the labels with settings of these published ports.
-fn forget_settings(labels: &mut BTreeMap<String, String>, ports: &[PortConfig]) {
-    let gone: Vec<PublishedPort> = ports.iter().map(PortConfig::published).collect();
+/// Removes the labels that hold the settings of these published ports.
+fn remove_port_labels(labels: &mut BTreeMap<String, String>, ports: &[PortConfig]) {
+    let ports: Vec<PublishedPort> = ports.iter().map(PortConfig::published).collect();
     labels
-        .retain(|label, _| !PortSettings::port_of(label).is_some_and(|port| gone.contains(&port)));
+        .retain(|label, _| !PortSettings::port_of(label).is_some_and(|port| ports.contains(&port)));
 }
 
 /// Removes published ports by target, then adds others with their labels. Labels of an earlier publication do not apply
@@ -417,20 +442,18 @@ fn forget_settings(labels: &mut BTreeMap<String, String>, ports: &[PortConfig]) 
 pub(crate) fn change_ports(spec: &mut ServiceSpec, remove: &[PortConfig], add: &[Publish]) {
     let added: Vec<PortConfig> = add.iter().flat_map(|publish| publish.0.clone()).collect();
     let ports = &mut spec.endpoint_spec.ports;
-    let gone: Vec<PortConfig> = ports
-        .extract_if(.., |port| is_named(port, remove))
+    let removed: Vec<PortConfig> = ports
+        .extract_if(.., |port| matches_target(port, remove))
         .collect();
     for port in &added {
         if !ports.contains(port) {
             ports.push(port.clone());
         }
     }
-    forget_settings(&mut spec.labels, &[gone, added].concat());
-    change_labels(
-        &mut spec.labels,
-        &[],
-        &add.iter().flat_map(Publish::labels).collect::<Vec<_>>(),
-    );
+
+    remove_port_labels(&mut spec.labels, &[removed, added].concat());
+    let labels: Vec<String> = add.iter().flat_map(Publish::labels).collect();
+    change_labels(&mut spec.labels, &[], &labels);
 }
 
 /// Returns `NAME=VALUE` with the value of this process's environment variable; `None` if it is not set.
@@ -447,58 +470,79 @@ fn from_environment(name: &str) -> Result<Option<String>, CliError> {
 /// Parses the variables of `--env` flags. A `NAME` alone takes its value from this process; if it is not set here, it
 /// removes the image's variable. Source: docker/cli, `opts.ValidateEnv`.
 pub(crate) fn env_from_flags(flags: &[String]) -> Result<Vec<String>, CliError> {
-    let read = |flag: &String| match flag.split_once('=') {
+    flags.iter().map(|flag| env_from_flag(flag)).collect()
+}
+
+fn env_from_flag(flag: &str) -> Result<String, CliError> {
+    match flag.split_once('=') {
         Some(("", _)) => Err(CliError::Misused(format!(
             "invalid environment variable: {flag}"
         ))),
         None if flag.is_empty() => Err(CliError::Misused(
             "invalid environment variable: ".to_owned(),
         )),
-        Some(_) => Ok(flag.clone()),
-        None => Ok(from_environment(flag)?.unwrap_or_else(|| flag.clone())),
-    };
-    flags.iter().map(read).collect()
+        Some(_) => Ok(flag.to_owned()),
+        None => Ok(from_environment(flag)?.unwrap_or_else(|| flag.to_owned())),
+    }
 }
 
 /// Reads variables from a file with one per line. Skips empty lines, comments that start with `#`, and a `NAME` alone
 /// that is not set in this process. Source: docker/cli, `kvfile`.
 pub(crate) fn env_from_file(path: &Path) -> Result<Vec<String>, CliError> {
-    let failed =
-        |error: &dyn std::fmt::Display| CliError::Failed(format!("{}: {error}", path.display()));
-    let file = std::fs::File::open(path).map_err(|error| failed(&error))?;
+    let bytes = read_env_file(path)?;
+    let text = shoal_protocol::text::decode(&bytes).map_err(|error| env_file_error(path, error))?;
+
+    let mut env = Vec::new();
+    for line in text.lines().map(str::trim_start) {
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+
+        let name = variable_name(line);
+        if name.is_empty() {
+            return Err(env_file_error(
+                path,
+                format!("no variable name on line '{line}'"),
+            ));
+        }
+        // As in a shell, whitespace in a name is an error rather than trimmed.
+        if name.contains(char::is_whitespace) {
+            return Err(env_file_error(
+                path,
+                format!("variable '{name}' contains whitespaces"),
+            ));
+        }
+
+        if line.contains('=') {
+            env.push(line.to_owned());
+        } else if let Some(variable) = from_environment(name)? {
+            env.push(variable);
+        }
+    }
+    Ok(env)
+}
+
+/// Reads a file of at most [`ENV_FILE_BYTES_MAX`] bytes.
+fn read_env_file(path: &Path) -> Result<Vec<u8>, CliError> {
+    let file = std::fs::File::open(path).map_err(|error| env_file_error(path, error))?;
+
     let mut bytes = Vec::new();
     // The size of a device is not known in advance.
     let size = file
         .take(ENV_FILE_BYTES_MAX + 1)
         .read_to_end(&mut bytes)
-        .map_err(|error| failed(&error))?;
+        .map_err(|error| env_file_error(path, error))?;
     if size as u64 > ENV_FILE_BYTES_MAX {
-        return Err(failed(&format!("larger than {ENV_FILE_BYTES_MAX} bytes")));
+        return Err(env_file_error(
+            path,
+            format!("larger than {ENV_FILE_BYTES_MAX} bytes"),
+        ));
     }
-    let mut env = Vec::new();
-    let text = shoal_protocol::text::decode(&bytes).map_err(|error| failed(&error))?;
-    for line in text
-        .lines()
-        .map(str::trim_start)
-        .filter(|line| !line.is_empty() && !line.starts_with('#'))
-    {
-        let (name, value) = line
-            .split_once('=')
-            .map_or((line, None), |(name, value)| (name, Some(value)));
-        if name.is_empty() {
-            return Err(failed(&format!("no variable name on line '{line}'")));
-        }
-        // White space in a name is an error and not cut off, as in a shell.
-        if name.contains(char::is_whitespace) {
-            return Err(failed(&format!("variable '{name}' contains whitespaces")));
-        }
-        env.extend(if value.is_some() {
-            Some(line.to_owned())
-        } else {
-            from_environment(name)?
-        });
-    }
-    Ok(env)
+    Ok(bytes)
+}
+
+fn env_file_error(path: &Path, error: impl std::fmt::Display) -> CliError {
+    CliError::Failed(format!("{}: {error}", path.display()))
 }
 
 #[cfg(test)]

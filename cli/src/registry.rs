@@ -2,7 +2,7 @@
 //! credentials can be sent with a service.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE};
@@ -11,7 +11,7 @@ use serde_json::Value;
 use shoal_protocol::image::{HUB, Reference};
 use shoal_protocol::registry_auth::{RegistryAuth, host_of};
 
-use crate::client::Client;
+use crate::client::{Client, escape};
 use crate::error::CliError;
 use crate::table::printable;
 
@@ -27,7 +27,7 @@ const HUB_KEY: &str = "https://index.docker.io/v1/";
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// The user name that helpers return with a token.
 const TOKEN_USER: &str = "<token>";
-/// The variable with credentials that are preferred to stored ones, as CI jobs set it. Source: Docker CLI 28.3,
+/// The variable with credentials that take precedence over stored ones, as set by CI jobs. Source: Docker CLI 28.3,
 /// `DockerEnvConfigKey`.
 const AUTH_CONFIG_VARIABLE: &str = "DOCKER_AUTH_CONFIG";
 
@@ -53,37 +53,33 @@ impl RegistryArgs {
     }
 }
 
-/// Returns true if the tag of a service's image leads to another image than its tasks run.
+/// Returns true if the tag of a service's image resolves to a different image than its tasks run.
 pub(crate) async fn has_new_image(client: &Client, service: &str) -> Result<bool, CliError> {
-    match client
-        .get::<Value>(&format!(
-            "/shoal/services/{}/image",
-            crate::client::escape(service)
-        ))
-        .await
-    {
-        Ok(answer) => {
-            // After a change, the update has the same warning.
-            let is_changed = answer["Changed"] == true;
-            if let Some(warning) = answer["Warning"].as_str().filter(|_| !is_changed) {
-                eprintln!("{}", printable(warning));
-            }
-            Ok(is_changed)
-        }
+    let path = format!("/shoal/services/{}/image", escape(service));
+    let response: Value = match client.get(&path).await {
+        Ok(response) => response,
         // Daemons before 0.3 do not have this route.
         Err(CliError::Daemon {
             status: 404 | 501, ..
-        }) => Ok(false),
-        Err(error) => Err(error),
+        }) => return Ok(false),
+        Err(error) => return Err(error),
+    };
+
+    // If the image has changed, the update returns the same warning.
+    let is_changed = response["Changed"] == true;
+    if !is_changed && let Some(warning) = response["Warning"].as_str() {
+        eprintln!("{}", printable(warning));
     }
+    Ok(is_changed)
 }
 
-/// Returns the user's credentials for the registry of an image in the form of the API; empty credentials if the user
-/// has none. `None` if they were not requested.
+/// Returns the user's credentials for the registry of an image, encoded for the API's header. They are empty if the
+/// user has none. Returns `None` without `--with-registry-auth`.
 pub(crate) async fn header(image: &str, args: RegistryArgs) -> Result<Option<String>, CliError> {
     if !args.with_registry_auth {
         return Ok(None);
     }
+
     let reference = Reference::parse(image)
         .ok_or_else(|| CliError::Misused(format!("invalid reference format: '{image}'")))?;
     let auth = login(reference.registry()).await?;
@@ -130,16 +126,13 @@ struct StoredAuth {
 
 /// Parses `config.json`. For Docker's client, an empty file has no logins.
 fn parse_file(text: &str) -> serde_json::Result<Value> {
-    let file = if text.trim().is_empty() {
-        Value::Null
-    } else {
-        serde_json::from_str(text)?
-    };
-    Ok(if file.is_null() {
-        Value::Object(Default::default())
-    } else {
-        file
-    })
+    if text.trim().is_empty() {
+        return Ok(Value::Object(Default::default()));
+    }
+    match serde_json::from_str(text)? {
+        Value::Null => Ok(Value::Object(Default::default())),
+        file => Ok(file),
+    }
 }
 
 /// Removes the fields that are `null`, which Go reads as absent.
@@ -159,62 +152,70 @@ impl DockerConfig {
         let Some(path) = path() else {
             return Ok(Self::default());
         };
-        let failed = |error: &dyn std::fmt::Display| {
-            CliError::Failed(format!("failed to read {}: {error}", path.display()))
-        };
         match std::fs::metadata(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
-            Err(error) => return Err(failed(&error)),
+            Err(error) => return Err(read_error(&path, error)),
             Ok(metadata) if metadata.len() > FILE_BYTES_MAX => {
-                return Err(failed(&format!("it is larger than {FILE_BYTES_MAX} bytes")));
+                return Err(read_error(
+                    &path,
+                    format!("it is larger than {FILE_BYTES_MAX} bytes"),
+                ));
             }
             Ok(_) => {}
         }
-        let bytes = std::fs::read(&path).map_err(|error| failed(&error))?;
-        let text = shoal_protocol::text::decode(&bytes).map_err(|error| failed(&error))?;
-        serde_json::from_value(without_nulls(
-            parse_file(&text).map_err(|error| failed(&error_position(&error)))?,
-        ))
-        .map_err(|_| failed(&"it does not have the form of Docker's config.json"))
+
+        let bytes = std::fs::read(&path).map_err(|error| read_error(&path, error))?;
+        let text =
+            shoal_protocol::text::decode(&bytes).map_err(|error| read_error(&path, error))?;
+        let file = parse_file(&text).map_err(|error| read_error(&path, error_position(&error)))?;
+        serde_json::from_value(without_nulls(file))
+            .map_err(|_| read_error(&path, "it does not have the form of Docker's config.json"))
     }
 
-    /// Returns the name of the helper that keeps the login for a registry; empty if the file itself does.
+    /// Returns the name of the helper that stores the login for a registry; empty if the file itself does.
     fn helper(&self, key: &str) -> &str {
         self.cred_helpers.get(key).unwrap_or(&self.creds_store)
     }
 
     /// Returns the stored credentials for a registry, found by its name or by the host in its address.
     fn find(&self, key: &str) -> Result<RegistryAuth, CliError> {
-        let by_host = || {
-            self.auths
-                .iter()
-                .find(|(kept, _)| host_of(kept) == host_of(key))
-                .map(|(_, kept)| kept)
-        };
-        let Some(kept) = self.auths.get(key).or_else(by_host) else {
+        let Some(stored) = self.auths.get(key).or_else(|| self.find_by_host(key)) else {
             return Ok(RegistryAuth::default());
         };
+
         let mut auth = RegistryAuth::default();
-        (auth.username, auth.password) = (kept.username.clone(), kept.password.clone());
-        if !kept.auth.is_empty() {
-            let malformed = || {
+        (auth.username, auth.password) = if stored.auth.is_empty() {
+            (stored.username.clone(), stored.password.clone())
+        } else {
+            decode_auth(&stored.auth).ok_or_else(|| {
                 CliError::Failed(format!(
                     "the credentials for {key} are malformed: expected base64 of USER:PASSWORD (log in again)"
                 ))
-            };
-            let plain = STANDARD
-                .decode(kept.auth.trim())
-                .ok()
-                .and_then(|plain| String::from_utf8(plain).ok());
-            let plain = plain.ok_or_else(malformed)?;
-            let (username, password) = plain.split_once(':').ok_or_else(malformed)?;
-            (auth.username, auth.password) =
-                (username.to_owned(), password.trim_matches('\0').to_owned());
-        }
-        (auth.identitytoken, auth.registrytoken) =
-            (kept.identitytoken.clone(), kept.registrytoken.clone());
+            })?
+        };
+        auth.identitytoken.clone_from(&stored.identitytoken);
+        auth.registrytoken.clone_from(&stored.registrytoken);
         Ok(auth)
     }
+
+    fn find_by_host(&self, key: &str) -> Option<&StoredAuth> {
+        self.auths
+            .iter()
+            .find(|(address, _)| host_of(address) == host_of(key))
+            .map(|(_, stored)| stored)
+    }
+}
+
+/// Decodes the base64 of `USER:PASSWORD`.
+fn decode_auth(encoded: &str) -> Option<(String, String)> {
+    let bytes = STANDARD.decode(encoded.trim()).ok()?;
+    let plain = String::from_utf8(bytes).ok()?;
+    let (username, password) = plain.split_once(':')?;
+    Some((username.to_owned(), password.trim_matches('\0').to_owned()))
+}
+
+fn read_error(path: &Path, error: impl std::fmt::Display) -> CliError {
+    CliError::Failed(format!("failed to read {}: {error}", path.display()))
 }
 
 /// Describes the position of a syntax error without quoting the content, which may be secret.
@@ -235,15 +236,20 @@ pub(crate) fn key_of(registry: &str) -> &str {
     if registry == HUB { HUB_KEY } else { registry }
 }
 
-/// Returns the credentials for a registry in the text of [`AUTH_CONFIG_VARIABLE`]. If it cannot be read, stored
-/// credentials are used after a warning, as Docker's client does.
+/// Returns the credentials for a registry from the value of [`AUTH_CONFIG_VARIABLE`]. If that is malformed, prints a
+/// warning and returns `None`, so that stored credentials are used, as in Docker's client.
 fn from_variable(text: &str, registry: &str) -> Option<RegistryAuth> {
     if text.is_empty() {
         return None;
     }
+
     let key = key_of(registry);
-    let found = serde_json::from_str::<DockerConfig>(text).map_err(|error| error_position(&error));
-    match found.and_then(|files| files.find(key).map_err(|error| error.to_string())) {
+    let found = match serde_json::from_str::<DockerConfig>(text) {
+        Ok(config) => config.find(key).map_err(|error| error.to_string()),
+        Err(error) => Err(error_position(&error)),
+    };
+
+    match found {
         Ok(auth) if auth.is_empty() => None,
         Ok(mut auth) => {
             auth.serveraddress = key.to_owned();
@@ -258,7 +264,7 @@ fn from_variable(text: &str, registry: &str) -> Option<RegistryAuth> {
     }
 }
 
-/// Returns the registry that a user names for a login, as image references do; Docker Hub without a name.
+/// Returns the registry for the server of a login, named as in image references. Defaults to Docker Hub.
 pub(crate) fn named(server: Option<&str>) -> String {
     let mut auth = RegistryAuth::default();
     server
@@ -272,11 +278,11 @@ pub(crate) async fn stored(registry: &str) -> Result<RegistryAuth, CliError> {
     credentials(&DockerConfig::read()?, registry).await
 }
 
-async fn credentials(files: &DockerConfig, registry: &str) -> Result<RegistryAuth, CliError> {
+async fn credentials(config: &DockerConfig, registry: &str) -> Result<RegistryAuth, CliError> {
     let key = key_of(registry);
-    let helper = files.helper(key);
+    let helper = config.helper(key);
     let mut auth = if helper.is_empty() {
-        files.find(key)?
+        config.find(key)?
     } else {
         query_helper(helper, key).await?
     };
@@ -294,20 +300,22 @@ async fn query_helper(helper: &str, key: &str) -> Result<RegistryAuth, CliError>
         username: String,
         secret: String,
     }
-    let Some(answer) = credential_helper::call(helper, "get", key.as_bytes()).await? else {
+
+    let Some(output) = credential_helper::call(helper, "get", key.as_bytes()).await? else {
         return Ok(RegistryAuth::default());
     };
-    let answer: Answer = serde_json::from_slice(&answer).map_err(|error| {
+    let response: Answer = serde_json::from_slice(&output).map_err(|error| {
         CliError::Failed(format!(
             "docker-credential-{helper} gave no credentials for {key}: {}",
             error_position(&error)
         ))
     })?;
+
     let mut auth = RegistryAuth::default();
-    if answer.username == TOKEN_USER {
-        auth.identitytoken = answer.secret;
+    if response.username == TOKEN_USER {
+        auth.identitytoken = response.secret;
     } else {
-        (auth.username, auth.password) = (answer.username, answer.secret);
+        (auth.username, auth.password) = (response.username, response.secret);
     }
     Ok(auth)
 }

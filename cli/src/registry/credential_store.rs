@@ -1,5 +1,5 @@
-//! Stores logins where Docker's client has them: with a credential helper, or in its configuration file. So both
-//! clients know the same logins.
+//! Stores logins where Docker's client does, with a credential helper or in its configuration file, so that both
+//! clients share them.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -16,13 +16,14 @@ use shoal_protocol::registry_auth::{RegistryAuth, host_of};
 use super::{DockerConfig, TOKEN_USER, credential_helper, key_of, path};
 use crate::error::CliError;
 
-/// Stores a login for the registry that it names. Returns the file that has it unencrypted; `None` if a helper keeps
+/// Stores a login for the registry that it names. Returns the file that holds it unencrypted; `None` if a helper stores
 /// it.
 pub(crate) async fn store(auth: &RegistryAuth) -> Result<Option<PathBuf>, CliError> {
-    let files = DockerConfig::read()?;
+    let config = DockerConfig::read()?;
     let file = file_path()?;
     let key = key_of(auth.registry());
-    let helper = files.helper(key);
+    let helper = config.helper(key);
+
     let entry = if helper.is_empty() {
         entry(auth)
     } else {
@@ -34,24 +35,28 @@ pub(crate) async fn store(auth: &RegistryAuth) -> Result<Option<PathBuf>, CliErr
         credential_helper::call(helper, "store", login.as_bytes()).await?;
         json!({})
     };
+
     change(&file, |auths| {
         auths.insert(key.to_owned(), entry);
     })?;
-    Ok(Some(file).filter(|_| helper.is_empty()))
+    Ok(helper.is_empty().then_some(file))
 }
 
-/// Removes the logins for a registry, by whatever address they name it. Returns false if there was none.
+/// Removes the logins for a registry, under any of its addresses. Returns false if there were none.
 pub(crate) async fn erase(registry: &str) -> Result<bool, CliError> {
-    let files = DockerConfig::read()?;
+    let config = DockerConfig::read()?;
     let key = key_of(registry);
-    let helper = files.helper(key);
-    let mut was_known = !helper.is_empty()
-        && credential_helper::call(helper, "erase", key.as_bytes())
-            .await?
-            .is_some();
-    if files.auths.keys().any(|kept| host_of(kept) == host_of(key)) {
+    let helper = config.helper(key);
+
+    let mut was_known = false;
+    if !helper.is_empty() {
+        let output = credential_helper::call(helper, "erase", key.as_bytes()).await?;
+        was_known = output.is_some();
+    }
+
+    if config.find_by_host(key).is_some() {
         change(&file_path()?, |auths| {
-            auths.retain(|kept, _| host_of(kept) != host_of(key))
+            auths.retain(|address, _| host_of(address) != host_of(key))
         })?;
         was_known = true;
     }
@@ -64,11 +69,11 @@ fn file_path() -> Result<PathBuf, CliError> {
             "there is no place for the login: set HOME, or DOCKER_CONFIG to a directory".to_owned(),
         )
     })?;
-    // The file may be a link to one that is kept elsewhere.
+    // The file may be a symbolic link.
     Ok(path.canonicalize().unwrap_or(path))
 }
 
-/// Returns a login as the file has it.
+/// Returns the file's entry for a login.
 fn entry(auth: &RegistryAuth) -> Value {
     let mut entry =
         json!({"auth": STANDARD.encode(format!("{}:{}", auth.username, auth.password))});
@@ -83,60 +88,68 @@ fn change(
     path: &Path,
     change: impl FnOnce(&mut serde_json::Map<String, Value>),
 ) -> Result<(), CliError> {
-    let failed = |error: &dyn std::fmt::Display| {
-        CliError::Failed(format!("failed to write {}: {error}", path.display()))
-    };
-    let mut file: Value = match fs::read(path) {
-        Ok(bytes) => {
-            let text = shoal_protocol::text::decode(&bytes).map_err(|error| failed(&error))?;
-            super::without_nulls(
-                super::parse_file(&text).map_err(|error| failed(&super::error_position(&error)))?,
-            )
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => json!({}),
-        Err(error) => return Err(failed(&error)),
-    };
+    let mut file = read_for_change(path)?;
+
     let settings = file
         .as_object_mut()
-        .ok_or_else(|| failed(&"it has no JSON object"))?;
+        .ok_or_else(|| write_error(path, "it has no JSON object"))?;
     let auths = settings.entry("auths").or_insert(Value::Null);
     if auths.is_null() {
         *auths = json!({});
     }
-    change(
-        auths
-            .as_object_mut()
-            .ok_or_else(|| failed(&"its 'auths' is no JSON object"))?,
-    );
-    write(path, &file).map_err(|error| failed(&error))
+    let auths = auths
+        .as_object_mut()
+        .ok_or_else(|| write_error(path, "its 'auths' is no JSON object"))?;
+
+    change(auths);
+    write(path, &file).map_err(|error| write_error(path, error))
 }
 
-/// Replaces the file as a whole. Only its owner may read it.
+/// Reads the whole file as JSON. A missing file counts as an empty object.
+fn read_for_change(path: &Path) -> Result<Value, CliError> {
+    let bytes = match fs::read(path) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(json!({})),
+        Err(error) => return Err(write_error(path, error)),
+    };
+
+    let text = shoal_protocol::text::decode(&bytes).map_err(|error| write_error(path, error))?;
+    let file = super::parse_file(&text)
+        .map_err(|error| write_error(path, super::error_position(&error)))?;
+    Ok(super::without_nulls(file))
+}
+
+fn write_error(path: &Path, error: impl std::fmt::Display) -> CliError {
+    CliError::Failed(format!("failed to write {}: {error}", path.display()))
+}
+
+/// Replaces the file atomically. Only its owner may read it.
 fn write(path: &Path, file: &Value) -> io::Result<()> {
     let mut text = Vec::new();
-    file.serialize(&mut Serializer::with_formatter(
-        &mut text,
-        PrettyFormatter::with_indent(b"\t"),
-    ))?;
+    let formatter = PrettyFormatter::with_indent(b"\t");
+    file.serialize(&mut Serializer::with_formatter(&mut text, formatter))?;
+
     if let Some(directory) = path.parent() {
         fs::create_dir_all(directory)?;
     }
-    let partial = path.with_extension(format!("json{}", std::process::id()));
-    let store = |mut open: File| {
-        open.write_all(&text)?;
-        open.sync_all()?;
-        fs::rename(&partial, path)
-    };
-    let stored = File::options()
+
+    let temporary = path.with_extension(format!("json{}", std::process::id()));
+    let result = write_and_rename(&temporary, path, &text);
+    if result.is_err() {
+        let _ = fs::remove_file(&temporary);
+    }
+    result
+}
+
+fn write_and_rename(temporary: &Path, path: &Path, text: &[u8]) -> io::Result<()> {
+    let mut file = File::options()
         .write(true)
         .create_new(true)
         .mode(0o600)
-        .open(&partial)
-        .and_then(store);
-    if stored.is_err() {
-        let _ = fs::remove_file(&partial);
-    }
-    stored
+        .open(temporary)?;
+    file.write_all(text)?;
+    file.sync_all()?;
+    fs::rename(temporary, path)
 }
 
 #[cfg(test)]

@@ -49,7 +49,7 @@ struct StoredImage {
 pub(crate) struct Unpinned {
     image: String,
     pub(crate) cause: String,
-    /// True if the registry wants a login, or another one.
+    /// True if the registry requires a login, or rejected the one that was sent.
     pub(crate) is_denied: bool,
     /// True if the daemon's node has an image under the tag that may have been loaded.
     may_be_loaded: bool,
@@ -85,6 +85,7 @@ impl Resolver {
         let Some(reference) = Reference::parse(&template.container_spec.image) else {
             return Ok(None);
         };
+
         let reference = reference.with_default_tag();
         let name = reference.to_string();
         template.container_spec.image.clone_from(&name);
@@ -148,8 +149,10 @@ async fn resolve(
         }
     };
 
-    // The node has another image than the registry: an older one from there, or one that was loaded.
-    if let Some(image) = maybe_loaded.filter(|image| image.id != found.descriptor.digest) {
+    // The node's image differs from the registry's: it is either an older one from there, or one that was loaded.
+    if let Some(image) = maybe_loaded
+        && image.id != found.descriptor.digest
+    {
         let by_digest = format!("{reference}@{}", image.id);
         let response = client.distribution::<Distribution>(&by_digest, auth).await;
         if matches!(response, Err(CliError::Daemon { status: 404, .. })) {
@@ -169,14 +172,16 @@ async fn stored_image(client: &Client, reference: &Reference) -> Option<StoredIm
     client.get(&format!("/images/{reference}/json")).await.ok()
 }
 
-fn write(template: &mut TaskTemplate, mut reference: Reference, answer: Distribution) {
-    let digest = answer.descriptor.digest;
+/// Writes the digest and the platforms that the registry returned into a task template.
+fn write(template: &mut TaskTemplate, mut reference: Reference, distribution: Distribution) {
+    let digest = distribution.descriptor.digest;
     if reference.digest.is_none() && shoal_protocol::image::is_digest(&digest) {
         reference.digest = Some(digest);
         template.container_spec.image = reference.to_string();
     }
-    if !answer.platforms.is_empty() {
-        template.placement.platforms = answer.platforms;
+
+    if !distribution.platforms.is_empty() {
+        template.placement.platforms = distribution.platforms;
         for platform in &mut template.placement.platforms {
             // Docker's client clears the architecture as well, because ARM machines report more specific names.
             if platform.architecture.eq_ignore_ascii_case("arm") {

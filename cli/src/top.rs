@@ -1,4 +1,4 @@
-//! The parts of `shoal top`: readings of the cluster, a state that keys and readings change, and its drawing.
+//! The parts of `shoal top`: snapshots of the cluster, the state that keys and snapshots update, and its rendering.
 //!
 //! All modules except [`poll`] and [`screen`] are pure: the time is an argument, and tests need no terminal.
 

@@ -19,11 +19,11 @@ pub(crate) fn event_fields(event: &ClusterEvent) -> Vec<(String, String)> {
             .iter()
             .map(|(key, value)| (key.as_str(), value.clone())),
     );
-    shown(pairs)
+    displayable(pairs)
 }
 
 pub(crate) fn task_fields(snapshot: &Snapshot, task: &Task) -> Vec<(String, String)> {
-    shown(vec![
+    displayable(vec![
         ("Task", task.id.clone()),
         (
             "Service",
@@ -40,8 +40,11 @@ pub(crate) fn task_fields(snapshot: &Snapshot, task: &Task) -> Vec<(String, Stri
     ])
 }
 
-fn shown(pairs: Vec<(&str, String)>) -> Vec<(String, String)> {
-    let kept = pairs.into_iter().filter(|(_, text)| !text.is_empty());
-    kept.map(|(name, text)| (clean(name), clean(&text)))
+/// Drops the empty fields and cleans the others for the screen.
+fn displayable(pairs: Vec<(&str, String)>) -> Vec<(String, String)> {
+    pairs
+        .into_iter()
+        .filter(|(_, text)| !text.is_empty())
+        .map(|(name, text)| (clean(name), clean(&text)))
         .collect()
 }

@@ -1,6 +1,6 @@
-//! The keys that `shoal top` knows.
+//! The keys that `shoal top` handles.
 
-/// A key with a meaning in this program.
+/// A key that has a function in `shoal top`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Key {
     Up,

@@ -1,4 +1,4 @@
-//! The end of a task's output, through which the user scrolls.
+//! A scrollable view of the tail of a task's output.
 
 use crate::top::keyboard::Key;
 
@@ -8,9 +8,9 @@ pub(crate) struct Log {
     /// Identifier of the task.
     pub(crate) task: String,
     name: String,
-    /// Its lines, oldest first; `None` until the daemon has answered.
+    /// The lines, oldest first; `None` until the daemon has responded.
     lines: Option<Vec<String>>,
-    /// Number of lines below the screen. While there are some, new readings are left out, so that nothing moves.
+    /// Number of lines below the screen. While there are any, updates are ignored, so that the view does not move.
     below: usize,
 }
 
@@ -24,7 +24,7 @@ impl Log {
         }
     }
 
-    /// Applies a new reading.
+    /// Replaces the lines, unless the user has scrolled up.
     pub(crate) fn update(&mut self, text: &str) {
         if self.below == 0 {
             self.lines = Some(text.lines().map(plain).collect());
@@ -33,21 +33,22 @@ impl Log {
 
     /// Scrolls, by pages of `height` lines.
     pub(crate) fn press(&mut self, key: Key, height: usize) {
-        let most = self
+        let below_max = self
             .lines
             .as_ref()
             .map_or(0, Vec::len)
             .saturating_sub(height);
+
         let below = match key {
             Key::Up | Key::Char('k') => self.below + 1,
             Key::Down | Key::Char('j') => self.below.saturating_sub(1),
             Key::PageUp => self.below + height,
             Key::PageDown => self.below.saturating_sub(height),
-            Key::Home | Key::Char('g') => most,
+            Key::Home | Key::Char('g') => below_max,
             Key::End | Key::Char('G') => 0,
             _ => self.below,
         };
-        self.below = below.min(most);
+        self.below = below.min(below_max);
     }
 
     pub(crate) fn title(&self) -> String {
@@ -60,36 +61,38 @@ impl Log {
         format!(" Log of {}{state} ", self.name)
     }
 
-    /// Returns the rows for a screen, oldest first. Long lines take several.
+    /// Returns the rows for a screen, oldest first. Long lines are wrapped.
     pub(crate) fn rows(&self, width: usize, height: usize) -> Vec<String> {
-        let lines = self.lines.iter().flatten().rev().skip(self.below);
-        let wrapped = lines.flat_map(|line| {
-            let letters: Vec<char> = line.chars().collect();
-            let rows: Vec<String> = letters
-                .chunks(width.max(1))
-                .map(String::from_iter)
-                .collect();
-            let empty = rows.is_empty().then(String::new);
-            rows.into_iter().rev().chain(empty)
-        });
-        let mut rows: Vec<String> = wrapped.take(height).collect();
+        let newest_first = self.lines.iter().flatten().rev().skip(self.below);
+        let mut rows: Vec<String> = newest_first
+            .flat_map(|line| wrap_line(line, width).into_iter().rev())
+            .take(height)
+            .collect();
         rows.reverse();
         rows
     }
 }
 
-/// Removes colours and all else by which a line could control the terminal. Source: ECMA-48, "Control sequences".
+/// Splits a line into rows of `width` characters. An empty line takes one row.
+fn wrap_line(line: &str, width: usize) -> Vec<String> {
+    if line.is_empty() {
+        return vec![String::new()];
+    }
+    let chars: Vec<char> = line.chars().collect();
+    chars.chunks(width.max(1)).map(String::from_iter).collect()
+}
+
+/// Removes colours and anything else that could control the terminal. Source: ECMA-48, "Control sequences".
 fn plain(line: &str) -> String {
     let mut parts = line.split("\u{1b}[");
-    let first = parts.next().unwrap_or_default();
-    let rest = parts.map(|part| {
-        part.split_once(|letter| ('@'..='~').contains(&letter))
-            .map_or("", |(_, text)| text)
-    });
-    let letters = std::iter::once(first).chain(rest).flat_map(str::chars);
-    letters
-        .map(|letter| if letter.is_control() { ' ' } else { letter })
-        .collect()
+    let mut text = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        // A sequence ends with its first character in this range.
+        if let Some((_, after)) = part.split_once(|char| ('@'..='~').contains(&char)) {
+            text.push_str(after);
+        }
+    }
+    text.replace(char::is_control, " ")
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The lists of `shoal top`, and whose tasks they show.
+//! The panes of `shoal top`, and the scope of the task list.
 
 use shoal_protocol::docker_api::Task;
 

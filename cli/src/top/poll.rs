@@ -1,4 +1,4 @@
-//! Polls the daemon and follows its events. Continues when an unreachable daemon is back.
+//! Polls the daemon and follows its events. Resumes when an unreachable daemon comes back.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,7 @@ use tokio::sync::watch::Receiver;
 use tokio::time::{sleep, timeout};
 
 use super::snapshot::{ClusterEvent, Snapshot};
-use crate::client::{Client, escape};
+use crate::client::{Client, escape, response_timeout};
 use crate::error::CliError;
 use crate::lines::Lines;
 use crate::multiplex::FrameDecoder;
@@ -15,28 +15,28 @@ use crate::time::{SECOND_NANOS, now_nanos};
 use crate::top::traffic::Traffic;
 use crate::usage::Usages;
 
-/// Timeout for one reading of the cluster.
+/// Timeout for reading one snapshot of the cluster.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause after a slow reading as a multiple of its duration, so that a large cluster is not kept busy by readings.
+/// Minimum delay after a poll as a multiple of its duration, so that polling does not keep a large cluster busy.
 const SLOW_POLL_FACTOR: u32 = 4;
 /// Time between two attempts to follow the events.
 const EVENTS_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Age in seconds up to which earlier events are shown.
 const PAST_SECONDS: i128 = 15 * 60;
-/// Number of lines that are read of a task's output.
+/// Number of lines that are read from the end of a task's output.
 const LOG_LINES: usize = 500;
 
 /// An update for the screen.
 pub(crate) enum Update {
-    /// A new reading of the cluster.
+    /// A new snapshot of the cluster.
     Snapshot(Box<Snapshot>),
-    /// Error of a failed reading.
+    /// The error of a failed poll.
     Failed(String),
     /// New resource usage of the tasks.
     Usages(Usages),
     /// A new event.
     Event(ClusterEvent),
-    /// A task, and the end of its output or why there is none.
+    /// A task's identifier, and the tail of its output or an error message.
     Log(String, String),
 }
 
@@ -53,29 +53,26 @@ pub(crate) async fn read_cluster(client: &Client) -> Result<Snapshot, CliError> 
         };
         Ok(snapshot.sorted())
     };
-    let late = || {
-        CliError::Failed(format!(
-            "the daemon did not answer within {} s",
-            SNAPSHOT_TIMEOUT.as_secs()
-        ))
-    };
+
     timeout(SNAPSHOT_TIMEOUT, snapshot)
         .await
-        .map_err(|_| late())?
+        .map_err(|_| response_timeout(SNAPSHOT_TIMEOUT))?
 }
 
 /// Reads the state of the cluster every `interval` until the receiver is closed.
 pub(crate) async fn snapshots(client: &Client, interval: Duration, updates: &Sender<Update>) {
-    let mut pause = interval;
+    let mut delay = interval;
     loop {
-        sleep(pause).await;
+        sleep(delay).await;
+
         let started = Instant::now();
-        let item = match read_cluster(client).await {
+        let update = match read_cluster(client).await {
             Ok(snapshot) => Update::Snapshot(Box::new(snapshot)),
             Err(error) => Update::Failed(error.to_string()),
         };
-        pause = interval.max(started.elapsed() * SLOW_POLL_FACTOR);
-        if updates.send(item).await.is_err() {
+        delay = interval.max(started.elapsed() * SLOW_POLL_FACTOR);
+
+        if updates.send(update).await.is_err() {
             return;
         }
     }
@@ -98,7 +95,7 @@ pub(crate) async fn usages(client: &Client, interval: Duration, updates: &Sender
     }
 }
 
-/// Reads the output of the task that is `wanted` at once and every `interval`, until the receiver is closed.
+/// Reads the output of the `wanted` task when that changes and every `interval`, until the receiver is closed.
 pub(crate) async fn logs(
     client: &Client,
     interval: Duration,
@@ -108,35 +105,33 @@ pub(crate) async fn logs(
     loop {
         let task = wanted.borrow_and_update().clone();
         if let Some(task) = task {
-            let text = output(client, &task)
+            let text = read_log(client, &task)
                 .await
                 .unwrap_or_else(|error| error.to_string());
             if updates.send(Update::Log(task, text)).await.is_err() {
                 return;
             }
         }
+
         if let Ok(Err(_)) = timeout(interval, wanted.changed()).await {
             return;
         }
     }
 }
 
-async fn output(client: &Client, task: &str) -> Result<String, CliError> {
-    let mut framed = Vec::new();
-    let mut pieces = FrameDecoder::default();
+async fn read_log(client: &Client, task: &str) -> Result<String, CliError> {
+    let path = format!(
+        "/tasks/{}/logs?stdout=1&stderr=1&tail={LOG_LINES}",
+        escape(task)
+    );
+    let mut body = Vec::new();
+    client.get_to(&path, &mut body).await?;
+
+    let mut frames = FrameDecoder::default();
+    frames.feed(&body);
     let mut text = Vec::new();
-    client
-        .get_to(
-            &format!(
-                "/tasks/{}/logs?stdout=1&stderr=1&tail={LOG_LINES}",
-                escape(task)
-            ),
-            &mut framed,
-        )
-        .await?;
-    pieces.feed(&framed);
-    while let Some((_, piece)) = pieces.next()? {
-        text.extend(piece);
+    while let Some((_, payload)) = frames.next()? {
+        text.extend(payload);
     }
     Ok(String::from_utf8_lossy(&text).into_owned())
 }
@@ -145,13 +140,13 @@ async fn output(client: &Client, task: &str) -> Result<String, CliError> {
 pub(crate) async fn events(client: &Client, updates: &Sender<Update>) {
     let mut since = now_nanos() - PAST_SECONDS * SECOND_NANOS;
     while !updates.is_closed() {
-        // An error needs no report: either the readings fail as well, or the events continue where they ended.
+        // An error needs no report: either the snapshots fail as well, or the events resume where they stopped.
         let _ = follow(client, &mut since, updates).await;
         sleep(EVENTS_RETRY_DELAY).await;
     }
 }
 
-/// Sends events from `since` on, and moves `since` behind each of them.
+/// Sends the events from `since` on, and advances `since` past each of them.
 async fn follow(
     client: &Client,
     since: &mut i128,
@@ -163,6 +158,7 @@ async fn follow(
         *since % SECOND_NANOS
     );
     let mut lines = Lines::new(client.stream(&path).await?);
+
     while let Some(line) = lines.next().await? {
         let Some(event) = ClusterEvent::parse(&line) else {
             continue;
@@ -170,6 +166,7 @@ async fn follow(
         if event.is_overflow() {
             return Ok(());
         }
+
         *since = (*since).max(i128::from(event.nanos) + 1);
         if updates.send(Update::Event(event)).await.is_err() {
             return Ok(());

@@ -6,7 +6,7 @@ use crate::wrap::wrap;
 const MARK_COLUMNS: usize = 3;
 
 /// Returns the problems in full if they fit. Otherwise those that name a command come first, and the last line counts
-/// those that are cut or left out.
+/// those that are truncated or omitted.
 pub(crate) fn lines(problems: &[String], width: usize, lines_max: usize) -> Vec<String> {
     let all: Vec<String> = problems
         .iter()
@@ -19,17 +19,17 @@ pub(crate) fn lines(problems: &[String], width: usize, lines_max: usize) -> Vec<
     let mut problems: Vec<&String> = problems.iter().collect();
     problems.sort_by_key(|problem| !problem.contains("shoal "));
 
-    let room = lines_max.saturating_sub(1).max(1);
+    let capacity = lines_max.saturating_sub(1).max(1);
     let mut lines = Vec::new();
     let mut hidden = 0;
     for problem in problems {
         lines.extend(marked(problem, width));
-        if lines.len() > room {
+        if lines.len() > capacity {
             hidden += 1;
         }
     }
 
-    lines.truncate(room);
+    lines.truncate(capacity);
     lines.push(format!("   … {hidden} not shown in full: shoal status"));
     lines.truncate(lines_max);
     lines

@@ -4,9 +4,10 @@ use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span};
-use ratatui::widgets::{Block, Clear, Paragraph, Wrap};
+use ratatui::widgets::{Block, Clear, Padding, Paragraph, Wrap};
 use shoal_protocol::docker_api::Service;
 
+use crate::top::log::Log;
 use crate::top::pane::Pane;
 use crate::top::problems;
 use crate::top::rows::{Cell, Column, Row, Tone, clean, columns, layout};
@@ -45,29 +46,25 @@ pub(crate) struct Theme {
 
 impl Theme {
     fn style(self, tone: Tone) -> Style {
-        let coloured = |colour| {
-            if self.colours {
-                Style::new().fg(colour)
-            } else {
-                Style::new()
-            }
-        };
         match tone {
             Tone::Plain => Style::new(),
             Tone::Quiet => Style::new().add_modifier(Modifier::DIM),
-            Tone::Well => coloured(Color::Green),
-            Tone::Busy => coloured(Color::Yellow),
+            Tone::Healthy => self.coloured(Color::Green),
+            Tone::Busy => self.coloured(Color::Yellow),
             // Errors stand out even without colours.
-            Tone::Bad => coloured(Color::Red).add_modifier(Modifier::BOLD),
+            Tone::Bad => self.coloured(Color::Red).add_modifier(Modifier::BOLD),
         }
     }
 
     fn accent(self) -> Style {
-        let style = Style::new().add_modifier(Modifier::BOLD);
+        self.coloured(Color::Cyan).add_modifier(Modifier::BOLD)
+    }
+
+    fn coloured(self, colour: Color) -> Style {
         if self.colours {
-            style.fg(Color::Cyan)
+            Style::new().fg(colour)
         } else {
-            style
+            Style::new()
         }
     }
 }
@@ -85,26 +82,27 @@ struct Areas {
 }
 
 impl Areas {
-    /// Divides the screen. Areas without room get a height of 0; the list has priority.
+    /// Divides the screen. Areas that do not fit get a height of 0; the list has priority.
     fn divide(area: Rect, state: &State) -> Self {
-        let one = |yes: bool| Constraint::Length(u16::from(yes));
         let problem_count = problem_lines(state, area).len();
         let events = if area.height >= EVENTS_HEIGHT_MIN && state.pane() != Pane::Events {
             EVENTS_SHOWN + 1
         } else {
             0
         };
+
         let [head, problems, tabs, title, headings, list, events, foot] = Layout::vertical([
-            one(area.height >= 5),
+            one_row_if(area.height >= 5),
             Constraint::Length(u16::try_from(problem_count).unwrap_or(u16::MAX)),
-            one(area.height >= 6),
-            one(area.height >= 8),
-            one(area.height >= 3),
+            one_row_if(area.height >= 6),
+            one_row_if(area.height >= 8),
+            one_row_if(area.height >= 3),
             Constraint::Min(1),
             Constraint::Length(events),
-            one(area.height >= 2),
+            one_row_if(area.height >= 2),
         ])
         .areas(area);
+
         Self {
             head,
             problems,
@@ -118,6 +116,10 @@ impl Areas {
     }
 }
 
+fn one_row_if(fits: bool) -> Constraint {
+    Constraint::Length(u16::from(fits))
+}
+
 /// Returns the number of list rows that fit on the screen.
 pub(crate) fn height_of_list(area: Rect, state: &State) -> usize {
     usize::from(Areas::divide(area, state).list.height)
@@ -129,45 +131,37 @@ pub(crate) fn draw(frame: &mut Frame<'_>, state: &State, theme: Theme) {
     if area.is_empty() {
         return;
     }
-    let places = Areas::divide(area, state);
-    frame.render_widget(header(state, theme), places.head);
+
+    let areas = Areas::divide(area, state);
+    frame.render_widget(header(state, theme), areas.head);
     frame.render_widget(
         Paragraph::new(problem_lines(state, area).join("\n")).style(theme.style(Tone::Bad)),
-        places.problems,
+        areas.problems,
     );
-    frame.render_widget(tabs(state, theme, places.tabs.width), places.tabs);
+    frame.render_widget(tabs(state, theme, areas.tabs.width), areas.tabs);
     frame.render_widget(
         Line::styled(format!(" {}", state.title()), theme.accent()),
-        places.title,
+        areas.title,
     );
-    list(frame, state, theme, &places);
-    events(frame, state, theme, places.events);
-    frame.render_widget(footer(state, theme), places.foot);
+    draw_list(frame, state, theme, &areas);
+    draw_events(frame, state, theme, areas.events);
+    frame.render_widget(footer(state, theme), areas.foot);
+
     match state.overlay() {
         None => {}
         Some(Overlay::Help) => {
             let lines = HELP.map(|(key, what)| (key.to_owned(), what.to_owned()));
-            overlay(frame, theme, " Keys ", &lines);
+            draw_overlay(frame, theme, " Keys ", &lines);
         }
-        Some(Overlay::Details(lines)) => overlay(frame, theme, " Details ", lines),
-        Some(Overlay::Log(log)) => {
-            let block = Block::bordered()
-                .title(Span::styled(log.title(), theme.accent()))
-                .title_bottom(" Esc back ");
-            let inside = block.inner(area);
-            let rows = log.rows(usize::from(inside.width), usize::from(inside.height));
-            frame.render_widget(Clear, area);
-            frame.render_widget(
-                Paragraph::new(rows.into_iter().map(Line::raw).collect::<Vec<_>>()).block(block),
-                area,
-            );
-        }
+        Some(Overlay::Details(lines)) => draw_overlay(frame, theme, " Details ", lines),
+        Some(Overlay::Log(log)) => draw_log(frame, theme, log),
     }
 }
 
 fn header(state: &State, theme: Theme) -> Line<'static> {
     let snapshot = state.snapshot();
     let status = &snapshot.status;
+    let nodes = status.nodes.len();
     let ready = status
         .nodes
         .iter()
@@ -180,8 +174,7 @@ fn header(state: &State, theme: Theme) -> Line<'static> {
         .fold((0, 0), |(running, wanted), counts| {
             (running + counts.0, wanted + counts.1)
         });
-    let good = |yes: bool| if yes { Tone::Well } else { Tone::Bad };
-    let yes = |yes: bool| if yes { "yes" } else { "no" };
+
     let mut spans = vec![Span::styled(
         format!(" shoal {}", clean(snapshot.hostname(&status.node))),
         theme.accent(),
@@ -189,35 +182,36 @@ fn header(state: &State, theme: Theme) -> Line<'static> {
     for (name, value, tone) in [
         (
             "nodes",
-            format!("{ready}/{}", status.nodes.len()),
-            good(ready == status.nodes.len()),
+            format!("{ready}/{nodes}"),
+            Tone::healthy_or_bad(ready == nodes),
         ),
         (
             "tasks",
             format!("{running}/{wanted}"),
-            if running >= wanted {
-                Tone::Well
-            } else {
-                Tone::Busy
-            },
+            Tone::healthy_or_busy(running >= wanted),
         ),
-        ("quorum", yes(status.quorum).to_owned(), good(status.quorum)),
+        (
+            "quorum",
+            yes_or_no(status.quorum),
+            Tone::healthy_or_bad(status.quorum),
+        ),
         (
             "in sync",
-            yes(status.agree).to_owned(),
-            if status.agree { Tone::Well } else { Tone::Busy },
+            yes_or_no(status.agree),
+            Tone::healthy_or_busy(status.agree),
         ),
         ("services", snapshot.services.len().to_string(), Tone::Plain),
     ] {
         spans.push(Span::raw(format!("  {name} ")));
         spans.push(Span::styled(value, theme.style(tone)));
     }
+
     if let Some(oldest) = status
         .standbys
         .iter()
         .max_by_key(|copy| copy.age_seconds.unwrap_or(u64::MAX))
     {
-        let tone = good(status.standbys.iter().all(|copy| copy.problem.is_empty()));
+        let tone = Tone::healthy_or_bad(status.standbys.iter().all(|copy| copy.problem.is_empty()));
         spans.extend([
             Span::raw("  standby "),
             Span::styled(oldest.age(), theme.style(tone)),
@@ -226,7 +220,11 @@ fn header(state: &State, theme: Theme) -> Line<'static> {
     Line::from(spans)
 }
 
-/// Returns the lines with the cluster's problems, or with the reason why the daemon does not answer.
+fn yes_or_no(value: bool) -> String {
+    if value { "yes" } else { "no" }.to_owned()
+}
+
+/// Returns the lines with the cluster's problems, or with the reason why the daemon does not respond.
 fn problem_lines(state: &State, area: Rect) -> Vec<String> {
     let width = usize::from(area.width);
     let lines_max = usize::from(area.height / ROWS_PER_PROBLEM_LINE);
@@ -240,70 +238,63 @@ fn problem_lines(state: &State, area: Rect) -> Vec<String> {
     }
 }
 
+/// Returns the tab bar. If it is too wide, only the active tab shows its name.
 fn tabs(state: &State, theme: Theme, width: u16) -> Line<'static> {
-    let names = |all: bool| {
-        let tab = |(index, pane): (usize, &Pane)| {
-            let is_shown = *pane == state.pane();
-            let name = if all || is_shown {
-                format!(" {}", pane.name())
-            } else {
-                String::new()
-            };
-            let style = if is_shown {
-                theme.accent().add_modifier(Modifier::REVERSED)
-            } else {
-                Style::new()
-            };
-            [
-                Span::styled(format!(" {}{name} ", index + 1), style),
-                Span::raw(" "),
-            ]
-        };
-        Line::from_iter(Pane::ALL.iter().enumerate().flat_map(tab))
-    };
-    let whole = names(true);
-    if whole.width() <= usize::from(width) {
-        whole
+    let full = tab_bar(state.pane(), theme, true);
+    if full.width() <= usize::from(width) {
+        full
     } else {
-        names(false)
+        tab_bar(state.pane(), theme, false)
     }
 }
 
-fn list(frame: &mut Frame<'_>, state: &State, theme: Theme, places: &Areas) {
-    let shown = state.layout(usize::from(places.list.width.saturating_sub(2)));
+fn tab_bar(active: Pane, theme: Theme, shows_all_names: bool) -> Line<'static> {
+    let mut spans = Vec::new();
+    for (index, pane) in Pane::ALL.into_iter().enumerate() {
+        let name = if shows_all_names || pane == active {
+            format!(" {}", pane.name())
+        } else {
+            String::new()
+        };
+        let style = if pane == active {
+            theme.accent().add_modifier(Modifier::REVERSED)
+        } else {
+            Style::new()
+        };
+
+        spans.push(Span::styled(format!(" {}{name} ", index + 1), style));
+        spans.push(Span::raw(" "));
+    }
+    Line::from(spans)
+}
+
+fn draw_list(frame: &mut Frame<'_>, state: &State, theme: Theme, areas: &Areas) {
+    let shown = state.layout(usize::from(areas.list.width.saturating_sub(2)));
     let columns = columns(state.pane());
-    let headings = shown.iter().map(|(index, width)| {
-        let column = &columns[*index];
-        Span::styled(
-            padded(column.heading, *width, column.number) + "  ",
-            theme.style(Tone::Quiet),
-        )
-    });
-    frame.render_widget(
-        Line::from_iter([Span::raw(" ")].into_iter().chain(headings)),
-        places.headings,
-    );
-    let (rows, chosen) = state.visible();
+    frame.render_widget(heading_line(&shown, columns, theme), areas.headings);
+
+    let (rows, selected) = state.visible();
     if rows.is_empty() {
         let text = if state.rows().is_empty() {
             "  No entries."
         } else {
             ""
         };
-        frame.render_widget(Line::styled(text, theme.style(Tone::Quiet)), places.list);
+        frame.render_widget(Line::styled(text, theme.style(Tone::Quiet)), areas.list);
     }
-    for (place, (row, y)) in rows
+
+    for (index, (row, y)) in rows
         .iter()
-        .zip(places.list.top()..places.list.bottom())
+        .zip(areas.list.top()..areas.list.bottom())
         .enumerate()
     {
         let area = Rect {
             y,
             height: 1,
-            ..places.list
+            ..areas.list
         };
-        frame.render_widget(line(row, &shown, columns, theme), area);
-        if place == chosen {
+        frame.render_widget(row_line(row, &shown, columns, theme), area);
+        if index == selected {
             // The reset removes the colours of the cells, so that the whole row has one colour.
             frame
                 .buffer_mut()
@@ -312,60 +303,82 @@ fn list(frame: &mut Frame<'_>, state: &State, theme: Theme, places: &Areas) {
     }
 }
 
-fn line(row: &Row, shown: &[(usize, usize)], columns: &[Column], theme: Theme) -> Line<'static> {
-    let cell = |(index, width): &(usize, usize)| {
-        let Cell { text, tone } = &row.cells[*index];
-        Span::styled(
-            padded(text, *width, columns[*index].number) + "  ",
-            theme.style(*tone),
-        )
-    };
-    Line::from_iter([Span::raw(" ")].into_iter().chain(shown.iter().map(cell)))
+fn heading_line(shown: &[(usize, usize)], columns: &[Column], theme: Theme) -> Line<'static> {
+    let mut spans = vec![Span::raw(" ")];
+    for &(index, width) in shown {
+        let text = padded(columns[index].heading, width, columns[index].is_number);
+        spans.push(Span::styled(text + "  ", theme.style(Tone::Quiet)));
+    }
+    Line::from(spans)
 }
 
-/// Cuts or pads a text to an exact width in terminal columns.
+fn row_line(
+    row: &Row,
+    shown: &[(usize, usize)],
+    columns: &[Column],
+    theme: Theme,
+) -> Line<'static> {
+    let mut spans = vec![Span::raw(" ")];
+    for &(index, width) in shown {
+        let Cell { text, tone } = &row.cells[index];
+        let text = padded(text, width, columns[index].is_number);
+        spans.push(Span::styled(text + "  ", theme.style(*tone)));
+    }
+    Line::from(spans)
+}
+
+/// Truncates or pads a string to an exact width in terminal columns.
 fn padded(text: &str, width: usize, is_number: bool) -> String {
-    let mut kept = String::new();
-    let wide = |text: &str| Span::raw(text).width();
-    if wide(text) <= width {
-        kept.push_str(text);
-    } else {
-        for char in text.chars() {
-            if wide(&kept) + wide(char.encode_utf8(&mut [0; 4])) + 1 > width {
-                break;
-            }
-            kept.push(char);
-        }
-        if width > 0 {
-            kept.push('…');
-        }
-    }
-    let blanks = " ".repeat(width.saturating_sub(wide(&kept)));
+    let text = truncated(text, width);
+    let padding = " ".repeat(width.saturating_sub(display_width(&text)));
     if is_number {
-        blanks + &kept
+        padding + &text
     } else {
-        kept + &blanks
+        text + &padding
     }
 }
 
-fn events(frame: &mut Frame<'_>, state: &State, theme: Theme, area: Rect) {
+/// Truncates a string with an ellipsis if it is wider than `width` terminal columns.
+fn truncated(text: &str, width: usize) -> String {
+    if display_width(text) <= width {
+        return text.to_owned();
+    }
+
+    let mut kept = String::new();
+    for char in text.chars() {
+        if display_width(&kept) + display_width(char.encode_utf8(&mut [0; 4])) + 1 > width {
+            break;
+        }
+        kept.push(char);
+    }
+    if width > 0 {
+        kept.push('…');
+    }
+    kept
+}
+
+fn display_width(text: &str) -> usize {
+    Span::raw(text).width()
+}
+
+fn draw_events(frame: &mut Frame<'_>, state: &State, theme: Theme, area: Rect) {
     if area.height == 0 {
         return;
     }
+
     let heading = Rect { height: 1, ..area };
     frame.render_widget(Line::styled(" Events", theme.accent()), heading);
+
     let rows = state.latest_events(usize::from(EVENTS_SHOWN));
     let columns = columns(Pane::Events);
     let shown = layout(columns, &rows, usize::from(area.width.saturating_sub(2)));
     for (row, y) in rows.iter().zip(area.top() + 1..area.bottom()) {
-        frame.render_widget(
-            line(row, &shown, columns, theme),
-            Rect {
-                y,
-                height: 1,
-                ..area
-            },
-        );
+        let row_area = Rect {
+            y,
+            height: 1,
+            ..area
+        };
+        frame.render_widget(row_line(row, &shown, columns, theme), row_area);
     }
 }
 
@@ -376,11 +389,12 @@ fn footer(state: &State, theme: Theme) -> Line<'static> {
             Span::styled(" ", Style::new().add_modifier(Modifier::REVERSED)),
         ]);
     }
+
     let enter = match state.pane() {
         Pane::Nodes | Pane::Services | Pane::Leases | Pane::Ports | Pane::Routes => "tasks",
         Pane::Tasks | Pane::Events => "details",
     };
-    let keys = [
+    let mut keys = vec![
         ("q", "quit"),
         ("?", "help"),
         ("Enter", enter),
@@ -388,40 +402,64 @@ fn footer(state: &State, theme: Theme) -> Line<'static> {
         ("Tab", "pane"),
         ("Esc", "back"),
     ];
-    let key = |(key, what): (&'static str, &'static str)| {
-        [
-            Span::styled(format!(" {key} "), theme.accent()),
-            Span::styled(format!("{what} "), theme.style(Tone::Quiet)),
-        ]
-    };
-    let log = (state.pane() == Pane::Tasks).then_some(("o", "log"));
-    Line::from_iter(keys.into_iter().chain(log).flat_map(key))
+    if state.pane() == Pane::Tasks {
+        keys.push(("o", "log"));
+    }
+
+    let mut spans = Vec::new();
+    for (key, what) in keys {
+        spans.push(Span::styled(format!(" {key} "), theme.accent()));
+        spans.push(Span::styled(format!("{what} "), theme.style(Tone::Quiet)));
+    }
+    Line::from(spans)
 }
 
-fn overlay(frame: &mut Frame<'_>, theme: Theme, title: &'static str, lines: &[(String, String)]) {
+/// Draws a task's log over the whole screen.
+fn draw_log(frame: &mut Frame<'_>, theme: Theme, log: &Log) {
     let area = frame.area();
-    let names = lines
+    let block = Block::bordered()
+        .title(Span::styled(log.title(), theme.accent()))
+        .title_bottom(" Esc back ");
+    let inside = block.inner(area);
+    let rows = log.rows(usize::from(inside.width), usize::from(inside.height));
+    let lines: Vec<Line<'_>> = rows.into_iter().map(Line::raw).collect();
+
+    frame.render_widget(Clear, area);
+    frame.render_widget(Paragraph::new(lines).block(block), area);
+}
+
+/// Draws a centred window with names and their values.
+fn draw_overlay(
+    frame: &mut Frame<'_>,
+    theme: Theme,
+    title: &'static str,
+    lines: &[(String, String)],
+) {
+    let area = frame.area();
+    let name_width = lines
         .iter()
         .map(|(name, _)| name.chars().count())
         .max()
         .unwrap_or(0);
-    let texts = lines
+    let text_width = lines
         .iter()
         .map(|(_, text)| text.chars().count())
         .max()
         .unwrap_or(0);
-    let width = u16::try_from(names + texts + 6)
+    let width = u16::try_from(name_width + text_width + 6)
         .unwrap_or(u16::MAX)
         .min(area.width);
+
     let text: Vec<Line<'_>> = lines
         .iter()
         .map(|(name, text)| {
             Line::from_iter([
-                Span::styled(format!("{name:<names$}  "), theme.accent()),
+                Span::styled(format!("{name:<name_width$}  "), theme.accent()),
                 Span::raw(text.as_str()),
             ])
         })
         .collect();
+
     let inside = usize::from(width.saturating_sub(4)).max(1);
     let rows: usize = text
         .iter()
@@ -429,19 +467,20 @@ fn overlay(frame: &mut Frame<'_>, theme: Theme, title: &'static str, lines: &[(S
         .sum();
     // One more row than computed, because wrapping at words may need it.
     let height = u16::try_from(rows + 3).unwrap_or(u16::MAX).min(area.height);
-    let place = Rect {
+    let window = Rect {
         x: area.x + (area.width - width) / 2,
         y: area.y + (area.height - height) / 2,
         width,
         height,
     };
+
     let block = Block::bordered()
         .title(title)
-        .padding(ratatui::widgets::Padding::horizontal(1));
-    frame.render_widget(Clear, place);
+        .padding(Padding::horizontal(1));
+    frame.render_widget(Clear, window);
     frame.render_widget(
         Paragraph::new(text).wrap(Wrap { trim: true }).block(block),
-        place,
+        window,
     );
 }
 

@@ -1,13 +1,13 @@
-//! The rows of each pane, built from a reading of the cluster.
+//! The rows of each pane, built from a snapshot of the cluster.
 
 use std::collections::{BTreeMap, VecDeque};
 
-use shoal_protocol::docker_api::{Node, Service, Task};
-use shoal_protocol::spec::{LABEL_STACK, PublishMode};
-
 use shoal_protocol::TaskState;
+use shoal_protocol::docker_api::{Node, Service, Task};
+use shoal_protocol::http::RouteStatus;
 use shoal_protocol::json::variant_name;
-use shoal_protocol::spec::Availability;
+use shoal_protocol::spec::{Availability, LABEL_STACK, PublishMode};
+use shoal_protocol::status::LeaseReport;
 use shoal_protocol::units::{bytes_size, cpus, human_size};
 use shoal_protocol::value::UpdateState;
 
@@ -17,11 +17,13 @@ use crate::flags::ports;
 use crate::output::{capital, short_id};
 use crate::time;
 use crate::top::pane::{Pane, Scope};
-use crate::top::traffic::{Port, Rate};
+use crate::top::traffic::{Counters, Port, Rate};
 use crate::usage::{Usages, percent};
 
 /// Upper bound on the length of a cell's text; longer texts never fit on a screen.
 const CELL_CHARS_MAX: usize = 200;
+/// Minimum width to which a column may shrink.
+const SHRUNK_WIDTH_MIN: usize = 12;
 
 /// The meaning of a text, which decides its style.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,12 +32,26 @@ pub(crate) enum Tone {
     Plain,
     /// Less important text.
     Quiet,
-    /// Healthy or successful.
-    Well,
+    /// Something that is healthy or has succeeded.
+    Healthy,
     /// Something in progress.
     Busy,
     /// Something that is wrong.
     Bad,
+}
+
+impl Tone {
+    pub(crate) fn healthy_or_bad(is_healthy: bool) -> Self {
+        if is_healthy { Self::Healthy } else { Self::Bad }
+    }
+
+    pub(crate) fn healthy_or_busy(is_healthy: bool) -> Self {
+        if is_healthy {
+            Self::Healthy
+        } else {
+            Self::Busy
+        }
+    }
 }
 
 /// A cell of a row. Its text has no control characters.
@@ -48,7 +64,7 @@ pub(crate) struct Cell {
 /// A row of a pane.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Row {
-    /// Identifies the row in later readings.
+    /// Identifies the row across snapshots.
     pub(crate) id: String,
     /// Cells, one for each column.
     pub(crate) cells: Vec<Cell>,
@@ -59,28 +75,28 @@ pub(crate) struct Row {
 pub(crate) struct Column {
     pub(crate) heading: &'static str,
     /// Upper bound on the width in characters.
-    pub(crate) most: usize,
-    /// Priority for leaving the column out on narrow screens: the highest number goes first, 0 always stays.
-    pub(crate) spare: u8,
+    pub(crate) width_max: usize,
+    /// Priority for hiding the column on narrow screens: the highest number goes first, 0 always stays.
+    pub(crate) hide_priority: u8,
     /// True for numbers, which are aligned to the right.
-    pub(crate) number: bool,
+    pub(crate) is_number: bool,
 }
 
-const fn column(heading: &'static str, most: usize, spare: u8) -> Column {
+const fn column(heading: &'static str, width_max: usize, hide_priority: u8) -> Column {
     Column {
         heading,
-        most,
-        spare,
-        number: false,
+        width_max,
+        hide_priority,
+        is_number: false,
     }
 }
 
-const fn number(heading: &'static str, most: usize, spare: u8) -> Column {
+const fn number(heading: &'static str, width_max: usize, hide_priority: u8) -> Column {
     Column {
         heading,
-        most,
-        spare,
-        number: true,
+        width_max,
+        hide_priority,
+        is_number: true,
     }
 }
 
@@ -172,7 +188,7 @@ const EVENTS: [Column; 5] = [
 
 /// The data from which rows are built.
 pub(crate) struct Source<'a> {
-    /// The latest reading of the cluster.
+    /// The latest snapshot of the cluster.
     pub(crate) snapshot: &'a Snapshot,
     /// Traffic of each published port.
     pub(crate) rates: &'a BTreeMap<Port, Rate>,
@@ -183,8 +199,8 @@ pub(crate) struct Source<'a> {
     /// The service or node whose tasks are shown; `None` shows all tasks.
     pub(crate) scope: Option<&'a Scope>,
     /// True to include past tasks.
-    pub(crate) ended: bool,
-    /// The present time in nanoseconds since 1970.
+    pub(crate) shows_past_tasks: bool,
+    /// The current time in nanoseconds since 1970.
     pub(crate) now: i128,
 }
 
@@ -204,55 +220,39 @@ impl Source<'_> {
 
     fn nodes(&self) -> Vec<Row> {
         let mut running: BTreeMap<&str, usize> = BTreeMap::new();
-        for task in self
-            .snapshot
-            .tasks
-            .iter()
-            .filter(|task| task.status.state == TaskState::Running)
-        {
-            *running.entry(&task.node_id).or_default() += 1;
+        for task in &self.snapshot.tasks {
+            if task.status.state == TaskState::Running {
+                *running.entry(&task.node_id).or_default() += 1;
+            }
         }
-        let tasks = |node: &Node| running.get(node.id.as_str()).copied().unwrap_or(0);
+
         self.snapshot
             .nodes
             .iter()
-            .map(|node| self.node(node, tasks(node)))
+            .map(|node| self.node(node, running.get(node.id.as_str()).copied().unwrap_or(0)))
             .collect()
     }
 
     fn node(&self, node: &Node, running: usize) -> Row {
-        let seen = self
-            .snapshot
-            .status
-            .nodes
-            .iter()
-            .find(|seen| seen.id == node.id);
-        let state = seen.map_or_else(
-            || variant_name(&node.status.state),
-            |seen| seen.state.clone(),
-        );
-        let manager = node
-            .manager_status
-            .as_ref()
-            .map_or_else(String::new, |manager| {
-                if manager.leader {
-                    "Leader".to_owned()
-                } else {
-                    capital(&variant_name(&manager.reachability))
-                }
-            });
+        let status = &self.snapshot.status;
+        let state = match status.nodes.iter().find(|report| report.id == node.id) {
+            Some(report) => report.state.clone(),
+            None => variant_name(&node.status.state),
+        };
+        let manager = match &node.manager_status {
+            Some(manager) if manager.leader => "Leader".to_owned(),
+            Some(manager) => capital(&variant_name(&manager.reachability)),
+            None => String::new(),
+        };
         let availability = node.spec.availability;
         let availability_tone = if availability == Availability::Active {
             Tone::Plain
         } else {
             Tone::Busy
         };
-        let own = if node.id == self.snapshot.status.node {
-            " *"
-        } else {
-            ""
-        };
+        let own = if node.id == status.node { " *" } else { "" };
         let resources = &node.description.resources;
+
         row(
             &node.id,
             [
@@ -261,7 +261,7 @@ impl Source<'_> {
                 toned(capital(&variant_name(&availability)), availability_tone),
                 plain(manager),
                 plain(running),
-                plain(self.snapshot.status.held_by(&node.id)),
+                plain(status.held_by(&node.id)),
                 plain(cpus(resources.nano_cpus)),
                 plain(bytes_size(resources.memory_bytes)),
                 quiet(&node.description.engine.engine_version),
@@ -280,54 +280,38 @@ impl Source<'_> {
     }
 
     fn service(&self, service: &Service, used: Option<(Option<f64>, u64)>) -> Row {
-        let counts = service.counts();
-        let is_done = counts == (0, 0) && service.completed_replicas().is_some();
-        let tone = if counts.0 >= counts.1 {
-            Tone::Well
+        let (running, desired) = service.counts();
+        let is_done = (running, desired) == (0, 0) && service.completed_replicas().is_some();
+        let replicas = if is_done {
+            "done".to_owned()
         } else {
-            Tone::Busy
+            format!("{running}/{desired}")
         };
+
         let update = service.update_status.as_ref().map(|update| update.state);
         let update_tone = match update {
             Some(UpdateState::Completed | UpdateState::RollbackCompleted) | None => Tone::Quiet,
             Some(UpdateState::Paused | UpdateState::RollbackPaused) => Tone::Bad,
             Some(UpdateState::Updating | UpdateState::RollbackStarted) => Tone::Busy,
         };
+
+        let spec = &service.spec;
+        let cpu = used.and_then(|(load, _)| load).map(percent);
+        let memory = used.map(|(_, memory)| bytes_size(memory));
+        let ports = ports::show(&service.endpoint.ports, PublishMode::Ingress, &spec.labels);
+
         row(
             &service.id,
             [
-                plain(&service.spec.name),
-                toned(
-                    if is_done {
-                        "done".to_owned()
-                    } else {
-                        format!("{}/{}", counts.0, counts.1)
-                    },
-                    tone,
-                ),
-                quiet(
-                    service
-                        .spec
-                        .labels
-                        .get(LABEL_STACK)
-                        .map_or("", String::as_str),
-                ),
-                quiet(service.spec.mode.kind().name()),
-                plain(
-                    used.and_then(|(busy, _)| busy)
-                        .map_or_else(String::new, percent),
-                ),
-                plain(used.map_or_else(String::new, |(_, memory)| bytes_size(memory))),
+                plain(&spec.name),
+                toned(replicas, Tone::healthy_or_busy(running >= desired)),
+                quiet(spec.labels.get(LABEL_STACK).map_or("", String::as_str)),
+                quiet(spec.mode.kind().name()),
+                plain(cpu.unwrap_or_default()),
+                plain(memory.unwrap_or_default()),
                 toned(update.map_or("", UpdateState::name), update_tone),
-                plain(image_name(
-                    &service.spec.task_template.container_spec.image,
-                    false,
-                )),
-                plain(ports::show(
-                    &service.endpoint.ports,
-                    PublishMode::Ingress,
-                    &service.spec.labels,
-                )),
+                plain(image_name(&spec.task_template.container_spec.image, false)),
+                plain(ports),
             ],
         )
     }
@@ -344,18 +328,21 @@ impl Source<'_> {
             .tasks()
             .filter_map(|(_, task)| Some((task.id.as_str(), task.memory_bytes?)))
             .collect();
-        let shown = self.snapshot.tasks.iter().filter(|task| {
-            (self.ended || !has_ended(task)) && self.scope.is_none_or(|scope| scope.contains(task))
-        });
-        shown
-            .map(|task| {
-                let service = names
-                    .get(task.service_id.as_str())
-                    .copied()
-                    .unwrap_or(&task.service_id);
-                self.task(task, service, memory.get(task.id.as_str()).copied())
-            })
-            .collect()
+
+        let mut rows = Vec::new();
+        for task in self.snapshot.tasks.iter().filter(|task| self.shows(task)) {
+            let service = names
+                .get(task.service_id.as_str())
+                .copied()
+                .unwrap_or(&task.service_id);
+            rows.push(self.task(task, service, memory.get(task.id.as_str()).copied()));
+        }
+        rows
+    }
+
+    fn shows(&self, task: &Task) -> bool {
+        (self.shows_past_tasks || !has_ended(task))
+            && self.scope.is_none_or(|scope| scope.contains(task))
     }
 
     fn task(&self, task: &Task, service: &str, memory: Option<u64>) -> Row {
@@ -366,6 +353,7 @@ impl Source<'_> {
         } else {
             time::ago(&task.status.timestamp, self.now)
         };
+
         row(
             &task.id,
             [
@@ -373,7 +361,7 @@ impl Source<'_> {
                 plain(task.node_name()),
                 toned(capital(state.name()), task_tone(state)),
                 plain(self.usages.processor_text(&task.id).unwrap_or_default()),
-                plain(memory.map_or_else(String::new, bytes_size)),
+                plain(memory.map(bytes_size).unwrap_or_default()),
                 quiet(since),
                 toned(&task.status.err, Tone::Bad),
                 quiet(image_name(&task.spec.container_spec.image, false)),
@@ -383,87 +371,80 @@ impl Source<'_> {
     }
 
     fn leases(&self) -> Vec<Row> {
-        let lease = |lease: &shoal_protocol::status::LeaseReport| {
-            let holder = match lease.holder.as_str() {
-                "" => toned("no holder", Tone::Bad),
-                holder => plain(self.snapshot.hostname(holder)),
-            };
-            let due = if lease.expires_in_ms > 0 {
-                format!("{} ms", lease.expires_in_ms)
-            } else {
-                String::new()
-            };
-            row(
-                &lease.lease,
-                [plain(&lease.lease), holder, plain(lease.epoch), quiet(due)],
-            )
-        };
         // The catalog lease is listed by its former name as well.
         self.snapshot
             .status
             .leases
             .iter()
             .filter(|lease| lease.lease != "registry")
-            .map(lease)
+            .map(|lease| self.lease(lease))
             .collect()
     }
 
+    fn lease(&self, lease: &LeaseReport) -> Row {
+        let holder = match lease.holder.as_str() {
+            "" => toned("no holder", Tone::Bad),
+            holder => plain(self.snapshot.hostname(holder)),
+        };
+        let due = if lease.expires_in_ms > 0 {
+            format!("{} ms", lease.expires_in_ms)
+        } else {
+            String::new()
+        };
+
+        row(
+            &lease.lease,
+            [plain(&lease.lease), holder, plain(lease.epoch), quiet(due)],
+        )
+    }
+
     fn ports(&self) -> Vec<Row> {
-        let mut all: Vec<_> = self.snapshot.traffic.0.iter().collect();
-        all.sort_by_key(|((number, protocol), _)| {
+        let mut ports: Vec<_> = self.snapshot.traffic.0.iter().collect();
+        ports.sort_by_key(|((number, protocol), _)| {
             (number.parse::<u32>().unwrap_or(u32::MAX), protocol.clone())
         });
-        let rows = all.into_iter().map(|(port, counters)| {
-            let rate = self.rates.get(port);
-            let bytes = |bytes: Option<f64>| {
-                bytes.map_or_else(String::new, |bytes| human_size(bytes as u64))
-            };
-            let bad = |count: f64| toned(count, if count > 0.0 { Tone::Bad } else { Tone::Quiet });
-            row(
-                &format!("{}/{}", port.0, port.1),
-                [
-                    plain(format!("{}/{}", port.0, port.1)),
-                    plain(
-                        publisher(self.snapshot, port)
-                            .map_or("", |service| service.spec.name.as_str()),
-                    ),
-                    plain(counters.open),
-                    plain(rate.map_or_else(String::new, |rate| format!("{:.1}", rate.accepted))),
-                    plain(bytes(rate.map(|rate| rate.received))),
-                    plain(bytes(rate.map(|rate| rate.sent))),
-                    plain(counters.accepted),
-                    quiet(counters.failed),
-                    bad(counters.given_up),
-                ],
-            )
-        });
-        rows.collect()
+        ports
+            .into_iter()
+            .map(|(port, counters)| self.port(port, counters))
+            .collect()
+    }
+
+    fn port(&self, port: &Port, counters: &Counters) -> Row {
+        let name = format!("{}/{}", port.0, port.1);
+        let service =
+            publisher(self.snapshot, port).map_or("", |service| service.spec.name.as_str());
+        let [accepted, received, sent] = match self.rates.get(port) {
+            Some(rate) => [
+                format!("{:.1}", rate.accepted),
+                human_size(rate.received as u64),
+                human_size(rate.sent as u64),
+            ],
+            None => Default::default(),
+        };
+        let given_up_tone = if counters.given_up > 0.0 {
+            Tone::Bad
+        } else {
+            Tone::Quiet
+        };
+
+        row(
+            &name,
+            [
+                plain(&name),
+                plain(service),
+                plain(counters.open),
+                plain(accepted),
+                plain(received),
+                plain(sent),
+                plain(counters.accepted),
+                quiet(counters.failed),
+                toned(counters.given_up, given_up_tone),
+            ],
+        )
     }
 
     fn routes(&self) -> Vec<Row> {
-        let rows = self.snapshot.status.routes.iter().map(|route| {
-            let [name, service, backends, issuer, days, problem] = route.cells();
-            let backends = toned(
-                backends,
-                if route.backends > 0 {
-                    Tone::Well
-                } else {
-                    Tone::Bad
-                },
-            );
-            row(
-                &name,
-                [
-                    plain(&name),
-                    plain(service),
-                    backends,
-                    plain(issuer),
-                    plain(days),
-                    toned(problem, Tone::Bad),
-                ],
-            )
-        });
-        rows.collect()
+        self.snapshot.status.routes.iter().map(route_row).collect()
     }
 
     fn event(&self, event: &ClusterEvent) -> Row {
@@ -483,27 +464,41 @@ impl Source<'_> {
     }
 }
 
+fn route_row(route: &RouteStatus) -> Row {
+    let [name, service, backends, issuer, days, problem] = route.cells();
+    row(
+        &name,
+        [
+            plain(&name),
+            plain(service),
+            toned(backends, Tone::healthy_or_bad(route.backends > 0)),
+            plain(issuer),
+            plain(days),
+            toned(problem, Tone::Bad),
+        ],
+    )
+}
+
 /// Returns the service that publishes a port, in either publish mode.
 pub(crate) fn publisher<'a>(
     snapshot: &'a Snapshot,
     (number, protocol): &Port,
 ) -> Option<&'a Service> {
-    let fits = |service: &&Service| {
+    snapshot.services.iter().find(|service| {
         service.endpoint.ports.iter().any(|port| {
             port.published_port.to_string() == *number && port.protocol.name() == protocol
         })
-    };
-    snapshot.services.iter().find(fits)
+    })
 }
 
-/// Returns true for a past task: it has ended, and its desired state is an end state.
+/// Returns true for a past task: both its actual and its desired state are terminal.
 fn has_ended(task: &Task) -> bool {
     task.desired_state.is_terminal() && task.status.state.is_terminal()
 }
 
 fn node_tone(state: &str) -> Tone {
     match state {
-        "ready" => Tone::Well,
+        "ready" => Tone::Healthy,
         "down" => Tone::Bad,
         _ => Tone::Busy,
     }
@@ -511,7 +506,7 @@ fn node_tone(state: &str) -> Tone {
 
 fn task_tone(state: TaskState) -> Tone {
     match state {
-        TaskState::Running => Tone::Well,
+        TaskState::Running => Tone::Healthy,
         TaskState::Complete | TaskState::Shutdown | TaskState::Remove => Tone::Quiet,
         TaskState::Failed | TaskState::Rejected | TaskState::Orphaned => Tone::Bad,
         _ => Tone::Busy,
@@ -540,7 +535,7 @@ fn toned(text: impl ToString, tone: Tone) -> Cell {
     }
 }
 
-/// Replaces control characters, so that a text cannot move the cursor, and limits its length.
+/// Replaces control characters, so that a string cannot move the cursor, and limits its length.
 pub(crate) fn clean(text: &str) -> String {
     text.chars()
         .take(CELL_CHARS_MAX)
@@ -548,50 +543,54 @@ pub(crate) fn clean(text: &str) -> String {
         .collect()
 }
 
-/// Returns the indexes and widths of the columns that fit. If there is too little room, the widest column shrinks; if
-/// that is not enough, columns are left out by their priority.
+/// Returns the indexes and widths of the columns that fit. If there is too little space, the widest column shrinks; if
+/// that is not enough, columns are hidden by their priority.
 pub(crate) fn layout(columns: &[Column], rows: &[Row], width: usize) -> Vec<(usize, usize)> {
-    let wanted = |index: usize| {
-        let column = &columns[index];
-        let longest = rows
-            .iter()
-            .map(|row| row.cells[index].text.chars().count())
-            .max()
-            .unwrap_or(0);
-        longest.clamp(column.heading.len(), column.most.max(column.heading.len()))
-    };
     let mut shown: Vec<(usize, usize)> = (0..columns.len())
-        .map(|index| (index, wanted(index)))
+        .map(|index| (index, preferred_width(columns, rows, index)))
         .collect();
-    let total = |shown: &[(usize, usize)]| {
-        shown
-            .iter()
-            .map(|(_, width)| width + 2)
-            .sum::<usize>()
-            .saturating_sub(2)
-    };
-    while total(&shown) > width {
+
+    while total_width(&shown) > width {
         // The widest column may shrink as long as a useful part of its text stays visible.
-        let over = total(&shown) - width;
+        let excess = total_width(&shown) - width;
         let widest = shown.iter_mut().max_by_key(|(_, width)| *width);
-        if let Some((index, wide)) = widest
-            && *wide > over
-            && *wide - over >= columns[*index].heading.len().max(NARROW)
+        if let Some((index, column_width)) = widest
+            && *column_width > excess
+            && *column_width - excess >= columns[*index].heading.len().max(SHRUNK_WIDTH_MIN)
         {
-            *wide -= over;
+            *column_width -= excess;
             break;
         }
-        let spare = shown
+
+        let least_important = shown
             .iter()
+            .map(|(index, _)| columns[*index].hide_priority)
             .enumerate()
-            .max_by_key(|(_, (index, _))| columns[*index].spare);
-        match spare.map(|(place, (index, _))| (place, columns[*index].spare)) {
-            Some((place, spare)) if spare > 0 => drop(shown.remove(place)),
-            _ => break,
-        }
+            .max_by_key(|(_, priority)| *priority);
+        match least_important {
+            Some((position, priority)) if priority > 0 => shown.remove(position),
+            Some(_) | None => break,
+        };
     }
     shown
 }
 
-/// Minimum width of a column that shrinks.
-const NARROW: usize = 12;
+/// Returns the width of a column's longest cell, limited to its maximum but no less than its heading.
+fn preferred_width(columns: &[Column], rows: &[Row], index: usize) -> usize {
+    let column = &columns[index];
+    let longest = rows
+        .iter()
+        .map(|row| row.cells[index].text.chars().count())
+        .max()
+        .unwrap_or(0);
+    longest.min(column.width_max).max(column.heading.len())
+}
+
+/// Returns the width of the columns with two spaces between them.
+fn total_width(shown: &[(usize, usize)]) -> usize {
+    shown
+        .iter()
+        .map(|(_, width)| width + 2)
+        .sum::<usize>()
+        .saturating_sub(2)
+}

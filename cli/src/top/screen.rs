@@ -1,10 +1,11 @@
-//! The terminal: switched to full screen at the start and restored in any case.
+//! The terminal, which is switched to full screen at the start and always restored.
 
 use std::io::{self, IsTerminal};
 use std::thread;
 
 use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
+use ratatui::layout::{Position, Rect};
 use tokio::sync::mpsc;
 
 use super::render::{Theme, draw, height_of_list};
@@ -34,18 +35,18 @@ pub(crate) enum Input {
 /// Fails if standard input or output is not a terminal that can draw a screen.
 pub(crate) fn check_terminal() -> Result<(), CliError> {
     let is_dumb = std::env::var("TERM").is_ok_and(|term| term.is_empty() || term == "dumb");
-    if !io::stdin().is_terminal() || !io::stdout().is_terminal() || is_dumb {
-        let why = if is_dumb {
-            "TERM says that this one cannot draw a screen"
-        } else {
-            "standard input or output is not one"
-        };
-        let message = format!(
-            "shoal top needs a terminal, and {why}; scripts use shoal status, node ls, service ps and events"
-        );
-        return Err(CliError::Failed(message));
+    if io::stdin().is_terminal() && io::stdout().is_terminal() && !is_dumb {
+        return Ok(());
     }
-    Ok(())
+
+    let why = if is_dumb {
+        "TERM says that this one cannot draw a screen"
+    } else {
+        "standard input or output is not one"
+    };
+    Err(CliError::Failed(format!(
+        "shoal top needs a terminal, and {why}; scripts use shoal status, node ls, service ps and events"
+    )))
 }
 
 impl Screen {
@@ -56,6 +57,7 @@ impl Screen {
             ratatui::restore();
             failed(error)
         })?;
+
         let colours = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
         Ok(Self {
             terminal,
@@ -67,10 +69,9 @@ impl Screen {
     pub(crate) fn show(&mut self, state: &mut State) -> Result<(), CliError> {
         self.terminal.autoresize().map_err(failed)?;
         let size = self.terminal.size().map_err(failed)?;
-        state.set_height(height_of_list(
-            ratatui::layout::Rect::from((ratatui::layout::Position::ORIGIN, size)),
-            state,
-        ));
+        let area = Rect::from((Position::ORIGIN, size));
+        state.set_height(height_of_list(area, state));
+
         self.terminal
             .draw(|frame| draw(frame, state, self.theme))
             .map(drop)
@@ -91,19 +92,24 @@ fn failed(error: io::Error) -> CliError {
 /// Reads the input in a thread that lives as long as the process, because nothing can wake it while no key is pressed.
 pub(crate) fn inputs() -> mpsc::Receiver<Input> {
     let (sender, receiver) = mpsc::channel(QUEUED_KEYS_MAX);
-    thread::spawn(move || {
-        loop {
-            let (input, is_last) = match event::read() {
-                Ok(Event::Key(pressed)) => (key(pressed).map_or(Input::Other, Input::Key), false),
-                Ok(_) => (Input::Other, false),
-                Err(error) => (Input::Lost(error), true),
-            };
-            if sender.blocking_send(input).is_err() || is_last {
-                return;
-            }
-        }
-    });
+    thread::spawn(move || forward_inputs(&sender));
     receiver
+}
+
+/// Sends inputs until the terminal is lost or the receiver is closed.
+fn forward_inputs(sender: &mpsc::Sender<Input>) {
+    loop {
+        let input = match event::read() {
+            Ok(Event::Key(pressed)) => key(pressed).map_or(Input::Other, Input::Key),
+            Ok(_) => Input::Other,
+            Err(error) => Input::Lost(error),
+        };
+
+        let is_last = matches!(input, Input::Lost(_));
+        if sender.blocking_send(input).is_err() || is_last {
+            return;
+        }
+    }
 }
 
 /// Returns the meaning of a key; `None` if it has none.
@@ -111,6 +117,7 @@ fn key(pressed: KeyEvent) -> Option<Key> {
     if pressed.kind == KeyEventKind::Release {
         return None;
     }
+
     let is_control = pressed.modifiers.contains(KeyModifiers::CONTROL);
     Some(match pressed.code {
         KeyCode::Char('c') if is_control => Key::Interrupt,

@@ -14,7 +14,7 @@ use crate::top::traffic::Traffic;
 /// The state of the cluster at one point in time.
 #[derive(Debug, Default)]
 pub(crate) struct Snapshot {
-    /// Time of the reading in nanoseconds since 1970.
+    /// Time of the snapshot in nanoseconds since 1970.
     pub(crate) at: i128,
     /// Problems, leases and voters.
     pub(crate) status: StatusReport,
@@ -24,12 +24,12 @@ pub(crate) struct Snapshot {
     pub(crate) services: Vec<Service>,
     /// Tasks, sorted by service and slot, the newest first.
     pub(crate) tasks: Vec<Task>,
-    /// Counters of the asked node's published ports.
+    /// Counters of the published ports on the node that the client is connected to.
     pub(crate) traffic: Traffic,
 }
 
 impl Snapshot {
-    /// Sorts the daemon's answers for the screen.
+    /// Sorts the daemon's responses for the screen.
     pub(crate) fn sorted(mut self) -> Self {
         sort_by_name(&mut self.nodes, |node| &node.description.hostname);
         sort_by_name(&mut self.services, |service| &service.spec.name);
@@ -39,19 +39,14 @@ impl Snapshot {
                 .get(LABEL_STACK)
                 .cmp(&other.spec.labels.get(LABEL_STACK))
         });
+
         let names: BTreeMap<&str, &str> = self
             .services
             .iter()
             .map(|service| (service.id.as_str(), service.spec.name.as_str()))
             .collect();
-        let name = |task: &Task| {
-            names
-                .get(task.service_id.as_str())
-                .copied()
-                .unwrap_or_default()
-        };
         self.tasks
-            .sort_by(|a, b| sort_key(name(a), a).cmp(&sort_key(name(b), b)));
+            .sort_by(|a, b| task_order(&names, a).cmp(&task_order(&names, b)));
         self
     }
 
@@ -72,10 +67,16 @@ impl Snapshot {
     }
 }
 
+/// Returns the sort key of a task. `names` has the name of each service by its identifier.
+fn task_order<'a>(names: &BTreeMap<&str, &'a str>, task: &'a Task) -> impl Ord + use<'a> {
+    let service = names.get(task.service_id.as_str()).copied();
+    sort_key(service.unwrap_or_default(), task)
+}
+
 /// An event of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ClusterEvent {
-    /// Number that tells equal events apart.
+    /// Sequence number that distinguishes otherwise equal events.
     pub(crate) number: u64,
     /// Time of the event in nanoseconds since 1970.
     pub(crate) nanos: u64,
@@ -90,22 +91,22 @@ pub(crate) struct ClusterEvent {
 }
 
 impl ClusterEvent {
-    /// Parses a line of the daemon's answer; `None` if it is not an event.
+    /// Parses a line of the daemon's response; `None` if it is not an event.
     pub(crate) fn parse(line: &[u8]) -> Option<Self> {
         let event: Value = serde_json::from_slice(line).ok()?;
-        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let attributes = event["Actor"]["Attributes"]
             .as_object()
             .into_iter()
             .flatten();
+
         Some(Self {
             number: 0,
             nanos: event["timeNano"].as_u64()?,
-            kind: text(&event["Type"]),
-            action: text(&event["Action"]),
-            id: text(&event["Actor"]["ID"]),
+            kind: string_of(&event["Type"]),
+            action: string_of(&event["Action"]),
+            id: string_of(&event["Actor"]["ID"]),
             attributes: attributes
-                .map(|(key, value)| (key.clone(), text(value)))
+                .map(|(key, value)| (key.clone(), string_of(value)))
                 .collect(),
         })
     }
@@ -125,20 +126,27 @@ impl ClusterEvent {
 
     /// Returns a short description of the change.
     pub(crate) fn change(&self) -> String {
-        let new = self.attributes.iter().filter_map(|(key, new)| {
-            let key = key.strip_suffix(".new")?;
-            let old = self.attributes.get(&format!("{key}.old"));
-            Some(old.map_or_else(
-                || format!("{key} {new}"),
-                |old| format!("{key} {old} → {new}"),
-            ))
-        });
-        let ended = self
-            .attributes
-            .get("exitCode")
-            .map(|code| format!("exit code {code}"));
-        new.chain(ended).collect::<Vec<_>>().join(", ")
+        let mut changes = Vec::new();
+        for (key, new) in &self.attributes {
+            let Some(key) = key.strip_suffix(".new") else {
+                continue;
+            };
+            match self.attributes.get(&format!("{key}.old")) {
+                Some(old) => changes.push(format!("{key} {old} → {new}")),
+                None => changes.push(format!("{key} {new}")),
+            }
+        }
+
+        if let Some(code) = self.attributes.get("exitCode") {
+            changes.push(format!("exit code {code}"));
+        }
+        changes.join(", ")
     }
+}
+
+/// Returns the content of a JSON string; an empty string for any other value.
+fn string_of(value: &Value) -> String {
+    value.as_str().unwrap_or_default().to_owned()
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The state of `shoal top` and its reaction to keys. Pure: keys, readings and events are the input, the visible rows
+//! The state of `shoal top` and its reaction to keys. Pure: keys, snapshots and events are the input, the visible rows
 //! the output.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -53,12 +53,12 @@ struct Cursor {
 #[derive(Debug)]
 pub(crate) struct State {
     pane: Pane,
-    places: [Cursor; Pane::ALL.len()],
-    typing: bool,
+    cursors: [Cursor; Pane::ALL.len()],
+    is_typing: bool,
     scope: Option<Scope>,
     /// The pane from which the user opened the tasks.
     back: Option<Pane>,
-    ended: bool,
+    shows_past_tasks: bool,
     overlay: Option<Overlay>,
     snapshot: Snapshot,
     rates: BTreeMap<Port, Rate>,
@@ -66,50 +66,50 @@ pub(crate) struct State {
     /// Events, the newest first.
     events: VecDeque<ClusterEvent>,
     /// Number of events received so far.
-    heard: u64,
-    /// Time of the last answer and the latest error, while the daemon does not answer.
-    silent: Option<(i128, String)>,
+    event_count: u64,
+    /// While the daemon does not respond: the time of its last response, and the latest error.
+    outage: Option<(i128, String)>,
     now: i128,
     rows: Vec<Row>,
     /// Number of rows before filtering.
-    all: usize,
+    unfiltered_count: usize,
     /// Number of rows that fit on the screen.
     height: usize,
 }
 
 impl State {
-    /// Creates the state with the first reading. Starts with the list of services.
+    /// Creates the state from the first snapshot. Starts with the list of services.
     pub(crate) fn new(snapshot: Snapshot, now: i128) -> Self {
         let mut state = Self {
             pane: Pane::Services,
-            places: Default::default(),
-            typing: false,
+            cursors: Default::default(),
+            is_typing: false,
             scope: None,
             back: None,
-            ended: false,
+            shows_past_tasks: false,
             overlay: None,
             snapshot,
             rates: BTreeMap::new(),
             usages: Usages::default(),
             events: VecDeque::new(),
-            heard: 0,
-            silent: None,
+            event_count: 0,
+            outage: None,
             now,
             rows: Vec::new(),
-            all: 0,
+            unfiltered_count: 0,
             height: 1,
         };
         state.refresh();
         state
     }
 
-    /// Applies a new reading. The selected row stays selected as long as it exists.
+    /// Applies a new snapshot. The selected row stays selected as long as it exists.
     pub(crate) fn apply_snapshot(&mut self, snapshot: Snapshot, now: i128) {
         self.rates = snapshot
             .traffic
             .rates(&self.snapshot.traffic, snapshot.at - self.snapshot.at);
         self.snapshot = snapshot;
-        self.silent = None;
+        self.outage = None;
         self.tick(now);
     }
 
@@ -119,32 +119,33 @@ impl State {
         self.tick(now);
     }
 
-    /// Records that the daemon did not answer.
+    /// Records that the daemon did not respond.
     pub(crate) fn apply_failure(&mut self, failure: &str, now: i128) {
         let since = self
-            .silent
+            .outage
             .as_ref()
             .map_or(self.snapshot.at, |(since, _)| *since);
-        self.silent = Some((since, clean(failure.lines().next().unwrap_or_default())));
+        self.outage = Some((since, clean(failure.lines().next().unwrap_or_default())));
         self.tick(now);
     }
 
     /// Adds an event.
     pub(crate) fn apply_event(&mut self, mut event: ClusterEvent, now: i128) {
-        self.heard += 1;
-        event.number = self.heard;
+        self.event_count += 1;
+        event.number = self.event_count;
+
         // Events arrive in order, except for those from different sources.
-        let place = self
+        let index = self
             .events
             .iter()
             .position(|other| other.nanos <= event.nanos)
             .unwrap_or(self.events.len());
-        self.events.insert(place, event);
+        self.events.insert(index, event);
         self.events.truncate(EVENTS_MAX);
         self.tick(now);
     }
 
-    /// Applies the present time.
+    /// Sets the current time.
     pub(crate) fn tick(&mut self, now: i128) {
         self.now = now;
         self.refresh();
@@ -158,143 +159,144 @@ impl State {
 
     /// Processes a key.
     pub(crate) fn press(&mut self, key: Key) -> Next {
-        if key == Key::Interrupt {
+        if key == Key::Interrupt || (key == Key::Char('q') && !self.is_typing) {
             return Next::Quit;
         }
-        if self.typing {
-            self.type_filter(key);
-        } else if let Some(overlay) = &mut self.overlay {
-            match (key, overlay) {
-                (Key::Char('q'), _) => return Next::Quit,
-                (Key::Escape | Key::Enter | Key::Backspace | Key::Help | Key::Char('?'), _) => {
-                    self.overlay = None
-                }
-                (_, Overlay::Log(log)) => log.press(key, self.height),
-                _ => {}
-            }
+
+        if self.is_typing {
+            self.press_in_filter(key);
+        } else if self.overlay.is_some() {
+            self.press_in_overlay(key);
         } else {
-            match key {
-                Key::Char('q') => return Next::Quit,
-                Key::Char('?') | Key::Help => self.overlay = Some(Overlay::Help),
-                Key::Char('/') => self.typing = true,
-                Key::Char('o') => self.open_log(),
-                Key::Char('a') => self.ended = !self.ended,
-                Key::Char(digit @ '1'..='7') => {
-                    self.switch_pane(
-                        Pane::ALL[(digit as usize - '1' as usize) % Pane::ALL.len()],
-                        None,
-                    );
-                }
-                Key::Tab | Key::Right | Key::Char('l') => self.switch_pane(self.pane.step(1), None),
-                Key::BackTab | Key::Left | Key::Char('h') => {
-                    self.switch_pane(self.pane.step(Pane::ALL.len() - 1), None)
-                }
-                Key::Enter => self.enter(),
-                Key::Escape | Key::Backspace => self.leave(),
-                _ => self.step(key),
-            }
+            self.press_in_list(key);
         }
+
         self.refresh();
         Next::Show
     }
 
-    fn type_filter(&mut self, key: Key) {
-        let filter = &mut self.places[self.pane.index()].filter;
+    fn press_in_filter(&mut self, key: Key) {
+        let filter = &mut self.cursors[self.pane.index()].filter;
         match key {
             Key::Char(char) if filter.chars().count() < FILTER_CHARS_MAX && !char.is_control() => {
                 filter.push(char)
             }
-            Key::Backspace => drop(filter.pop()),
+            Key::Backspace => {
+                filter.pop();
+            }
             Key::Escape => {
                 filter.clear();
-                self.typing = false;
+                self.is_typing = false;
             }
-            Key::Enter => self.typing = false,
-            _ => self.step(key),
+            Key::Enter => self.is_typing = false,
+            _ => self.move_selection(key),
         }
     }
 
-    /// Moves the selection within the list.
-    fn step(&mut self, key: Key) {
+    fn press_in_overlay(&mut self, key: Key) {
+        if matches!(
+            key,
+            Key::Escape | Key::Enter | Key::Backspace | Key::Help | Key::Char('?')
+        ) {
+            self.overlay = None;
+        } else if let Some(Overlay::Log(log)) = &mut self.overlay {
+            log.press(key, self.height);
+        }
+    }
+
+    fn press_in_list(&mut self, key: Key) {
+        match key {
+            Key::Char('?') | Key::Help => self.overlay = Some(Overlay::Help),
+            Key::Char('/') => self.is_typing = true,
+            Key::Char('o') => self.open_log(),
+            Key::Char('a') => self.shows_past_tasks = !self.shows_past_tasks,
+            Key::Char(digit @ '1'..='7') => {
+                let index = (digit as usize - '1' as usize) % Pane::ALL.len();
+                self.switch_pane(Pane::ALL[index], None);
+            }
+            Key::Tab | Key::Right | Key::Char('l') => self.switch_pane(self.pane.step(1), None),
+            Key::BackTab | Key::Left | Key::Char('h') => {
+                self.switch_pane(self.pane.step(Pane::ALL.len() - 1), None)
+            }
+            Key::Enter => self.enter(),
+            Key::Escape | Key::Backspace => self.leave(),
+            _ => self.move_selection(key),
+        }
+    }
+
+    fn move_selection(&mut self, key: Key) {
         let last = self.rows.len().saturating_sub(1);
-        let now = self.cursor().index;
-        let then = match key {
-            Key::Up | Key::Char('k') => now.saturating_sub(1),
-            Key::Down | Key::Char('j') => now + 1,
-            Key::PageUp => now.saturating_sub(self.height),
-            Key::PageDown => now + self.height,
+        let current = self.cursor().index;
+        let target = match key {
+            Key::Up | Key::Char('k') => current.saturating_sub(1),
+            Key::Down | Key::Char('j') => current + 1,
+            Key::PageUp => current.saturating_sub(self.height),
+            Key::PageDown => current + self.height,
             Key::Home | Key::Char('g') => 0,
             Key::End | Key::Char('G') => last,
             _ => return,
         };
-        self.select(then.min(last));
+        self.select(target.min(last));
     }
 
     fn select(&mut self, index: usize) {
-        let id = self
-            .rows
-            .get(index)
-            .map_or_else(String::new, |row| row.id.clone());
-        let place = &mut self.places[self.pane.index()];
-        (place.id, place.index) = (id, index);
+        let id = self.rows.get(index).map(|row| row.id.clone());
+        let cursor = &mut self.cursors[self.pane.index()];
+        cursor.id = id.unwrap_or_default();
+        cursor.index = index;
     }
 
     fn switch_pane(&mut self, pane: Pane, scope: Option<Scope>) {
-        self.back = scope.as_ref().map(|_| self.pane);
+        self.back = scope.is_some().then_some(self.pane);
         if pane == Pane::Tasks && scope != self.scope {
-            self.places[pane.index()] = Cursor::default();
+            self.cursors[pane.index()] = Cursor::default();
         }
         self.scope = scope;
         self.pane = pane;
     }
 
+    /// Opens the tasks or the details of the selected row.
     fn enter(&mut self) {
         let Some(id) = self.selected().map(|row| row.id.clone()) else {
             return;
         };
-        let to = match self.pane {
+
+        if matches!(self.pane, Pane::Tasks | Pane::Events) {
+            self.overlay = self.details(&id).map(Overlay::Details);
+        } else if let Some(scope) = self.scope_of(id) {
+            self.switch_pane(Pane::Tasks, Some(scope));
+        }
+    }
+
+    /// Returns the node or service that a row of the current pane refers to.
+    fn scope_of(&self, id: String) -> Option<Scope> {
+        let status = &self.snapshot.status;
+        match self.pane {
             Pane::Nodes => Some(Scope::Node(id)),
             Pane::Services => Some(Scope::Service(id)),
             Pane::Leases => {
-                let lease = self
-                    .snapshot
-                    .status
-                    .leases
-                    .iter()
-                    .find(|lease| lease.lease == id);
-                lease
-                    .filter(|lease| !lease.holder.is_empty())
-                    .map(|lease| Scope::Node(lease.holder.clone()))
+                let lease = status.leases.iter().find(|lease| lease.lease == id)?;
+                if lease.holder.is_empty() {
+                    return None;
+                }
+                Some(Scope::Node(lease.holder.clone()))
             }
             Pane::Ports => {
-                let port = id
-                    .split_once('/')
-                    .map(|(number, protocol)| (number.to_owned(), protocol.to_owned()));
-                let service = port.and_then(|port| publisher(&self.snapshot, &port));
-                service.map(|service| Scope::Service(service.id.clone()))
+                let (number, protocol) = id.split_once('/')?;
+                let service = publisher(&self.snapshot, &(number.to_owned(), protocol.to_owned()))?;
+                Some(Scope::Service(service.id.clone()))
             }
             Pane::Routes => {
-                let route = self
-                    .snapshot
-                    .status
-                    .routes
-                    .iter()
-                    .find(|route| route.name() == id);
-                route.map(|route| Scope::Service(route.service_id.clone()))
+                let route = status.routes.iter().find(|route| route.name() == id)?;
+                Some(Scope::Service(route.service_id.clone()))
             }
-            Pane::Tasks | Pane::Events => {
-                self.overlay = self.details(&id).map(Overlay::Details);
-                None
-            }
-        };
-        if let Some(scope) = to {
-            self.switch_pane(Pane::Tasks, Some(scope));
+            Pane::Tasks | Pane::Events => None,
         }
     }
 
     /// Clears the filter; without a filter, returns from the tasks of a service or node to the previous pane.
     fn leave(&mut self) {
-        let filter = &mut self.places[self.pane.index()].filter;
+        let filter = &mut self.cursors[self.pane.index()].filter;
         if !filter.is_empty() {
             filter.clear();
         } else if let Some(pane) = self.back {
@@ -303,26 +305,24 @@ impl State {
     }
 
     fn details(&self, id: &str) -> Option<Vec<(String, String)>> {
-        match self.pane {
-            Pane::Events => self
+        if self.pane == Pane::Events {
+            let event = self
                 .events
                 .iter()
-                .find(|event| event.number.to_string() == id)
-                .map(details::event_fields),
-            _ => self
-                .snapshot
-                .tasks
-                .iter()
-                .find(|task| task.id == id)
-                .map(|task| details::task_fields(&self.snapshot, task)),
+                .find(|event| event.number.to_string() == id)?;
+            Some(details::event_fields(event))
+        } else {
+            let task = self.snapshot.tasks.iter().find(|task| task.id == id)?;
+            Some(details::task_fields(&self.snapshot, task))
         }
     }
 
     fn open_log(&mut self) {
-        let Some(row) = self.selected().filter(|_| self.pane == Pane::Tasks) else {
-            return;
-        };
-        self.overlay = Some(Overlay::Log(Log::new(&row.id, &row.cells[0].text)));
+        if self.pane == Pane::Tasks
+            && let Some(row) = self.selected()
+        {
+            self.overlay = Some(Overlay::Log(Log::new(&row.id, &row.cells[0].text)));
+        }
     }
 
     /// Returns the task whose log is shown.
@@ -333,7 +333,7 @@ impl State {
         }
     }
 
-    /// Applies a reading of a task's output, if its log is still shown.
+    /// Applies a task's latest output, if its log is still shown.
     pub(crate) fn apply_log(&mut self, task: &str, text: &str) {
         if let Some(Overlay::Log(log)) = &mut self.overlay
             && log.task == task
@@ -342,7 +342,7 @@ impl State {
         }
     }
 
-    /// Builds the rows again and finds the selected one among them.
+    /// Rebuilds the rows and finds the selected one among them.
     fn refresh(&mut self) {
         let source = Source {
             snapshot: &self.snapshot,
@@ -350,11 +350,12 @@ impl State {
             usages: &self.usages,
             events: &self.events,
             scope: self.scope.as_ref(),
-            ended: self.ended,
+            shows_past_tasks: self.shows_past_tasks,
             now: self.now,
         };
         let mut rows = source.rows(self.pane);
-        self.all = rows.len();
+        self.unfiltered_count = rows.len();
+
         let filter = self.cursor().filter.to_lowercase();
         if !filter.is_empty() {
             rows.retain(|row| {
@@ -364,37 +365,38 @@ impl State {
             });
         }
         self.rows = rows;
-        let place = self.cursor();
-        // A user who has selected the newest event keeps following the newest one.
-        let is_newest = self.pane == Pane::Events && place.index == 0;
-        let found = self
-            .rows
-            .iter()
-            .position(|row| row.id == place.id)
-            .filter(|_| !is_newest);
-        // If the selected row is gone, the one that follows it is selected.
-        self.select(
-            found
-                .unwrap_or(place.index)
-                .min(self.rows.len().saturating_sub(1)),
-        );
+
+        self.select(self.find_selection().min(self.rows.len().saturating_sub(1)));
         self.scroll_to_selection();
+    }
+
+    /// Returns the index of the selected row among the rebuilt rows. It may be past their end.
+    fn find_selection(&self) -> usize {
+        let cursor = self.cursor();
+        // A user who has selected the newest event keeps following the newest one.
+        if self.pane == Pane::Events && cursor.index == 0 {
+            return 0;
+        }
+
+        // If the selected row is gone, the one that follows it is selected.
+        let found = self.rows.iter().position(|row| row.id == cursor.id);
+        found.unwrap_or(cursor.index)
     }
 
     /// Scrolls so that the selected row is visible and the screen is full.
     fn scroll_to_selection(&mut self) {
         let height = self.height;
         let count = self.rows.len();
-        let place = &mut self.places[self.pane.index()];
-        let lowest = (place.index + 1).saturating_sub(height);
-        place.offset = place
+        let cursor = &mut self.cursors[self.pane.index()];
+        let lowest = (cursor.index + 1).saturating_sub(height);
+        cursor.offset = cursor
             .offset
-            .clamp(lowest, place.index.max(lowest))
+            .clamp(lowest, cursor.index.max(lowest))
             .min(count.saturating_sub(height));
     }
 
     fn cursor(&self) -> &Cursor {
-        &self.places[self.pane.index()]
+        &self.cursors[self.pane.index()]
     }
 
     pub(crate) fn pane(&self) -> Pane {
@@ -408,11 +410,11 @@ impl State {
 
     /// Returns the rows that fit on the screen, and the index of the selected one among them.
     pub(crate) fn visible(&self) -> (&[Row], usize) {
-        let place = self.cursor();
-        let end = (place.offset + self.height).min(self.rows.len());
+        let cursor = self.cursor();
+        let end = (cursor.offset + self.height).min(self.rows.len());
         (
-            &self.rows[place.offset.min(end)..end],
-            place.index.saturating_sub(place.offset),
+            &self.rows[cursor.offset.min(end)..end],
+            cursor.index.saturating_sub(cursor.offset),
         )
     }
 
@@ -423,7 +425,7 @@ impl State {
 
     /// Returns the title of the list.
     pub(crate) fn title(&self) -> String {
-        let of = match (self.pane, &self.scope) {
+        let subject = match (self.pane, &self.scope) {
             (Pane::Tasks, Some(Scope::Service(id))) => {
                 format!("Tasks of service {}", self.snapshot.service_name(id))
             }
@@ -438,22 +440,29 @@ impl State {
             }
             (pane, _) => pane.name().to_owned(),
         };
+
         let filter = &self.cursor().filter;
-        let count = match filter.is_empty() {
-            true => self.all.to_string(),
-            false => format!("{} of {} match '{filter}'", self.rows.len(), self.all),
+        let count = if filter.is_empty() {
+            self.unfiltered_count.to_string()
+        } else {
+            format!(
+                "{} of {} match '{filter}'",
+                self.rows.len(),
+                self.unfiltered_count
+            )
         };
-        let ended = if self.pane == Pane::Tasks && self.ended {
+        let note = if self.pane == Pane::Tasks && self.shows_past_tasks {
             ", including past tasks"
         } else {
             ""
         };
-        clean(&format!("{of} ({count}{ended})"))
+
+        clean(&format!("{subject} ({count}{note})"))
     }
 
     /// Returns the filter while it is being typed.
     pub(crate) fn typed(&self) -> Option<&str> {
-        self.typing.then_some(&self.cursor().filter)
+        self.is_typing.then_some(&self.cursor().filter)
     }
 
     /// Returns the window on top of the list.
@@ -461,34 +470,31 @@ impl State {
         self.overlay.as_ref()
     }
 
-    /// Returns the latest reading.
+    /// Returns the latest snapshot.
     pub(crate) fn snapshot(&self) -> &Snapshot {
         &self.snapshot
     }
 
     /// Returns the latest events, the newest first, as rows of the events pane.
-    pub(crate) fn latest_events(&self, most: usize) -> Vec<Row> {
-        let events = self.events.iter().take(most).cloned().collect();
-        let snapshot = &self.snapshot;
-        let rates = &self.rates;
-        let usages = &self.usages;
+    pub(crate) fn latest_events(&self, count: usize) -> Vec<Row> {
+        let events = self.events.iter().take(count).cloned().collect();
         let source = Source {
-            snapshot,
-            rates,
-            usages,
+            snapshot: &self.snapshot,
+            rates: &self.rates,
+            usages: &self.usages,
             events: &events,
             scope: None,
-            ended: false,
+            shows_past_tasks: false,
             now: self.now,
         };
         source.rows(Pane::Events)
     }
 
-    /// Returns a message with the duration and error while the daemon does not answer.
+    /// While the daemon does not respond, returns a message with the duration of the outage and the latest error.
     pub(crate) fn outage_message(&self) -> Option<String> {
-        let (since, failure) = self.silent.as_ref()?;
-        let long = time::human_duration(self.now.saturating_sub(*since)).to_lowercase();
-        Some(format!("No answer for {long}, trying again: {failure}"))
+        let (since, failure) = self.outage.as_ref()?;
+        let duration = time::human_duration(self.now.saturating_sub(*since)).to_lowercase();
+        Some(format!("No answer for {duration}, trying again: {failure}"))
     }
 
     /// Returns the indexes and widths of the visible columns for a list of `width` characters.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 /// Upper bound on the ports that are kept. The daemon reports at most 256 and sums up the rest.
 const PORTS_MAX: usize = 512;
 
-/// A published port: its number and protocol as texts.
+/// A published port: its number and protocol as strings.
 pub(crate) type Port = (String, String);
 
 /// Counters of each published port since the start of the daemon.
@@ -19,7 +19,7 @@ pub(crate) struct Counters {
     pub(crate) open: f64,
     /// Number of accepted connections.
     pub(crate) accepted: f64,
-    /// Number of accepted connections that no task took.
+    /// Number of accepted connections that could not be forwarded to any task.
     pub(crate) given_up: f64,
     /// Number of failed attempts to connect to a task.
     pub(crate) failed: f64,
@@ -51,6 +51,7 @@ impl Traffic {
             if ports.len() >= PORTS_MAX && !ports.contains_key(&port) {
                 continue;
             }
+
             let counters = ports.entry(port).or_default();
             let counter = match name {
                 "open" => &mut counters.open,
@@ -66,41 +67,64 @@ impl Traffic {
         Self(ports)
     }
 
-    /// Returns the traffic of each port per second since `before`. Ports whose counters were reset are left out.
+    /// Returns the traffic of each port per second since `before`. Ports whose counters were reset are omitted.
     pub(crate) fn rates(&self, before: &Self, nanos: i128) -> BTreeMap<Port, Rate> {
         if nanos <= 0 {
             return BTreeMap::new();
         }
+
         let seconds = nanos as f64 / 1e9;
-        let rate = |(port, now): (&Port, &Counters)| {
-            let then = before.0.get(port)?;
-            let each = |now: f64, then: f64| (now >= then).then_some((now - then) / seconds);
-            let rate = Rate {
-                accepted: each(now.accepted, then.accepted)?,
-                received: each(now.received, then.received)?,
-                sent: each(now.sent, then.sent)?,
-            };
-            Some((port.clone(), rate))
-        };
-        self.0.iter().filter_map(rate).collect()
+        let mut rates = BTreeMap::new();
+        for (port, counters) in &self.0 {
+            if let Some(earlier) = before.0.get(port)
+                && let Some(rate) = counters.rate_since(earlier, seconds)
+            {
+                rates.insert(port.clone(), rate);
+            }
+        }
+        rates
     }
+}
+
+impl Counters {
+    /// Returns the traffic per second; `None` if a counter was reset.
+    fn rate_since(&self, earlier: &Self, seconds: f64) -> Option<Rate> {
+        Some(Rate {
+            accepted: increase(earlier.accepted, self.accepted)? / seconds,
+            received: increase(earlier.received, self.received)? / seconds,
+            sent: increase(earlier.sent, self.sent)? / seconds,
+        })
+    }
+}
+
+/// Returns how much a counter has grown; `None` if it was reset.
+fn increase(earlier: f64, now: f64) -> Option<f64> {
+    (now >= earlier).then_some(now - earlier)
 }
 
 /// Parses `shoal_ingress_NAME{port="80",protocol="tcp"} 7`.
 fn sample(line: &str) -> Option<(&str, Port, f64)> {
     let (name, rest) = line.strip_prefix("shoal_ingress_")?.split_once('{')?;
     let (labels, value) = rest.split_once("} ")?;
-    // Ports and protocols contain no characters that would be escaped.
-    let label = |wanted: &str| {
-        let found = labels
-            .split(',')
-            .find_map(|label| label.strip_prefix(wanted)?.strip_prefix("=\""));
-        found
-            .and_then(|text| text.strip_suffix('"'))
-            .map(str::to_owned)
-    };
+
     let value: f64 = value.split(' ').next()?.parse().ok()?;
-    Some((name, (label("port")?, label("protocol")?), value)).filter(|_| value.is_finite())
+    if !value.is_finite() {
+        return None;
+    }
+
+    let port = (
+        label_value(labels, "port")?,
+        label_value(labels, "protocol")?,
+    );
+    Some((name, port, value))
+}
+
+/// Returns the value of a label without unescaping it, as ports and protocols have no characters that are escaped.
+fn label_value(labels: &str, name: &str) -> Option<String> {
+    let value = labels
+        .split(',')
+        .find_map(|label| label.strip_prefix(name)?.strip_prefix("=\""))?;
+    value.strip_suffix('"').map(str::to_owned)
 }
 
 #[cfg(test)]

@@ -26,22 +26,22 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The idle timeout for output that must be complete. A link that is silent for this long is dead.
 const LOSSLESS_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Time limit for the cluster to learn of a program's end, once its output has ended.
+/// Timeout for the cluster to record the exit of a process after its output has ended.
 const EXIT_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Exit status if the program did not run. Source: `docker run`.
+/// Exit status if the process did not run. Source: `docker run`.
 const NOT_RUN: u8 = 125;
 
-/// The end of a task.
+/// How a task ended.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Exited(u8),
-    /// The program did not start, or its end is not known.
+    /// The process did not start, or its exit status is unknown.
     NotRun(String),
 }
 
 impl Outcome {
-    /// Returns the result of a command that ends as the program did. Says why if that did not run.
+    /// Returns the result for a command that exits with the status of the process. If it did not run, prints why.
     pub(crate) fn report(&self) -> Result<(), CliError> {
         match self {
             Self::Exited(0) => Ok(()),
@@ -58,7 +58,7 @@ impl Outcome {
 pub(crate) struct AttachedTask<'a>(Session<'a>);
 
 impl<'a> AttachedTask<'a> {
-    /// `keys` are those of [`Session`].
+    /// See [`Session::keys`] for `keys`.
     pub(crate) fn new(
         client: &'a Client,
         task: &Task,
@@ -73,24 +73,30 @@ impl<'a> AttachedTask<'a> {
         })
     }
 
-    /// Shows all output of a program that awaits its client, and gives it the user's input if that is wanted. `began`
-    /// is a moment before the task started. Returns how it has ended.
+    /// Shows all output of a process that waits for its client, forwards the user's input if requested, and returns
+    /// the outcome. `began` is a time before the task started.
     pub(crate) async fn attach_from_start(&self, began: Instant) -> Result<Outcome, CliError> {
         let (outcome, waited) = loop {
             let waited = began.elapsed();
             match self.attach(true).await {
-                Err(CliError::Daemon { status: 409, .. }) => {} // it does not run yet, or not any more
-                joined => break (joined?.ok_or_else(|| self.connection_lost())?, waited),
+                Err(CliError::Daemon { status: 409, .. }) => {} // not running yet, or no longer
+                attached => {
+                    let outcome = attached?.ok_or_else(|| self.connection_lost())?;
+                    break (outcome, waited);
+                }
             }
+
             match outcome(&self.0.client.get(&self.0.path).await?) {
-                // It has ended without its client, so the log has what it wrote.
+                // The process exited before the client attached, so its output is in the log.
                 Some(outcome @ Outcome::Exited(_)) => {
-                    break (self.show_log().await.map(|()| outcome)?, waited);
+                    self.show_log().await?;
+                    break (outcome, waited);
                 }
                 Some(outcome @ Outcome::NotRun(_)) => return Ok(outcome),
                 None => sleep(POLL_INTERVAL).await,
             }
         };
+
         if waited >= AWAIT_CLIENT_MAX && outcome == Outcome::Exited(0) {
             let text =
                 "the beginning of the output may be missing, as this client was attached too late";
@@ -99,7 +105,7 @@ impl<'a> AttachedTask<'a> {
         Ok(outcome)
     }
 
-    /// Connects the user with the program until its output ends. Returns how it has ended; `None` if it goes on.
+    /// Attaches the user to the process until its output ends. Returns the outcome; `None` if it keeps running.
     pub(crate) async fn attach(&self, from_start: bool) -> Result<Option<Outcome>, CliError> {
         let Session {
             client, path, keys, ..
@@ -108,31 +114,33 @@ impl<'a> AttachedTask<'a> {
         let logs = u8::from(from_start);
         let path = format!("{path}/attach?stream=1&stdout=1&stderr=1&stdin={stdin}&logs={logs}");
         let connection = client.upgrade(&path, &Value::Null).await?;
-        let has_heard = Cell::new(true);
-        let lingered = async {
+
+        let idle_timeout = if from_start {
+            LOSSLESS_IDLE_TIMEOUT
+        } else {
+            IDLE_TIMEOUT
+        };
+        let has_new_output = Cell::new(true);
+        let idle_after_exit = async {
             self.wait_for_exit(IDLE_TIMEOUT).await?;
-            while has_heard.replace(false) {
-                sleep(if from_start {
-                    LOSSLESS_IDLE_TIMEOUT
-                } else {
-                    IDLE_TIMEOUT
-                })
-                .await;
+            while has_new_output.replace(false) {
+                sleep(idle_timeout).await;
             }
             Ok::<_, CliError>(())
         };
         tokio::select! {
             biased;
-            held = self.0.relay(connection, || has_heard.set(true)) => held?,
-            Ok(()) = lingered => {}
+            relayed = self.0.relay(connection, || has_new_output.set(true)) => relayed?,
+            Ok(()) = idle_after_exit => {}
         }
-        timeout(EXIT_REPORT_TIMEOUT, self.wait_for_exit(POLL_INTERVAL))
-            .await
-            .ok()
-            .transpose()
+
+        match timeout(EXIT_REPORT_TIMEOUT, self.wait_for_exit(POLL_INTERVAL)).await {
+            Ok(outcome) => outcome.map(Some),
+            Err(_) => Ok(None),
+        }
     }
 
-    /// Returns the error for a connection that has ended before its program.
+    /// Returns the error for a connection that closed before the process exited.
     pub(crate) fn connection_lost(&self) -> CliError {
         let task = self.0.path.trim_start_matches("/tasks/");
         CliError::Failed(format!(
@@ -141,32 +149,30 @@ impl<'a> AttachedTask<'a> {
     }
 
     async fn show_log(&self) -> Result<(), CliError> {
-        let output = self
-            .0
-            .client
-            .stream(&format!("{}/logs?follow=1&stdout=1&stderr=1", self.0.path))
-            .await?;
+        let path = format!("{}/logs?follow=1&stdout=1&stderr=1", self.0.path);
+        let output = self.0.client.stream(&path).await?;
         multiplex::show(output).await
     }
 
-    /// Polls the task at this interval until it has ended.
-    async fn wait_for_exit(&self, pause: Duration) -> Result<Outcome, CliError> {
+    /// Polls the task until it has ended.
+    async fn wait_for_exit(&self, interval: Duration) -> Result<Outcome, CliError> {
         loop {
             match outcome(&self.0.client.get(&self.0.path).await?) {
                 Some(outcome) => return Ok(outcome),
-                None => sleep(pause).await,
+                None => sleep(interval).await,
             }
         }
     }
 }
 
-/// Returns how a task has ended; `None` if it has not.
+/// Returns the outcome of a task; `None` if it has not ended.
 pub(crate) fn outcome(task: &Task) -> Option<Outcome> {
     let code = task
         .status
         .container_status
         .as_ref()
         .map_or(0, |container| container.exit_code);
+
     match task.status.state {
         TaskState::Complete => Some(Outcome::Exited(0)),
         // An exit status has only eight bits.

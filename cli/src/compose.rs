@@ -1,4 +1,4 @@
-//! Gives the reader of Compose files the directory, variables and files of this process.
+//! Supplies the Compose loader with the working directory, environment variables and files of this process.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -62,7 +62,7 @@ pub(crate) fn project_name() -> Result<Option<String>, CliError> {
     }
 }
 
-/// `COMPOSE_FILE` may name standard input, which belongs to the command that asks for the project's name.
+/// Reads a file, but refuses standard input: `COMPOSE_FILE` may name it, but it belongs to the calling command.
 pub(crate) fn read_file_except_stdin(path: &str) -> io::Result<Vec<u8>> {
     if path == STDIN {
         return Err(io::Error::other(
@@ -72,7 +72,7 @@ pub(crate) fn read_file_except_stdin(path: &str) -> io::Result<Vec<u8>> {
     read_file(path)
 }
 
-/// Reads a file, but at most one byte more than a file may have.
+/// Reads a file, up to one byte more than the size limit.
 fn read_file(path: &str) -> io::Result<Vec<u8>> {
     let mut content = Vec::new();
     let limit = FILE_BYTES_MAX as u64 + 1;

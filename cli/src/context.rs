@@ -1,7 +1,7 @@
 //! Contexts: the clusters that this user's client remembers, with the ssh addresses of their machines.
 //!
 //! They are kept in the context store of Docker's client, so `docker --context NAME` reaches the same cluster. The
-//! current context is shoal's own, because Docker's client has to go on building images with the local engine.
+//! current context is separate from Docker's, because Docker's client has to keep building images on the local engine.
 
 use std::fs;
 use std::io::{self, Write};
@@ -44,7 +44,7 @@ pub(crate) struct KnownMachine {
 }
 
 impl Context {
-    /// Adds a machine, or replaces what was known of its node or its address. Managers stay ahead of workers.
+    /// Adds a machine, replacing any entry with the same node or address. Managers stay ahead of workers.
     pub(crate) fn remember(&mut self, machine: KnownMachine) {
         if !self.machines.contains(&machine) {
             self.machines
@@ -54,7 +54,7 @@ impl Context {
         }
     }
 
-    /// Moves a machine that has answered as a manager to the front.
+    /// Moves a machine that has responded as a manager to the front.
     pub(crate) fn prefer(&mut self, host: &str) {
         if let Some(index) = self.machines.iter().position(|known| known.host == host) {
             self.machines[index].manager = true;
@@ -63,23 +63,26 @@ impl Context {
     }
 }
 
-/// Checks the name for a new context by the rule of Docker's client.
+/// Validates the name of a new context by the rule of Docker's client.
 pub(crate) fn parse_name(name: &str) -> Result<String, &'static str> {
     let is_valid = name.len() > 1
         && name.starts_with(|c: char| c.is_ascii_alphanumeric())
         && name
             .chars()
             .all(|c| c.is_ascii_alphanumeric() || "_.+-".contains(c));
-    match name {
-        DEFAULT => Err("this name stands for the daemon on this machine"),
-        _ if is_valid => Ok(name.to_owned()),
-        _ => {
-            Err("expected two or more letters, digits or '_.+-', beginning with a letter or digit")
-        }
+
+    if name == DEFAULT {
+        return Err("this name stands for the daemon on this machine");
     }
+    if !is_valid {
+        return Err(
+            "expected two or more letters, digits or '_.+-', beginning with a letter or digit",
+        );
+    }
+    Ok(name.to_owned())
 }
 
-/// The contexts on disk. Those that Docker's client has made are neither listed nor changed.
+/// The contexts on disk. Those created by Docker's client are neither listed nor changed.
 #[derive(Debug)]
 pub(crate) struct ContextStore {
     directory: PathBuf,
@@ -97,7 +100,7 @@ impl ContextStore {
         Ok(Self { directory })
     }
 
-    /// Returns the name of the current context. A user who cannot enter the directory has none.
+    /// Returns the name of the current context. A user without access to the directory has none.
     pub(crate) fn current(&self) -> Result<Option<String>, CliError> {
         let path = self.directory.join(CURRENT_FILE);
         if !path.exists() {
@@ -131,18 +134,21 @@ impl ContextStore {
 
     /// Returns the contexts that can be read, sorted by name.
     pub(crate) fn list(&self) -> Vec<Context> {
-        let entries = fs::read_dir(self.directory.join("contexts/meta"))
-            .into_iter()
-            .flatten()
-            .flatten();
-        let mut contexts: Vec<_> = entries
-            .filter_map(|entry| read(&entry.path().join("meta.json")).ok()?)
-            .collect();
+        let Ok(entries) = fs::read_dir(self.directory.join("contexts/meta")) else {
+            return Vec::new();
+        };
+
+        let mut contexts = Vec::new();
+        for entry in entries.flatten() {
+            if let Ok(Some(context)) = read(&entry.path().join("meta.json")) {
+                contexts.push(context);
+            }
+        }
         contexts.sort_by(|a, b| a.name.cmp(&b.name));
         contexts
     }
 
-    /// Changes a context as it is on disk now, or creates it. Fails if the name belongs to another cluster.
+    /// Applies `change` to the stored context, creating it if necessary. Fails if the name belongs to another cluster.
     pub(crate) fn update(
         &self,
         name: &str,
@@ -153,18 +159,21 @@ impl ContextStore {
         let _lock = self
             .lock()
             .map_err(|error| failed("lock", &self.directory, &error))?;
+
         let path = self.path(name);
-        let mut context = match self.is_taken(name) {
-            true => read(&path)?
+        let mut context = if self.is_taken(name) {
+            read(&path)?
                 .filter(|context| context.cluster == cluster)
-                .ok_or_else(|| name_taken(name))?,
-            false => Context {
+                .ok_or_else(|| name_taken(name))?
+        } else {
+            Context {
                 name: name.to_owned(),
                 cluster: cluster.to_owned(),
                 machines: Vec::new(),
-            },
+            }
         };
         change(&mut context);
+
         let host = context.machines.first().map(|machine| &machine.host);
         // Docker's client keeps fields of `Metadata` that it does not know. Source: its `cli/command/context.go`.
         let meta = json!({
@@ -180,6 +189,7 @@ impl ContextStore {
         if self.current()?.as_deref() == Some(name) {
             self.set_current(DEFAULT)?;
         }
+
         let directory = self.path(name).with_file_name("");
         let removed = fs::remove_file(self.path(name)).and_then(|()| fs::remove_dir(&directory));
         removed.map_err(|error| failed("remove", &directory, &error))
@@ -202,15 +212,17 @@ impl ContextStore {
 
 /// Returns the configuration directory of Docker's client.
 pub(crate) fn docker_directory() -> Option<PathBuf> {
-    let set = |name: &str| {
-        std::env::var_os(name)
-            .filter(|value| !value.is_empty())
-            .map(PathBuf::from)
-    };
-    set("DOCKER_CONFIG").or_else(|| Some(set("HOME")?.join(".docker")))
+    path_from_env("DOCKER_CONFIG").or_else(|| Some(path_from_env("HOME")?.join(".docker")))
 }
 
-/// Returns the error for a name that another cluster's context has.
+/// Returns the path in an environment variable; `None` if the variable is unset or empty.
+fn path_from_env(name: &str) -> Option<PathBuf> {
+    std::env::var_os(name)
+        .filter(|value| !value.is_empty())
+        .map(PathBuf::from)
+}
+
+/// Returns the error for a name that is in use by another cluster's context.
 pub(crate) fn name_taken(name: &str) -> CliError {
     CliError::Failed(format!(
         "the context '{name}' leads to another cluster; choose a name with --name, or run 'shoal context rm {name}'"
@@ -219,34 +231,36 @@ pub(crate) fn name_taken(name: &str) -> CliError {
 
 /// Reads a context; `None` if it is one of Docker's own.
 fn read(path: &Path) -> Result<Option<Context>, CliError> {
-    let damaged = |error| {
-        failed(
-            "read",
-            path,
-            &format!("{error}; remove it, and run 'shoal context create'"),
-        )
-    };
     let bytes = fs::read(path).map_err(|error| failed("read", path, &error))?;
-    let meta: Value = serde_json::from_slice(&bytes).map_err(damaged)?;
-    let context = Option::<Context>::deserialize(&meta["Metadata"]["Shoal"]).map_err(damaged)?;
+    let meta: Value = serde_json::from_slice(&bytes).map_err(|error| corrupt(path, &error))?;
+    let context = Option::<Context>::deserialize(&meta["Metadata"]["Shoal"])
+        .map_err(|error| corrupt(path, &error))?;
+
     Ok(context.map(|context| Context {
         name: meta["Name"].as_str().unwrap_or_default().to_owned(),
         ..context
     }))
 }
 
+fn corrupt(path: &Path, error: &serde_json::Error) -> CliError {
+    let cause = format!("{error}; remove it, and run 'shoal context create'");
+    failed("read", path, &cause)
+}
+
 /// Replaces a file atomically.
 fn replace(path: &Path, text: &str) -> Result<(), CliError> {
-    let write = || -> io::Result<()> {
-        let directory = path.with_file_name("");
-        fs::create_dir_all(&directory)?;
-        let mut file = tempfile::NamedTempFile::new_in(directory)?;
-        file.write_all(text.as_bytes())?;
-        file.as_file().sync_all()?;
-        file.persist(path)?;
-        Ok(())
-    };
-    write().map_err(|error| failed("write", path, &error))
+    write_atomically(path, text).map_err(|error| failed("write", path, &error))
+}
+
+fn write_atomically(path: &Path, text: &str) -> io::Result<()> {
+    let directory = path.with_file_name("");
+    fs::create_dir_all(&directory)?;
+
+    let mut file = tempfile::NamedTempFile::new_in(directory)?;
+    file.write_all(text.as_bytes())?;
+    file.as_file().sync_all()?;
+    file.persist(path)?;
+    Ok(())
 }
 
 fn failed(verb: &str, path: &Path, error: &dyn std::fmt::Display) -> CliError {

@@ -11,9 +11,9 @@ pub(crate) enum CliError {
     /// The daemon refused the request.
     #[error("Error response from daemon: {message}")]
     Daemon {
-        /// Status code of the HTTP answer.
+        /// HTTP status code of the response.
         status: u16,
-        /// Error text of the daemon.
+        /// The daemon's error message.
         message: String,
     },
     /// The daemon's socket or port does not accept connections.
@@ -35,16 +35,16 @@ pub(crate) enum CliError {
     NoSuchService {
         /// The name that the user gave.
         name: String,
-        /// The whole error text.
+        /// The complete error message.
         message: String,
     },
     /// The command line is invalid.
     #[error("{0}")]
     Misused(String),
-    /// The executed program ended with this status. It has printed its own errors.
+    /// The remote process exited with this status. It has printed its own errors.
     #[error("")]
     Exited(u8),
-    /// The user has left a program by the detach keys. The words are those of Docker's client.
+    /// The user detached from a process with the detach keys. The message is that of Docker's client.
     #[error("read escape sequence")]
     Detached,
     /// Any other error; empty if everything was printed already.
@@ -104,7 +104,7 @@ impl CliError {
         }
     }
 
-    /// Returns true if the daemon answered with this error, also where a command has added context to it.
+    /// Returns true if the daemon responded with this error, even if a command has added context to it.
     pub(crate) fn is(&self, known: KnownError) -> bool {
         self.known() == Some(known)
     }
@@ -114,7 +114,8 @@ impl CliError {
         KnownError::parse(&self.to_string())
     }
 
-    /// Returns true for the answers of a daemon that is too old for a route. Its read-only sockets forbid the route.
+    /// Returns true if the response may come from a daemon that is too old for the route. On its read-only sockets,
+    /// such a daemon responds with 403.
     pub(crate) fn is_unknown_route(&self) -> bool {
         matches!(
             self,

@@ -1,9 +1,9 @@
 //! Filters: `--filter key=value` and the JSON form that the API expects.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::str::FromStr;
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::client::escape;
 
@@ -49,26 +49,16 @@ pub(crate) fn query(filters: &[Filter]) -> String {
     if filters.is_empty() {
         return String::new();
     }
-    let mut grouped: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+
+    // The API expects `{"KEY": {"VALUE": true}}`.
+    let mut grouped: BTreeMap<&str, BTreeMap<&str, bool>> = BTreeMap::new();
     for filter in filters {
         grouped
             .entry(&filter.key)
             .or_default()
-            .insert(&filter.value);
+            .insert(&filter.value, true);
     }
-    let object: BTreeMap<&str, Value> = grouped
-        .into_iter()
-        .map(|(key, values)| {
-            (
-                key,
-                values
-                    .into_iter()
-                    .map(|value| (value.to_owned(), json!(true)))
-                    .collect(),
-            )
-        })
-        .collect();
-    format!("filters={}", escape(&json!(object).to_string()))
+    format!("filters={}", escape(&json!(grouped).to_string()))
 }
 
 #[cfg(test)]

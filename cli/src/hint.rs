@@ -18,7 +18,7 @@ enum Kind {
 
 /// Returns a line with the most similar name if the error says that an object does not exist.
 ///
-/// Asks the daemon for the existing names. Returns `None` if that fails.
+/// Fetches the existing names from the daemon. Returns `None` if that fails.
 pub(crate) async fn find(client: &Client, error: &CliError) -> Option<String> {
     let (kind, name) = missing(error)?;
     let names: Vec<String> = match kind {
@@ -37,10 +37,11 @@ pub(crate) async fn find(client: &Client, error: &CliError) -> Option<String> {
                 .collect()
         }
     };
+
     closest(name, &names).map(|meant| format!("Did you mean '{meant}'?"))
 }
 
-/// Returns what to type in the place of a command that shoal lacks; `parent` is the command before it, or empty.
+/// Returns what to type instead of a command that shoal lacks. `parent` is its parent command, or empty.
 pub(crate) fn instead_of(parent: &str, command: &str) -> Option<String> {
     let advice = match (parent, command) {
         ("", "inspect") => {
@@ -72,10 +73,9 @@ pub(crate) fn instead_of(parent: &str, command: &str) -> Option<String> {
     Some(advice.to_owned())
 }
 
-/// Adds shoal's own commands to the daemon's error outside a cluster, which has Docker's words.
+/// Adds shoal's own commands to the error of a daemon outside a cluster, whose message names Docker's.
 pub(crate) fn outside_a_cluster(error: CliError) -> CliError {
-    let is_outside = error.is(KnownError::NotInCluster);
-    if is_outside {
+    if error.is(KnownError::NotInCluster) {
         error.with("With this client: 'shoal init', or 'shoal join'.")
     } else {
         error
@@ -102,13 +102,12 @@ fn missing(error: &CliError) -> Option<(Kind, &str)> {
 
 /// Returns the most similar name; `None` if no name is similar enough.
 fn closest<'a>(name: &str, names: &'a [String]) -> Option<&'a str> {
-    let near =
-        |other: &&String| osa_distance(name, other) <= DISTANCE_MAX.min(other.chars().count() / 2);
     names
         .iter()
-        .filter(near)
-        .min_by_key(|other| (osa_distance(name, other), *other))
-        .map(String::as_str)
+        .map(|other| (osa_distance(name, other), other.as_str()))
+        .filter(|(distance, other)| *distance <= DISTANCE_MAX.min(other.chars().count() / 2))
+        .min()
+        .map(|(_, other)| other)
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! The output of the `inspect` commands: JSON, or a template executed for each object.
 //!
-//! The API leaves out empty fields. Docker's client knows their types and uses zero values; templates do the same here.
+//! The API omits empty fields. Docker's client knows their types and uses zero values; templates do the same here.
 //! A field that does not exist is an error.
 
 use serde::de::DeserializeOwned;
@@ -22,17 +22,23 @@ pub(crate) fn render<T: DeserializeOwned>(
     match format {
         None | Some("") => json_pretty(found),
         Some("json" | "{{json .}}") => json_lines(found),
-        Some(template) => {
-            let template = Template::parse(template)?;
-            let zeros = ZeroValues::of_type::<T>();
-            let mut text = String::new();
-            for object in found {
-                text.push_str(&template.execute(object, &|parent, name| zeros.get(parent, name))?);
-                text.push('\n');
-            }
-            Ok(text)
-        }
+        Some(template) => render_template::<T>(found, template),
     }
+}
+
+fn render_template<T: DeserializeOwned>(
+    objects: &[Value],
+    template: &str,
+) -> Result<String, CliError> {
+    let template = Template::parse(template)?;
+    let zeros = ZeroValues::of_type::<T>();
+
+    let mut text = String::new();
+    for object in objects {
+        text.push_str(&template.execute(object, &|parent, name| zeros.get(parent, name))?);
+        text.push('\n');
+    }
+    Ok(text)
 }
 
 #[cfg(test)]

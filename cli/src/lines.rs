@@ -1,4 +1,4 @@
-//! Reads an endless answer of the daemon line by line.
+//! Reads a streaming response of the daemon line by line.
 
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
@@ -8,7 +8,7 @@ use crate::error::CliError;
 /// Upper bound on the length of a line in bytes.
 const LINE_BYTES_MAX: usize = 4 << 20;
 
-/// The lines of an answer, read as they arrive.
+/// The lines of a response, read as they arrive.
 #[derive(Debug)]
 pub(crate) struct Lines {
     body: Incoming,
@@ -23,7 +23,7 @@ impl Lines {
         }
     }
 
-    /// Returns the next complete line with its newline; `None` at the end of the answer.
+    /// Returns the next complete line with its newline; `None` at the end of the response.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<u8>>, CliError> {
         loop {
             if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
@@ -34,6 +34,7 @@ impl Lines {
                     "a line of the daemon is larger than {LINE_BYTES_MAX} bytes"
                 )));
             }
+
             let Some(frame) = self.body.frame().await else {
                 return Ok(None);
             };

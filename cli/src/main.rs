@@ -1,7 +1,7 @@
 //! `shoal`, the command line of a cluster: a client of the daemon's HTTP API, with one module per command.
 //!
-//! Data go to standard output, everything else to standard error. Exit status: 0 for success, 1 for a failure, 2 for an
-//! invalid command line; `exec` and `run` return the status of their program.
+//! Data goes to standard output, everything else to standard error. Exit status: 0 for success, 1 for a failure, 2 for
+//! an invalid command line; `exec` and `run` exit with the status of the remote process.
 
 mod attach;
 mod client;
@@ -46,7 +46,7 @@ use crate::error::CliError;
 
 /// Deploy Compose files to a cluster of your own machines, and keep them running
 #[derive(Debug, Parser)]
-// As in Docker's client, the last of several values counts.
+// As in Docker's client, the last of several values wins.
 #[command(
     name = "shoal",
     version,
@@ -81,8 +81,8 @@ fn parse(words: &[OsString]) -> Result<Cli, clap::Error> {
     Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))
 }
 
-/// Replaces clap's advice for an unknown flag, which is to pass it as a value, by a reference to the list of Docker's
-/// flags. For a command of Docker's client it says what to type, not which name looks alike.
+/// Improves clap's suggestions. For an unknown flag, refers to the list of Docker's flags instead of advising to pass
+/// it as a value. For a command of Docker's client, says what to type instead of suggesting a similar name.
 fn explain(mut error: clap::Error, words: &[OsString]) -> clap::Error {
     if let Some(ContextValue::String(typed)) = error.get(ContextKind::InvalidSubcommand)
         && let Some(advice) = hint::instead_of(parent_of(typed, words), typed)
@@ -93,9 +93,11 @@ fn explain(mut error: clap::Error, words: &[OsString]) -> clap::Error {
             ContextValue::StyledStrs(vec![advice.into()]),
         );
     }
+
     if error.kind() != ErrorKind::UnknownArgument {
         return error;
     }
+
     error.remove(ContextKind::Suggested);
     if error.get(ContextKind::SuggestedArg).is_none() {
         let advice =
@@ -120,7 +122,6 @@ fn parent_of<'a>(typed: &str, words: &'a [OsString]) -> &'a str {
 }
 
 fn run(cli: Cli) -> Result<(), CliError> {
-    let current_context = || ContextStore::locate().map_or(Ok(None), |store| store.current());
     let target = cli
         .target
         .target(|name| std::env::var(name).ok(), current_context)?;
@@ -130,26 +131,39 @@ fn run(cli: Cli) -> Result<(), CliError> {
              or this machine with --context default"
         )));
     }
+
     let client = Client::new(target);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|error| CliError::Failed(format!("failed to start: {error}")))?;
-    let result = runtime.block_on(async {
-        // Commands that change something get no suggestions, because a user might follow one and change the wrong
-        // object.
-        let looks_up = cli.command.is_read_only();
-        match cli.command.run(&client).await {
-            Err(error) if looks_up => match hint::find(&client, &error).await {
-                Some(hint) => Err(error.with(&hint)),
-                None => Err(error),
-            },
-            result => result,
-        }
-    });
+    let result = runtime.block_on(run_with_hint(cli.command, &client));
+
     // Reading standard input blocks a thread that cannot be interrupted. The process must not wait for it.
     runtime.shutdown_background();
     result.map_err(hint::outside_a_cluster)
+}
+
+/// Returns the name of the current context; `None` if there is none, or no context store.
+fn current_context() -> Result<Option<String>, CliError> {
+    match ContextStore::locate() {
+        Ok(store) => store.current(),
+        Err(_) => Ok(None),
+    }
+}
+
+/// Runs a command. If it fails on a misspelled name, adds a suggestion to the error.
+async fn run_with_hint(command: Command, client: &Client) -> Result<(), CliError> {
+    let is_read_only = command.is_read_only();
+    let Err(error) = command.run(client).await else {
+        return Ok(());
+    };
+
+    // Commands that change something get no suggestions, because a user might follow one and change the wrong object.
+    if is_read_only && let Some(hint) = hint::find(client, &error).await {
+        return Err(error.with(&hint));
+    }
+    Err(error)
 }
 
 #[cfg(test)]

@@ -9,14 +9,8 @@ use shoal_compose::Request;
 
 use crate::Cli;
 
-/// Returns true for the mistakes of a command that prose names without spelling it out.
+/// Returns true for the errors that are expected if prose mentions a command without spelling it out.
 fn is_abbreviation(error: &clap::Error) -> bool {
-    let is_placeholder = |kind| {
-        error.get(kind).is_some_and(|value| {
-            let text = value.to_string();
-            text.is_empty() || text.contains(char::is_uppercase) || text.contains('…')
-        })
-    };
     match error.kind() {
         ErrorKind::MissingRequiredArgument
         | ErrorKind::MissingSubcommand
@@ -24,11 +18,19 @@ fn is_abbreviation(error: &clap::Error) -> bool {
         | ErrorKind::DisplayVersion
         | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => true,
         ErrorKind::InvalidValue | ErrorKind::ValueValidation => {
-            is_placeholder(ContextKind::InvalidValue)
+            is_placeholder(error, ContextKind::InvalidValue)
         }
-        ErrorKind::InvalidSubcommand => is_placeholder(ContextKind::InvalidSubcommand),
+        ErrorKind::InvalidSubcommand => is_placeholder(error, ContextKind::InvalidSubcommand),
         _ => false,
     }
+}
+
+/// Reports whether the word that clap rejected is a placeholder, such as `NAME` or `…`.
+fn is_placeholder(error: &clap::Error, kind: ContextKind) -> bool {
+    error.get(kind).is_some_and(|value| {
+        let text = value.to_string();
+        text.is_empty() || text.contains(char::is_uppercase) || text.contains('…')
+    })
 }
 
 #[test]
@@ -95,5 +97,6 @@ fn every_compose_file_of_the_manual_is_read_without_a_warning() {
             count += 1;
         }
     }
+
     assert!(count >= 9, "only {count} files were found");
 }

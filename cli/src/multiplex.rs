@@ -23,6 +23,7 @@ impl Stream {
         fn write(mut to: impl Write, bytes: &[u8]) -> io::Result<()> {
             to.write_all(bytes).and_then(|()| to.flush())
         }
+
         written(match self {
             Self::Stdout => write(io::stdout().lock(), bytes),
             Self::Stderr => write(io::stderr().lock(), bytes),
@@ -30,7 +31,7 @@ impl Stream {
     }
 }
 
-/// Writes the output in an answer of the daemon to the streams of this process.
+/// Demultiplexes a response of the daemon to the standard output and error of this process.
 pub(crate) async fn show(mut body: Incoming) -> Result<(), CliError> {
     let mut frames = FrameDecoder::default();
     while let Some(frame) = body.frame().await {
@@ -39,6 +40,7 @@ pub(crate) async fn show(mut body: Incoming) -> Result<(), CliError> {
         let Ok(data) = frame.into_data() else {
             continue;
         };
+
         frames.feed(&data);
         while let Some((stream, bytes)) = frames.next()? {
             stream.write(&bytes)?;
@@ -47,7 +49,7 @@ pub(crate) async fn show(mut body: Incoming) -> Result<(), CliError> {
     frames.finish()
 }
 
-/// Splits an answer of the daemon into frames of output.
+/// Splits a response of the daemon into frames of output.
 #[derive(Default)]
 pub(crate) struct FrameDecoder {
     buffer: Vec<u8>,
@@ -77,6 +79,7 @@ impl FrameDecoder {
         let Some((stream, payload)) = decoded else {
             return Ok(None);
         };
+
         let payload = payload.to_vec();
         self.buffer.drain(..frame::HEADER_BYTES + payload.len());
         match stream {

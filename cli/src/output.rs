@@ -49,7 +49,7 @@ pub(crate) struct Listing {
 }
 
 impl Listing {
-    /// Formats rows as `format` says: as a table, as JSON or with a template.
+    /// Formats rows according to `format`: as a table, as JSON or with a template.
     pub(crate) fn render<R: Serialize>(
         &self,
         rows: &[R],
@@ -64,6 +64,7 @@ impl Listing {
             _ => (format.trim_matches(' '), false),
         };
         let template = Template::parse(&template.replace("\\t", "\t").replace("\\n", "\n"))?;
+
         let mut text = String::new();
         if is_table {
             let headings: Value = self
@@ -83,14 +84,16 @@ impl Listing {
             text.push_str(&line);
             text.push('\n');
         }
+
         Ok(if is_table { table::align(&text) } else { text })
     }
 
-    /// Adds the names of the existing fields to the error of a template that uses another one.
+    /// If the template uses an unknown field, adds the names of the existing fields to its error.
     fn explain(&self, error: TemplateError) -> CliError {
         if !error.is_unknown_field() {
             return error.into();
         }
+
         let fields: Vec<String> = self
             .headings
             .iter()
@@ -104,21 +107,20 @@ impl Listing {
     }
 }
 
-/// Prints data to standard output. Ends the process quietly if the reader has closed it.
+/// Prints data to standard output. Exits quietly if the reader has closed it.
 pub(crate) fn print(text: &str) -> Result<(), CliError> {
     let mut stdout = io::stdout().lock();
-    written(
-        stdout
-            .write_all(text.as_bytes())
-            .and_then(|()| stdout.flush()),
-    )
+    let result = stdout
+        .write_all(text.as_bytes())
+        .and_then(|()| stdout.flush());
+    written(result)
 }
 
 /// Converts the result of a write to standard output or error.
 pub(crate) fn written(result: io::Result<()>) -> Result<(), CliError> {
     match result {
         Ok(()) => Ok(()),
-        // Shells expect this exit status from a program that was ended by SIGPIPE.
+        // Shells expect this exit status from a process that was killed by SIGPIPE.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => std::process::exit(141),
         Err(error) => Err(CliError::Failed(format!("failed to write: {error}"))),
     }
@@ -128,9 +130,9 @@ pub(crate) fn written(result: io::Result<()>) -> Result<(), CliError> {
 pub(crate) fn json_lines<T: Serialize>(rows: &[T]) -> Result<String, CliError> {
     let mut text = String::new();
     for row in rows {
-        text.push_str(
-            &serde_json::to_string(row).map_err(|error| CliError::Failed(error.to_string()))?,
-        );
+        let line =
+            serde_json::to_string(row).map_err(|error| CliError::Failed(error.to_string()))?;
+        text.push_str(&line);
         text.push('\n');
     }
     Ok(text)
@@ -154,7 +156,7 @@ pub(crate) fn short_id(id: &str) -> &str {
     id.get(..SHORT_ID_CHARS).unwrap_or(id)
 }
 
-/// Shortens a text to `chars` characters, the last of which is an ellipsis.
+/// Shortens a string to `chars` characters, the last of which is an ellipsis.
 pub(crate) fn ellipsis(text: &str, chars: usize) -> String {
     if text.chars().count() <= chars {
         return text.to_owned();
@@ -165,15 +167,16 @@ pub(crate) fn ellipsis(text: &str, chars: usize) -> String {
         .collect()
 }
 
-/// Returns a text with its first letter in upper case.
+/// Returns a string with its first letter in upper case.
 pub(crate) fn capital(text: &str) -> String {
     let mut chars = text.chars();
-    chars.next().map_or_else(String::new, |first| {
-        first.to_uppercase().chain(chars).collect()
-    })
+    match chars.next() {
+        Some(first) => first.to_uppercase().chain(chars).collect(),
+        None => String::new(),
+    }
 }
 
-/// Returns true if all output goes to a terminal. Otherwise a program may read it, and it keeps its released form.
+/// Returns true if all output goes to a terminal. Otherwise a script may parse it, so it keeps its released format.
 pub(crate) fn is_for_people() -> bool {
     io::stdout().is_terminal() && io::stderr().is_terminal()
 }

@@ -58,7 +58,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("This client", &["context", "completion"]),
 ];
 
-/// Gives the root command this layout.
+/// Applies this layout to the root command.
 pub(crate) fn apply(root: Command) -> Command {
     let header = *root.get_styles().get_header();
     let groups = groups(&root);
@@ -71,7 +71,7 @@ pub(crate) fn apply(root: Command) -> Command {
     ))
 }
 
-/// Lists the commands. Programs that read the help take the first empty line for the end of the list.
+/// Lists the commands. Tools that parse the help treat the first empty line as the end of the list.
 fn groups(root: &Command) -> String {
     let header = root.get_styles().get_header();
     let literal = root.get_styles().get_literal();

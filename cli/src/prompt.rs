@@ -69,27 +69,28 @@ pub(crate) struct PassphraseArgs {
 }
 
 impl PassphraseArgs {
-    /// Returns the passphrase for a new backup: the first line of the file, or one that is typed twice, because a
-    /// mistyped one would make the backup useless.
+    /// Returns the passphrase for a new backup: the first line of the file, or else one from a prompt. The prompt asks
+    /// twice, because a typo would make the backup useless.
     pub(crate) fn for_sealing(&self) -> Result<String, CliError> {
         match &self.passphrase_file {
-            Some(file) => in_file(file, &read_file(file)?),
-            None => typed(true),
+            Some(file) => decode_passphrase(file, &read_file(file)?),
+            None => ask_passphrase(true),
         }
     }
 
-    /// Returns the passphrases with which to try a backup, at least one. Version 0.1 took a file's bytes as they were,
-    /// with a byte order mark or the zeros of UTF-16, and its backups open only with these.
+    /// Returns one or more passphrases to try on a backup. Version 0.1 used a file's bytes verbatim, including a byte
+    /// order mark or the zero bytes of UTF-16, and its backups open only with those bytes.
     pub(crate) fn for_opening(&self) -> Result<Vec<String>, CliError> {
         let Some(file) = &self.passphrase_file else {
-            return Ok(vec![typed(false)?]);
+            return Ok(vec![ask_passphrase(false)?]);
         };
+
         let bytes = read_file(file)?;
         let literal = std::str::from_utf8(&bytes)
             .ok()
             .and_then(|text| first_line(text).ok());
-        match (in_file(file, &bytes), literal) {
-            (Ok(meant), Some(literal)) if meant != literal => Ok(vec![meant, literal]),
+        match (decode_passphrase(file, &bytes), literal) {
+            (Ok(decoded), Some(literal)) if decoded != literal => Ok(vec![decoded, literal]),
             (Ok(only), _) | (Err(_), Some(only)) => Ok(vec![only]),
             (Err(error), None) => Err(error),
         }
@@ -98,22 +99,26 @@ impl PassphraseArgs {
 
 fn read_file(file: &Path) -> Result<Vec<u8>, CliError> {
     let mut bytes = Vec::new();
-    let read =
-        fs::File::open(file).and_then(|open| open.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
-    read.map_err(|error| CliError::Failed(format!("failed to read {}: {error}", file.display())))?;
+    fs::File::open(file)
+        .and_then(|open| open.take(FILE_BYTES_MAX).read_to_end(&mut bytes))
+        .map_err(|error| read_error(file, error))?;
     Ok(bytes)
 }
 
-fn in_file(file: &Path, bytes: &[u8]) -> Result<String, CliError> {
-    let failed = |error| CliError::Failed(format!("failed to read {}: {error}", file.display()));
-    first_line(&shoal_protocol::text::decode(bytes).map_err(failed)?)
+/// Returns the passphrase in `bytes`, the content of `file`.
+fn decode_passphrase(file: &Path, bytes: &[u8]) -> Result<String, CliError> {
+    let text = shoal_protocol::text::decode(bytes).map_err(|error| read_error(file, error))?;
+    first_line(&text)
 }
 
-fn typed(is_new: bool) -> Result<String, CliError> {
-    first_line(
-        &prompt(is_new)
-            .map_err(|error| CliError::Failed(format!("failed to read the passphrase: {error}")))?,
-    )
+fn read_error(file: &Path, error: impl std::fmt::Display) -> CliError {
+    CliError::Failed(format!("failed to read {}: {error}", file.display()))
+}
+
+fn ask_passphrase(is_new: bool) -> Result<String, CliError> {
+    let text = prompt(is_new)
+        .map_err(|error| CliError::Failed(format!("failed to read the passphrase: {error}")))?;
+    first_line(&text)
 }
 
 fn first_line(text: &str) -> Result<String, CliError> {
@@ -136,23 +141,23 @@ fn prompt(is_new: bool) -> std::io::Result<String> {
 
 /// A terminal without echo. Dropping this value restores the terminal.
 struct NoEcho {
-    before: Termios,
+    original: Termios,
 }
 
 impl NoEcho {
     fn start() -> std::io::Result<Self> {
-        let before = tcgetattr(stdin().as_fd())?;
-        let mut hidden = before.clone();
+        let original = tcgetattr(stdin().as_fd())?;
+        let mut hidden = original.clone();
         hidden.local_modes.remove(LocalModes::ECHO);
         hidden.local_modes.insert(LocalModes::ECHONL);
         tcsetattr(stdin().as_fd(), OptionalActions::Now, &hidden)?;
-        Ok(Self { before })
+        Ok(Self { original })
     }
 }
 
 impl Drop for NoEcho {
     fn drop(&mut self) {
-        let _ = tcsetattr(stdin().as_fd(), OptionalActions::Now, &self.before);
+        let _ = tcsetattr(stdin().as_fd(), OptionalActions::Now, &self.original);
     }
 }
 

@@ -1,7 +1,8 @@
 //! Resolves a service's name in its Compose file, such as `web`, to its name in the cluster, such as `shop_web`.
 //!
-//! A full name always wins. A short name means the service of the Compose project in the current directory. If that
-//! has none, it means the service of the only stack that has one, except to commands that change a service.
+//! A full name always takes precedence. A short name refers to the service of the Compose project in the current
+//! directory. If that has no such service, it refers to the service of the only stack that has one, except in commands
+//! that change a service.
 
 use shoal_compose::NAMESPACE_LABEL;
 use shoal_protocol::TaskState;
@@ -12,10 +13,10 @@ use crate::compose;
 use crate::error::CliError;
 use crate::filter::{Filter, query};
 
-/// What a command does with a service, which decides the stacks in which its short name counts.
+/// What a command does with a service. This determines the stacks in which a short name is looked up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Access {
-    /// It leaves the service as it is: any stack.
+    /// It does not change the service: any stack.
     Use,
     /// It changes the service, or tells scripts whether it exists: only the project's stack. A script that inspects or
     /// removes `web` must not hit an unrelated `shop_web`.
@@ -34,8 +35,8 @@ pub(crate) async fn service(
     .await
 }
 
-/// Sends a request about a service. If the daemon knows no such name or ID, sends it again with the full name for a
-/// short one. Returns the name that was found, and the answer.
+/// Sends a request about a service. If the daemon knows no such name or ID, expands the short name and retries.
+/// Returns the name that was found, and the response.
 pub(crate) async fn request<T>(
     client: &Client,
     name: &str,
@@ -43,7 +44,7 @@ pub(crate) async fn request<T>(
     send: impl AsyncFn(&str) -> Result<T, CliError>,
 ) -> Result<(String, T), CliError> {
     let not_found = match send(name).await {
-        Ok(answer) => return Ok((name.to_owned(), answer)),
+        Ok(response) => return Ok((name.to_owned(), response)),
         // A name with a dot is that of a task.
         Err(error) if error.is_not_found() && !name.contains('.') => error,
         Err(error) => return Err(error),
@@ -53,8 +54,8 @@ pub(crate) async fn request<T>(
     match meaning(name, &services, access, current_project) {
         Meaning::NotShort => Err(not_found),
         Meaning::Short(full) => {
-            let answer = send(&full).await?;
-            Ok((full, answer))
+            let response = send(&full).await?;
+            Ok((full, response))
         }
         Meaning::Undecided(candidates) => match access {
             Access::Use => Err(ambiguous(name, &candidates)),
@@ -71,24 +72,20 @@ pub(crate) async fn resolve(client: &Client, name: &str) -> Result<String, CliEr
     expand(name, &client.get::<Vec<Service>>("/services").await?)
 }
 
-/// Returns the one task that a name means.
+/// Returns the single task that a name refers to.
 pub(crate) async fn task(client: &Client, name: &str) -> Result<Task, CliError> {
-    client
-        .get(&format!("/tasks/{}", escape(&resolve(client, name).await?)))
-        .await
+    let name = resolve(client, name).await?;
+    client.get(&format!("/tasks/{}", escape(&name))).await
 }
 
-/// Returns the task that a name means. For a service that is its first running replica, as with Compose.
+/// Returns the task that a name refers to. For a service, that is its first running replica, as with Compose.
 pub(crate) async fn any_replica(client: &Client, name: &str) -> Result<Task, CliError> {
     let services: Vec<Service> = client.get("/services").await?;
     let name = expand(name, &services)?;
+
     if let Some(service) = services.iter().find(|service| service.spec.name == name) {
-        let tasks: Vec<Task> = client
-            .get(&format!(
-                "/tasks?{}",
-                query(&[Filter::new("service", &service.id)])
-            ))
-            .await?;
+        let filters = query(&[Filter::new("service", &service.id)]);
+        let tasks: Vec<Task> = client.get(&format!("/tasks?{filters}")).await?;
         let running = tasks
             .into_iter()
             .filter(|task| task.status.state == TaskState::Running);
@@ -96,6 +93,7 @@ pub(crate) async fn any_replica(client: &Client, name: &str) -> Result<Task, Cli
             return Ok(task);
         }
     }
+
     client.get(&format!("/tasks/{}", escape(&name))).await
 }
 
@@ -125,7 +123,7 @@ enum Meaning {
     Undecided(Vec<String>),
 }
 
-/// Decides what `SERVICE` or `SERVICE.SLOT` stands for. Only calls `project` if the answer depends on it.
+/// Decides what `SERVICE` or `SERVICE.SLOT` stands for. Only calls `project` if the result depends on it.
 fn meaning(
     name: &str,
     services: &[Service],

@@ -5,7 +5,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use clap::{Command, CommandFactory};
+use clap::CommandFactory;
 
 /// Name of the environment variable that makes tests rewrite the files.
 const VARIABLE: &str = "SHOAL_SNAPSHOTS";
@@ -20,6 +20,7 @@ pub(crate) fn check(name: &str, text: &str) {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(&path, text).unwrap();
     }
+
     let want = fs::read_to_string(&path).unwrap_or_default();
     assert_eq!(
         text, want,
@@ -35,16 +36,18 @@ fn directory() -> PathBuf {
 fn helps() -> Vec<(String, String)> {
     let mut root = crate::overview::apply(crate::Cli::command());
     root.build();
+
     let mut helps = Vec::new();
-    let mut left = vec![("shoal".to_owned(), root)];
-    while let Some((name, command)) = left.pop() {
-        let is_shown = |command: &&Command| !command.is_hide_set();
-        left.extend(
-            command
-                .get_subcommands()
-                .filter(is_shown)
-                .map(|one| (format!("{name}-{}", one.get_name()), one.clone())),
-        );
+    let mut pending = vec![("shoal".to_owned(), root)];
+    while let Some((name, command)) = pending.pop() {
+        for subcommand in command.get_subcommands() {
+            if !subcommand.is_hide_set() {
+                pending.push((
+                    format!("{name}-{}", subcommand.get_name()),
+                    subcommand.clone(),
+                ));
+            }
+        }
         helps.push((
             format!("help/{name}.txt"),
             command.term_width(HELP_COLUMNS).render_help().to_string(),
@@ -59,6 +62,7 @@ fn every_help_is_known() {
     for (name, text) in &helps {
         check(name, text);
     }
+
     for file in fs::read_dir(directory().join("help")).unwrap() {
         let name = format!("help/{}", file.unwrap().file_name().display());
         assert!(

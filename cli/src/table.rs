@@ -24,27 +24,8 @@ pub(crate) fn align(text: &str) -> String {
         .lines()
         .map(|line| line.split('\t').collect())
         .collect();
-    let mut widths: Vec<Vec<usize>> = lines.iter().map(|cells| vec![0; cells.len() - 1]).collect();
-    let columns = widths.iter().map(Vec::len).max().unwrap_or(0);
-    for column in 0..columns {
-        let mut first = 0;
-        while first < lines.len() {
-            let block = widths[first..]
-                .iter()
-                .take_while(|widths| widths.len() > column)
-                .count();
-            let cells = lines[first..first + block]
-                .iter()
-                .map(|cells| cells[column].chars().count());
-            let width = cells
-                .max()
-                .map_or(0, |widest| (widest + PADDING).max(WIDTH_MIN));
-            widths[first..first + block]
-                .iter_mut()
-                .for_each(|widths| widths[column] = width);
-            first += block.max(1);
-        }
-    }
+    let widths = cell_widths(&lines);
+
     let mut aligned = String::new();
     for (cells, widths) in lines.iter().zip(&widths) {
         for (column, cell) in cells.iter().enumerate() {
@@ -60,8 +41,37 @@ pub(crate) fn align(text: &str) -> String {
     aligned
 }
 
-/// Replaces control characters other than tabs and line ends. Programs in containers and other nodes write texts that
-/// are shown here, and must not move the cursor or change what the terminal shows.
+/// Returns the padded width of each cell, except for the last cell of a line.
+fn cell_widths(lines: &[Vec<&str>]) -> Vec<Vec<usize>> {
+    let mut widths: Vec<Vec<usize>> = lines.iter().map(|cells| vec![0; cells.len() - 1]).collect();
+    let columns = widths.iter().map(Vec::len).max().unwrap_or(0);
+
+    for column in 0..columns {
+        let mut first = 0;
+        while first < lines.len() {
+            // A block is a run of consecutive lines that have this column.
+            let block_len = widths[first..]
+                .iter()
+                .take_while(|widths| widths.len() > column)
+                .count();
+            let block = first..first + block_len;
+
+            let widest = lines[block.clone()]
+                .iter()
+                .map(|cells| cells[column].chars().count())
+                .max()
+                .unwrap_or(0);
+            for line in &mut widths[block] {
+                line[column] = (widest + PADDING).max(WIDTH_MIN);
+            }
+            first += block_len.max(1);
+        }
+    }
+    widths
+}
+
+/// Replaces control characters other than tabs and newlines. Text from containers and from other nodes is shown here,
+/// and must not be able to move the cursor or change what the terminal displays.
 pub(crate) fn printable(text: &str) -> String {
     text.chars()
         .map(|char| {

@@ -1,4 +1,4 @@
-//! Points in time in the API's notation, and their age in words.
+//! Timestamps in the API's notation, and their age in words.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -10,7 +10,7 @@ use shoal_protocol::units::Nanos;
 /// Number of nanoseconds in a second.
 pub(crate) const SECOND_NANOS: i128 = 1_000_000_000;
 
-/// Returns the present time in nanoseconds since 1970.
+/// Returns the current time in nanoseconds since 1970.
 pub(crate) fn now_nanos() -> i128 {
     SystemTime::now()
         .duration_since(UNIX_EPOCH)
@@ -19,16 +19,14 @@ pub(crate) fn now_nanos() -> i128 {
         })
 }
 
-/// Parses a time in RFC 3339 format of which parts may be missing: the zone is UTC then, and missing parts of the time
-/// of day are 0.
+/// Parses a possibly incomplete RFC 3339 timestamp. The zone defaults to UTC, and missing parts of the time of day
+/// to 0.
 fn parse_timestamp(text: &str) -> Option<i128> {
     let (date, time) = text.split_once(['T', 't', ' ']).unwrap_or((text, "00"));
     let (time, zone) = time.split_at(time.find(['Z', 'z', '+', '-']).unwrap_or(time.len()));
     let missing = [":00:00", ":00", ""].get(time.matches(':').count())?;
-    parse_rfc3339(&format!(
-        "{date}T{time}{missing}{}",
-        if zone.is_empty() { "Z" } else { zone }
-    ))
+    let zone = if zone.is_empty() { "Z" } else { zone };
+    parse_rfc3339(&format!("{date}T{time}{missing}{zone}"))
 }
 
 /// Parses a point in time or an age such as `10m`. Returns seconds since 1970 with a fraction, as the API expects them.
@@ -43,8 +41,8 @@ pub(crate) fn api_seconds(WallTime(nanos): WallTime) -> String {
 
 /// Parses a point in time or an age such as `10m`.
 pub(crate) fn wall_time(text: &str) -> Result<WallTime, String> {
-    let nanos = if let Ok(back) = text.parse::<Nanos>() {
-        now_nanos() - i128::from(back.0)
+    let nanos = if let Ok(age) = text.parse::<Nanos>() {
+        now_nanos() - i128::from(age.0)
     } else if let Some(moment) = parse_timestamp(text) {
         moment
     } else if let Ok(secs) = text.parse::<u32>() {
@@ -57,8 +55,8 @@ pub(crate) fn wall_time(text: &str) -> Result<WallTime, String> {
     Ok(WallTime(nanos.max(0).try_into().unwrap_or(u64::MAX)))
 }
 
-/// Parses the value of `--since` as [`api_timestamp`] does. As with Docker, `0` is the first moment, and not no time
-/// back.
+/// Parses the value of `--since` as [`api_timestamp`] does. As with Docker, `0` means the Unix epoch, not an age of
+/// zero.
 pub(crate) fn api_since(text: &str) -> Result<String, String> {
     api_timestamp(if text == "0" {
         "1970-01-01T00:00:00Z"
@@ -67,19 +65,18 @@ pub(crate) fn api_since(text: &str) -> Result<String, String> {
     })
 }
 
-/// Converts RFC 3339 to the format in which Docker's client prints times for people.
+/// Converts RFC 3339 to the human-readable format of Docker's client.
 pub(crate) fn go_time(moment: &str) -> String {
     moment.trim_end_matches('Z').replacen('T', " ", 1) + " +0000 utc"
 }
 
-/// Returns the age of an RFC 3339 time in words; an empty text if it is malformed.
+/// Returns the age of an RFC 3339 timestamp in words; an empty string if it is malformed.
 pub(crate) fn ago(moment: &str, now: i128) -> String {
-    parse_rfc3339(moment).map_or_else(String::new, |then| {
-        format!(
-            "{} ago",
-            human_duration(now.saturating_sub(then)).to_lowercase()
-        )
-    })
+    let Some(then) = parse_rfc3339(moment) else {
+        return String::new();
+    };
+    let age = human_duration(now.saturating_sub(then));
+    format!("{} ago", age.to_lowercase())
 }
 
 #[cfg(test)]

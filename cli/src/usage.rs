@@ -1,4 +1,4 @@
-//! Resource usage of tasks, and the processor load between two readings.
+//! Resource usage of tasks, and the CPU load between two samples.
 
 use std::collections::BTreeMap;
 
@@ -12,33 +12,31 @@ use crate::error::CliError;
 pub(crate) struct Usages {
     /// Usage of the tasks on each node.
     pub(crate) nodes: Vec<NodeUsage>,
-    /// Number of processors that each task keeps busy, by its identifier: 0.5 is half of one.
+    /// Number of CPUs that each task keeps busy, by its identifier: 0.5 is half of one.
     busy: BTreeMap<String, f64>,
 }
 
 impl Usages {
-    /// Returns a new reading from the daemon. The processor load is known from the second reading on.
+    /// Fetches a new sample from the daemon. The CPU load is known from the second sample on.
     pub(crate) async fn refresh(&self, client: &Client) -> Result<Self, CliError> {
         Ok(self.next(client.get("/shoal/stats").await?))
     }
 
-    /// Returns a new reading, with the processor load since this one.
+    /// Returns a new sample, with the CPU load since this one.
     pub(crate) fn next(&self, nodes: Vec<NodeUsage>) -> Self {
         let before: BTreeMap<&str, &TaskUsage> = self
             .tasks()
             .map(|(_, task)| (task.id.as_str(), task))
             .collect();
-        let busy = |task: &TaskUsage| {
-            Some((
-                task.id.clone(),
-                task.cpu_load_since(before.get(task.id.as_str())?)?,
-            ))
-        };
-        let busy = nodes
-            .iter()
-            .flat_map(|node| &node.tasks)
-            .filter_map(busy)
-            .collect();
+
+        let mut busy = BTreeMap::new();
+        for task in nodes.iter().flat_map(|node| &node.tasks) {
+            if let Some(earlier) = before.get(task.id.as_str())
+                && let Some(load) = task.cpu_load_since(earlier)
+            {
+                busy.insert(task.id.clone(), load);
+            }
+        }
         Self { nodes, busy }
     }
 
@@ -49,21 +47,19 @@ impl Usages {
             .flat_map(|node| node.tasks.iter().map(move |task| (node, task)))
     }
 
-    /// Returns a task's processor load, such as `12.34%` of one processor; `None` before the second reading.
+    /// Returns a task's CPU load, such as `12.34%` of one CPU; `None` before the second sample.
     pub(crate) fn processor_text(&self, task: &str) -> Option<String> {
         self.busy.get(task).map(|busy| percent(*busy))
     }
 
-    /// Returns the processor load and the bytes of memory of each service, by its name.
+    /// Returns the CPU load and the bytes of memory of each service, by its name.
     pub(crate) fn of_services(&self) -> BTreeMap<&str, (Option<f64>, u64)> {
         let mut sums: BTreeMap<&str, (Option<f64>, u64)> = BTreeMap::new();
         for (_, task) in self.tasks() {
             let (busy, memory) = sums.entry(&task.service).or_default();
-            *busy = self
-                .busy
-                .get(&task.id)
-                .map(|more| busy.unwrap_or(0.0) + more)
-                .or(*busy);
+            if let Some(load) = self.busy.get(&task.id) {
+                *busy = Some(busy.unwrap_or(0.0) + load);
+            }
             *memory = memory.saturating_add(task.memory_bytes.unwrap_or(0));
         }
         sums

@@ -1,6 +1,6 @@
-//! Breaks a text into lines.
+//! Word wrapping.
 
-/// Returns lines of at most `width` characters. They break at white space, and inside words that are longer than that.
+/// Returns lines of at most `width` characters. Breaks at whitespace, and inside words that are longer than a line.
 pub(crate) fn wrap(text: &str, width: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split_whitespace() {

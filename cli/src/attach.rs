@@ -99,7 +99,7 @@ impl<'a> AttachedTask<'a> {
 
         if waited >= AWAIT_CLIENT_MAX && outcome == Outcome::Exited(0) {
             let text =
-                "the beginning of the output may be missing, as this client was attached too late";
+                "the beginning of the output may be missing because the client attached too late";
             return Err(CliError::Failed(text.to_owned()));
         }
         Ok(outcome)
@@ -144,7 +144,7 @@ impl<'a> AttachedTask<'a> {
     pub(crate) fn connection_lost(&self) -> CliError {
         let task = self.0.path.trim_start_matches("/tasks/");
         CliError::Failed(format!(
-            "the connection ended before the program did: 'shoal attach {task}' returns to it"
+            "the connection closed before the process exited; run 'shoal attach {task}' to reattach"
         ))
     }
 

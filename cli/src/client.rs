@@ -292,7 +292,7 @@ impl Client {
             .headers()
             .get(name)
             .map(|value| value.as_bytes().to_vec());
-        value.ok_or_else(|| CliError::Failed(format!("the daemon's answer has no header {name}")))
+        value.ok_or_else(|| CliError::Failed(format!("the daemon's response has no header {name}")))
     }
 
     /// Sends the content of `reader` as the request body, and returns the whole response body.
@@ -483,7 +483,7 @@ impl Client {
         let reason = match &self.target {
             Target::Tcp(_, Some(files)) => tls::explain(error, files),
             Target::Tcp(_, None) if is_parse_error => {
-                Some("the answer is not HTTP; if the daemon uses TLS, add --tlsverify".to_owned())
+                Some("the response is not HTTP; if the daemon uses TLS, add --tlsverify".to_owned())
             }
             Target::Ssh(_) | Target::Context(_) => self.dialer.get().map(|dialer| {
                 // The advice after the semicolon is for a user on that machine.
@@ -510,7 +510,7 @@ pub(crate) fn escape(text: &str) -> String {
 /// Returns the error for a daemon that did not respond within `timeout`.
 pub(crate) fn response_timeout(timeout: Duration) -> CliError {
     CliError::Failed(format!(
-        "the daemon did not answer within {} s",
+        "the daemon did not respond within {} s",
         timeout.as_secs()
     ))
 }
@@ -574,11 +574,11 @@ async fn next_frame(body: &mut Incoming) -> Result<Option<Frame<Bytes>>, CliErro
 }
 
 fn body_error(error: impl fmt::Display) -> CliError {
-    CliError::Failed(format!("failed to read the daemon's answer: {error}"))
+    CliError::Failed(format!("failed to read the daemon's response: {error}"))
 }
 
 fn body_timeout() -> CliError {
-    CliError::Failed("the daemon's answer did not end in time".to_owned())
+    CliError::Failed("timed out reading the daemon's response".to_owned())
 }
 
 fn write_error(error: io::Error) -> CliError {
@@ -596,7 +596,7 @@ pub(crate) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, CliError> {
 }
 
 fn decode_error(error: impl fmt::Display) -> CliError {
-    CliError::Failed(format!("failed to decode the daemon's answer: {error}"))
+    CliError::Failed(format!("failed to decode the daemon's response: {error}"))
 }
 
 fn json<B: Serialize>(body: &B) -> Result<RequestBody, CliError> {

@@ -66,7 +66,7 @@ pub(crate) fn project_name() -> Result<Option<String>, CliError> {
 pub(crate) fn read_file_except_stdin(path: &str) -> io::Result<Vec<u8>> {
     if path == STDIN {
         return Err(io::Error::other(
-            "this command does not read it; name the stack",
+            "this command does not read a Compose file from standard input; specify the stack's name",
         ));
     }
     read_file(path)

@@ -72,7 +72,7 @@ pub(crate) fn parse_name(name: &str) -> Result<String, &'static str> {
             .all(|c| c.is_ascii_alphanumeric() || "_.+-".contains(c));
 
     if name == DEFAULT {
-        return Err("this name stands for the daemon on this machine");
+        return Err("this name is reserved for the daemon on this machine");
     }
     if !is_valid {
         return Err(
@@ -93,7 +93,7 @@ impl ContextStore {
     pub(crate) fn locate() -> Result<Self, CliError> {
         let directory = docker_directory().ok_or_else(|| {
             CliError::Failed(
-                "there is no place for contexts: set HOME, or DOCKER_CONFIG to a directory"
+                "failed to locate the context store; set HOME or DOCKER_CONFIG to a directory"
                     .to_owned(),
             )
         })?;
@@ -122,12 +122,12 @@ impl ContextStore {
     pub(crate) fn load(&self, name: &str) -> Result<Context, CliError> {
         if !self.is_taken(name) {
             return Err(CliError::Failed(format!(
-                "there is no context '{name}'; 'shoal context ls' lists them"
+                "there is no context '{name}'; run 'shoal context ls' to list the contexts"
             )));
         }
         read(&self.path(name))?.ok_or_else(|| {
             CliError::Failed(format!(
-                "the context '{name}' was not made by shoal; give its address to -H"
+                "the context '{name}' was not created by shoal; pass its address to -H"
             ))
         })
     }
@@ -225,7 +225,7 @@ fn path_from_env(name: &str) -> Option<PathBuf> {
 /// Returns the error for a name that is in use by another cluster's context.
 pub(crate) fn name_taken(name: &str) -> CliError {
     CliError::Failed(format!(
-        "the context '{name}' leads to another cluster; choose a name with --name, or run 'shoal context rm {name}'"
+        "the context '{name}' belongs to another cluster; choose a name with --name, or run 'shoal context rm {name}'"
     ))
 }
 

@@ -55,11 +55,14 @@ pub(crate) enum CliError {
 /// Returns advice for a failed attempt to connect.
 fn connect_hint(source: &io::Error) -> &'static str {
     match source.kind() {
-        io::ErrorKind::PermissionDenied => "are you root, or may you write to the socket?",
-        io::ErrorKind::NotFound => {
-            "is shoald running on this machine? For a cluster elsewhere, use 'shoal context create', 'shoal context use' or -H"
+        io::ErrorKind::PermissionDenied => {
+            "run as root, or as a user with write access to the socket"
         }
-        _ => "is shoald running, and does -H, SHOAL_HOST or DOCKER_HOST name where it listens?",
+        io::ErrorKind::NotFound => {
+            "is shoald running on this machine? For a cluster elsewhere, use 'shoal context create', \
+             'shoal context use' or -H"
+        }
+        _ => "is shoald running, and does -H, SHOAL_HOST or DOCKER_HOST match its listen address?",
     }
 }
 

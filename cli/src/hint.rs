@@ -45,7 +45,7 @@ pub(crate) async fn find(client: &Client, error: &CliError) -> Option<String> {
 pub(crate) fn instead_of(parent: &str, command: &str) -> Option<String> {
     let advice = match (parent, command) {
         ("", "inspect") => {
-            "use 'shoal service inspect SERVICE'; nodes, networks and volumes have it too"
+            "use 'shoal service inspect SERVICE'; nodes, networks and volumes also have 'inspect'"
         }
         ("", "rollback" | "scale") => return Some(format!("use 'shoal service {command}'")),
         ("service", "exec" | "restart" | "cp") => return Some(format!("use 'shoal {command}'")),
@@ -55,14 +55,14 @@ pub(crate) fn instead_of(parent: &str, command: &str) -> Option<String> {
         ("", "load") => "use 'shoal image load'",
         ("", "rmi") => "use 'shoal image rm'",
         ("", "deploy" | "up") => {
-            "use 'shoal stack deploy' beside the Compose file, or with -c FILE"
+            "use 'shoal stack deploy' in the Compose file's directory, or with -c FILE"
         }
         ("", "compose") => {
             "use 'shoal stack deploy' for up, 'shoal stack rm NAME' for down, 'shoal stack ps' or 'shoal stack logs'"
         }
         ("", "down") => "use 'shoal stack rm NAME'",
         ("" | "image", "build") => {
-            "use 'shoal stack deploy --build', or give a builder's archive to 'shoal image load --all'"
+            "use 'shoal stack deploy --build', or pass an image builder's archive to 'shoal image load --all'"
         }
         ("", "info" | "version") => {
             "use 'shoal status', or 'shoal upgrade' for the versions of all nodes"
@@ -76,7 +76,7 @@ pub(crate) fn instead_of(parent: &str, command: &str) -> Option<String> {
 /// Adds shoal's own commands to the error of a daemon outside a cluster, whose message names Docker's.
 pub(crate) fn outside_a_cluster(error: CliError) -> CliError {
     if error.is(KnownError::NotInCluster) {
-        error.with("With this client: 'shoal init', or 'shoal join'.")
+        error.with("With this client, run 'shoal init' or 'shoal join'.")
     } else {
         error
     }

@@ -31,7 +31,7 @@ impl Lines {
             }
             if self.buffer.len() > LINE_BYTES_MAX {
                 return Err(CliError::Failed(format!(
-                    "a line of the daemon is larger than {LINE_BYTES_MAX} bytes"
+                    "a line in the daemon's response is longer than {LINE_BYTES_MAX} bytes"
                 )));
             }
 
@@ -39,7 +39,7 @@ impl Lines {
                 return Ok(None);
             };
             let frame = frame.map_err(|error| {
-                CliError::Failed(format!("the daemon's answer ended early: {error}"))
+                CliError::Failed(format!("the daemon's response ended early: {error}"))
             })?;
             if let Ok(data) = frame.into_data() {
                 self.buffer.extend_from_slice(&data);

@@ -127,8 +127,8 @@ fn run(cli: Cli) -> Result<(), CliError> {
         .target(|name| std::env::var(name).ok(), current_context)?;
     if matches!(target, Target::Context(_)) && cli.command.needs_named_node() {
         return Err(CliError::Misused(format!(
-            "this command changes one node, and {target} leads to any manager; name the node with -H ssh://USER@HOST, \
-             or this machine with --context default"
+            "this command changes one node, and {target} may connect to any manager; \
+             name the node with -H ssh://USER@HOST, or this machine with --context default"
         )));
     }
 

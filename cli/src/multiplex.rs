@@ -75,7 +75,7 @@ impl FrameDecoder {
     /// Returns the next complete frame; `None` if more bytes are needed.
     pub(crate) fn next(&mut self) -> Result<Option<(Stream, Vec<u8>)>, CliError> {
         let decoded = frame::decode(&self.buffer)
-            .map_err(|error| CliError::Failed(format!("the daemon's answer is {error}")))?;
+            .map_err(|error| CliError::Failed(format!("the daemon's response is {error}")))?;
         let Some((stream, payload)) = decoded else {
             return Ok(None);
         };

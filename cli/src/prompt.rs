@@ -124,7 +124,7 @@ fn ask_passphrase(is_new: bool) -> Result<String, CliError> {
 fn first_line(text: &str) -> Result<String, CliError> {
     match text.lines().next().unwrap_or_default().trim() {
         "" => Err(CliError::Failed(
-            "the passphrase is empty: type one, or name a file that has one with --passphrase-file"
+            "the passphrase is empty; enter one, or read it from a file with --passphrase-file"
                 .to_owned(),
         )),
         line => Ok(line.to_owned()),

@@ -169,7 +169,7 @@ impl DockerConfig {
             shoal_protocol::text::decode(&bytes).map_err(|error| read_error(&path, error))?;
         let file = parse_file(&text).map_err(|error| read_error(&path, error_position(&error)))?;
         serde_json::from_value(without_nulls(file))
-            .map_err(|_| read_error(&path, "it does not have the form of Docker's config.json"))
+            .map_err(|_| read_error(&path, "it is not in the format of Docker's config.json"))
     }
 
     /// Returns the name of the helper that stores the login for a registry; empty if the file itself does.
@@ -306,7 +306,7 @@ async fn query_helper(helper: &str, key: &str) -> Result<RegistryAuth, CliError>
     };
     let response: Answer = serde_json::from_slice(&output).map_err(|error| {
         CliError::Failed(format!(
-            "docker-credential-{helper} gave no credentials for {key}: {}",
+            "docker-credential-{helper} returned no credentials for {key}: {}",
             error_position(&error)
         ))
     })?;

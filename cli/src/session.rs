@@ -24,7 +24,7 @@ const RESIZE_ATTEMPTS: u32 = 100;
 const RESIZE_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 const TRUNCATED_OUTPUT: &str =
-    "the output broke off before its end: a connection failed, or it was read too slowly";
+    "the output is truncated: a connection failed, or the output was read too slowly";
 
 /// The user's connection to a remote process.
 pub(crate) struct Session<'a> {

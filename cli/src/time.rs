@@ -49,7 +49,8 @@ pub(crate) fn wall_time(text: &str) -> Result<WallTime, String> {
         i128::from(secs) * SECOND_NANOS
     } else {
         return Err(
-            "expected a moment such as 2026-11-23T01:52:00Z or a time back such as 10m".to_owned(),
+            "expected a timestamp such as 2026-11-23T01:52:00Z or a relative time such as 10m"
+                .to_owned(),
         );
     };
     Ok(WallTime(nanos.max(0).try_into().unwrap_or(u64::MAX)))

@@ -41,7 +41,7 @@ pub(super) async fn connect(name: &str) -> Result<Dialer, CliError> {
     }
     let (index, dialer) = chosen.ok_or_else(|| {
         CliError::Failed(format!(
-            "no manager of the context '{name}' answers; name a node with -H ssh://USER@HOST"
+            "no manager of the context '{name}' responds; specify a node with -H ssh://USER@HOST"
         ))
     })?;
 

@@ -50,7 +50,7 @@ impl Remote {
             return Err(EXPECTED);
         }
         if user.contains(':') {
-            return Err("a password cannot be given there; use a key");
+            return Err("the address cannot contain a password; use an ssh key");
         }
         if path.contains(':') {
             return Err("ssh cannot forward a socket with ':' in its path");
@@ -183,7 +183,7 @@ mod tests {
             ("[-oProxyCommand=x]", Err(EXPECTED)),
             (
                 "me:secret@n1",
-                Err("a password cannot be given there; use a key"),
+                Err("the address cannot contain a password; use an ssh key"),
             ),
         ] {
             assert_eq!(

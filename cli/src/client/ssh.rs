@@ -65,10 +65,13 @@ impl Dialer {
     /// Returns what the user should check if a connection closes without a response.
     pub(super) fn advice(&self) -> &'static str {
         match self.method {
-            Method::Session(_) => "does the daemon run there, and may this user open its socket?",
+            Method::Session(_) => {
+                "check that the daemon is running there and that this user can open its socket"
+            }
             Method::Forwarded(_) => {
-                "does the daemon run there, and may this user open its socket? The machine has no shoal 0.3 or newer \
-                 in its PATH, so its sshd_config must also have AllowTcpForwarding and AllowStreamLocalForwarding on"
+                "check that the daemon is running there and that this user can open its socket; the machine has no \
+                 shoal 0.3 or newer in its PATH, so its sshd_config must also enable AllowTcpForwarding and \
+                 AllowStreamLocalForwarding"
             }
         }
     }
@@ -123,7 +126,10 @@ async fn examine(remote: &Remote, connect_timeout: Duration) -> io::Result<Findi
     );
     let started = start_session(remote, connect_timeout, &line).await;
     let (mut session, found) = started.map_err(|error| {
-        io::Error::other(format!("{error}; try '{}' alone", remote.login_command()))
+        io::Error::other(format!(
+            "{error}; run '{}' to test the login",
+            remote.login_command()
+        ))
     })?;
 
     // Until it closes, the session counts towards the server's MaxSessions.

@@ -114,7 +114,7 @@ pub(super) fn explain(source: &(dyn Error + 'static), files: &TlsFiles) -> Optio
         rustls::Error::InvalidCertificate(reason) => explain_certificate(reason, files),
         rustls::Error::AlertReceived(alert) => explain_alert(alert, files),
         rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
-            "the daemon does not use TLS on this port; leave out --tlsverify and --tls".to_owned()
+            "the daemon does not use TLS on this port; omit --tlsverify and --tls".to_owned()
         }
         error => error.to_string(),
     };
@@ -129,7 +129,8 @@ fn explain_certificate(reason: &CertificateError, files: &TlsFiles) -> String {
             "the daemon's certificate has expired".to_owned()
         }
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-            "the daemon's certificate is not valid yet: do the clocks agree?".to_owned()
+            "the daemon's certificate is not valid yet; check the clocks of both machines"
+                .to_owned()
         }
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
             format!(
@@ -137,9 +138,9 @@ fn explain_certificate(reason: &CertificateError, files: &TlsFiles) -> String {
             )
         }
         CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
-            format!("the daemon's certificate is for other names: {reason}")
+            format!("the daemon's certificate does not match the host name: {reason}")
         }
-        reason => format!("the daemon's certificate is refused: {reason}"),
+        reason => format!("the daemon's certificate was rejected: {reason}"),
     }
 }
 
@@ -148,7 +149,7 @@ fn explain_alert(alert: &AlertDescription, files: &TlsFiles) -> String {
     let cert = files.pair.cert.display();
     match alert {
         AlertDescription::CertificateRequired => {
-            "the daemon requires a client certificate; name it with --tlscert and --tlskey"
+            "the daemon requires a client certificate; specify it with --tlscert and --tlskey"
                 .to_owned()
         }
         AlertDescription::UnknownCA => {

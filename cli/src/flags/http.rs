@@ -134,8 +134,8 @@ impl RouteTable {
                 && let Some(name) = self.other_route(&port, flags)
             {
                 return Err(CliError::Failed(format!(
-                    "that would change tls for {name} too, which has the same port; to change all its names, use \
-                     --label-add {PREFIX}{port}.tls=VALUE"
+                    "that would change tls for {name} too, which has the same port; to change it for all routes to \
+                     that port, use --label-add {PREFIX}{port}.tls=VALUE"
                 )));
             }
 

@@ -8,16 +8,16 @@ use shoal_protocol::units::{Nanos, go_duration};
 /// Schedule flags of `service create` and `service update`.
 #[derive(Debug, Default, PartialEq, clap::Args)]
 pub(crate) struct ScheduleArgs {
-    /// Run a job at the times of a cron expression, such as "30 2 * * *", and not when it changes ("" removes it)
+    /// Run a job on a cron schedule, such as "30 2 * * *", instead of when it changes ("" removes it)
     #[arg(long, value_name = "EXPRESSION")]
     schedule: Option<String>,
     /// Time zone of the schedule, such as Europe/Berlin (default UTC)
     #[arg(long, value_name = "ZONE")]
     schedule_zone: Option<String>,
-    /// Time after which a scheduled run is stopped and has failed (ns|us|ms|s|m|h) (default 12h; 0s for no limit)
+    /// Time after which a scheduled run is stopped and counts as failed (ns|us|ms|s|m|h) (default 12h; 0s for no limit)
     #[arg(long, value_name = "DURATION")]
     schedule_timeout: Option<Nanos>,
-    /// Time by which a run may start late after an outage (ns|us|ms|s|m|h) (default 6h; 0s for no limit)
+    /// Maximum delay with which a run still starts after an outage (ns|us|ms|s|m|h) (default 6h; 0s for no limit)
     #[arg(long, value_name = "DURATION")]
     schedule_deadline: Option<Nanos>,
 }

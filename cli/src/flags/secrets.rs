@@ -143,7 +143,7 @@ pub(crate) async fn resolve(
             .filter(|file| file.spec.labels.get(VERSION_OF_LABEL) == Some(source));
         if let Some(newest) = versions.max_by_key(|file| file.version.index) {
             eprintln!(
-                "{name} {source} was edited in its stack; name {} to get its newest version",
+                "{name} {source} was edited in its stack; specify {} to use the newest version",
                 newest.spec.name
             );
         }

@@ -73,11 +73,11 @@ pub(crate) struct SpecArgs {
     restart_window: Option<Nanos>,
     /// Action when a node fails: reschedule its tasks on other nodes (they run twice if it is only cut off), wait
     /// until it returns or is removed, or promote the standby copy, which loses the latest writes
-    /// (default: wait for tasks with data on the node, reschedule for others)
+    /// (default: wait for stateful tasks, reschedule for stateless ones)
     #[arg(long, value_parser = [RESCHEDULE, WAIT, PROMOTE], value_name = "POLICY")]
     on_node_loss: Option<String>,
     /// Time to wait for a failed node before rescheduling its tasks (ns|us|ms|s|m|h) (default with reschedule: 0s,
-    /// 30s for tasks with data on the node and with promote)
+    /// 30s for stateful tasks and with promote)
     #[arg(long, visible_alias = "node-loss-timeout", value_name = "DURATION")]
     patience: Option<Nanos>,
     /// Keep a consistent copy of the volumes on another node, updated at this interval (s|m|h) (0 for none)

@@ -66,7 +66,8 @@ pub(crate) async fn erase(registry: &str) -> Result<bool, CliError> {
 fn file_path() -> Result<PathBuf, CliError> {
     let path = path().ok_or_else(|| {
         CliError::Failed(
-            "there is no place for the login: set HOME, or DOCKER_CONFIG to a directory".to_owned(),
+            "failed to locate the credential store; set HOME or DOCKER_CONFIG to a directory"
+                .to_owned(),
         )
     })?;
     // The file may be a symbolic link.
@@ -92,14 +93,14 @@ fn change(
 
     let settings = file
         .as_object_mut()
-        .ok_or_else(|| write_error(path, "it has no JSON object"))?;
+        .ok_or_else(|| write_error(path, "it does not contain a JSON object"))?;
     let auths = settings.entry("auths").or_insert(Value::Null);
     if auths.is_null() {
         *auths = json!({});
     }
     let auths = auths
         .as_object_mut()
-        .ok_or_else(|| write_error(path, "its 'auths' is no JSON object"))?;
+        .ok_or_else(|| write_error(path, "its field 'auths' is not a JSON object"))?;
 
     change(auths);
     write(path, &file).map_err(|error| write_error(path, error))

@@ -55,7 +55,7 @@ impl Log {
         let state = match &self.lines {
             None => ", loading",
             Some(lines) if lines.is_empty() => ", empty",
-            Some(_) if self.below > 0 => ", paused: End follows it",
+            Some(_) if self.below > 0 => ", paused: press End to follow",
             Some(_) => "",
         };
         format!(" Log of {}{state} ", self.name)

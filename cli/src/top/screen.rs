@@ -40,12 +40,12 @@ pub(crate) fn check_terminal() -> Result<(), CliError> {
     }
 
     let why = if is_dumb {
-        "TERM says that this one cannot draw a screen"
+        "TERM is empty or 'dumb'"
     } else {
-        "standard input or output is not one"
+        "standard input or output is not a terminal"
     };
     Err(CliError::Failed(format!(
-        "shoal top needs a terminal, and {why}; scripts use shoal status, node ls, service ps and events"
+        "shoal top needs a terminal, but {why}; in scripts, use shoal status, node ls, service ps and events"
     )))
 }
 

@@ -494,7 +494,7 @@ impl State {
     pub(crate) fn outage_message(&self) -> Option<String> {
         let (since, failure) = self.outage.as_ref()?;
         let duration = time::human_duration(self.now.saturating_sub(*since)).to_lowercase();
-        Some(format!("No answer for {duration}, trying again: {failure}"))
+        Some(format!("No response for {duration}, retrying: {failure}"))
     }
 
     /// Returns the indexes and widths of the visible columns for a list of `width` characters.

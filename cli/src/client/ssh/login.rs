@@ -80,7 +80,7 @@ pub(super) async fn retire(remote: &Remote) {
 pub(super) async fn forward_socket(remote: &Remote) -> io::Result<PathBuf> {
     let mut logins = LOGINS.lock().await;
     let login = logins.iter_mut().rfind(|login| login.serves(remote));
-    let login = login.ok_or_else(|| io::Error::other("ssh has ended"))?;
+    let login = login.ok_or_else(|| io::Error::other("ssh has exited"))?;
 
     login.forwarded_sockets += 1;
     let socket = login
@@ -97,7 +97,7 @@ pub(super) async fn forward_socket(remote: &Remote) -> io::Result<PathBuf> {
     if with_timeout(SESSION_TIMEOUT, ssh.status()).await?.success() {
         Ok(socket)
     } else {
-        Err(io::Error::other("ssh does not forward the socket"))
+        Err(io::Error::other("ssh failed to forward the socket"))
     }
 }
 
@@ -204,7 +204,7 @@ pub(super) async fn with_timeout<T>(
         Ok(result) => result,
         Err(_) => Err(io::Error::new(
             io::ErrorKind::TimedOut,
-            format!("no login within {} s", limit.as_secs()),
+            format!("ssh timed out after {} s", limit.as_secs()),
         )),
     }
 }

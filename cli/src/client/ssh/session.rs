@@ -53,7 +53,7 @@ impl Session {
         }
 
         let _ = session.read(&mut [0]).await?;
-        Err(io::Error::other("the login does not run commands"))
+        Err(io::Error::other("the login shell did not run the command"))
     }
 }
 
@@ -69,7 +69,7 @@ pub(super) async fn wait(mut ssh: Child) -> io::Result<()> {
 
     let stderr = String::from_utf8_lossy(&stderr);
     let last_line = stderr.trim().lines().last();
-    Err(io::Error::other(last_line.unwrap_or("ssh has ended")))
+    Err(io::Error::other(last_line.unwrap_or("ssh has exited")))
 }
 
 impl AsyncRead for Session {
@@ -134,7 +134,7 @@ mod tests {
     #[tokio::test]
     async fn a_failure_is_no_clean_end() {
         let error = start("exit 255").await.err().unwrap();
-        assert_eq!(error.to_string(), "ssh has ended");
+        assert_eq!(error.to_string(), "ssh has exited");
 
         let (mut session, _) = start(&format!("echo {READY}; echo denied >&2; exit 1"))
             .await

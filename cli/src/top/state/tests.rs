@@ -358,7 +358,7 @@ fn an_unreachable_daemon_is_reported_until_it_answers() {
     state.apply_failure("cannot connect\nmore", NOW + 3_000_000_000);
     state.apply_failure("still not", NOW + 12_000_000_000);
     let message = state.outage_message().unwrap();
-    assert_eq!(message, "No answer for 12 seconds, trying again: still not");
+    assert_eq!(message, "No response for 12 seconds, retrying: still not");
     assert_eq!(state.rows().len(), 2, "what was known stays");
     state.apply_snapshot(snapshot(), NOW + 13_000_000_000);
     assert_eq!(state.outage_message(), None);

@@ -1,10 +1,10 @@
-//! Decides what the cluster's webhook is told, and when its heartbeat is sent.
+//! Decides what is sent to the cluster's webhook, and when its heartbeat is sent.
 //!
 //! An alert fires once its problem has lasted for the delay, and is resolved once the problem has been gone for as
-//! long. Shorter gaps do not count, so a problem that comes and goes is one alert. The alerts that fire are stored in
-//! the catalog; the times here are not, so a new holder only waits for the delay again.
+//! long. Shorter gaps do not count, so a flapping problem is one alert. Firing alerts are stored in the catalog. The
+//! timers here are not, so a new lease holder waits for the delay again.
 //!
-//! An event is sent without a delay, once. It has no all-clear, and does not stop the heartbeat.
+//! An event is sent once, without a delay. It is never resolved, and does not stop the heartbeat.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -39,7 +39,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
 /// Upper bound on the alerts that fire at once. Further problems wait until others are resolved.
 const FIRING_MAX: usize = 256;
 
-/// Upper bound on the bytes of a message's lines; further ones go into the next message. Discord takes 2000 characters.
+/// Upper bound on the bytes of a message; further lines go into the next one. Discord accepts 2000 characters.
 const MESSAGE_BYTES_MAX: usize = 1900;
 
 /// Returns the time between two observations.
@@ -60,7 +60,8 @@ pub struct Alerter {
 struct Observed {
     since: Time,
     gone_since: Option<Time>,
-    /// The cause, once the problem has lasted. It is then reported even if it ends before the webhook answers.
+    /// The cause, set once the problem has lasted for the delay. It is then reported even if the problem ends before
+    /// the webhook responds.
     cause: Option<String>,
 }
 
@@ -83,7 +84,7 @@ pub struct Message {
 }
 
 impl Alerter {
-    /// Takes the present problems, and returns what has to be sent because of them.
+    /// Records the current problems, and returns what has to be sent because of them.
     pub fn observe(
         &mut self,
         problems: Vec<Problem>,
@@ -92,62 +93,81 @@ impl Alerter {
         now: Time,
     ) -> Due {
         let mut present: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        problems
-            .into_iter()
-            .for_each(|Problem { key, message }| present.entry(key).or_default().push(message));
+        for Problem { key, message } in problems {
+            present.entry(key).or_default().push(message);
+        }
         let events: BTreeMap<String, Vec<String>> =
             present.extract_if(.., |key, _| is_event(key)).collect();
         alerts
             .firing
             .retain(|key, _| !is_event(key) || events.contains_key(key));
 
-        for key in present
-            .keys()
-            .chain(alerts.firing.keys().filter(|key| !is_event(key)))
-        {
+        self.update_observed(&present, alerts, delay, now);
+
+        let message = compose_events(&events, alerts.firing.clone())
+            .or_else(|| self.compose_alerts(&present, alerts.firing.clone(), delay, now));
+        if self.observed.is_empty() && message.is_none() {
+            alerts.webhook_error = None;
+        }
+
+        let heartbeat = self.is_healthy(alerts, delay, now) && now >= self.next_heartbeat;
+        if heartbeat {
+            self.next_heartbeat = now + HEARTBEAT_INTERVAL.min(delay);
+        }
+
+        let is_backing_off = now < self.retry_at;
+        Due {
+            message: if is_backing_off { None } else { message },
+            heartbeat,
+        }
+    }
+
+    /// Updates the timers and the cause of each problem, and forgets those that ended without becoming an alert.
+    fn update_observed(
+        &mut self,
+        present: &BTreeMap<String, Vec<String>>,
+        alerts: &Alerts,
+        delay: Duration,
+        now: Time,
+    ) {
+        let firing = alerts.firing.keys().filter(|key| !is_event(key));
+        for key in present.keys().chain(firing) {
             self.observed.entry(key.clone()).or_insert(Observed {
                 since: now,
                 gone_since: None,
                 cause: None,
             });
         }
-        let has_room = self.observed.len() <= FIRING_MAX;
+
+        let has_capacity = self.observed.len() <= FIRING_MAX;
         self.observed.retain(|key, observed| {
-            if let Some(causes) = present
-                .get(key)
-                .filter(|_| has_room && now.since(observed.since) >= delay)
-            {
-                observed.cause = Some(one_line(&causes.join("; ")));
+            if let Some(causes) = present.get(key) {
+                observed.gone_since = None;
+                if has_capacity && now.since(observed.since) >= delay {
+                    observed.cause = Some(one_line(&causes.join("; ")));
+                }
+            } else {
+                observed.gone_since.get_or_insert(now);
             }
-            observed.gone_since =
-                (!present.contains_key(key)).then(|| observed.gone_since.unwrap_or(now));
+
             let is_recent = observed
                 .gone_since
                 .is_none_or(|since| now.since(since) < delay);
             is_recent || observed.cause.is_some() || alerts.firing.contains_key(key)
         });
+    }
 
-        let message = announce(&events, alerts.firing.clone())
-            .or_else(|| self.compose(&present, alerts.firing.clone(), delay, now));
-        let is_well = alerts.firing.keys().all(|key| is_event(key))
+    /// Reports whether no alert fires, and no current problem has lasted for the delay.
+    fn is_healthy(&self, alerts: &Alerts, delay: Duration, now: Time) -> bool {
+        alerts.firing.keys().all(|key| is_event(key))
             && self
                 .observed
                 .values()
-                .all(|observed| now.since(observed.since) < delay || observed.gone_since.is_some());
-        if self.observed.is_empty() && message.is_none() {
-            alerts.webhook_error = None;
-        }
-        let heartbeat = is_well && now >= self.next_heartbeat;
-        if heartbeat {
-            self.next_heartbeat = now + HEARTBEAT_INTERVAL.min(delay);
-        }
-        Due {
-            message: message.filter(|_| now >= self.retry_at),
-            heartbeat,
-        }
+                .all(|observed| now.since(observed.since) < delay || observed.gone_since.is_some())
     }
 
-    fn compose(
+    /// Returns the message for the alerts that start to fire or are resolved.
+    fn compose_alerts(
         &self,
         present: &BTreeMap<String, Vec<String>>,
         mut firing: BTreeMap<String, String>,
@@ -155,33 +175,34 @@ impl Alerter {
         now: Time,
     ) -> Option<Message> {
         let mut text = String::new();
-        let has_lasted =
-            |observed: &Observed| now.since(observed.gone_since.unwrap_or(observed.since)) >= delay;
-        for (key, observed) in self
-            .observed
-            .iter()
-            .filter(|(_, observed)| has_lasted(observed))
-        {
-            let (word, cause) = match (present.get(key), firing.get(key), &observed.cause) {
+        for (key, observed) in &self.observed {
+            let changed_at = observed.gone_since.unwrap_or(observed.since);
+            if now.since(changed_at) < delay {
+                continue;
+            }
+
+            let (status, cause) = match (present.get(key), firing.get(key), &observed.cause) {
                 (None, Some(cause), _) => ("RESOLVED", cause.clone()),
                 _ if firing.keys().filter(|key| !is_event(key)).count() >= FIRING_MAX => continue,
                 (Some(causes), None, _) => ("PROBLEM", one_line(&causes.join("; "))),
                 (None, None, Some(cause)) => ("PROBLEM", cause.clone()),
                 (Some(_), Some(_), _) | (None, None, None) => continue,
             };
-            let line = format!("{word}: {cause}\n");
+            let line = format!("{status}: {cause}\n");
             if text.len() + line.len() > MESSAGE_BYTES_MAX {
                 break;
             }
+
             text.push_str(&line);
             if firing.remove(key).is_none() {
                 firing.insert(key.clone(), cause);
             }
         }
+
         (!text.is_empty()).then_some(Message { text, firing })
     }
 
-    /// Takes the result of the attempt to deliver a message.
+    /// Records the result of an attempt to deliver a message.
     pub fn handle_delivery(
         &mut self,
         message: Message,
@@ -196,6 +217,7 @@ impl Alerter {
             self.failed_deliveries = self.failed_deliveries.saturating_add(1);
             return;
         }
+
         self.failed_deliveries = 0;
         // If a resolved problem returns, it has to last again.
         self.observed
@@ -209,7 +231,7 @@ fn is_event(key: &str) -> bool {
 }
 
 /// Returns the message for the events that were not sent yet.
-fn announce(
+fn compose_events(
     events: &BTreeMap<String, Vec<String>>,
     mut firing: BTreeMap<String, String>,
 ) -> Option<Message> {
@@ -221,6 +243,7 @@ fn announce(
             firing.insert(key.clone(), String::new());
         }
     }
+
     (!text.is_empty()).then_some(Message { text, firing })
 }
 
@@ -229,16 +252,15 @@ pub(crate) fn check(store: &Store, now: WallTime, findings: &mut Findings) {
     findings
         .notes
         .extend(crash_loops(store, now).map(|problem| problem.message));
+
     let Some(alerts) = store.alerts() else { return };
     for (flag, error) in [
         ("--alert-webhook", &alerts.webhook_error),
         ("--alert-heartbeat", &alerts.heartbeat_error),
     ] {
-        findings.notes.extend(
-            error
-                .iter()
-                .map(|error| format!("failed to call the URL of {flag}: {error}")),
-        );
+        if let Some(error) = error {
+            findings.note(format!("failed to call the URL of {flag}: {error}"));
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Finds services whose tasks fail again and again. Such a service may have all its tasks whenever it is looked at.
+//! Finds services whose tasks fail repeatedly. Such a service may have all of its tasks at every observation.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use shoal_protocol::{TaskState, WallTime};
 use crate::findings::{Problem, one_line};
 use crate::store::Store;
 
-/// Number of failures in a row that make a crash loop, if they lie within [`WINDOW`].
+/// Number of consecutive failures within [`WINDOW`] that make a crash loop.
 const FAILURES_MIN: usize = 3;
 const WINDOW: Duration = Duration::from_secs(15 * 60);
 
@@ -33,14 +33,17 @@ pub fn crash_loops(store: &Store, now: WallTime) -> impl Iterator<Item = Problem
 /// Returns the last failed task of a crash loop. The loop is over once a task outlives the two before it together.
 fn last_crash(slot: &Slot, now: WallTime) -> Option<&SlotTask> {
     let (current, past) = slot.tasks.get(..=FAILURES_MIN)?.split_first()?;
-    let has_failed = |task: &SlotTask| {
-        task.last_seen == Some(TaskState::Failed) && task.template == current.template
-    };
+    let have_all_failed = past
+        .iter()
+        .all(|task| task.last_seen == Some(TaskState::Failed) && task.template == current.template);
+    if current.desired > TaskState::Running || !have_all_failed {
+        return None;
+    }
+
     let span = current.created.since(past[FAILURES_MIN - 2].created);
     let is_recent =
         span < WINDOW && now.since(current.created).max(current.created.since(now)) <= span;
-    (current.desired <= TaskState::Running && past.iter().all(has_failed) && is_recent)
-        .then(|| &past[0])
+    is_recent.then_some(&past[0])
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Collects the problems that only the affected node knows of, such as its full disk, by asking the nodes in turn.
+//! Collects the problems that only the affected node knows of, such as its full disk, by polling the nodes round-robin.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,27 +7,28 @@ use shoal_protocol::value::Alerts;
 
 use crate::findings::{LOCAL, Problem, one_line};
 
-/// Number of nodes whose turn it is in one round. As many nodes with problems are asked besides.
+/// Number of nodes that are polled round-robin in one round. Up to as many nodes with problems are polled in addition.
 const NODES_PER_ROUND: usize = 8;
 
-/// Upper bounds on the problems that are taken from one node, and on the bytes of their keys.
+/// Upper bounds on the problems that are accepted from one node, and on the bytes of their keys.
 const PROBLEMS_MAX: usize = 16;
 const KEY_BYTES_MAX: usize = 64;
 
-/// The last answers of the nodes.
+/// The last response of each node.
 #[derive(Debug, Default)]
 pub struct LocalProblems {
-    answers: BTreeMap<NodeId, Vec<Problem>>,
+    responses: BTreeMap<NodeId, Vec<Problem>>,
     turn: usize,
 }
 
 impl LocalProblems {
-    /// Returns the nodes to ask in this round, and forgets the answers of those that are not `ready`.
+    /// Returns the nodes to poll in this round, and forgets the responses of those that are not `ready`.
     pub fn next_round(&mut self, ready: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-        self.answers.retain(|node, _| ready.contains(node));
+        self.responses.retain(|node, _| ready.contains(node));
         self.turn = (self.turn + NODES_PER_ROUND) % ready.len().max(1);
+
         let troubled = self
-            .answers
+            .responses
             .iter()
             .filter(|(_, problems)| !problems.is_empty())
             .map(|(node, _)| node);
@@ -38,7 +39,7 @@ impl LocalProblems {
             .collect()
     }
 
-    /// Takes the problems of a node's own `status`.
+    /// Records the problems in a node's own `status`.
     pub fn record(&mut self, node: NodeId, hostname: &str, problems: &[Problem]) {
         let local = problems
             .iter()
@@ -50,32 +51,36 @@ impl LocalProblems {
                     message: one_line(&format!("on {hostname}: {}", problem.message)),
                 })
             });
-        self.answers
+        self.responses
             .insert(node, local.take(PROBLEMS_MAX).collect());
     }
 
-    /// Returns the problems of all nodes. The alerts of a member that has not answered stay as they are.
+    /// Returns the problems of all nodes. The alerts of a member that has not responded stay unchanged.
     pub fn all(&self, alerts: &Alerts, is_member: impl Fn(NodeId) -> bool) -> Vec<Problem> {
-        let node_of = |key: &str| key.strip_prefix(LOCAL)?.split_once('/')?.0.parse().ok();
-        let is_silent = |node: NodeId| is_member(node) && !self.answers.contains_key(&node);
-        let unknown = alerts
-            .firing
-            .iter()
-            .filter(|(key, _)| node_of(key).is_some_and(is_silent));
-        let unknown = unknown.map(|(key, message)| Problem {
-            key: key.clone(),
-            message: message.clone(),
-        });
-        self.answers
-            .values()
-            .flatten()
-            .cloned()
-            .chain(unknown)
-            .collect()
+        let mut problems: Vec<Problem> = self.responses.values().flatten().cloned().collect();
+
+        for (key, message) in &alerts.firing {
+            if let Some(node) = node_of(key)
+                && is_member(node)
+                && !self.responses.contains_key(&node)
+            {
+                problems.push(Problem {
+                    key: key.clone(),
+                    message: message.clone(),
+                });
+            }
+        }
+        problems
     }
 }
 
-/// Returns a problem of a node's `status` for readers who do not know which node was asked.
+/// Returns the node in the key of a local problem.
+fn node_of(key: &str) -> Option<NodeId> {
+    let (node, _) = key.strip_prefix(LOCAL)?.split_once('/')?;
+    node.parse().ok()
+}
+
+/// Replaces "this node" in a problem by the node's host name, for readers who do not know which node was polled.
 pub fn naming_node(problem: &Problem, hostname: &str) -> Problem {
     Problem {
         key: problem.key.clone(),

@@ -1,4 +1,4 @@
-//! The body of a request to a webhook. The path of the URL tells the format, also for servers that imitate another.
+//! Encodes the body of a webhook request. The URL's path selects the format, so compatible servers work too.
 
 use serde_json::json;
 
@@ -9,6 +9,7 @@ pub fn encode(path: &str, text: &str) -> (&'static str, String) {
         .split('/')
         .filter(|segment| !segment.is_empty())
         .collect();
+
     // A task's error is part of the text, so nothing in it may count as a mention.
     match segments[..] {
         // Slack's incoming webhooks, and those of Mattermost.
@@ -17,7 +18,7 @@ pub fn encode(path: &str, text: &str) -> (&'static str, String) {
                 .replace('&', "&amp;")
                 .replace('<', "&lt;")
                 .replace('>', "&gt;");
-            // Mattermost takes a plain `@channel`; a zero-width space breaks that.
+            // Mattermost treats a plain `@channel` as a mention; a zero-width space prevents that.
             let escaped = escaped.replace('@', "@\u{200b}");
             (JSON, json!({"text": escaped}).to_string())
         }

@@ -7,9 +7,10 @@
 //!
 //! An *on-demand* member has no permanent link. It is dialled once for each request.
 //!
-//! A member that cannot be dialled is tried through a relay. While its link is relayed, direct attempts go on slowly.
+//! A member that cannot be dialled is tried through a relay. While its link is relayed, direct attempts continue at a
+//! low rate.
 //!
-//! Attempts that are refused become rarer, and all failed ones together draw on a [`TokenBucket`]. The caller makes the
+//! Refused attempts back off further, and all failed attempts share one [`TokenBucket`]. The caller makes the
 //! connections and reports how each attempt ended. Time is an argument.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,7 +43,7 @@ const BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// Upper bound on that backoff, before jitter.
 const BACKOFF_MAX: Duration = Duration::from_millis(700);
 
-/// Upper bound on the backoff if the member answers but one end does not admit the other.
+/// Upper bound on the backoff if the member responds but one end does not admit the other.
 const REFUSED_BACKOFF_MAX: Duration = Duration::from_secs(5);
 
 /// Upper bound on the backoff while the member is linked through a relay.
@@ -74,7 +75,7 @@ pub enum Outcome {
     SimultaneousOpen,
     /// One end does not admit the other, or another node has the address.
     Refused,
-    /// There was no connection, or no answer in time.
+    /// There was no connection, or no response in time.
     Failed,
 }
 
@@ -110,22 +111,36 @@ struct Target {
 }
 
 impl Target {
+    /// Reports whether the member needs an attempt, and has none in flight.
     fn is_waiting(&self) -> bool {
-        self.attempt.is_none()
-            && if self.is_linked {
-                self.is_relayed
-            } else {
-                self.should_dial
-            }
+        let needs_attempt = if self.is_linked {
+            self.is_relayed
+        } else {
+            self.should_dial
+        };
+        needs_attempt && self.attempt.is_none()
     }
 
     fn next_address(&self) -> SocketAddr {
         self.addresses[self.tried % self.addresses.len()]
     }
 
+    /// Returns the address that was dialled last.
+    fn last_address(&self) -> Option<SocketAddr> {
+        let last = self.tried.checked_sub(1)?;
+        Some(self.addresses[last % self.addresses.len()])
+    }
+
+    fn index_of(&self, address: SocketAddr) -> Option<usize> {
+        self.addresses.iter().position(|known| *known == address)
+    }
+
     /// Makes the address at `index` due at once. An attempt at another address continues, but is no longer waited for.
     fn switch_address(&mut self, index: usize, now: Time) {
-        (self.tried, self.failures, self.attempt, self.due) = (index, 0, None, now);
+        self.tried = index;
+        self.failures = 0;
+        self.attempt = None;
+        self.due = now;
     }
 }
 
@@ -151,12 +166,14 @@ impl Dialer {
         now: Time,
     ) {
         self.targets.retain(|node, _| peers.contains_key(node));
+
         for (node, mut addresses) in peers {
             addresses.truncate(ADDRESSES_MAX);
             if node == self.me || addresses.is_empty() {
                 self.targets.remove(&node);
                 continue;
             }
+
             match self.targets.get_mut(&node) {
                 Some(target) if target.addresses == addresses => {}
                 Some(target) => {
@@ -208,16 +225,17 @@ impl Dialer {
     /// Requests one attempt at an on-demand member: at once, or after the backoff if the last attempt failed. Returns
     /// false if the node is not such a member.
     pub fn request_dial(&mut self, node: NodeId, now: Time) -> bool {
-        let Some(target) = self
-            .targets
-            .get_mut(&node)
-            .filter(|_| self.on_demand.contains(&node))
-        else {
+        if !self.on_demand.contains(&node) {
+            return false;
+        }
+        let Some(target) = self.targets.get_mut(&node) else {
             return false;
         };
-        if !std::mem::replace(&mut target.should_dial, true) && target.failures == 0 {
+
+        if !target.should_dial && target.failures == 0 {
             target.due = now;
         }
+        target.should_dial = true;
         true
     }
 
@@ -229,29 +247,21 @@ impl Dialer {
     /// Handles a discovered address. Returns true if it belongs to a member without a link, in which case the dialer
     /// takes care of dialling it.
     pub fn on_discovered(&mut self, address: SocketAddr, now: Time) -> bool {
-        let mut missing = self
-            .targets
-            .values_mut()
-            .filter(|target| target.should_dial && !target.is_linked);
-        let found = missing.find_map(|target| {
-            let index = target
-                .addresses
-                .iter()
-                .position(|known| *known == address)?;
-            Some((target, index))
-        });
-        let Some((target, index)) = found else {
-            return false;
-        };
-        // The address that was dialled last is dialled again soon enough.
-        let last = target
-            .tried
-            .checked_sub(1)
-            .map(|tried| target.addresses[tried % target.addresses.len()]);
-        if last != Some(address) {
-            target.switch_address(index, now);
+        for target in self.targets.values_mut() {
+            if !target.should_dial || target.is_linked {
+                continue;
+            }
+            let Some(index) = target.index_of(address) else {
+                continue;
+            };
+
+            // The address that was dialled last is retried soon anyway.
+            if target.last_address() != Some(address) {
+                target.switch_address(index, now);
+            }
+            return true;
         }
-        true
+        false
     }
 
     /// Returns the attempts that are due, the longest waiting first, and marks them as in flight. `is_connecting`
@@ -261,10 +271,14 @@ impl Dialer {
         now: Time,
         is_connecting: impl Fn(NodeId) -> bool,
     ) -> Vec<(NodeId, SocketAddr)> {
-        let is_due = |target: &&Target| target.is_waiting() && target.due <= now;
-        let due = self.targets.iter().filter(|(_, target)| is_due(target));
-        let mut due: Vec<(Time, NodeId)> = due.map(|(node, target)| (target.due, *node)).collect();
+        let mut due: Vec<(Time, NodeId)> = self
+            .targets
+            .iter()
+            .filter(|(_, target)| target.is_waiting() && target.due <= now)
+            .map(|(node, target)| (target.due, *node))
+            .collect();
         due.sort_unstable();
+
         let mut free = IN_FLIGHT_MAX.saturating_sub(self.in_flight());
         let mut started = Vec::new();
         for (_, node) in due {
@@ -278,8 +292,10 @@ impl Dialer {
             if free == 0 || !self.rate_limit.take(now) {
                 break;
             }
+
             let address = target.next_address();
-            (target.attempt, target.tried) = (Some((address, now)), target.tried + 1);
+            target.attempt = Some((address, now));
+            target.tried += 1;
             started.push((node, address));
             free -= 1;
         }
@@ -298,12 +314,14 @@ impl Dialer {
             self.rate_limit.refund();
         }
         let jitter = self.jitter();
+
         let Some(target) = self.targets.get_mut(&node) else {
             return;
         };
         let Some((_, began)) = target.attempt.take_if(|(to, _)| *to == address) else {
             return;
         };
+
         let backoff_max = match outcome {
             Outcome::Admitted | Outcome::SimultaneousOpen => {
                 target.due = now + BACKOFF_MAX + jitter;
@@ -316,6 +334,7 @@ impl Dialer {
             Outcome::Refused => REFUSED_BACKOFF_MAX,
             Outcome::Failed => BACKOFF_MAX,
         };
+
         let delay = backoff::exponential(BACKOFF_MIN, backoff_max, target.failures);
         target.failures = target.failures.saturating_add(1);
         target.should_dial = !self.on_demand.contains(&node);
@@ -325,31 +344,35 @@ impl Dialer {
     /// Resets all backoffs, because certificates have changed and refused attempts may now succeed.
     pub fn reset_backoff(&mut self, now: Time) {
         for target in self.targets.values_mut() {
-            (target.failures, target.due) = (0, target.due.min(now));
+            target.failures = 0;
+            target.due = target.due.min(now);
         }
     }
 
     /// Records a new direct link, whichever side dialled.
     pub fn linked(&mut self, node: NodeId) {
         if let Some(target) = self.targets.get_mut(&node) {
-            (target.is_linked, target.should_dial, target.failures) =
-                (true, !self.on_demand.contains(&node), 0);
+            target.is_linked = true;
             target.is_relayed = false;
+            target.should_dial = !self.on_demand.contains(&node);
+            target.failures = 0;
         }
     }
 
     /// Records that the link to a member is gone.
     pub fn unlinked(&mut self, node: NodeId, now: Time) {
         let delay = self.head_start(node) + self.jitter() / 8;
-        if let Some(target) = self.targets.get_mut(&node) {
-            (target.is_linked, target.due) = (false, now + delay);
-            if let Some(index) = target
-                .addresses
-                .iter()
-                .position(|address| Some(*address) == target.reached_at)
-            {
-                target.tried = index;
-            }
+        let Some(target) = self.targets.get_mut(&node) else {
+            return;
+        };
+
+        target.is_linked = false;
+        target.due = now + delay;
+        // Start with the address that worked last.
+        if let Some(address) = target.reached_at
+            && let Some(index) = target.index_of(address)
+        {
+            target.tried = index;
         }
     }
 

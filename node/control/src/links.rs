@@ -35,19 +35,19 @@ pub const REPORT_LINKS_MAX: usize = 64;
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Least time between two reports that differ only in their figures.
+/// Minimum time between two reports that differ only in their measurements.
 const FIGURES_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Time for which a link may be missing between two live nodes before that is a problem.
 const CONNECT_GRACE: Duration = Duration::from_secs(10);
 
-/// Number of peers in a round of gossip, number of rounds that spread news, and the interval of rounds without news.
+/// Number of peers in a gossip round, number of rounds that spread a change, and the interval of rounds without one.
 const GOSSIP_FANOUT: usize = 3;
 const NEWS_ROUNDS: u32 = 2;
 const GOSSIP_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Rate limit for probes of the path MTU: the burst, and the refill interval. A link that is skipped and has a black
-/// hole stalls, so it gets another chance with its successor.
+/// Rate limit for probes of the path MTU: the burst, and the refill interval. If a skipped link has a black hole, it
+/// stalls, and the link that replaces it gets another chance to be probed.
 const MTU_PROBE_RATE_LIMIT: (u32, Duration) = (4, Duration::from_secs(5));
 
 /// An action for the daemon to perform.
@@ -63,7 +63,7 @@ pub enum Action {
     SetRelays(Relays),
     /// Give the dialer the [`Links::observed_addresses`], which have changed.
     UpdateAddresses,
-    /// Test whether large packets to a node vanish, and call [`Links::on_mtu_probed`].
+    /// Test whether large packets to a node are silently dropped, and call [`Links::on_mtu_probed`].
     ProbeMtu(NodeId),
     /// Limit the IP packets to a node to this many bytes, or lift the limit.
     LimitPackets(NodeId, Option<u16>),
@@ -74,7 +74,7 @@ pub enum Action {
 pub enum MtuOutcome {
     /// Packets of the full size pass.
     Clear,
-    /// Packets of this many bytes pass, and larger ones vanish (RFC 2923).
+    /// Packets of this many bytes pass, and larger ones are silently dropped (RFC 2923).
     BlackHole(u16),
     /// The probe failed for another reason.
     Inconclusive,
@@ -149,7 +149,7 @@ impl Links {
         self.updated_at.is_none_or(|at| now.since(at) >= interval)
     }
 
-    /// Takes a sample of each node to which this one has or should have a link, and returns what follows from them.
+    /// Records a sample of each node to which this one has or should have a link, and returns the resulting actions.
     pub fn update(
         &mut self,
         samples: BTreeMap<NodeId, PeerSample>,
@@ -158,12 +158,14 @@ impl Links {
     ) -> Vec<Action> {
         self.updated_at = Some(now);
         self.has_changed = false;
+
         self.peers.retain(|node, _| samples.contains_key(node));
         for (node, sample) in samples {
             self.peers.entry(node).or_default().record(sample, now);
         }
         self.is_star = topology.is_star();
         self.is_hub = topology.is_hub(self.me);
+
         let mut actions = Vec::new();
         self.update_packet_limits(&mut actions, now);
         self.update_report(&mut actions, now);
@@ -189,7 +191,7 @@ impl Links {
         links
     }
 
-    /// Returns what this node tells the others of its links.
+    /// Returns the report of its links that this node sends to the others.
     pub fn report(&self) -> &[PeerLink] {
         &self.report
     }
@@ -199,7 +201,7 @@ impl Links {
         self.peers.get(&node).map_or(&[], |peer| &peer.observed)
     }
 
-    /// Returns whether the others' reports are kept up to date here. A worker of a star gets hardly any.
+    /// Returns whether the others' reports are kept up to date here. A worker of a star receives almost none.
     fn gets_reports(&self) -> bool {
         !self.is_star || self.is_hub
     }
@@ -209,10 +211,12 @@ impl Links {
             let theirs = peer
                 .reported(self.me)
                 .and_then(|link| link.packet_bytes_max);
-            let limit = peer.black_hole.into_iter().chain(theirs).min();
-            if std::mem::replace(&mut peer.packet_limit, limit) != limit {
+            let limit = [peer.black_hole, theirs].into_iter().flatten().min();
+            if peer.packet_limit != limit {
+                peer.packet_limit = limit;
                 actions.push(Action::LimitPackets(*node, limit));
             }
+
             if peer.needs_mtu_probe(now) && self.mtu_probes.take(now) {
                 peer.is_probing_mtu = true;
                 actions.push(Action::ProbeMtu(*node));
@@ -221,46 +225,15 @@ impl Links {
     }
 
     fn update_report(&mut self, actions: &mut Vec<Action>, now: Time) {
-        let mut report = self.own();
-        let is_connecting = |node| {
-            self.peers[&node]
-                .missing_since
-                .is_some_and(|at| now.since(at) < CONNECT_GRACE)
-        };
-        report.retain(|link| !is_connecting(link.id) && (!self.is_star || is_troubled(link)));
-        report.truncate(REPORT_LINKS_MAX);
-        report.sort_by_key(|link| link.id);
-        let route = |link: &PeerLink| {
-            (
-                link.id,
-                link.path,
-                link.relay,
-                link.address,
-                link.packet_bytes_max,
-            )
-        };
-        let has_new_figures = now.since(self.reported_at) >= FIGURES_INTERVAL
-            && report
-                .iter()
-                .zip(&self.report)
-                .any(|(new, old)| figures_differ(new, old));
-        let is_news = has_new_figures || report.iter().map(route).ne(self.report.iter().map(route));
-        for (node, peer) in self
-            .peers
-            .iter()
-            .filter(|(_, peer)| peer.sample.link.is_some())
-        {
-            // The other end of a black hole cannot wait for gossip, whose large messages it fails to send.
-            let was_limited = self
-                .report
-                .iter()
-                .any(|link| link.id == *node && link.packet_bytes_max.is_some());
-            let is_told =
-                self.is_star && peer.sample.is_manager || peer.black_hole.is_some() || was_limited;
-            if is_told && (is_news || peer.needs_report) {
+        let report = self.build_report(now);
+        let is_news = self.is_news(&report, now);
+
+        for (node, peer) in &self.peers {
+            if self.sends_report_directly(*node, peer) && (is_news || peer.needs_report) {
                 actions.push(Action::SendReport(*node));
             }
         }
+
         if is_news {
             self.report = report;
             self.reported_at = now;
@@ -269,30 +242,83 @@ impl Links {
         }
     }
 
+    /// Returns the links to report, sorted by node.
+    fn build_report(&self, now: Time) -> Vec<PeerLink> {
+        let mut report = self.own();
+        report.retain(|link| {
+            let missing_since = self.peers[&link.id].missing_since;
+            let is_connecting = missing_since.is_some_and(|at| now.since(at) < CONNECT_GRACE);
+            !is_connecting && (!self.is_star || is_troubled(link))
+        });
+
+        report.truncate(REPORT_LINKS_MAX);
+        report.sort_by_key(|link| link.id);
+        report
+    }
+
+    /// Returns whether `report` differs enough from the last one to be published.
+    fn is_news(&self, report: &[PeerLink], now: Time) -> bool {
+        if report.len() != self.report.len() {
+            return true;
+        }
+
+        let are_figures_due = now.since(self.reported_at) >= FIGURES_INTERVAL;
+        report.iter().zip(&self.report).any(|(new, old)| {
+            routes_differ(new, old) || (are_figures_due && figures_differ(new, old))
+        })
+    }
+
+    /// Returns whether a peer gets this node's report on their link, rather than only by gossip.
+    fn sends_report_directly(&self, node: NodeId, peer: &Peer) -> bool {
+        if peer.sample.link.is_none() {
+            return false;
+        }
+
+        // The other end of a black hole cannot wait for gossip, whose large messages it fails to send.
+        let was_limited = self
+            .report
+            .iter()
+            .any(|link| link.id == node && link.packet_bytes_max.is_some());
+        (self.is_star && peer.sample.is_manager) || peer.black_hole.is_some() || was_limited
+    }
+
     fn gossip_if_due(&mut self, actions: &mut Vec<Action>, now: Time) {
         if !self.is_star && (self.news_rounds > 0 || self.gossip_at <= now) {
             self.gossip_at = now + GOSSIP_INTERVAL;
-            let linked = self
+            let mut linked: Vec<NodeId> = self
                 .peers
                 .iter()
-                .filter(|(_, peer)| peer.path() != LinkPath::None);
-            let mut linked: Vec<NodeId> = linked.map(|(node, _)| *node).collect();
+                .filter(|(_, peer)| peer.path() != LinkPath::None)
+                .map(|(node, _)| *node)
+                .collect();
             linked.shuffle(&mut self.random);
             actions.extend(linked.into_iter().take(GOSSIP_FANOUT).map(Action::Gossip));
         }
+
         self.news_rounds = self.news_rounds.saturating_sub(1);
     }
 }
 
-/// Returns whether a link's figures have changed by more than jitter: by half, and by 20 ms or 2% of loss.
+/// Returns whether two links differ in their node, path, relay, address or packet limit.
+fn routes_differ(new: &PeerLink, old: &PeerLink) -> bool {
+    new.id != old.id
+        || new.path != old.path
+        || new.relay != old.relay
+        || new.address != old.address
+        || new.packet_bytes_max != old.packet_bytes_max
+}
+
+/// Returns whether a link's measurements have changed by more than jitter: by half, and by 20 ms or 2% of loss.
 fn figures_differ(new: &PeerLink, old: &PeerLink) -> bool {
-    let differ = |new: Option<f64>, old: Option<f64>, least: f64| {
-        let new = new.unwrap_or_default();
-        let old = old.unwrap_or_default();
-        (new - old).abs() > least.max(new.min(old) / 2.0)
-    };
     is_slow(new) != is_slow(old)
         || is_lossy(new) != is_lossy(old)
-        || differ(new.round_trip_ms, old.round_trip_ms, 20.0)
-        || differ(new.loss, old.loss, 0.02)
+        || exceeds_jitter(new.round_trip_ms, old.round_trip_ms, 20.0)
+        || exceeds_jitter(new.loss, old.loss, 0.02)
+}
+
+/// Returns whether two measurements differ by more than `threshold`, and by more than half of the smaller one.
+fn exceeds_jitter(new: Option<f64>, old: Option<f64>, threshold: f64) -> bool {
+    let new = new.unwrap_or_default();
+    let old = old.unwrap_or_default();
+    (new - old).abs() > threshold.max(new.min(old) / 2.0)
 }

@@ -29,12 +29,14 @@ impl Dialer {
     /// Returns the relay to try for a member, among those to which this node has a usable link.
     pub fn relay_for(&self, node: NodeId, is_usable: impl Fn(NodeId) -> bool) -> Option<NodeId> {
         let failures = self.targets.get(&node)?.relay_failures;
+
         let mut relays = self.relays.ranked.get(&node).cloned().unwrap_or_default();
         let mut managers = self.relays.managers.clone();
         managers.retain(|manager| !relays.contains(manager));
         // IDs are hashes, so the pairs spread over the managers.
         managers.sort_by_key(|manager| manager.0 ^ node.0 ^ self.me.0);
         relays.extend(managers);
+
         relays.retain(|relay| *relay != node && is_usable(*relay));
         relays.get(failures.checked_rem(relays.len())?).copied()
     }
@@ -46,7 +48,7 @@ impl Dialer {
             .is_some_and(|target| target.is_relayed && !target.is_linked)
     }
 
-    /// Records that a relay did not lead to a member.
+    /// Records that an attempt to reach a member through a relay failed.
     pub fn on_relay_failed(&mut self, node: NodeId) {
         if let Some(target) = self.targets.get_mut(&node) {
             target.relay_failures = target.relay_failures.wrapping_add(1);

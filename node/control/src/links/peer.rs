@@ -8,7 +8,7 @@ use shoal_protocol::{NodeId, Time};
 
 use super::MtuOutcome;
 
-/// Time after which a segment counts half for the loss.
+/// Half-life of a segment's weight in the loss estimate.
 const LOSS_HALF_LIFE: Duration = Duration::from_secs(120);
 
 /// Number of lost segments below which no loss is shown. An idle link sends too few for one of them to mean much.
@@ -20,7 +20,7 @@ const MTU_RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// What the daemon knows of another node at one moment.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct PeerSample {
-    /// True if the failure detector hears the node.
+    /// True if the failure detector considers the node alive.
     pub is_alive: bool,
     /// True if the node is a manager.
     pub is_manager: bool,
@@ -31,9 +31,9 @@ pub struct PeerSample {
 /// The state of a link at one moment.
 #[derive(Debug, Clone, Copy)]
 pub struct LinkSample {
-    /// Tells this link from earlier ones to the same node.
+    /// Distinguishes this link from earlier ones to the same node.
     pub serial: u64,
-    /// The node through which the link leads; `None` if it is direct.
+    /// The node that relays the link; `None` if it is direct.
     pub relay: Option<NodeId>,
     /// The address that was dialled, or else the connection's source with the advertised port; `None` if relayed.
     pub address: Option<SocketAddr>,
@@ -50,7 +50,7 @@ pub struct LinkSample {
 pub struct Segments {
     /// Number of segments with data.
     pub sent: u32,
-    /// Number of retransmissions that did not prove needless.
+    /// Number of retransmissions that did not turn out to be spurious.
     pub lost: u32,
 }
 
@@ -78,29 +78,38 @@ pub(super) struct Peer {
 
 impl Peer {
     pub(super) fn record(&mut self, sample: PeerSample, now: Time) {
-        let same = self
+        let same_link = self
             .sample
             .link
             .zip(sample.link)
             .filter(|(old, new)| old.serial == new.serial);
+
         let decay = 0.5f64.powf(now.since(self.sampled_at).div_duration_f64(LOSS_HALF_LIFE));
         self.sent *= decay;
         self.lost *= decay;
         // Retransmissions to a silent node are an outage, not loss. Counters that have wrapped are skipped.
-        if let Some((old, new)) =
-            same.filter(|(old, new)| sample.is_alive && old.segments.sent <= new.segments.sent)
+        if let Some((old, new)) = same_link
+            && sample.is_alive
+            && old.segments.sent <= new.segments.sent
         {
             self.sent += f64::from(new.segments.sent - old.segments.sent);
             self.lost = (self.lost + f64::from(new.segments.lost) - f64::from(old.segments.lost))
                 .clamp(0.0, self.sent);
         }
-        self.is_new_link = sample.link.is_some() && same.is_none();
+
+        self.is_new_link = sample.link.is_some() && same_link.is_none();
         self.needs_report = self.is_new_link || sample.is_manager != self.sample.is_manager;
-        self.alive_since = sample.is_alive.then(|| self.alive_since.unwrap_or(now));
-        self.missing_since = sample
-            .link
-            .is_none()
-            .then(|| self.missing_since.unwrap_or(now));
+        self.alive_since = if sample.is_alive {
+            self.alive_since.or(Some(now))
+        } else {
+            None
+        };
+        self.missing_since = if sample.link.is_none() {
+            self.missing_since.or(Some(now))
+        } else {
+            None
+        };
+
         self.sample = sample;
         self.sampled_at = now;
     }
@@ -123,6 +132,7 @@ impl Peer {
         } else {
             (self.lost / self.sent * 1e4).round() / 1e4
         };
+
         PeerLink {
             id,
             path: self.path(),

@@ -25,59 +25,64 @@ const LOSS_COST_MS: f64 = 5000.0;
 
 impl Links {
     pub(super) fn update_routing(&mut self, actions: &mut Vec<Action>) {
-        let relays = self.rank_relays();
+        let relays = self.find_relays();
         if relays != self.relays {
             self.relays = relays.clone();
             actions.push(Action::SetRelays(relays));
         }
-        // The addresses of a node that no node observes any more stay, as it may come back there.
+
+        // A node that is no longer observed keeps its addresses, as it may come back there.
         let mut has_changed = false;
         for (node, addresses) in self.observations() {
-            if let Some(peer) = self
-                .peers
-                .get_mut(&node)
-                .filter(|peer| peer.observed != addresses)
+            if let Some(peer) = self.peers.get_mut(&node)
+                && peer.observed != addresses
             {
                 peer.observed = addresses;
                 has_changed = true;
             }
         }
-        actions.extend(has_changed.then_some(Action::UpdateAddresses));
+        if has_changed {
+            actions.push(Action::UpdateAddresses);
+        }
     }
 
-    fn rank_relays(&self) -> Relays {
-        let direct = || {
-            self.peers
-                .iter()
-                .filter(|(_, peer)| peer.path() == LinkPath::Direct)
+    fn find_relays(&self) -> Relays {
+        // Reports in a star omit the healthy links.
+        let ranked = if self.is_star {
+            BTreeMap::new()
+        } else {
+            self.rank_relays()
         };
+        let managers = self
+            .direct_peers()
+            .filter(|(_, peer)| peer.sample.is_manager)
+            .map(|(node, _)| *node)
+            .collect();
+
+        Relays { ranked, managers }
+    }
+
+    /// Returns the best relays for each member, the cheapest first.
+    fn rank_relays(&self) -> BTreeMap<NodeId, Vec<NodeId>> {
         let mut candidates = Vec::new();
-        // Reports in a star lack the good links.
-        for (relay, peer) in direct().filter(|_| !self.is_star) {
+        for (relay, peer) in self.direct_peers() {
             let first_hop = cost_ms(&peer.describe(*relay));
             for link in self.direct_links_of(peer) {
                 let cost = ((first_hop + cost_ms(link)) / COST_STEP_MS) as u64;
-                candidates.push((link.id, cost, relay.0 ^ link.id.0 ^ self.me.0, *relay));
+                let tie_breaker = relay.0 ^ link.id.0 ^ self.me.0;
+                candidates.push((link.id, cost, tie_breaker, *relay));
             }
         }
         candidates.sort_unstable();
-        let by_node = candidates.chunk_by(|one, other| one.0 == other.0);
-        let ranked = by_node.map(|all| {
-            (
-                all[0].0,
-                all.iter()
-                    .take(RELAYS_MAX)
-                    .map(|(.., relay)| *relay)
-                    .collect(),
-            )
-        });
-        let managers = direct()
-            .filter(|(_, peer)| peer.sample.is_manager)
-            .map(|(node, _)| *node);
-        Relays {
-            ranked: ranked.collect(),
-            managers: managers.collect(),
+
+        let mut ranked: BTreeMap<NodeId, Vec<NodeId>> = BTreeMap::new();
+        for (node, _, _, relay) in candidates {
+            let relays = ranked.entry(node).or_default();
+            if relays.len() < RELAYS_MAX {
+                relays.push(relay);
+            }
         }
+        ranked
     }
 
     /// Returns the addresses at which nodes are observed now, those that this node sees first.
@@ -90,10 +95,12 @@ impl Links {
             .peers
             .values()
             .filter(|peer| self.gets_reports() && peer.sample.link.is_some());
-        let reported = witnesses.flat_map(|peer| self.direct_links_of(peer));
+        let reported = witnesses
+            .flat_map(|peer| self.direct_links_of(peer))
+            .filter_map(|link| Some((link.id, link.address?)));
+
         let mut observed: BTreeMap<NodeId, Vec<SocketAddr>> = BTreeMap::new();
-        for (node, address) in own.chain(reported.filter_map(|link| Some((link.id, link.address?))))
-        {
+        for (node, address) in own.chain(reported) {
             if is_dialable(address) && !address.ip().is_loopback() {
                 let addresses = observed.entry(node).or_default();
                 if addresses.len() < OBSERVED_MAX && !addresses.contains(&address) {
@@ -104,6 +111,14 @@ impl Links {
         observed
     }
 
+    /// Returns the peers to which this node has a direct link.
+    fn direct_peers(&self) -> impl Iterator<Item = (&NodeId, &Peer)> {
+        self.peers
+            .iter()
+            .filter(|(_, peer)| peer.path() == LinkPath::Direct)
+    }
+
+    /// Returns the direct links that a peer reports to nodes in this table.
     fn direct_links_of<'a>(&'a self, peer: &'a Peer) -> impl Iterator<Item = &'a PeerLink> {
         peer.report
             .iter()

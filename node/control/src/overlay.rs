@@ -2,7 +2,7 @@
 //! resolve.
 //!
 //! [`addresses`] assigns addresses to containers, and [`plan`] derives everything else from the replicated state. The
-//! daemon compares a [`Plan`] with what is set up, and changes what differs.
+//! daemon compares a [`Plan`] with what is set up, and applies the difference.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -38,7 +38,7 @@ pub struct Attachment {
     pub address: Ipv4Addr,
     /// Address block of the network that contains the container's address.
     pub subnet: Subnet,
-    /// Address under which the container reaches its node. No container has this address on any node.
+    /// Address at which the container reaches its node. No container has this address on any node.
     pub gateway: Ipv4Addr,
     /// IPv6 block of the network, if it has one. The IPv6 addresses of container and gateway are derived from their
     /// IPv4 addresses.
@@ -56,7 +56,7 @@ pub struct Plan {
     pub networks: BTreeMap<ObjectId, PlannedNetwork>,
     /// Address blocks in those networks that belong to other nodes. No two blocks overlap.
     pub remote_shares: BTreeMap<Share, NodeId>,
-    /// Addresses of tasks that have ended or were replaced on a lost node, and that no container has taken since.
+    /// Addresses of tasks that have exited or were replaced on a lost node, and that no container has reused since.
     /// Connections to them are reset.
     pub gone: BTreeSet<Ipv4Addr>,
     /// DNS servers for names that no network knows, for containers that do not use those of the machine. With an empty
@@ -82,7 +82,7 @@ pub struct PlannedNetwork {
     pub is_encrypted: bool,
     /// Address block of the network's containers and services.
     pub subnet: Subnet,
-    /// Address under which containers reach their node.
+    /// Address at which containers reach their node.
     pub gateway: Ipv4Addr,
     /// IPv6 block of the network, if it has one. All other addresses in this struct are IPv4; the IPv6 addresses are
     /// derived from them.
@@ -94,10 +94,10 @@ pub struct PlannedNetwork {
     /// Virtual addresses of services with the addresses of the tasks behind them; empty if no task is healthy.
     pub services: BTreeMap<Ipv4Addr, BTreeSet<Ipv4Addr>>,
     /// Addresses of this node's tasks with the virtual address of their service. While that has no healthy task, it
-    /// leads each task back to itself, so that a health check which calls the service can succeed.
+    /// routes each task back to itself, so that a health check which calls the service can succeed.
     pub hairpins: BTreeMap<Ipv4Addr, Ipv4Addr>,
     /// For tasks of this node, the names of their own service that resolve to the task's own address, in lower case:
-    /// those that its health check calls, so that no other replica answers, and those on which it may listen.
+    /// those that its health check calls, so that no other replica responds, and those on which it may listen.
     pub own_names: BTreeMap<TaskId, BTreeMap<String, BTreeSet<Ipv4Addr>>>,
     /// Names in lower case with the addresses that they resolve to: one virtual address, or those of tasks.
     pub names: BTreeMap<String, BTreeSet<Ipv4Addr>>,
@@ -105,7 +105,7 @@ pub struct PlannedNetwork {
     pub hosts: BTreeMap<String, BTreeSet<Ipv4Addr>>,
     /// Names of tasks by their addresses.
     pub tasks: BTreeMap<Ipv4Addr, String>,
-    /// Stack for which the network was made; empty if there is none.
+    /// Stack for which the network was created; empty if there is none.
     pub stack: String,
 }
 
@@ -153,13 +153,52 @@ impl PlannedNetwork {
         }
     }
 
-    /// Returns the entry for a name, which may end with that of the network. Both are in lower case.
+    /// Returns the address of a local container in this network.
+    fn address_of(&self, task: TaskId) -> Option<Ipv4Addr> {
+        self.local_containers
+            .iter()
+            .find(|(_, owner)| **owner == task)
+            .map(|(address, _)| *address)
+    }
+
+    /// Returns the IPv4 address in this network from which an IPv6 address is derived.
+    fn ipv4_of(&self, address: Ipv6Addr) -> Option<Ipv4Addr> {
+        let ipv4 = self.ipv6?.ipv4_of(address)?;
+        self.subnet.contains(ipv4).then_some(ipv4)
+    }
+
+    /// Returns the entry for a name in lower case, which may be qualified with the name of the network.
     fn find<'a, T>(&self, names: &'a BTreeMap<String, T>, name: &str) -> Option<&'a T> {
-        let inner = || {
-            name.strip_suffix(&self.name.to_ascii_lowercase())?
-                .strip_suffix('.')
-        };
-        names.get(name).or_else(|| names.get(inner()?))
+        if let Some(entry) = names.get(name) {
+            return Some(entry);
+        }
+
+        let unqualified = name
+            .strip_suffix(&self.name.to_ascii_lowercase())?
+            .strip_suffix('.')?;
+        names.get(unqualified)
+    }
+
+    /// Resolves a name other than a host name for a container. The container's own names take precedence.
+    fn find_service(&self, client: TaskId, name: &str) -> Option<&BTreeSet<Ipv4Addr>> {
+        let own = self
+            .own_names
+            .get(&client)
+            .and_then(|names| self.find(names, name));
+        own.or_else(|| self.find(&self.names, name))
+    }
+
+    /// Returns the addresses behind one name with [`TASKS_PREFIX`], or behind all such names.
+    fn task_addresses(&self, name: Option<&str>) -> BTreeSet<Ipv4Addr> {
+        let matching = self.names.iter().filter(|(known, _)| match name {
+            Some(name) => *known == name,
+            None => known.starts_with(TASKS_PREFIX),
+        });
+        // Aliases resolve to the same tasks, so addresses are collected in a set.
+        matching
+            .flat_map(|(_, addresses)| addresses)
+            .copied()
+            .collect()
     }
 }
 
@@ -185,33 +224,23 @@ impl Plan {
 
     /// Returns the IPv4 address from which an IPv6 address is derived. An IPv4 address is returned unchanged.
     pub fn ipv4_of(&self, address: IpAddr) -> Option<Ipv4Addr> {
-        let of = |address, network: &PlannedNetwork| {
-            network
-                .ipv6?
-                .ipv4_of(address)
-                .filter(|ipv4| network.subnet.contains(*ipv4))
-        };
         match address {
             IpAddr::V4(address) => Some(address),
             IpAddr::V6(address) => self
                 .networks
                 .values()
-                .find_map(|network| of(address, network)),
+                .find_map(|network| network.ipv4_of(address)),
         }
     }
 
     /// Returns the node to whose share an address belongs; `None` if this is the local node or the address is unknown.
     pub fn node_of(&self, address: impl Into<IpAddr>) -> Option<NodeId> {
         let address = self.ipv4_of(address.into())?;
-        let (share, node) = self
-            .remote_shares
-            .range(
-                ..=Share {
-                    first: address,
-                    prefix: u8::MAX,
-                },
-            )
-            .next_back()?;
+        let upper_bound = Share {
+            first: address,
+            prefix: u8::MAX,
+        };
+        let (share, node) = self.remote_shares.range(..=upper_bound).next_back()?;
         share.subnet().contains(address).then_some(*node)
     }
 
@@ -230,34 +259,26 @@ impl Plan {
     /// Returns the tasks that local containers can find by name: those of one service, or of all services.
     pub fn neighbours(&self, service: Option<&str>) -> Vec<Neighbour> {
         let name = service.map(|service| format!("{TASKS_PREFIX}{}", service.to_ascii_lowercase()));
+
         let mut neighbours = Vec::new();
         for network in self.networks.values() {
-            let found = network.names.iter().filter(|(found, _)| match &name {
-                Some(name) => *found == name,
-                None => found.starts_with(TASKS_PREFIX),
-            });
-            // Aliases resolve to the same tasks, so addresses are collected in a set.
-            let addresses: BTreeSet<Ipv4Addr> = found
-                .flat_map(|(_, addresses)| addresses)
-                .copied()
-                .collect();
-            for (address, task) in addresses
-                .into_iter()
-                .filter_map(|address| Some((address, network.tasks.get(&address)?)))
-            {
-                let gateway = network.gateway;
-                let ipv6 = network
-                    .ipv6
-                    .map(|ipv6| (ipv6.ipv6_of(address).into(), ipv6.ipv6_of(gateway).into()));
-                for (address, gateway) in [Some((address.into(), gateway.into())), ipv6]
-                    .into_iter()
-                    .flatten()
-                {
+            for address in network.task_addresses(name.as_deref()) {
+                let Some(task) = network.tasks.get(&address) else {
+                    continue;
+                };
+
+                neighbours.push(Neighbour {
+                    network: network.name.clone(),
+                    task: task.clone(),
+                    address: address.into(),
+                    gateway: network.gateway.into(),
+                });
+                if let Some(ipv6) = network.ipv6 {
                     neighbours.push(Neighbour {
                         network: network.name.clone(),
                         task: task.clone(),
-                        address,
-                        gateway,
+                        address: ipv6.ipv6_of(address).into(),
+                        gateway: ipv6.ipv6_of(network.gateway).into(),
                     });
                 }
             }
@@ -267,32 +288,30 @@ impl Plan {
 
     /// Returns the attachments of a local container.
     pub fn attachments_of(&self, task: TaskId) -> Vec<Attachment> {
-        let attachment = |(id, network): (&ObjectId, &PlannedNetwork)| {
-            let (address, _) = network
-                .local_containers
-                .iter()
-                .find(|(_, of)| **of == task)?;
-            Some(Attachment {
+        let mut attachments = Vec::new();
+        for (id, network) in &self.networks {
+            let Some(address) = network.address_of(task) else {
+                continue;
+            };
+
+            attachments.push(Attachment {
                 network: *id,
                 name: network.name.clone(),
-                address: *address,
+                address,
                 subnet: network.subnet,
                 gateway: network.gateway,
                 ipv6: network.ipv6,
                 mtu: network.mtu,
                 is_internal: network.is_internal,
-            })
-        };
-        self.networks.iter().filter_map(attachment).collect()
+            });
+        }
+        attachments
     }
 
     fn networks_of(&self, client: TaskId) -> impl Iterator<Item = &PlannedNetwork> {
-        self.networks.values().filter(move |network| {
-            network
-                .local_containers
-                .values()
-                .any(|task| *task == client)
-        })
+        self.networks
+            .values()
+            .filter(move |network| network.address_of(client).is_some())
     }
 
     /// Resolves a name for a container, in the first of its networks that knows the name. A name that ends with the
@@ -305,21 +324,20 @@ impl Plan {
         let stack = self.stacks.get(&client);
         let mut networks: Vec<&PlannedNetwork> = self.networks_of(client).collect();
         networks.sort_by_key(|network| (stack != Some(&network.stack), &network.name));
-        let services = networks.iter().find_map(|network| {
-            let own = network
-                .own_names
-                .get(&client)
-                .and_then(|names| network.find(names, &name));
-            own.or_else(|| network.find(&network.names, &name))
-        });
-        let found = services.or_else(|| {
+
+        let service = networks
+            .iter()
+            .find_map(|network| network.find_service(client, &name));
+        let found = service.or_else(|| {
             networks
                 .iter()
                 .find_map(|network| network.find(&network.hosts, &name))
         });
-        found.map_or(Lookup::Unknown, |addresses| {
-            Lookup::Addresses(addresses.iter().copied().collect())
-        })
+
+        match found {
+            Some(addresses) => Lookup::Addresses(addresses.iter().copied().collect()),
+            None => Lookup::Unknown,
+        }
     }
 
     /// Returns the IPv6 addresses derived from `addresses`, without those whose network has no IPv6.
@@ -341,12 +359,9 @@ impl Plan {
         let network = self
             .networks_of(client)
             .find(|network| network.subnet.contains(address))?;
-        Some(
-            network
-                .tasks
-                .get(&address)
-                .map(|name| format!("{name}.{}", network.name)),
-        )
+
+        let task = network.tasks.get(&address);
+        Some(task.map(|task| format!("{task}.{}", network.name)))
     }
 }
 

@@ -22,9 +22,9 @@ impl AssignedAddresses {
 
     /// Releases the addresses of tasks for which `has_container` returns false.
     pub fn retain(&mut self, has_container: impl Fn(TaskId) -> bool) {
-        self.0
-            .values_mut()
-            .for_each(|assigned| assigned.retain(|_, task| has_container(*task)));
+        for assigned in self.0.values_mut() {
+            assigned.retain(|_, task| has_container(*task));
+        }
         self.0.retain(|_, assigned| !assigned.is_empty());
     }
 
@@ -41,9 +41,10 @@ impl AssignedAddresses {
         if let Some((address, _)) = assigned.iter().find(|(_, owner)| **owner == task) {
             return Some(*address);
         }
-        let all = shares.iter().flat_map(|share| share.addresses());
-        let address = all
-            .into_iter()
+
+        let address = shares
+            .iter()
+            .flat_map(|share| share.addresses())
             .find(|address| !assigned.contains_key(address) && is_allowed(*address))?;
         assigned.insert(address, task);
         Some(address)
@@ -75,24 +76,28 @@ impl AssignedAddresses {
             .map(|(network, _)| *network)
     }
 
-    /// Returns the shares that can be given back while keeping at least `wanted` addresses. No container uses an
-    /// address in them.
+    /// Returns the shares that can be released while keeping at least `wanted` addresses. No container uses an address
+    /// in them.
     pub fn unused_shares(&self, network: ObjectId, shares: &[Share], wanted: u64) -> Vec<Share> {
-        let is_used = |share: &&Share| {
-            let assigned = self.0.get(&network).into_iter().flat_map(BTreeMap::keys);
-            assigned
-                .into_iter()
-                .any(|address| share.subnet().contains(*address))
-        };
-        let mut have: u64 = shares.iter().map(|share| share.count()).sum();
-        let mut spare = Vec::new();
-        for share in shares.iter().filter(|share| !is_used(share)) {
-            if have - share.count() >= wanted {
-                have -= share.count();
-                spare.push(*share);
+        let mut remaining: u64 = shares.iter().map(|share| share.count()).sum();
+        let mut unused = Vec::new();
+        for share in shares {
+            if !self.is_used(network, share) && remaining - share.count() >= wanted {
+                remaining -= share.count();
+                unused.push(*share);
             }
         }
-        spare
+        unused
+    }
+
+    /// Reports whether any container has an address in a share.
+    fn is_used(&self, network: ObjectId, share: &Share) -> bool {
+        let Some(assigned) = self.0.get(&network) else {
+            return false;
+        };
+        assigned
+            .keys()
+            .any(|address| share.subnet().contains(*address))
     }
 }
 

@@ -1,17 +1,17 @@
-//! Bounds the queue of a stream of packets by time.
+//! Bounds the packet queue of a stream by delay.
 //!
-//! A bound that suits a fast link holds seconds of data on a slow one. TCP in containers then stretches its timers to
-//! that, and needs as long for each loss after it has changed to another path.
+//! A size limit that suits a fast link holds seconds of data on a slow one. TCP in containers then adapts its timers to
+//! that delay, and takes as long to recover from each loss after the traffic has moved to another path.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use shoal_protocol::Time;
 
-/// Age of the oldest packet from which large ones are dropped. It covers a retransmission on a far link.
+/// Age of the oldest packet above which large packets are dropped. It covers a retransmission on a long-distance link.
 const DELAY_MAX: Duration = Duration::from_millis(500);
 
-/// Bytes that may wait for any time, as they do while the link is opened.
+/// Bytes that may wait indefinitely, as they do while the link is being opened.
 const BYTES_MIN: usize = 128 << 10;
 
 /// Size up to which packets are always admitted: acknowledgements, small requests and signals.
@@ -22,9 +22,10 @@ const SMALL_BYTES: usize = 512;
 pub struct Backlog(VecDeque<(Time, usize)>);
 
 impl Backlog {
-    /// Returns whether a packet may join the queue, in which the last `waiting` admitted ones still are.
+    /// Returns whether a packet may be queued. The last `waiting` admitted packets are still in the queue.
     pub fn admit(&mut self, bytes: usize, waiting: usize, now: Time) -> bool {
         self.0.drain(..self.0.len().saturating_sub(waiting));
+
         let is_late = self
             .0
             .front()
@@ -35,6 +36,7 @@ impl Backlog {
         {
             return false;
         }
+
         self.0.push_back((now, bytes));
         true
     }

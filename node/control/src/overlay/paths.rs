@@ -2,7 +2,7 @@
 //! stream on the link, which needs no setup and always accepts packets.
 //!
 //! Two nodes exchange [`Signal`]s with their keys and ports, and then each probes every path for itself. Nothing here
-//! depends on the health of the other daemon: its kernel answers the probes.
+//! depends on the health of the other daemon: its kernel replies to the probes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::Ipv4Addr;
@@ -29,11 +29,11 @@ pub use plan::{PathPlan, PlannedPeer};
 const OFFER_DELAY_MIN: Duration = Duration::from_secs(1);
 const OFFER_DELAY_MAX: Duration = Duration::from_secs(30);
 
-/// Delay before the first probe of the node with the lower ID, by which the other one has the key. That one waits three
-/// times as long, since handshakes that cross are both dropped, and WireGuard repeats them only after 5 s.
+/// Delay before the first probe of the node with the lower ID, so that the other node has the key by then. The other
+/// node waits three times as long, since crossing handshakes are both dropped, and WireGuard retries only after 5 s.
 const FIRST_PROBE_DELAY: Duration = Duration::from_millis(250);
 
-/// Interval at which paths on demand are closed if no connection uses them.
+/// Interval at which on-demand paths are closed if no connection uses them.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Time after which a running daemon replaces its WireGuard key.
@@ -52,9 +52,9 @@ pub enum Event {
     Signal(NodeId, Signal, Vec<Candidate>),
     /// Packets for a node have taken the stream.
     Traffic(NodeId),
-    /// The answer to [`Action::ListConnections`].
+    /// The result of [`Action::ListConnections`].
     Connections(BTreeSet<NodeId>),
-    /// A router has answered a probe of this many bytes.
+    /// A router has replied to a probe of this many bytes.
     Reply(Ipv4Addr, u16),
     /// [`Paths::poll_timeout`] has passed.
     Tick,
@@ -115,10 +115,11 @@ impl Peer {
         self.next_offer = now;
     }
 
-    /// Offers go on while a path is down, because each answer brings the peer's current key and addresses.
+    /// Returns when the next offer is due. Offers continue while a path is down, because each response brings the
+    /// peer's current key and addresses.
     fn offer_due(&self) -> Option<Time> {
-        (!self.is_answered || self.paths.values().any(|path| !path.config.is_up))
-            .then_some(self.next_offer)
+        let needs_offer = !self.is_answered || self.paths.values().any(|path| !path.config.is_up);
+        needs_offer.then_some(self.next_offer)
     }
 }
 
@@ -154,22 +155,8 @@ impl Paths {
             Event::Traffic(node) => {
                 self.open(node, now);
             }
-            Event::Connections(active) => {
-                if self.plan.is_on_demand {
-                    self.close(|node, peer| {
-                        !active.contains(&node) && now.since(peer.since) >= IDLE_INTERVAL
-                    });
-                }
-            }
-            Event::Reply(address, bytes) => {
-                let mut paths = self
-                    .peers
-                    .values_mut()
-                    .flat_map(|peer| peer.paths.values_mut());
-                if let Some(path) = paths.find(|path| path.config.router_address() == address) {
-                    path.handle_reply(bytes, now);
-                }
-            }
+            Event::Connections(active) => self.close_idle(&active, now),
+            Event::Reply(address, bytes) => self.handle_reply(address, bytes, now),
             Event::Tick => self.tick(now),
         }
     }
@@ -182,12 +169,14 @@ impl Paths {
     /// Returns when [`Event::Tick`] is due.
     pub fn poll_timeout(&self) -> Time {
         let offers = self.peers.values().filter_map(Peer::offer_due);
-        let idle_check =
-            (self.plan.is_on_demand && !self.peers.is_empty()).then_some(self.idle_check_due);
-        offers
-            .chain(self.paths().map(Path::probe_due))
-            .chain(idle_check)
-            .fold(self.key_due, Time::min)
+        let probes = self.paths().map(Path::probe_due);
+        let due = offers.chain(probes).fold(self.key_due, Time::min);
+
+        if self.plan.is_on_demand && !self.peers.is_empty() {
+            due.min(self.idle_check_due)
+        } else {
+            due
+        }
     }
 
     /// Returns the paths that the kernel has to know, whether they are up or not.
@@ -197,21 +186,24 @@ impl Paths {
 
     /// Returns the path for one network's packets to a node; `None` for the stream.
     pub fn best(&self, node: NodeId, is_encrypted: bool) -> Option<PathConfig> {
-        let mut configs = self
-            .peers
-            .get(&node)?
-            .paths
+        let peer = self.peers.get(&node)?;
+        peer.paths
             .values()
-            .map(|path| path.config);
-        configs.find(|config| config.is_up && config.may_carry(is_encrypted))
+            .map(|path| path.config)
+            .find(|config| config.is_up && config.may_carry(is_encrypted))
     }
 
-    /// Returns what an operator could change to make packets faster.
+    /// Returns the obstacles to faster paths that an operator could remove.
     pub fn obstacles(&self) -> Obstacles {
-        let devices = self.devices.iter().filter(|_| !self.plan.peers.is_empty());
-        let mut obstacles: Obstacles = devices
-            .filter_map(|(kind, device)| Some(((*kind, device.err()?), None)))
-            .collect();
+        let mut obstacles = Obstacles::new();
+        if !self.plan.peers.is_empty() {
+            for (kind, device) in &self.devices {
+                if let Err(obstacle) = device {
+                    obstacles.insert((*kind, *obstacle), None);
+                }
+            }
+        }
+
         for path in self.paths() {
             if let Some(obstacle) = path.obstacle() {
                 obstacles
@@ -230,6 +222,7 @@ impl Paths {
         if self.plan.key_generation.is_some() && plan.key_generation != self.plan.key_generation {
             self.key_due = now;
         }
+
         self.close(|node, _| !plan.peers.contains_key(&node));
         for (node, planned) in &plan.peers {
             match self.peers.get_mut(node) {
@@ -237,10 +230,13 @@ impl Paths {
                     peer.paths.retain(|kind, _| planned.wants(*kind));
                     peer.offer_again(now);
                 }
-                None if !plan.is_on_demand => drop(self.peers.insert(*node, Peer::new(now))),
+                None if !plan.is_on_demand => {
+                    self.peers.insert(*node, Peer::new(now));
+                }
                 Some(_) | None => {}
             }
         }
+
         self.plan = plan;
     }
 
@@ -269,10 +265,19 @@ impl Paths {
 
     /// Returns a peer, which is added if the plan allows it.
     fn open(&mut self, node: NodeId, now: Time) -> Option<&mut Peer> {
-        self.plan
-            .peers
-            .contains_key(&node)
-            .then(|| self.peers.entry(node).or_insert_with(|| Peer::new(now)))
+        if !self.plan.peers.contains_key(&node) {
+            return None;
+        }
+        Some(self.peers.entry(node).or_insert_with(|| Peer::new(now)))
+    }
+
+    /// Closes the on-demand paths to nodes that are not `active`, unless they were opened recently.
+    fn close_idle(&mut self, active: &BTreeSet<NodeId>, now: Time) {
+        if self.plan.is_on_demand {
+            self.close(|node, peer| {
+                !active.contains(&node) && now.since(peer.since) >= IDLE_INTERVAL
+            });
+        }
     }
 
     fn close(&mut self, is_unwanted: impl Fn(NodeId, &Peer) -> bool) {
@@ -281,8 +286,19 @@ impl Paths {
             .extract_if(.., |node, peer| is_unwanted(*node, peer))
         {
             if !peer.paths.is_empty() {
+                tracing::debug!(%node, "closing the paths to a node that is idle or no longer in the plan");
                 self.actions.push_back(Action::Send(node, Signal::Close));
             }
+        }
+    }
+
+    fn handle_reply(&mut self, address: Ipv4Addr, bytes: u16, now: Time) {
+        let mut paths = self
+            .peers
+            .values_mut()
+            .flat_map(|peer| peer.paths.values_mut());
+        if let Some(path) = paths.find(|path| path.config.router_address() == address) {
+            path.handle_reply(bytes, now);
         }
     }
 
@@ -291,6 +307,7 @@ impl Paths {
             return;
         };
         peer.mtu = candidates.first().map(|candidate| candidate.mtu);
+
         match signal {
             Signal::Offer(offer) => {
                 // The peer may have dropped this node's offers because it had no plan for them yet.
@@ -319,11 +336,11 @@ impl Paths {
     fn accept(&mut self, node: NodeId, offer: &Offer, candidates: &[Candidate], now: Time) {
         let own = self.offer_to(node);
         let first_probe = now + FIRST_PROBE_DELAY * if self.me < node { 1 } else { 3 };
+
         for kind in PathKind::ALL {
-            let is_usable = |listener: &&Listener| {
-                own.listeners.contains_key(&kind) && self.is_free(node, kind, listener)
-            };
-            let listener = offer.listeners.get(&kind).filter(is_usable);
+            let listener = offer.listeners.get(&kind).filter(|listener| {
+                own.listeners.contains_key(&kind) && self.is_key_free(node, kind, listener)
+            });
             let (Some(peer), Some(planned)) =
                 (self.peers.get_mut(&node), self.plan.peers.get(&node))
             else {
@@ -331,35 +348,36 @@ impl Paths {
             };
             let earlier = peer.paths.remove(&kind);
             let Some(listener) = listener else { continue };
-            let new = || {
-                peer.offers = 0;
-                peer.next_offer = peer.next_offer.min(now + OFFER_DELAY_MIN);
-                let endpoint = (candidates.first()?.address, listener.port).into();
-                let config = PathConfig {
-                    node,
-                    kind,
-                    key: listener.key,
-                    endpoint,
-                    attempt: 0,
-                    mtu: planned.mtu,
-                    is_up: false,
-                };
-                Some(Path::new(config, first_probe))
+
+            let mut path = match earlier {
+                Some(path) if path.config.key == listener.key => path,
+                Some(_) | None => {
+                    peer.offers = 0;
+                    peer.next_offer = peer.next_offer.min(now + OFFER_DELAY_MIN);
+                    let Some(candidate) = candidates.first() else {
+                        continue;
+                    };
+                    let config = PathConfig {
+                        node,
+                        kind,
+                        key: listener.key,
+                        endpoint: (candidate.address, listener.port).into(),
+                        attempt: 0,
+                        mtu: planned.mtu,
+                        is_up: false,
+                    };
+                    Path::new(config, first_probe)
+                }
             };
-            let Some(mut path) = earlier
-                .filter(|path| path.config.key == listener.key)
-                .or_else(new)
-            else {
-                continue;
-            };
+
             path.handle_offer(listener.port, candidates, now);
             path.fit_mtu(*planned, offer.mtu, candidates);
             peer.paths.insert(kind, path);
         }
     }
 
-    /// Returns false for a key by which a node would replace another one's entry in the device.
-    fn is_free(&self, node: NodeId, kind: PathKind, listener: &Listener) -> bool {
+    /// Returns false for a key with which a node would overwrite another node's entry in the device.
+    fn is_key_free(&self, node: NodeId, kind: PathKind, listener: &Listener) -> bool {
         let is_canonical =
             kind != PathKind::Vxlan || PathKey::from_mac(listener.key.mac()) == listener.key;
         is_canonical
@@ -369,57 +387,62 @@ impl Paths {
     }
 
     fn offer_to(&self, node: NodeId) -> Offer {
-        let is_wanted = |kind: &PathKind| {
-            self.plan
-                .peers
-                .get(&node)
-                .is_some_and(|planned| planned.wants(*kind))
-        };
         let listeners = PathKind::ALL
             .into_iter()
-            .filter(is_wanted)
-            .filter_map(|kind| {
-                let Listener { port, key } = self.devices.get(&kind)?.ok()?;
-                let key = match kind {
-                    PathKind::Vxlan => PathKey::from_mac(key.mac_for(node)),
-                    PathKind::WireGuard => key,
-                };
-                Some((kind, Listener { port, key }))
-            });
+            .filter_map(|kind| Some((kind, self.listener_for(node, kind)?)))
+            .collect();
         Offer {
-            listeners: listeners.collect(),
+            listeners,
             mtu: self.peers.get(&node).and_then(|peer| peer.mtu),
         }
     }
 
+    /// Returns the listener to offer to a node, if the plan wants that kind of path and the device works.
+    fn listener_for(&self, node: NodeId, kind: PathKind) -> Option<Listener> {
+        if !self.plan.peers.get(&node)?.wants(kind) {
+            return None;
+        }
+
+        let Listener { port, key } = self.devices.get(&kind)?.ok()?;
+        let key = match kind {
+            PathKind::Vxlan => PathKey::from_mac(key.mac_for(node)),
+            PathKind::WireGuard => key,
+        };
+        Some(Listener { port, key })
+    }
+
     fn tick(&mut self, now: Time) {
         if self.key_due <= now {
+            tracing::debug!("replacing the WireGuard key");
             self.key_due = now + KEY_LIFETIME;
-            // Packets change to the stream before the key does, and the next tick offers the new one.
+            // Packets move to the stream before the key changes, and the next tick offers the new key.
             self.restart(PathKind::WireGuard, now);
             self.actions.push_back(Action::ReplaceKey);
             return;
         }
+
         if self.plan.is_on_demand && self.idle_check_due <= now {
             self.idle_check_due = now + IDLE_INTERVAL;
             self.actions.push_back(Action::ListConnections);
         }
+
         let mut offered = Vec::new();
         for (node, peer) in &mut self.peers {
             let mut has_failed = false;
-            for path in peer
-                .paths
-                .values_mut()
-                .filter(|path| path.probe_due() <= now)
-            {
+            for path in peer.paths.values_mut() {
+                if path.probe_due() > now {
+                    continue;
+                }
                 let was_up = path.config.is_up;
+                let bytes = path.probe(now);
                 self.actions
-                    .push_back(Action::Probe(path.config.router_address(), path.probe(now)));
+                    .push_back(Action::Probe(path.config.router_address(), bytes));
                 has_failed |= was_up && !path.config.is_up;
             }
             if has_failed {
                 peer.offer_again(now);
             }
+
             if peer.offer_due().is_some_and(|due| due <= now) {
                 peer.next_offer =
                     now + backoff::exponential(OFFER_DELAY_MIN, OFFER_DELAY_MAX, peer.offers);
@@ -427,6 +450,7 @@ impl Paths {
                 offered.push(*node);
             }
         }
+
         for node in offered {
             self.actions
                 .push_back(Action::Send(node, Signal::Offer(self.offer_to(node))));

@@ -26,15 +26,13 @@ pub type Templates = BTreeMap<TaskId, Result<Arc<TaskTemplate>, String>>;
 
 /// Returns the plan that a starting daemon uses until it has loaded its state and can call [`plan`].
 pub fn initial(records: &[Record]) -> Plan {
-    let level = records
-        .iter()
-        .find(|record| record.key == Key::LEVEL)
-        .map(Value::from_record);
-    let level = if let Some(Ok(Some(Value::Level(level)))) = level {
+    let record = records.iter().find(|record| record.key == Key::LEVEL);
+    let level = if let Some(Ok(Some(Value::Level(level)))) = record.map(Value::from_record) {
         level
     } else {
         Level::FIRST
     };
+
     Plan {
         may_downgrade: may_downgrade(level),
         ..Plan::default()
@@ -59,55 +57,21 @@ pub fn plan(
         may_downgrade: may_downgrade(store.level()),
         ..Plan::default()
     };
-    let mut attachable = Vec::new();
-    for id in assigned.networks() {
-        let block = store.network(id).and_then(NetworkState::block_in_use);
-        let (Some(head), Some(block)) = (store.object(Kind::Network, id), block) else {
-            continue;
-        };
-        let spec = NetworkRequest::read(&head.spec);
-        attachable.extend(
-            spec.as_ref()
-                .is_ok_and(|spec| spec.attachable)
-                .then_some(id),
-        );
-        let network = PlannedNetwork {
-            ipv6: spec.as_ref().ok().and_then(|spec| spec.ipv6(id)),
-            mtu: spec
-                .as_ref()
-                .ok()
-                .and_then(NetworkRequest::mtu)
-                .unwrap_or(MTU_DEFAULT),
-            is_internal: spec.as_ref().is_ok_and(|spec| spec.internal),
-            is_encrypted: !spec.as_ref().is_ok_and(NetworkRequest::is_plain),
-            stack: spec.map_or_else(|_| String::new(), |spec| stack(&spec.labels)),
-            local_containers: assigned.in_network(id).cloned().unwrap_or_default(),
-            ..PlannedNetwork::new(head.name.clone(), block.subnet, block.gateway)
-        };
-        plan.networks.insert(id, network);
-        let shares = store
-            .shares(id)
-            .into_iter()
-            .flat_map(|shares| &shares.nodes);
-        let others = shares.filter(|(node, _)| **node != me);
-        plan.remote_shares
-            .extend(others.flat_map(|(node, shares)| shares.iter().map(|share| (*share, *node))));
-    }
+    let attachable = add_networks(&mut plan, store, me, assigned);
     if plan.networks.is_empty() {
         return plan;
     }
+
     for (service, _, spec) in store.services() {
         for attachment in spec.networks() {
-            let network = attachment
-                .target
-                .parse()
-                .ok()
-                .and_then(|id| Some((id, plan.networks.get_mut(&id)?)));
-            if let Some((id, network)) = network {
+            if let Ok(id) = attachment.target.parse()
+                && let Some(network) = plan.networks.get_mut(&id)
+            {
                 add_service(network, service, spec, id, attachment, store, &health);
             }
         }
     }
+
     let nodes: Vec<NodeId> = store
         .listed()
         .filter(|node| !health(*node).is_gone())
@@ -117,46 +81,94 @@ pub fn plan(
             standalone::add_names(network, id, &nodes, store);
         }
     }
+
     plan.gone = released_addresses(store, &plan, &health);
     plan.servers.extend(standalones.servers());
-    let here: BTreeSet<TaskId> = plan
+    add_local_tasks(&mut plan, store, me, templates);
+    plan
+}
+
+/// Adds the networks of this node's containers, and the shares of other nodes in them. Returns those of the networks
+/// that are attachable.
+fn add_networks(
+    plan: &mut Plan,
+    store: &Store,
+    me: NodeId,
+    assigned: &AssignedAddresses,
+) -> Vec<ObjectId> {
+    let mut attachable = Vec::new();
+    for id in assigned.networks() {
+        let block = store.network(id).and_then(NetworkState::block_in_use);
+        let (Some(head), Some(block)) = (store.object(Kind::Network, id), block) else {
+            continue;
+        };
+
+        let mut network = PlannedNetwork::new(head.name.clone(), block.subnet, block.gateway);
+        network.local_containers = assigned.in_network(id).cloned().unwrap_or_default();
+        if let Ok(spec) = NetworkRequest::read(&head.spec) {
+            network.ipv6 = spec.ipv6(id);
+            network.mtu = spec.mtu().unwrap_or(MTU_DEFAULT);
+            network.is_internal = spec.internal;
+            network.is_encrypted = !spec.is_plain();
+            network.stack = stack(&spec.labels);
+            if spec.attachable {
+                attachable.push(id);
+            }
+        }
+        plan.networks.insert(id, network);
+
+        let Some(shares) = store.shares(id) else {
+            continue;
+        };
+        for (node, shares) in shares.nodes.iter().filter(|(node, _)| **node != me) {
+            plan.remote_shares
+                .extend(shares.iter().map(|share| (*share, *node)));
+        }
+    }
+    attachable
+}
+
+/// Adds the stack, the routes to itself and the DNS servers of each local task that is attached to a network.
+fn add_local_tasks(plan: &mut Plan, store: &Store, me: NodeId, templates: &Templates) {
+    let attached: BTreeSet<TaskId> = plan
         .networks
         .values()
         .flat_map(|network| network.local_containers.values().copied())
         .collect();
-    for (service, _, task) in store
-        .slots_on(me)
-        .filter(|(_, _, task)| here.contains(&task.id))
-    {
-        let stack = store
-            .service_spec(service)
-            .map_or_else(String::new, |spec| stack(&spec.labels));
-        if !stack.is_empty() {
-            plan.stacks.insert(task.id, stack);
+
+    for (service, _, task) in store.slots_on(me) {
+        if !attached.contains(&task.id) {
+            continue;
         }
+
+        if let Some(spec) = store.service_spec(service) {
+            let stack = stack(&spec.labels);
+            if !stack.is_empty() {
+                plan.stacks.insert(task.id, stack);
+            }
+        }
+
         let template = templates
             .get(&task.id)
             .and_then(|template| template.as_deref().ok());
         if let Some(template) = template {
-            add_routes_to_self(&mut plan, service, task.id, template, store);
+            add_routes_to_self(plan, service, task.id, template, store);
         }
-        let mut networks = plan.networks.values().filter(|network| {
-            network
-                .local_containers
-                .values()
-                .any(|here| *here == task.id)
-        });
-        let servers = template.map_or(&[][..], |template| &template.container_spec.dns.nameservers);
-        if networks.all(|network| network.is_internal) && task.ports.is_empty() {
+
+        let is_isolated =
+            task.ports.is_empty() && plan.networks_of(task.id).all(|network| network.is_internal);
+        let servers = template.map(|template| &template.container_spec.dns.nameservers);
+        if is_isolated {
             plan.servers.insert(task.id, Vec::new());
-        } else if !servers.is_empty() {
+        } else if let Some(servers) = servers
+            && !servers.is_empty()
+        {
             plan.servers.insert(task.id, servers.to_vec());
         }
     }
-    plan
 }
 
-/// Lets a task of this node reach itself by the names of its service, although it may not be healthy.
+/// Lets a task of this node reach itself by the names of its service, even while it is not healthy.
 fn add_routes_to_self(
     plan: &mut Plan,
     service: ServiceId,
@@ -168,6 +180,7 @@ fn add_routes_to_self(
     let spec = store.service_spec(service);
     let may_listen =
         spec.is_some_and(|spec| spec.has_compose_discovery() && spec.tasks_at_once() == Some(1));
+
     for attachment in &template.networks {
         let Ok(id) = attachment.target.parse() else {
             continue;
@@ -175,13 +188,10 @@ fn add_routes_to_self(
         let Some(network) = plan.networks.get_mut(&id) else {
             continue;
         };
-        let Some((&address, _)) = network
-            .local_containers
-            .iter()
-            .find(|(_, owner)| **owner == task)
-        else {
+        let Some(address) = network.address_of(task) else {
             continue;
         };
+
         let virtual_address = store
             .shares(id)
             .and_then(|shares| shares.services.get(&service));
@@ -191,11 +201,11 @@ fn add_routes_to_self(
 
         let names = attachment.aliases.iter().chain(spec.map(|spec| &spec.name));
         for name in names.map(|name| name.to_ascii_lowercase()) {
-            // An alias that other services have too keeps leading to all of them.
+            // An alias that other services share keeps resolving to all of them.
             let mut addresses = network.names.get(&name).into_iter().flatten();
             let is_alone =
                 addresses.all(|other| *other == address || Some(other) == virtual_address);
-            if may_listen && is_alone || check.is_some_and(|check| check.calls_host(&name)) {
+            if (may_listen && is_alone) || check.is_some_and(|check| check.calls_host(&name)) {
                 let own = network.own_names.entry(task).or_default();
                 own.insert(name, [address].into());
             }
@@ -203,7 +213,7 @@ fn add_routes_to_self(
     }
 }
 
-/// Returns the addresses of containers that have ended or were lost, unless another container has the address now.
+/// Returns the addresses of containers that have exited or were lost, unless another container has the address now.
 /// A task on a failed node is lost only once it is replaced: until then its connections may outlast the outage.
 fn released_addresses(
     store: &Store,
@@ -213,32 +223,46 @@ fn released_addresses(
     let mut gone = BTreeSet::new();
     let mut in_use = BTreeSet::new();
     for node in store.listed() {
-        let is_lost = health(node).is_gone();
+        let node_health = health(node);
+        let is_lost = node_health.is_gone();
+
         let standalone = plan
             .networks
             .keys()
-            .flat_map(|network| standalone::running(store, node, *network));
-        if is_lost { &mut gone } else { &mut in_use }
-            .extend(standalone.map(|(address, _)| address));
-        for (id, report) in store
-            .reports_of(node)
-            .filter(|(_, report)| !report.networks.is_empty())
-        {
-            let of_task = report.networks.iter().filter(|(network, address)| {
-                plan.networks.contains_key(network) && node_owns(store, node, **network, **address)
-            });
-            let is_awaited =
-                || health(node) == Health::Failed && is_newest_replica(store, id, report);
-            let is_gone = is_lost && !is_awaited() || report.state.is_terminal();
-            if is_gone { &mut gone } else { &mut in_use }
-                .extend(of_task.map(|(_, address)| *address));
+            .flat_map(|network| standalone::running(store, node, *network))
+            .map(|(address, _)| address);
+        if is_lost {
+            gone.extend(standalone);
+        } else {
+            in_use.extend(standalone);
+        }
+
+        for (id, report) in store.reports_of(node) {
+            if report.networks.is_empty() {
+                continue;
+            }
+            let addresses = report
+                .networks
+                .iter()
+                .filter(|(network, address)| {
+                    plan.networks.contains_key(network)
+                        && node_owns(store, node, **network, **address)
+                })
+                .map(|(_, address)| *address);
+            let is_awaited = node_health == Health::Failed && is_newest_replica(store, id, report);
+            if (is_lost && !is_awaited) || report.state.is_terminal() {
+                gone.extend(addresses);
+            } else {
+                in_use.extend(addresses);
+            }
         }
     }
+
     &gone - &in_use
 }
 
 /// Returns whether a task should run and has no successor. False for a global service, whose tasks never get one on
-/// another node: its clients have to turn to the remaining tasks.
+/// another node: its clients have to use the remaining tasks.
 fn is_newest_replica(store: &Store, id: TaskId, report: &TaskReport) -> bool {
     let newest = store
         .slot(report.service, report.slot)
@@ -247,7 +271,7 @@ fn is_newest_replica(store: &Store, id: TaskId, report: &TaskReport) -> bool {
         && newest.is_some_and(|task| task.id == id && task.desired <= TaskState::Running)
 }
 
-/// How well a task can serve. The names of a service lead only to the tasks with the best value.
+/// How ready a task is to serve. The names of a service resolve only to the tasks with the best readiness.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Readiness {
     Healthy,
@@ -257,6 +281,7 @@ enum Readiness {
     Starting,
 }
 
+/// Adds a service's names and virtual address, and the names of its tasks, to the network `id`.
 fn add_service(
     network: &mut PlannedNetwork,
     service: ServiceId,
@@ -269,43 +294,50 @@ fn add_service(
     let container_prefix = compose_container_prefix(spec, attachment);
     let mut by_readiness: BTreeMap<Readiness, BTreeSet<Ipv4Addr>> = BTreeMap::new();
     for (slot, content) in store.slots(service) {
-        for task in content
-            .tasks
-            .iter()
-            .filter(|task| task.desired == TaskState::Running)
-        {
+        for task in &content.tasks {
+            if task.desired != TaskState::Running {
+                continue;
+            }
             let Some((address, container, readiness)) = address(task, id, store, health) else {
                 continue;
             };
             if readiness == Readiness::Starting && !spec.has_compose_discovery() {
                 continue;
             }
+
             let name = format!("{}.{slot}.{}", spec.name, task.id);
             add_name(network, &name, [address]);
-            let of_compose = match (&container_prefix, slot) {
+
+            let compose_name = match (&container_prefix, slot) {
                 (Some(prefix), SlotName::Replica(number)) => Some(format!("{prefix}-{number}")),
                 _ => None,
             };
             let hosts = host_names(service, spec, slot, task, store);
-            for host in hosts.chain(short_id(container)).chain(of_compose) {
+            for host in hosts.chain(short_id(container)).chain(compose_name) {
                 network
                     .hosts
                     .entry(host.to_ascii_lowercase())
                     .or_default()
                     .insert(address);
             }
+
             network.tasks.insert(address, name);
             by_readiness.entry(readiness).or_default().insert(address);
         }
     }
+
     let tasks = by_readiness.into_values().next().unwrap_or_default();
-    let virtual_address = store
-        .shares(id)
-        .and_then(|shares| shares.services.get(&service))
-        .copied();
-    let virtual_address = virtual_address.filter(|_| spec.endpoint_spec.mode == EndpointMode::Vip);
-    let resolved =
-        virtual_address.map_or_else(|| tasks.clone(), |address| BTreeSet::from([address]));
+    let virtual_address = if spec.endpoint_spec.mode == EndpointMode::Vip {
+        let shares = store.shares(id);
+        shares.and_then(|shares| shares.services.get(&service).copied())
+    } else {
+        None
+    };
+    let resolved = match virtual_address {
+        Some(address) => BTreeSet::from([address]),
+        None => tasks.clone(),
+    };
+
     for name in attachment.aliases.iter().chain([&spec.name]) {
         add_name(network, name, resolved.iter().copied());
         add_name(
@@ -314,6 +346,7 @@ fn add_service(
             tasks.iter().copied(),
         );
     }
+
     if let Some(address) = virtual_address {
         network.services.insert(address, tasks);
     }
@@ -323,8 +356,10 @@ fn add_service(
 /// the container. The service's key in its file is among its aliases.
 fn compose_container_prefix(spec: &ServiceSpec, attachment: &NetworkAttachment) -> Option<String> {
     let stack = spec.stack()?;
-    let is_key = |alias: &&String| format!("{stack}_{alias}").replace('.', "-") == spec.name;
-    let key = attachment.aliases.iter().find(is_key)?;
+    let key = attachment
+        .aliases
+        .iter()
+        .find(|alias| format!("{stack}_{alias}").replace('.', "-") == spec.name)?;
     Some(format!("{stack}-{key}"))
 }
 
@@ -333,8 +368,8 @@ fn stack(labels: &BTreeMap<String, String>) -> String {
     labels.get(LABEL_STACK).cloned().unwrap_or_default()
 }
 
-/// Returns the host names of a task's container, which programs advertise to each other. As with Docker, they are the
-/// short ID and the host name in the spec.
+/// Returns the host names of a task's container, which applications advertise to each other. As with Docker, they are
+/// the short ID and the host name in the spec.
 fn host_names(
     service: ServiceId,
     spec: &ServiceSpec,
@@ -342,36 +377,47 @@ fn host_names(
     task: &SlotTask,
     store: &Store,
 ) -> impl Iterator<Item = String> {
-    let hostname = &spec.task_template.container_spec.hostname;
-    let from_spec = || {
-        if !hostname.contains("{{") {
-            return Some(hostname.clone());
-        }
-        let node = store.node_status(task.node?)?;
-        let context = TaskContext {
-            service_id: service.to_string(),
-            service_name: spec.name.clone(),
-            service_labels: spec.labels.clone(),
-            node_id: task.node?.to_string(),
-            hostname: node.hostname.clone(),
-            architecture: node.architecture.clone(),
-            os: node.os.clone(),
-            task_id: task.id.to_string(),
-            task_name: format!("{}.{slot}.{}", spec.name, task.id),
-            slot: slot.to_string(),
-        };
-        let alone = ContainerSpec {
-            hostname: hostname.clone(),
-            ..ContainerSpec::default()
-        };
-        templates::expand(&alone, &context)
-            .ok()
-            .map(|expanded| expanded.hostname)
-    };
-    [Some(task.id.short()), from_spec()]
+    let from_spec = expand_host_name(service, spec, slot, task, store);
+    [Some(task.id.short()), from_spec]
         .into_iter()
         .flatten()
         .filter(|name| !name.is_empty())
+}
+
+/// Returns the host name in a service's spec with its template expanded for one task; `None` if that fails.
+fn expand_host_name(
+    service: ServiceId,
+    spec: &ServiceSpec,
+    slot: SlotName,
+    task: &SlotTask,
+    store: &Store,
+) -> Option<String> {
+    let hostname = &spec.task_template.container_spec.hostname;
+    if !hostname.contains("{{") {
+        return Some(hostname.clone());
+    }
+
+    let node = task.node?;
+    let status = store.node_status(node)?;
+    let context = TaskContext {
+        service_id: service.to_string(),
+        service_name: spec.name.clone(),
+        service_labels: spec.labels.clone(),
+        node_id: node.to_string(),
+        hostname: status.hostname.clone(),
+        architecture: status.architecture.clone(),
+        os: status.os.clone(),
+        task_id: task.id.to_string(),
+        task_name: format!("{}.{slot}.{}", spec.name, task.id),
+        slot: slot.to_string(),
+    };
+
+    let container = ContainerSpec {
+        hostname: hostname.clone(),
+        ..ContainerSpec::default()
+    };
+    let expanded = templates::expand(&container, &context).ok()?;
+    Some(expanded.hostname)
 }
 
 /// Returns the first 12 digits of the ID that an engine gave a container, as clients show it.
@@ -408,7 +454,7 @@ fn address<'a>(
         Some((_, report, false)) => (report, Readiness::Healthy),
         Some((_, report, true)) => (report, Readiness::Suspect),
         None => {
-            // A task has an address from the start of its container until that is unhealthy or has ended.
+            // A task has an address from the start of its container until that is unhealthy or has exited.
             let report = store.report(node, task.id)?;
             let is_starting = report.state == TaskState::Starting && report.address.is_some();
             if !is_starting || health(node).is_gone() {
@@ -417,6 +463,7 @@ fn address<'a>(
             (report, Readiness::Starting)
         }
     };
+
     let address = *report.networks.get(&network)?;
     node_owns(store, node, network, address).then_some((address, &*report.container_id, readiness))
 }
@@ -430,27 +477,31 @@ pub fn virtual_networks(
     if spec.endpoint_spec.mode != EndpointMode::Vip {
         return Vec::new();
     }
+
+    let mut networks: Vec<ObjectId> = spec
+        .networks()
+        .iter()
+        .filter_map(|network| network.target.parse().ok())
+        .collect();
+
     let is_published = object
         .ports
         .iter()
         .any(|port| port.publish_mode == PublishMode::Ingress);
-    let networks = spec
-        .networks()
-        .iter()
-        .filter_map(|network| network.target.parse().ok());
+    if is_published && let Some(ingress) = store.ingress() {
+        networks.push(ingress);
+    }
     networks
-        .chain(is_published.then(|| store.ingress()).flatten())
-        .collect()
 }
 
 /// Returns the virtual address of a service in each of its networks, as shown to users. Quarantined addresses in
 /// networks that it has left are not included.
 pub fn virtual_addresses(store: &Store, service: ServiceId) -> BTreeMap<ObjectId, Ipv4Addr> {
-    let found = store.service(service).zip(store.service_spec(service));
-    let networks = found
-        .map(|(object, spec)| virtual_networks(store, object, spec))
-        .unwrap_or_default();
-    networks
+    let (Some(object), Some(spec)) = (store.service(service), store.service_spec(service)) else {
+        return BTreeMap::new();
+    };
+
+    virtual_networks(store, object, spec)
         .into_iter()
         .filter_map(|id| Some((id, *store.shares(id)?.services.get(&service)?)))
         .collect()

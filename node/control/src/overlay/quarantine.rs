@@ -1,5 +1,5 @@
-//! Quarantines the addresses of ended containers, so that no other service gets them for a while. Proxies and programs
-//! cache the address of a task, and would talk to the wrong service.
+//! Quarantines the addresses of exited containers, so that no other service gets them for a while. Proxies and
+//! applications cache the address of a task, and would connect to the wrong service.
 //!
 //! The same service may reuse them at once, so replacing a task needs no extra address. The quarantine is not stored,
 //! and is empty after a restart of the daemon.
@@ -29,8 +29,8 @@ pub struct Quarantine {
 }
 
 impl Quarantine {
-    /// Quarantines the addresses that were released since the last [`Quarantine::record`], and frees those whose time
-    /// is over. Networks for which `has_capacity` returns false have no quarantine.
+    /// Quarantines the addresses that were released since the last [`Quarantine::record`], and frees those whose
+    /// quarantine has expired. Networks for which `has_capacity` returns false have no quarantine.
     pub fn update(
         &mut self,
         assigned: &AssignedAddresses,
@@ -39,18 +39,18 @@ impl Quarantine {
     ) {
         for (network, owners) in std::mem::take(&mut self.last) {
             let quarantined = self.quarantined.entry(network).or_default();
-            quarantined.extend(
-                owners
-                    .into_iter()
-                    .map(|(address, service)| (address, (service, now + QUARANTINE_PERIOD))),
-            );
+            for (address, service) in owners {
+                quarantined.insert(address, (service, now + QUARANTINE_PERIOD));
+            }
         }
+
         for (network, quarantined) in &mut self.quarantined {
             let assigned = assigned.in_network(*network);
-            let is_assigned = |address: &Ipv4Addr| {
-                assigned.is_some_and(|assigned| assigned.contains_key(address))
-            };
-            quarantined.retain(|address, (_, until)| now < *until && !is_assigned(address));
+            quarantined.retain(|address, (_, until)| {
+                now < *until && assigned.is_none_or(|assigned| !assigned.contains_key(address))
+            });
+
+            // Over the limit, the addresses that expire first are freed early.
             while quarantined.len() > QUARANTINED_MAX
                 && let Some(first) = quarantined
                     .iter()
@@ -60,26 +60,23 @@ impl Quarantine {
                 quarantined.remove(&first);
             }
         }
+
         self.quarantined
             .retain(|network, quarantined| !quarantined.is_empty() && has_capacity(*network));
     }
 
-    /// Notes the addresses of containers until the next call of [`Quarantine::update`], and their services.
+    /// Records the addresses of containers and their services, for the next call of [`Quarantine::update`].
     pub fn record(
         &mut self,
         assigned: &AssignedAddresses,
         service: impl Fn(TaskId) -> Option<ServiceId>,
     ) {
-        let owners = |network| -> Owners {
-            let assigned = assigned.in_network(network).into_iter().flatten();
-            assigned
-                .map(|(address, task)| (*address, service(*task)))
-                .collect()
-        };
-        self.last = assigned
-            .networks()
-            .map(|network| (network, owners(network)))
-            .collect();
+        self.last.clear();
+        for network in assigned.networks() {
+            let containers = assigned.in_network(network).into_iter().flatten();
+            let owners = containers.map(|(address, task)| (*address, service(*task)));
+            self.last.insert(network, owners.collect());
+        }
     }
 
     /// Returns whether a container of a service may have an address.

@@ -1,7 +1,7 @@
 //! Standalone containers: containers that users run with a node's own engine and attach to networks of the cluster.
 //!
 //! The engine is the only place that stores them, so the daemon reports what it finds there. An address is *reserved*
-//! before the container exists, and free again when the engine has no container with it any more.
+//! before the container exists, and is released when the engine no longer has a container with it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -38,6 +38,18 @@ pub struct StandaloneEndpoint {
     pub names: Vec<String>,
 }
 
+impl StandaloneEndpoint {
+    /// Returns the names, limited in length and number to what other nodes accept.
+    fn accepted_names(&self) -> Vec<String> {
+        self.names
+            .iter()
+            .filter(|name| (1..=NAME_BYTES_MAX).contains(&name.len()))
+            .take(NAMES_MAX)
+            .cloned()
+            .collect()
+    }
+}
+
 /// The addresses that are reserved for a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Reservation {
@@ -63,42 +75,37 @@ impl Standalones {
     ) {
         assigned.retain(|id| !self.containers.contains_key(&id));
         for (id, container) in &containers {
-            assigned.adopt(
-                *id,
-                &container
-                    .endpoints
-                    .iter()
-                    .map(|(network, endpoint)| (*network, endpoint.address))
-                    .collect(),
-            );
+            let addresses = container
+                .endpoints
+                .iter()
+                .map(|(network, endpoint)| (*network, endpoint.address))
+                .collect();
+            assigned.adopt(*id, &addresses);
         }
         self.containers = containers;
-        let is_kept = |id, attachment: &Attachment| {
-            assigned.is_owner(id, attachment.network, attachment.address)
-        };
-        self.reserved.retain(|id, reserved| {
-            reserved.attachments.as_ref().map_or(true, |attachments| {
-                attachments
-                    .iter()
-                    .all(|attachment| is_kept(*id, attachment))
-            })
-        });
+
+        self.reserved
+            .retain(|id, reserved| match &reserved.attachments {
+                Ok(attachments) => attachments.iter().all(|attachment| {
+                    assigned.is_owner(*id, attachment.network, attachment.address)
+                }),
+                Err(_) => true,
+            });
     }
 
     /// Reserves an address in each of `networks` for a container. An empty set cancels its reservation.
     pub fn reserve(&mut self, id: TaskId, networks: BTreeSet<ObjectId>, now: Time) {
         self.reserved.remove(&id);
-        if !networks.is_empty() {
-            let attachments = Err("waiting for an address".to_owned());
-            self.reserved.insert(
-                id,
-                Reservation {
-                    networks,
-                    until: now + RESERVED_FOR,
-                    attachments,
-                },
-            );
+        if networks.is_empty() {
+            return;
         }
+
+        let reservation = Reservation {
+            networks,
+            until: now + RESERVED_FOR,
+            attachments: Err("waiting for an address".to_owned()),
+        };
+        self.reserved.insert(id, reservation);
     }
 
     /// Cancels reservations that have expired. Returns whether there were any.
@@ -119,14 +126,17 @@ impl Standalones {
             .values()
             .map(|container| container.endpoints.len())
             .sum();
+
         for (id, reserved) in &mut self.reserved {
             count += reserved.networks.len();
             if reserved.attachments.is_ok() {
                 continue;
             }
+
             reserved.attachments = if count > STANDALONE_MAX {
                 Err(format!(
-                    "this node already has {STANDALONE_MAX} standalone containers in networks, and may not have more; remove one of them"
+                    "this node already has {STANDALONE_MAX} standalone containers in networks, and may not have more; \
+                     remove one of them"
                 ))
             } else {
                 // All networks are tried even after one failed, so that all missing addresses are requested at once.
@@ -173,22 +183,10 @@ impl Standalones {
 
     /// Returns the running containers in a network with their names, limited to what other nodes accept.
     pub fn in_network(&self, network: ObjectId) -> BTreeMap<Ipv4Addr, Vec<String>> {
-        let endpoints = self
-            .containers
+        self.containers
             .values()
-            .filter_map(|container| container.endpoints.get(&network));
-        let with_names = |endpoint: &StandaloneEndpoint| {
-            let names = endpoint
-                .names
-                .iter()
-                .filter(|name| (1..=NAME_BYTES_MAX).contains(&name.len()));
-            (
-                endpoint.address,
-                names.take(NAMES_MAX).cloned().collect::<Vec<_>>(),
-            )
-        };
-        endpoints
-            .map(with_names)
+            .filter_map(|container| container.endpoints.get(&network))
+            .map(|endpoint| (endpoint.address, endpoint.accepted_names()))
             .filter(|(_, names)| !names.is_empty())
             .take(STANDALONE_MAX)
             .collect()
@@ -241,10 +239,11 @@ pub(super) fn add_names(
                 .or_default()
                 .insert(address);
         }
-        network
-            .tasks
-            .extend(names.first().map(|name| (address, name.clone())));
+        if let Some(own_name) = names.first() {
+            network.tasks.insert(address, own_name.clone());
+        }
     }
+
     for (name, addresses) in found {
         network.names.entry(name).or_insert(addresses);
     }

@@ -16,15 +16,11 @@ const NOTES_MAX: usize = 8;
 /// Upper bound on the nodes or pairs that a note names. The others are counted.
 const NAMED_MAX: usize = 3;
 
-/// Adds one note for each obstacle that living nodes report.
+/// Adds one note for each obstacle that live nodes report.
 pub fn check(store: &Store, health: impl Fn(NodeId) -> Health, findings: &mut Findings) {
     if store.level() < Level::KERNEL_PATHS {
-        let has_networks = |node: &NodeId| {
-            store
-                .reports_of(*node)
-                .any(|(_, report)| !report.networks.is_empty())
-        };
-        if store.listed().filter(has_networks).count() > 1 {
+        let attached = store.listed().filter(|node| has_networks(store, *node));
+        if attached.count() > 1 {
             findings.note(
                 "networks take a slower path than WireGuard while members may be of an older version; upgrade all \
                  nodes, then run 'shoal upgrade finish'",
@@ -32,32 +28,46 @@ pub fn check(store: &Store, health: impl Fn(NodeId) -> Health, findings: &mut Fi
         }
         return;
     }
-    let is_alive = |node: NodeId| store.node(node).is_some() && !health(node).is_gone();
-    let mut places: BTreeMap<(PathKind, Obstacle), BTreeSet<String>> = BTreeMap::new();
-    for node in store.listed().filter(|node| is_alive(*node)) {
-        let reported = store
-            .node_status(node)
-            .into_iter()
-            .flat_map(|status| &status.path_obstacles);
-        for (obstacle, peer) in reported
-            .take(NOTES_MAX)
-            .filter(|(_, peer)| peer.is_none_or(is_alive))
-        {
-            let mut names: Vec<String> = peer
-                .iter()
-                .chain([&node])
-                .map(|node| store.hostname_or_id(*node))
-                .collect();
-            names.sort();
-            places
-                .entry(*obstacle)
-                .or_default()
-                .insert(names.join(" and "));
-        }
-    }
+
+    let places = places_by_obstacle(store, health);
     for ((kind, obstacle), places) in places.iter().take(NOTES_MAX) {
         findings.note(describe(*kind, *obstacle, places));
     }
+}
+
+/// Reports whether any task of a node is attached to a network.
+fn has_networks(store: &Store, node: NodeId) -> bool {
+    store
+        .reports_of(node)
+        .any(|(_, report)| !report.networks.is_empty())
+}
+
+/// Returns the names of the live nodes, or pairs of them, at which each obstacle is reported.
+fn places_by_obstacle(
+    store: &Store,
+    health: impl Fn(NodeId) -> Health,
+) -> BTreeMap<(PathKind, Obstacle), BTreeSet<String>> {
+    let is_alive = |node: NodeId| store.node(node).is_some() && !health(node).is_gone();
+
+    let mut places: BTreeMap<_, BTreeSet<String>> = BTreeMap::new();
+    for node in store.listed().filter(|node| is_alive(*node)) {
+        let Some(status) = store.node_status(node) else {
+            continue;
+        };
+        for (obstacle, peer) in status.path_obstacles.iter().take(NOTES_MAX) {
+            let place = match *peer {
+                None => store.hostname_or_id(node),
+                Some(peer) if is_alive(peer) => {
+                    let mut names = [store.hostname_or_id(peer), store.hostname_or_id(node)];
+                    names.sort();
+                    names.join(" and ")
+                }
+                Some(_) => continue,
+            };
+            places.entry(*obstacle).or_default().insert(place);
+        }
+    }
+    places
 }
 
 fn describe(kind: PathKind, obstacle: Obstacle, places: &BTreeSet<String>) -> String {
@@ -70,6 +80,7 @@ fn describe(kind: PathKind, obstacle: Obstacle, places: &BTreeSet<String>) -> St
     if places.len() > NAMED_MAX {
         named += &format!(" ({} more)", places.len() - NAMED_MAX);
     }
+
     let cause = match obstacle {
         Obstacle::Unsupported => {
             format!(

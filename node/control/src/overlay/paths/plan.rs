@@ -1,4 +1,4 @@
-//! Derives from the replicated state to which nodes there may be paths.
+//! Derives from the replicated state the nodes to which there may be paths.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ pub struct PathPlan {
     pub vxlan_port: u16,
 }
 
-/// What the networks that this node shares with another one need.
+/// The requirements of the networks that this node shares with another node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PlannedPeer {
     /// The largest of their MTUs.
@@ -47,34 +47,29 @@ impl PathPlan {
     /// Returns the paths for the networks of a plan. There are none while a node can be downgraded, since an older
     /// daemon would leave the devices open to removed nodes.
     pub fn new(store: &Store, me: NodeId, plan: &Plan, is_on_demand: bool) -> Self {
-        let cluster = store
-            .cluster()
-            .filter(|_| store.level() >= Level::KERNEL_PATHS && !plan.networks.is_empty());
-        let Some(cluster) = cluster else {
+        if store.level() < Level::KERNEL_PATHS || plan.networks.is_empty() {
+            return Self::default();
+        }
+        let Some(cluster) = store.cluster() else {
             return Self::default();
         };
+
         let mut peers: BTreeMap<NodeId, PlannedPeer> = BTreeMap::new();
-        for (node, _, network) in plan
-            .remote_subnets()
-            .filter(|(node, ..)| store.node(*node).is_some())
-        {
+        for (node, _, network) in plan.remote_subnets() {
+            if store.node(node).is_none() {
+                continue;
+            }
             let peer = peers.entry(node).or_default();
             peer.mtu = peer.mtu.max(network.mtu);
             peer.has_plain_network |= !network.is_encrypted;
             peer.has_ipv6 |= network.ipv6.is_some();
         }
-        // Routers with the same address could answer each other's probes, so they stay on the stream.
-        let address = |node: &NodeId| PathKind::WireGuard.router_address(*node);
-        let mut owners = BTreeMap::new();
-        peers
-            .keys()
-            .chain([&me])
-            .for_each(|node| *owners.entry(address(node)).or_insert(0) += 1);
-        peers.retain(|node, _| owners[&address(node)] == 1);
-        let port = u16::try_from(cluster.shown().data_path_port)
-            .ok()
-            .filter(|port| *port != 0);
-        let vxlan_port = port.unwrap_or(DATA_PATH_PORT as u16);
+        remove_address_collisions(&mut peers, me);
+
+        let vxlan_port = match u16::try_from(cluster.shown().data_path_port) {
+            Ok(0) | Err(_) => DATA_PATH_PORT as u16,
+            Ok(port) => port,
+        };
         Self {
             peers,
             is_on_demand,
@@ -82,4 +77,16 @@ impl PathPlan {
             vxlan_port,
         }
     }
+}
+
+/// Removes the peers whose router has the same address as another one. Such routers could reply to each other's probes,
+/// so their packets stay on the stream.
+fn remove_address_collisions(peers: &mut BTreeMap<NodeId, PlannedPeer>, me: NodeId) {
+    let mut counts = BTreeMap::new();
+    for node in peers.keys().chain([&me]) {
+        let address = PathKind::WireGuard.router_address(*node);
+        *counts.entry(address).or_insert(0) += 1;
+    }
+
+    peers.retain(|node, _| counts[&PathKind::WireGuard.router_address(*node)] == 1);
 }

@@ -9,9 +9,7 @@
 
 use shoal_protocol::catalog::Position;
 use shoal_protocol::message::Summary;
-use shoal_protocol::record::SlotName;
 use shoal_protocol::token::Role;
-use shoal_protocol::value::Slot;
 use shoal_protocol::{Key, ServiceId, Stamp};
 
 use super::excess_records::find_excess;
@@ -26,12 +24,17 @@ pub(crate) fn is_collected(store: &Store, applied: Position, key: &Key, stamp: S
 /// Returns whether a service that still has slots was removed. `store` is complete up to `applied`.
 pub(crate) fn is_service_gone(store: &Store, applied: Position, service: ServiceId) -> bool {
     let key = Key::Service(service);
-    let is_applied =
-        |(_, slot): (SlotName, &Slot)| slot.tasks.iter().all(|task| task.index <= applied.index);
-    store.is_removed(&key)
-        || store.stamp(&key).is_none()
-            && applied.stamp.lineage == store.lineage_id()
-            && store.slots(service).all(is_applied)
+    if store.is_removed(&key) {
+        return true;
+    }
+    if store.stamp(&key).is_some() || applied.stamp.lineage != store.lineage_id() {
+        return false;
+    }
+
+    store
+        .slots(service)
+        .flat_map(|(_, slot)| &slot.tasks)
+        .all(|task| task.index <= applied.index)
 }
 
 /// Returns the keys of local records that were collected, according to the summary of a peer that has this role and
@@ -47,18 +50,17 @@ pub(crate) fn collected_by_peer(
     if role != Role::Manager || summaries.len() >= SUMMARIES_MAX {
         return Vec::new();
     }
-    let excess = find_excess(store, buckets, summaries, |_| false);
-    let only_local = excess
-        .into_iter()
-        .filter(|(_, (_, theirs))| theirs.is_none())
-        .map(|(key, _)| key);
-    only_local
-        .filter(|key| {
-            store
-                .stamp(key)
-                .is_some_and(|stamp| is_covered(key, stamp, applied))
-        })
-        .collect()
+
+    let mut collected = Vec::new();
+    for (key, (_, theirs)) in find_excess(store, buckets, summaries, |_| false) {
+        if theirs.is_none()
+            && let Some(stamp) = store.stamp(&key)
+            && is_covered(&key, stamp, applied)
+        {
+            collected.push(key);
+        }
+    }
+    collected
 }
 
 /// Returns whether a state that is complete up to `applied` has this record or something newer, unless that was

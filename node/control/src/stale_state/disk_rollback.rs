@@ -44,12 +44,12 @@ pub(crate) struct RollbackDetector {
 #[derive(Debug)]
 pub(crate) struct DetectedRollback {
     pub(crate) trust: DiskTrust,
-    /// The incarnation to continue with; `None` if a clone is running, whose records are left to win.
+    /// The incarnation to continue with; `None` if a clone is running, whose records are allowed to win.
     pub(crate) incarnation: Option<u64>,
 }
 
 impl RollbackDetector {
-    /// A node that never ran before has nothing to forget.
+    /// Creates a detector. The disk of a node that never ran before is trusted, as it has nothing to forget.
     pub(crate) fn new(
         me: NodeId,
         incarnation: u64,
@@ -62,6 +62,7 @@ impl RollbackDetector {
         } else {
             DiskTrust::Trusted
         };
+
         Self {
             me,
             trust,
@@ -96,7 +97,7 @@ impl RollbackDetector {
         }
     }
 
-    /// Trusts the disk once a majority of the voters knows of no later start. `is_synced` tells that this node has
+    /// Trusts the disk once a majority of the voters knows of no later start. `is_synced` is true if this node has
     /// merged their state. Returns whether the disk became trusted.
     pub(crate) fn verify(&mut self, voters: &VoterSet, is_synced: bool) -> bool {
         let is_verified = self.is_unverified() && (voters.members == [self.me] || is_synced);
@@ -117,17 +118,19 @@ impl RollbackDetector {
         let newer = store
             .stamp(&Key::NodeStatus(self.me))
             .filter(|stamp| *stamp > written)?;
+
         self.trust = match self.trust {
             _ if self.faults.has(Fault::NoRollbackDetection) => return None,
             DiskTrust::Cloned => return None,
             // No other node can know what the only voter granted.
             _ if voters.members == [self.me] => DiskTrust::Trusted,
-            // Another machine answers each higher incarnation of this one with a higher one still.
+            // Another machine responds to each higher incarnation of this one with a still higher one.
             _ if self.was_overtaken => DiskTrust::Cloned,
             DiskTrust::Trusted | DiskTrust::Unverified | DiskTrust::RolledBack => {
                 DiskTrust::RolledBack
             }
         };
+
         self.was_overtaken |= is_synced;
         if let Some(status) = store.node_status(self.me) {
             let address = status
@@ -136,6 +139,7 @@ impl RollbackDetector {
                 .unwrap_or_default();
             self.clone_host = format!("{}{address}", status.hostname);
         }
+
         let incarnation = (self.trust != DiskTrust::Cloned).then(|| newer.epoch.saturating_add(1));
         Some(DetectedRollback {
             trust: self.trust,
@@ -162,11 +166,13 @@ impl RollbackDetector {
         {
             self.trust = DiskTrust::Trusted;
         }
+
         let is_old = is_voter && now.since(self.since) >= INCARNATION_INTERVAL;
         let incarnation = current + u64::from(is_old);
         if self.trust != DiskTrust::Trusted || self.is_persisting || incarnation <= self.persisted {
             return None;
         }
+
         self.is_persisting = true;
         self.since = now;
         Some(incarnation)

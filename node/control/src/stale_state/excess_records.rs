@@ -27,22 +27,27 @@ pub(crate) fn find_excess(
         .map(|summary| (summary.key, summary))
         .collect();
     let buckets: BTreeSet<usize> = buckets.iter().map(|bucket| usize::from(*bucket)).collect();
-    let is_relayed = |ours: &Summary| {
-        ours.key
-            .status_of()
-            .is_none_or(|node| !store.is_listed(node) || is_gone(node))
-    };
-    let excess = |ours: Summary| match theirs.get(&ours.key) {
-        None => Some((ours.key, (ours.hash, None))),
-        Some(theirs) if theirs.hash != ours.hash && ours.stamp >= theirs.stamp => {
-            Some((ours.key, (ours.hash, Some(theirs.hash))))
-        }
-        Some(_) => None,
-    };
-    buckets
+
+    let mut excess = BTreeMap::new();
+    for ours in buckets
         .into_iter()
         .flat_map(|bucket| store.summaries(bucket))
-        .filter(is_relayed)
-        .filter_map(excess)
-        .collect()
+    {
+        if let Some(node) = ours.key.status_of()
+            && store.is_listed(node)
+            && !is_gone(node)
+        {
+            continue;
+        }
+
+        let their_hash = match theirs.get(&ours.key) {
+            None => None,
+            Some(theirs) if theirs.hash != ours.hash && ours.stamp >= theirs.stamp => {
+                Some(theirs.hash)
+            }
+            Some(_) => continue,
+        };
+        excess.insert(ours.key, (ours.hash, their_hash));
+    }
+    excess
 }

@@ -2,9 +2,9 @@
 //!
 //! Two lineages are never merged. Records that managers write have the number of their lineage. A node refuses records
 //! of an older lineage. It also refuses those of a newer one until it has the record that says where that lineage
-//! begins. From then on they replace this node's records one by one, so no task stops that both lineages want. Once the
-//! new state is complete, the node drops all other records of the old lineage and tells operators which changes the new
-//! one does not have.
+//! begins. From then on they replace this node's records one by one, so a task that both lineages want keeps running.
+//! Once the new state is complete, the node drops all other records of the old lineage and tells operators which
+//! changes the new one does not have.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -35,7 +35,7 @@ const WARNING_RETENTION: Duration = Duration::from_secs(30 * 86_400);
 pub struct LostChanges {
     /// The time at which the cluster was recovered.
     recovered: WallTime,
-    /// The time at which the list was complete; `None` while this node still takes over the new state.
+    /// The time at which the list was complete; `None` while this node is still adopting the new state.
     noticed: Option<WallTime>,
     /// The name of each object, with the hash of its record; `None` instead of the hash if the object was removed.
     objects: BTreeMap<Key, (String, Option<u128>)>,
@@ -44,31 +44,43 @@ pub struct LostChanges {
 impl LostChanges {
     /// Returns the message for operators, or `None` if nothing was lost.
     fn describe(&self) -> Option<String> {
-        self.noticed.filter(|_| !self.objects.is_empty())?;
-        let name = |(key, (name, hash)): (&Key, &(String, Option<u128>))| {
+        if self.noticed.is_none() || self.objects.is_empty() {
+            return None;
+        }
+
+        let mut names = Vec::new();
+        for (key, (name, hash)) in self.objects.iter().take(LISTED_NAMES_MAX) {
             let kind = kind_of(key).unwrap_or_default();
-            let what = if hash.is_some() {
-                ""
-            } else {
-                "the removal of "
-            };
-            format!("{what}{kind} {name}")
-        };
-        let mut names: Vec<String> = self
-            .objects
-            .iter()
-            .take(LISTED_NAMES_MAX)
-            .map(name)
-            .collect();
+            names.push(match hash {
+                Some(_) => format!("{kind} {name}"),
+                None => format!("the removal of {kind} {name}"),
+            });
+        }
         if self.objects.len() > LISTED_NAMES_MAX {
             names.push(format!("{} more", self.objects.len() - LISTED_NAMES_MAX));
         }
+
         Some(format!(
             "the cluster was recovered at {} without these changes that this node had: {}; write them again if they \
              are still wanted",
             self.recovered,
             names.join(", ")
         ))
+    }
+
+    /// Keeps only the changes that the complete new state in `store` lacks.
+    fn retain_missing(&mut self, store: &Store) {
+        self.objects.retain(|key, (name, hash)| {
+            // A tombstone has no name, so a lost removal takes it from the object that is back.
+            if hash.is_none()
+                && let Some((_, current_name)) = index_and_name(store, key)
+            {
+                *name = current_name;
+            }
+
+            let local = store.record(key).filter(|record| record.body.is_some());
+            local.map(|record| content_hash(&record)) != *hash
+        });
     }
 }
 
@@ -103,6 +115,7 @@ pub(crate) fn check(record: &Record, store: &Store) -> LineageCheck {
     if !has_lineage(&record.key) || record.stamp.lineage == store.lineage_id() {
         return LineageCheck::Accept;
     }
+
     match Value::from_record(record) {
         Ok(Some(Value::Lineage(lineage))) if record.key == Key::Lineage && is_newer => {
             LineageCheck::Switch(lineage)
@@ -118,12 +131,12 @@ pub(crate) struct LineageSwitch {
 }
 
 impl LineageSwitch {
-    /// Continues with the lost changes that are on disk.
+    /// Resumes with the lost changes that are on disk.
     pub(crate) fn new(lost_changes: Option<LostChanges>) -> Self {
         Self { lost_changes }
     }
 
-    /// Begins to take over the state of a newer lineage.
+    /// Begins to adopt the state of a newer lineage.
     pub(crate) fn begin(&mut self, lineage: &Lineage, store: &Store, pending: Option<&Proposal>) {
         let shared = lineage.last_common_index(store.lineage());
         // What an earlier recovery lost is still lost.
@@ -136,13 +149,17 @@ impl LineageSwitch {
         while objects.len() > LOST_CHANGES_MAX {
             objects.pop_last();
         }
-        let lost = LostChanges {
+
+        warn!(
+            from = %lineage.from,
+            recovered = %lineage.since,
+            "cluster was recovered from another node's state; switching to that state"
+        );
+        self.lost_changes = Some(LostChanges {
             recovered: lineage.since,
             noticed: None,
             objects,
-        };
-        warn!(from = %lineage.from, recovered = %lineage.since, "cluster was recovered from another node's state; switching to that state");
-        self.lost_changes = Some(lost);
+        });
     }
 
     /// Drops what is left of the former lineage, if this node now has everything that a manager of the new lineage had
@@ -154,35 +171,29 @@ impl LineageSwitch {
         now: Now,
     ) -> Option<Vec<Key>> {
         let lineage = store.lineage_id();
-        if applied.stamp.lineage != lineage
-            || self
-                .lost_changes
-                .as_ref()
-                .is_none_or(|lost| lost.noticed.is_some())
-        {
+        let lost = self.lost_changes.as_mut()?;
+        if applied.stamp.lineage != lineage || lost.noticed.is_some() {
             return None;
         }
-        let is_former = |key: &&Key| {
-            has_lineage(key)
-                && store
+
+        let former: Vec<Key> = store
+            .keys()
+            .filter(|key| has_lineage(key))
+            .filter(|key| {
+                store
                     .stamp(key)
                     .is_some_and(|stamp| stamp.lineage < lineage)
-        };
-        let former: Vec<Key> = store.keys().filter(is_former).copied().collect();
-        former.iter().for_each(|key| store.forget(key));
-        if let Some(mut lost) = self.lost_changes.take() {
-            lost.noticed = Some(now.wall);
-            lost.objects.retain(|key, (name, hash)| {
-                let local = store.record(key).filter(|record| record.body.is_some());
-                if let (None, Some((_, present))) = (&hash, index_and_name(store, key)) {
-                    *name = present;
-                }
-                local.map(|record| content_hash(&record)) != *hash
-            });
-            if let Some(what) = lost.describe() {
-                warn!("{what}");
-            }
-            self.lost_changes = Some(lost);
+            })
+            .copied()
+            .collect();
+        for key in &former {
+            store.forget(key);
+        }
+
+        lost.noticed = Some(now.wall);
+        lost.retain_missing(store);
+        if let Some(message) = lost.describe() {
+            warn!("{message}");
         }
         Some(former)
     }
@@ -199,14 +210,12 @@ impl LineageSwitch {
 
     /// Forgets the lost changes after [`WARNING_RETENTION`]. Returns whether it did.
     pub(crate) fn expire(&mut self, now: WallTime) -> bool {
-        let expiry = |at: WallTime| {
-            at.0.saturating_add(u64::try_from(WARNING_RETENTION.as_nanos()).unwrap_or(u64::MAX))
+        let Some(noticed) = self.lost_changes.as_ref().and_then(|lost| lost.noticed) else {
+            return false;
         };
-        let is_expired = self
-            .lost_changes
-            .as_ref()
-            .and_then(|lost| lost.noticed)
-            .is_some_and(|at| expiry(at) <= now.0);
+
+        let retention = u64::try_from(WARNING_RETENTION.as_nanos()).unwrap_or(u64::MAX);
+        let is_expired = noticed.0.saturating_add(retention) <= now.0;
         if is_expired {
             self.lost_changes = Some(LostChanges {
                 noticed: Some(now),
@@ -224,30 +233,32 @@ fn written_after(
     pending: Option<&Proposal>,
     index: u64,
 ) -> BTreeMap<Key, (String, Option<u128>)> {
-    let is_newer = |key: &&Key| {
-        let index_of = index_and_name(store, key);
-        store.is_removed(key) || index_of.is_some_and(|(of, _)| of > index)
-    };
+    let stored = store
+        .keys()
+        .filter(|key| store.is_removed(key) || is_written_after(store, key, index))
+        .filter_map(|key| store.record(key));
     let pending = pending
         .into_iter()
         .flat_map(|proposal| &proposal.records)
         .cloned();
-    let records = store
-        .keys()
-        .filter(is_newer)
-        .filter_map(|key| store.record(key))
-        .chain(pending);
-    let objects = records
-        .filter(|record| kind_of(&record.key).is_some())
-        .take(LOST_CHANGES_MAX)
-        .map(|record| {
-            let hash = record.body.is_some().then(|| content_hash(&record));
-            let name = index_and_name(store, &record.key)
-                .map(|(_, name)| name)
-                .or_else(|| name_in(&record));
-            (record.key, (name.unwrap_or_default(), hash))
-        });
-    objects.collect()
+    let records = stored
+        .chain(pending)
+        .filter(|record| kind_of(&record.key).is_some());
+
+    let mut objects = BTreeMap::new();
+    for record in records.take(LOST_CHANGES_MAX) {
+        let hash = record.body.is_some().then(|| content_hash(&record));
+        let name = match index_and_name(store, &record.key) {
+            Some((_, name)) => name,
+            None => name_in(&record).unwrap_or_default(),
+        };
+        objects.insert(record.key, (name, hash));
+    }
+    objects
+}
+
+fn is_written_after(store: &Store, key: &Key, index: u64) -> bool {
+    index_and_name(store, key).is_some_and(|(written, _)| written > index)
 }
 
 fn index_and_name(store: &Store, key: &Key) -> Option<(u64, String)> {
@@ -301,6 +312,7 @@ fn content_hash(record: &Record) -> u128 {
         Ok(Some(Value::Node(node))) => Value::Node(NodeObject { index: 0, ..node }).encode().ok(),
         _ => record.body.clone(),
     };
+
     Record {
         stamp,
         author,

@@ -43,15 +43,15 @@ pub(super) struct QuorumContinuity {
 }
 
 impl QuorumContinuity {
-    /// A node that has just started a lineage for a live majority continues that majority's period.
+    /// Creates a tracker. A node that has just started a lineage for a live majority continues that majority's period.
     pub(super) fn new(me: NodeId, restarted: bool, store: &Store, now: Now) -> Self {
         let is_successor =
             !restarted && store.lineage().is_some_and(Lineage::is_started_by_majority);
-        let since = store
-            .node_status(me)
-            .filter(|_| is_successor)
-            .map(|status| status.quorum_since);
-        let since = since.unwrap_or_default();
+        let since = match store.node_status(me) {
+            Some(status) if is_successor => status.quorum_since,
+            Some(_) | None => WallTime(0),
+        };
+
         Self {
             since,
             age_at: (now.time, now.wall.since(since)),
@@ -64,17 +64,17 @@ impl QuorumContinuity {
         self.since
     }
 
-    /// Returns whether a node was a part of the majority at any time since that came together.
+    /// Returns whether a node was part of the majority at any time in the current period.
     pub(super) fn had_member(&self, node: NodeId) -> bool {
         self.members.contains(&node)
     }
 
-    /// Notes the start time that a peer reports.
+    /// Records the start time that a peer reports.
     pub(super) fn handle_report(&mut self, node: NodeId, since: WallTime) {
         self.reported.insert(node, since);
     }
 
-    /// Forgets a node that is not connected any more.
+    /// Forgets a node that has disconnected.
     pub(super) fn forget(&mut self, node: NodeId) {
         self.reported.remove(&node);
     }
@@ -114,43 +114,40 @@ impl QuorumContinuity {
         self.tick(present >= voters.majority(), false, &[], now);
     }
 
-    /// Updates a manager, to which `answering` voters respond. `clock_of` returns the time on a peer's clock, or `None`
-    /// if the peer's report is to be ignored.
+    /// Updates a manager, to which `responding` voters respond. `clock_of` returns the time on a peer's clock, or
+    /// `None` if the peer's report is to be ignored.
     pub(super) fn update_manager(
         &mut self,
         store: &Store,
         has_quorum: bool,
-        answering: usize,
+        responding: usize,
         clock_of: impl Fn(NodeId) -> Option<WallTime>,
         now: Now,
     ) {
-        let managers = || {
-            store
-                .nodes()
-                .filter(|(_, _, spec)| spec.role == Role::Manager)
-                .map(|(node, ..)| node)
-        };
         // A manager that is merely alive may follow another lineage. A voter that responds does not.
-        let do_most_vote = || answering * 2 > managers().count();
         let has_majority = has_quorum
-            && (store.lineage().is_none_or(Lineage::is_started_by_majority) || do_most_vote());
+            && (store.lineage().is_none_or(Lineage::is_started_by_majority)
+                || responding * 2 > managers(store).count());
         let reported: Vec<_> = self
             .reported
             .iter()
             .filter_map(|(node, since)| Some((*since, clock_of(*node)?)))
             .collect();
         self.tick(has_quorum, has_majority, &reported, now);
-        if self.since != WallTime(0) {
-            let is_member = |node: &NodeId| {
-                store
-                    .node_status(*node)
-                    .is_some_and(|status| status.quorum_since == self.since)
-            };
-            self.members.extend(managers().filter(is_member));
+
+        if self.since == WallTime(0) {
+            return;
+        }
+        for node in managers(store) {
+            if let Some(status) = store.node_status(node)
+                && status.quorum_since == self.since
+            {
+                self.members.insert(node);
+            }
         }
     }
 
-    /// Notes whether the voters have a quorum, and whether it is also a majority of the managers. `reported` has the
+    /// Records whether the voters have a quorum, and whether it is also a majority of the managers. `reported` has the
     /// start time that each peer reports, with the current time on its clock.
     fn tick(
         &mut self,
@@ -159,17 +156,13 @@ impl QuorumContinuity {
         reported: &[(WallTime, WallTime)],
         now: Now,
     ) {
-        let start = |at: Option<Time>| if at.is_none() { Some(now.time) } else { at };
-        self.quorum_at = if has_quorum {
-            Some(now.time)
-        } else {
-            start(self.quorum_at)
-        };
-        self.majority_at = if has_majority {
-            Some(now.time)
-        } else {
-            start(self.majority_at)
-        };
+        if has_quorum || self.quorum_at.is_none() {
+            self.quorum_at = Some(now.time);
+        }
+        if has_majority || self.majority_at.is_none() {
+            self.majority_at = Some(now.time);
+        }
+
         if !self.has_recent_majority(now.time) {
             self.since = WallTime(0);
             self.members = BTreeSet::new();
@@ -177,6 +170,7 @@ impl QuorumContinuity {
         if !has_majority {
             return;
         }
+
         // The earliest start wins, so that all managers converge on one.
         let earliest = reported
             .iter()
@@ -193,18 +187,26 @@ impl QuorumContinuity {
         }
     }
 
+    /// Begins a period, or moves the start of the current one back. Its age never decreases.
     fn begin(&mut self, since: WallTime, age: Duration, now: Time) {
-        let is_found = self.since == WallTime(0);
-        let previous_age = if is_found {
+        let previous_age = if self.since == WallTime(0) {
+            self.found_at = now;
             Duration::ZERO
         } else {
             self.age(now)
         };
-        self.found_at = if is_found { now } else { self.found_at };
+
         self.since = since;
         self.members = BTreeSet::new();
         self.age_at = (now, age.max(previous_age));
     }
+}
+
+fn managers(store: &Store) -> impl Iterator<Item = NodeId> {
+    store
+        .nodes()
+        .filter(|(_, _, spec)| spec.role == Role::Manager)
+        .map(|(node, ..)| node)
 }
 
 fn is_recent(at: Option<Time>, now: Time) -> bool {

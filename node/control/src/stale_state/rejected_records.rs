@@ -1,9 +1,9 @@
 //! Decides when a worker drops records that managers keep rejecting.
 //!
-//! All records of a worker except its own statuses come from managers, so in time every manager has them or newer ones.
-//! But a node that was a manager until recently may have written records that its peers refused, because they learned
-//! of the demotion first. And the last status of a failed node may have reached workers alone. If a manager lists
-//! something else for [`REJECTION_TIMEOUT`], and neither side changes, the manager's record wins.
+//! All records of a worker except its own statuses come from managers, so eventually every manager has them or newer
+//! ones. But a node that was a manager until recently may have written records that its peers refused, because they
+//! learned of the demotion first. And the last status of a failed node may have reached only workers. If a manager
+//! lists something else for [`REJECTION_TIMEOUT`], and neither side changes, the manager's record wins.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,7 +22,7 @@ const REJECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Upper bound on the records that are watched. Further ones wait.
 const WATCHED_MAX: usize = 4096;
 
-/// The records that a worker may have to give up.
+/// The records that a worker may have to drop.
 #[derive(Debug, Default)]
 pub(crate) struct RejectedRecords {
     watched: BTreeMap<Key, (Excess, Time)>,
@@ -62,6 +62,7 @@ impl RejectedRecords {
     fn track(&mut self, buckets: &[u16], excess: &BTreeMap<Key, Excess>, now: Time) -> Vec<Key> {
         self.watched
             .retain(|key, _| excess.contains_key(key) || !buckets.contains(&key.bucket()));
+
         let mut forgotten = Vec::new();
         for (key, &seen) in excess {
             match self.watched.get(key) {
@@ -69,20 +70,21 @@ impl RejectedRecords {
                     if now.since(*since) < REJECTION_TIMEOUT {
                         continue;
                     }
-                    match seen {
-                        (_, None) => forgotten.push(*key),
-                        (_, Some(_)) => {
-                            self.abandoned.insert(*key);
-                        }
+                    let (_, their_hash) = seen;
+                    if their_hash.is_none() {
+                        tracing::debug!(?key, "dropping a record that a manager does not accept");
+                        forgotten.push(*key);
+                    } else if self.abandoned.insert(*key) {
+                        tracing::debug!(
+                            ?key,
+                            "abandoning a record in favour of a manager's version"
+                        );
                     }
                 }
-                Some(_) => {
+                None if self.watched.len() >= WATCHED_MAX => {}
+                Some(_) | None => {
                     self.watched.insert(*key, (seen, now));
                 }
-                None if self.watched.len() < WATCHED_MAX => {
-                    self.watched.insert(*key, (seen, now));
-                }
-                None => {}
             }
         }
         forgotten

@@ -10,7 +10,7 @@
 //! remaining nodes follow it. But a machine on which a backup was only tested may also reach the cluster. A node that
 //! recently had a quorum ignores that machine and warns operators.
 //!
-//! [`QuorumContinuity`] tells whether the majority stayed alive.
+//! [`QuorumContinuity`] tracks whether the majority stayed alive.
 //!
 //! The cluster has a single voter for about 0.3 s. A node that returns alone waits up to 10 s before it follows a
 //! recovered manager, so that the majority can form first.
@@ -29,7 +29,7 @@ use super::quorum_continuity::QuorumContinuity;
 use crate::clock_skew::ClockSkew;
 use crate::store::Store;
 
-/// Time after which a new lineage is asked for again, if the shells failed to begin it.
+/// Time after which a new lineage is requested again, if the shells failed to begin it.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The lineages that this node does not follow, at least for now.
@@ -123,19 +123,22 @@ impl StrayLineages {
         );
     }
 
-    /// Tracks the majority on a manager, to which `answering` voters respond.
+    /// Tracks the majority on a manager, to which `responding` voters respond.
     pub(crate) fn track_as_manager(
         &mut self,
         store: &Store,
         clocks: &ClockSkew,
         has_quorum: bool,
-        answering: usize,
+        responding: usize,
         now: Now,
     ) {
-        let clock_of =
-            |node| (!self.ignored.contains_key(&node)).then(|| clocks.time_of(node, now.wall));
-        self.continuity
-            .update_manager(store, has_quorum, answering, clock_of, now);
+        self.continuity.update_manager(
+            store,
+            has_quorum,
+            responding,
+            |node| (!self.ignored.contains_key(&node)).then(|| clocks.time_of(node, now.wall)),
+            now,
+        );
     }
 
     /// Returns whether this node may soon switch to a later lineage. Until it knows, a daemon that has just started
@@ -144,7 +147,7 @@ impl StrayLineages {
         self.is_undecided
     }
 
-    /// Forgets a node that is not connected any more.
+    /// Forgets a node that has disconnected.
     pub(crate) fn forget(&mut self, node: NodeId) {
         self.ignored.remove(&node);
         self.reported.remove(&node);
@@ -162,19 +165,28 @@ impl StrayLineages {
         role: LocalRole,
         now: Now,
     ) -> bool {
-        let current = store.lineage_id();
-        let is_later =
-            |record: &&Record| record.key == Key::Lineage && record.stamp.lineage > current;
-        let Some(Ok(Some(Value::Lineage(lineage)))) =
-            records.first().filter(is_later).map(Value::from_record)
-        else {
+        let Some(first) = records.first() else {
             return false;
         };
+        if first.key != Key::Lineage || first.stamp.lineage <= store.lineage_id() {
+            return false;
+        }
+        let Ok(Some(Value::Lineage(lineage))) = Value::from_record(first) else {
+            return false;
+        };
+
         let decision = self.decide(&lineage, store, clocks, role, now);
         if decision == LineageDecision::Follow {
             return false;
         }
-        tracing::warn!(node = %from, recovered = %lineage.since, by = %lineage.from, course = ?decision, "ignoring a peer's later lineage");
+
+        tracing::warn!(
+            node = %from,
+            recovered = %lineage.since,
+            by = %lineage.from,
+            course = ?decision,
+            "ignoring a peer's later lineage"
+        );
         self.is_undecided |= is_pending(store, &lineage, decision);
         self.ignored.insert(from, lineage);
         true
@@ -191,10 +203,11 @@ impl StrayLineages {
         let continuity = &self.continuity;
         let current = store.lineage_id();
         let is_successor = lineage.rejects(current) || lineage.continues_majority_of(current);
-        // A node without a state of its own has nothing to give up.
+        // A node without a state of its own has nothing to lose.
         if store.cluster().is_none() || lineage.id <= current || is_successor {
             return LineageDecision::Follow;
         }
+
         if store.node(lineage.from).is_none() || role == LocalRole::Worker {
             return if continuity.has_recent_quorum(now.time) {
                 LineageDecision::Wait
@@ -209,28 +222,32 @@ impl StrayLineages {
                 LineageDecision::Follow
             };
         }
+
         // A manager that was away when the majority came together is not a member of its period. Then the time of the
         // recovery decides, by that manager's own clock.
         let clock = clocks.time_of(lineage.from, now.wall);
         let is_younger =
             lineage.since <= clock && clock.since(lineage.since) < continuity.age(now.time);
+        if self.is_reported_stray(lineage.id) || continuity.had_member(lineage.from) || is_younger {
+            return LineageDecision::Stay;
+        }
+
         // A single voter has a quorum at once, possibly before other managers have reported their period.
-        let is_only_voter = role == LocalRole::OnlyVoter;
-        let of_majority = self
-            .reported
-            .iter()
-            .filter(|(node, _)| continuity.had_member(**node));
-        let is_known = of_majority
-            .flat_map(|(_, strays)| strays)
-            .any(|stray| *stray == lineage.id);
-        match is_known || continuity.had_member(lineage.from) || is_younger {
-            true => LineageDecision::Stay,
-            false if is_only_voter && continuity.is_new(now.time) => LineageDecision::Wait,
-            false => LineageDecision::Follow,
+        if role == LocalRole::OnlyVoter && continuity.is_new(now.time) {
+            LineageDecision::Wait
+        } else {
+            LineageDecision::Follow
         }
     }
 
-    /// Decides again about the ignored lineages, and calls `follow` for each peer whose state is now accepted. Returns
+    /// Reports whether a connected member of the majority lists a lineage as stray.
+    fn is_reported_stray(&self, lineage: u64) -> bool {
+        self.reported
+            .iter()
+            .any(|(node, strays)| self.continuity.had_member(*node) && strays.contains(&lineage))
+    }
+
+    /// Re-evaluates the ignored lineages, and calls `follow` for each peer whose state is now accepted. Returns
     /// whether the set of stray lineages changed.
     pub(crate) fn review(
         &mut self,
@@ -243,20 +260,27 @@ impl StrayLineages {
         let current = store.lineage_id();
         let before = self.proven.clone();
         self.proven.retain(|stray| *stray > current);
+
         self.is_undecided = false;
         for (node, lineage) in std::mem::take(&mut self.ignored) {
             let decision = self.decide(&lineage, store, clocks, role, now);
             self.is_undecided |= is_pending(store, &lineage, decision);
             match decision {
                 LineageDecision::Follow => {
+                    tracing::debug!(%node, lineage = lineage.id, "no longer ignoring a peer's lineage");
                     follow(node);
                     continue;
                 }
                 LineageDecision::Wait => {}
-                LineageDecision::Stay => drop(self.proven.insert(lineage.id)),
+                LineageDecision::Stay => {
+                    if self.proven.insert(lineage.id) {
+                        tracing::debug!(%node, lineage = lineage.id, "a peer's lineage is proven stray");
+                    }
+                }
             }
             self.ignored.insert(node, lineage);
         }
+
         if self.continuity.since().0 == 0 {
             self.proven.clear();
         }
@@ -279,25 +303,35 @@ impl StrayLineages {
 
     /// Returns the messages for operators about lineages that this node does not follow.
     pub(crate) fn warnings(&self, store: &Store) -> impl Iterator<Item = String> {
-        let lineages: BTreeMap<u64, &Lineage> =
-            self.ignored.values().map(|it| (it.id, it)).collect();
-        lineages.into_values().filter_map(|lineage| {
-            if store.node(lineage.from).is_none() {
-                return Some(format!(
-                    "a backup of this cluster was restored at {} on a machine that is connected now (node {}); this \
-                     cluster is alive and keeps its own state: stop shoald there, or run 'shoal leave --force'",
-                    lineage.since, lineage.from
-                ));
-            }
-            let name = store.hostname_or_id(lineage.from);
-            self.proven.contains(&lineage.id).then(|| {
-                format!(
-                    "the cluster was recovered from {name} at {} while a majority of the managers kept running: \
-                     {name} discards what was written there as soon as it reaches the manager that orders writes",
-                    lineage.since
-                )
-            })
-        })
+        let lineages: BTreeMap<u64, &Lineage> = self
+            .ignored
+            .values()
+            .map(|lineage| (lineage.id, lineage))
+            .collect();
+        lineages
+            .into_values()
+            .filter_map(|lineage| self.warning(lineage, store))
+    }
+
+    /// Returns the message about an ignored lineage, if it is a restored backup or is proven stray.
+    fn warning(&self, lineage: &Lineage, store: &Store) -> Option<String> {
+        if store.node(lineage.from).is_none() {
+            return Some(format!(
+                "a backup of this cluster was restored at {} on a machine that is connected now (node {}); this \
+                 cluster is alive and keeps its own state: stop shoald there, or run 'shoal leave --force'",
+                lineage.since, lineage.from
+            ));
+        }
+        if !self.proven.contains(&lineage.id) {
+            return None;
+        }
+
+        let name = store.hostname_or_id(lineage.from);
+        Some(format!(
+            "the cluster was recovered from {name} at {} while a majority of the managers kept running: \
+             {name} discards what was written there as soon as it reaches the manager that orders writes",
+            lineage.since
+        ))
     }
 }
 

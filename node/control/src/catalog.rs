@@ -7,8 +7,8 @@
 //!   the proposal names as its predecessor.
 //! - A proposal enters the replicated state once it is known to be decided: because the holder says so, or because the
 //!   next proposal names it as its predecessor.
-//! - A new holder asks a majority of the voters, finishes the one proposal that may have been decided, and has a write
-//!   of its own decided before it takes requests. After that no older proposal can be decided any more.
+//! - A new holder queries a majority of the voters, finishes the one proposal that may have been decided, and gets a
+//!   write of its own decided before it accepts requests. After that, no older proposal can be decided.
 //!
 //! This module does no I/O and reads no clock.
 
@@ -40,7 +40,7 @@ pub struct History {
 }
 
 impl History {
-    /// Continues with the report that is on disk.
+    /// Resumes from the report that is on disk.
     pub fn new(report: HistoryReport) -> Self {
         Self {
             report,
@@ -48,7 +48,7 @@ impl History {
         }
     }
 
-    /// Returns the report that belongs on disk and that a new holder asks for.
+    /// Returns the report, which has to be persisted and which a new holder requests.
     pub fn report(&self) -> &HistoryReport {
         &self.report
     }
@@ -71,18 +71,20 @@ impl History {
         {
             return (Vec::new(), Ok(()));
         }
+
         // A holder names only decided writes as predecessors.
-        let decided = match self
+        let predecessor = self
             .report
             .pending
-            .take_if(|pending| pending.at == proposal.after)
-        {
+            .take_if(|pending| pending.at == proposal.after);
+        let decided = match predecessor {
             Some(pending) => {
                 self.advance(pending.at);
                 pending.records
             }
             None => Vec::new(),
         };
+
         if self.report.applied != proposal.after {
             return (decided, Err(AppendError::Behind));
         }
@@ -90,22 +92,19 @@ impl History {
         (decided, Ok(()))
     }
 
-    /// Notes a decided write whose records are in the replicated state. Returns whether the report changed.
+    /// Records a decided write whose records are in the replicated state. Returns whether the report changed.
     pub fn decided(&mut self, after: Position, at: Position) -> bool {
         if at <= self.report.applied {
             return false;
         }
+
         let is_next = self.report.applied == after;
-        if is_next
-            || self
-                .report
-                .pending
-                .as_ref()
-                .is_some_and(|pending| pending.at == at)
-        {
+        let pending = self.report.pending.as_ref();
+        if is_next || pending.is_some_and(|pending| pending.at == at) {
             self.advance(at);
             return true;
         }
+
         if self.out_of_order.len() >= OUT_OF_ORDER_MAX {
             self.out_of_order.pop_front();
         }
@@ -113,8 +112,8 @@ impl History {
         false
     }
 
-    /// Notes that the replicated state now contains everything that another node's state had up to `applied`. Returns
-    /// whether the report changed.
+    /// Records that the replicated state now contains everything that another node's state had up to `applied`.
+    /// Returns whether the report changed.
     pub fn caught_up(&mut self, applied: Position) -> bool {
         let is_newer = applied > self.report.applied;
         if is_newer {
@@ -131,11 +130,12 @@ impl History {
         });
     }
 
-    /// Takes over the proposal that may have been decided by the voters that were replaced.
+    /// Adopts the proposal that the replaced voters may have decided.
     pub fn inherit(&mut self, candidate: Option<Proposal>) {
         self.report.pending = candidate.filter(|proposal| proposal.after == self.report.applied);
     }
 
+    /// Applies the write at `to`, and the writes that follow it but arrived out of order.
     fn advance(&mut self, to: Position) {
         self.report.applied = to;
         while let Some(next) = self
@@ -147,6 +147,7 @@ impl History {
                 self.report.applied = at;
             }
         }
+
         let applied = self.report.applied;
         self.out_of_order.retain(|(_, at)| *at > applied);
         // A proposal that follows an earlier write has lost against the write that was decided in its place.

@@ -4,7 +4,7 @@
 //! also decodes their values. The store does not know which node it is on, which nodes are alive or what time it is.
 //! Its caller has to check records of other nodes with [`authorize`] first.
 //!
-//! Two kinds of records are stored without counting as a part of the replicated state, so they are not in its digests:
+//! Two kinds of records are stored without counting as part of the replicated state, so they are not in its digests:
 //!
 //! - statuses whose node or task is not in the replicated state, because it is unknown or gone. A removed node's status
 //!   of itself counts as long as a slot names a task that was on the node, so that users still see the node's name;
@@ -45,10 +45,10 @@ use entry::{Change, Content, Decoded, Entry, Removed};
 /// slot. Further reports are refused; anti-entropy brings them once the slot is known.
 pub const REPORTS_AHEAD_MAX: usize = 1024;
 
-/// Upper bound on the size of such a report in bytes, which is the share of one node in memory: 4 MiB.
+/// Upper bound on the size of such a report in bytes. It limits one node's share of memory to 4 MiB.
 const REPORT_AHEAD_BYTES_MAX: usize = 4 * 1024;
 
-/// Upper bound on the size of any report about a task in bytes. Texts in it are cut by the node that writes it.
+/// Upper bound on the size of any report about a task in bytes. The node that writes it truncates the texts in it.
 const REPORT_BYTES_MAX: usize = 16 * 1024;
 
 /// The outcome of merging a record.
@@ -103,7 +103,7 @@ pub struct Store {
     assigned: BTreeSet<(NodeId, TaskId, ServiceId, SlotName)>,
     provisional: provisional::Provisional,
     quarantined: BTreeSet<Key>,
-    /// Stored keys that do not count as a part of the replicated state. The value is true if the last sweep has already
+    /// Stored keys that do not count as part of the replicated state. The value is true if the last sweep has already
     /// seen the key.
     uncounted: BTreeMap<Key, bool>,
     dirty: BTreeSet<Key>,
@@ -142,6 +142,7 @@ impl Store {
         if let Err(error) = self.admit(record) {
             return Merged::Refused(error);
         }
+
         let key = record.key;
         let entry = self.entries.entry(key).or_default();
         match entry.register.merge(record) {
@@ -166,12 +167,14 @@ impl Store {
         author: NodeId,
         value: Option<&Value>,
     ) -> Result<Record, PutError> {
-        let body = value
-            .map(|value| {
+        let body = match value {
+            Some(value) => {
                 value.check(&key)?;
-                Ok::<_, PutError>(value.encode()?)
-            })
-            .transpose()?;
+                Some(value.encode()?)
+            }
+            None => None,
+        };
+
         let record = Record {
             key,
             stamp,
@@ -186,10 +189,10 @@ impl Store {
     /// Returns an error if no node could read the record, including the specs in it. Call this before a record becomes
     /// permanent.
     pub fn check_readable(record: &Record) -> Result<(), ValueError> {
-        let body = record.body.as_ref();
-        body.map_or(Ok(()), |body| {
-            Content::read(&record.key, record.schema, body).map(drop)
-        })
+        if let Some(body) = &record.body {
+            Content::read(&record.key, record.schema, body)?;
+        }
+        Ok(())
     }
 
     /// Writes a value: merges its record and returns the record to send to other nodes. Without a value, the record is
@@ -202,7 +205,7 @@ impl Store {
         value: Option<&Value>,
     ) -> Result<Record, PutError> {
         let record = Self::seal(key, stamp, author, value)?;
-        self.author(record)
+        self.merge_own(record)
     }
 
     /// Marks the tombstone of `key` as collected, which means that every listed node has it on disk. From then on it
@@ -213,7 +216,7 @@ impl Store {
         stamp: Stamp,
         author: NodeId,
     ) -> Result<Record, PutError> {
-        self.author(Self::collected(key, stamp, author))
+        self.merge_own(Self::collected(key, stamp, author))
     }
 
     /// Builds the record that marks a tombstone as collected, without merging it.
@@ -227,7 +230,8 @@ impl Store {
         }
     }
 
-    fn author(&mut self, record: Record) -> Result<Record, PutError> {
+    /// Merges a record that this node has written, and returns it.
+    fn merge_own(&mut self, record: Record) -> Result<Record, PutError> {
         match self.merge(&record) {
             Merged::New { .. } | Merged::Known => Ok(record),
             Merged::Refused(error) => Err(error.into()),
@@ -246,9 +250,11 @@ impl Store {
         let Some(entry) = self.entries.remove(key) else {
             return;
         };
+
         let bucket = usize::from(key.bucket());
         self.digests[bucket] = self.digests[bucket].wrapping_sub(entry.digested as u64);
         self.root = self.root.wrapping_sub(entry.digested);
+
         self.bucket_keys[bucket].remove(key);
         self.uncounted.remove(key);
         self.dirty.insert(*key);
@@ -302,33 +308,38 @@ impl Store {
     }
 
     /// Returns those of the `asked` tombstones that this node has, or has something newer for. The caller may send this
-    /// answer only after its pending disk writes are complete.
+    /// response only after its pending disk writes are complete.
     pub fn confirm(&self, asked: &[(Key, Stamp)]) -> Vec<(Key, Stamp)> {
-        let holds =
-            |(key, stamp): &&(Key, Stamp)| self.stamp(key).is_some_and(|ours| ours >= *stamp);
-        asked.iter().filter(holds).copied().collect()
+        asked
+            .iter()
+            .filter(|(key, stamp)| self.stamp(key).is_some_and(|ours| ours >= *stamp))
+            .copied()
+            .collect()
     }
 
+    /// Checks a record's envelope, and the limits on the size and the number of task reports.
     fn admit(&self, record: &Record) -> Result<(), RecordError> {
         check(record)?;
         let Key::TaskStatus(node, task) = record.key else {
             return Ok(());
         };
+
         let is_ahead = !self.is_assigned(node, task);
+        let bytes_max = if is_ahead {
+            REPORT_AHEAD_BYTES_MAX
+        } else {
+            REPORT_BYTES_MAX
+        };
         let bytes = record.body.as_ref().map_or(0, Vec::len);
-        if bytes
-            > if is_ahead {
-                REPORT_AHEAD_BYTES_MAX
-            } else {
-                REPORT_BYTES_MAX
-            }
-        {
+        if bytes > bytes_max {
             return Err(RecordError::BodyTooLarge { bytes });
         }
+
         let is_known = !is_ahead || self.provisional.is_reported(node, task);
         if is_known || self.entries.contains_key(&record.key) {
             return Ok(());
         }
+
         let reports = Key::TaskStatus(node, TaskId(0))..=Key::TaskStatus(node, TaskId(u128::MAX));
         if self.uncounted.range(reports).count() < REPORTS_AHEAD_MAX {
             Ok(())
@@ -353,22 +364,9 @@ impl Store {
         } else {
             self.quarantined.remove(&key);
         }
+
         if let Key::Node(node) = key {
-            self.update_digests(Key::NodeStatus(node));
-            self.update_digests(Key::Demand(node));
-            self.reindex_stand_ins(node);
-            let first = Key::Other {
-                tag: STATUS_TAGS,
-                about: 0,
-                part: 0,
-            };
-            let others = self.entries.range(first..).map(|(other, _)| *other);
-            let others: Vec<Key> = others
-                .filter(|other| other.status_of() == Some(node))
-                .collect();
-            others
-                .into_iter()
-                .for_each(|other| self.update_digests(other));
+            self.reindex_statuses(node);
         }
         if let Key::Slot(service, name) = key {
             self.show_stand_ins(service, name);
@@ -379,6 +377,7 @@ impl Store {
         if key == Key::Lineage {
             self.lineage = self.lineage().map_or(0, |lineage| lineage.id);
         }
+
         let before = tasks_of(key, Some(&before));
         for gone in before.difference(&after) {
             self.assigned.remove(gone);
@@ -390,21 +389,45 @@ impl Store {
         }
     }
 
+    /// Updates the digests of a node's statuses, which count depending on whether the node is listed.
+    fn reindex_statuses(&mut self, node: NodeId) {
+        self.update_digests(Key::NodeStatus(node));
+        self.update_digests(Key::Demand(node));
+        self.reindex_stand_ins(node);
+
+        let first = Key::Other {
+            tag: STATUS_TAGS,
+            about: 0,
+            part: 0,
+        };
+        let others: Vec<Key> = self
+            .entries
+            .range(first..)
+            .map(|(key, _)| *key)
+            .filter(|key| key.status_of() == Some(node))
+            .collect();
+        for key in others {
+            self.update_digests(key);
+        }
+    }
+
     /// Updates the digests after `key` changed, or after it began or ceased to count.
     fn update_digests(&mut self, key: Key) {
         let is_in_digest = self.is_in_digest(&key);
         let Some(entry) = self.entries.get_mut(&key) else {
             return;
         };
-        let now = if is_in_digest {
+
+        let new = if is_in_digest {
             entry.register.hash()
         } else {
             0
         };
-        let was = std::mem::replace(&mut entry.digested, now);
+        let old = std::mem::replace(&mut entry.digested, new);
         let digest = &mut self.digests[usize::from(key.bucket())];
-        *digest = digest.wrapping_sub(was as u64).wrapping_add(now as u64);
-        self.root = self.root.wrapping_sub(was).wrapping_add(now);
+        *digest = digest.wrapping_sub(old as u64).wrapping_add(new as u64);
+        self.root = self.root.wrapping_sub(old).wrapping_add(new);
+
         if is_in_digest {
             self.uncounted.remove(&key);
         } else {
@@ -412,13 +435,13 @@ impl Store {
         }
     }
 
-    /// Returns whether a stored key counts as a part of the replicated state. This must depend on the replicated state
+    /// Returns whether a stored key counts as part of the replicated state. This must depend on the replicated state
     /// alone.
     fn is_in_digest(&self, key: &Key) -> bool {
         match *key {
             Key::TaskStatus(node, task) => {
                 self.is_assigned(node, task)
-                    || self.provisional.is_reported(node, task) && self.is_listed(node)
+                    || (self.provisional.is_reported(node, task) && self.is_listed(node))
             }
             Key::NodeStatus(node) => {
                 self.is_listed(node) || self.written_tasks_on(node).next().is_some()
@@ -451,14 +474,16 @@ impl Store {
             .is_some_and(|(owner, id, ..)| (*owner, *id) == (node, task))
     }
 
-    fn sweep(&mut self, concerned: impl Fn(&Key) -> bool) -> BTreeSet<Key> {
+    /// Marks the uncounted keys that `matches` selects, and drops those that the previous sweep has marked.
+    fn sweep(&mut self, matches: impl Fn(&Key) -> bool) -> BTreeSet<Key> {
         let mut dropped = BTreeSet::new();
-        for (key, seen) in self.uncounted.iter_mut().filter(|(key, _)| concerned(key)) {
+        for (key, seen) in self.uncounted.iter_mut().filter(|(key, _)| matches(key)) {
             if *seen {
                 dropped.insert(*key);
             }
             *seen = true;
         }
+
         for key in &dropped {
             self.uncounted.remove(key);
             self.entries.remove(key);
@@ -477,6 +502,7 @@ impl Store {
     }
 }
 
+/// Returns the tasks that a record assigns to nodes; none unless it is a readable slot.
 fn tasks_of(
     key: Key,
     decoded: Option<&Decoded>,
@@ -484,6 +510,7 @@ fn tasks_of(
     let (Key::Slot(service, name), Some(Decoded::Content(content))) = (key, decoded) else {
         return BTreeSet::new();
     };
+
     let slot = content.slot();
     let tasks = slot.into_iter().flat_map(|slot| &slot.tasks);
     tasks
@@ -491,5 +518,5 @@ fn tasks_of(
         .collect()
 }
 
-// Any single record has to fit into a message, with room for the other parts of the message.
+// Any single record has to fit into a message, with space left for the other parts of the message.
 const _: () = assert!(BODY_BYTES_MAX < sync::RECORDS_BYTES_MAX);

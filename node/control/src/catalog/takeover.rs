@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use shoal_protocol::NodeId;
 use shoal_protocol::catalog::{HistoryReport, Position, Proposal};
 
-/// Reports of voters that accept no proposal of an earlier epoch any more.
+/// The reports of voters that no longer accept proposals of an earlier epoch.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Takeover {
     reports: BTreeMap<NodeId, HistoryReport>,
@@ -42,15 +42,20 @@ impl Takeover {
         if self.reports.len() < need {
             return TakeoverStep::NeedReports;
         }
+
         let newest = self.reports.iter().max_by_key(|(_, report)| report.applied);
-        if let Some((&node, _)) = newest.filter(|(_, report)| report.applied > applied) {
+        if let Some((&node, report)) = newest
+            && report.applied > applied
+        {
             return TakeoverStep::CatchUp(node);
         }
-        let pending = self
+
+        let candidate = self
             .reports
             .values()
-            .filter_map(|report| report.pending.as_ref());
-        let on_top = pending.filter(|proposal| proposal.after == applied);
-        TakeoverStep::Finish(on_top.max_by_key(|proposal| proposal.ballot).cloned())
+            .filter_map(|report| report.pending.as_ref())
+            .filter(|proposal| proposal.after == applied)
+            .max_by_key(|proposal| proposal.ballot);
+        TakeoverStep::Finish(candidate.cloned())
     }
 }

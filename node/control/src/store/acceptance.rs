@@ -54,6 +54,7 @@ pub fn check(record: &Record) -> Result<(), RecordError> {
     if bytes > BODY_BYTES_MAX {
         return Err(RecordError::BodyTooLarge { bytes });
     }
+
     if let Key::Claim(lease) = record.key
         && !lease.is_valid()
     {
@@ -67,6 +68,7 @@ pub fn check(record: &Record) -> Result<(), RecordError> {
             author: record.author,
         });
     }
+
     if record.schema == SCHEMA_COLLECTED && record.body.is_none() && !record.key.is_collectable() {
         return Err(RecordError::NotCollectable);
     }

@@ -11,6 +11,8 @@ use shoal_protocol::record::{Key, Record, Stamp};
 use shoal_protocol::spec::{NodeSpec, ServiceSpec};
 use shoal_protocol::value::{NodeObject, ServiceObject, Slot, Value, ValueError};
 
+const INVALID_SPEC: ValueError = ValueError::Invalid("spec is not valid JSON of its type");
+
 /// The total order of the writes to one key. It includes the author and the hash, so two different records never tie:
 /// even if two holders write under the same stamp by mistake, all nodes keep the same record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,10 +67,12 @@ impl Register {
             },
             marker,
         };
+
         let Some(ours) = &mut self.newest else {
             self.newest = Some(theirs);
             return Change::New;
         };
+
         let before = ours.marker;
         ours.merge(theirs);
         if ours.marker != before {
@@ -116,23 +120,16 @@ impl Register {
 
     /// Decodes the value in the register.
     pub(super) fn open(&self, key: &Key) -> Decoded {
-        match &self.newest {
-            None => Decoded::Absent,
-            Some(LWWReg {
-                val: Payload { body: None, .. },
-                ..
-            }) => Decoded::Absent,
-            Some(LWWReg {
-                val:
-                    Payload {
-                        schema,
-                        body: Some(body),
-                    },
-                ..
-            }) => match Content::read(key, *schema, body) {
-                Ok(content) => Decoded::Content(content),
-                Err(error) => Decoded::Unreadable(error),
-            },
+        let Some(LWWReg { val, .. }) = &self.newest else {
+            return Decoded::Absent;
+        };
+        let Some(body) = &val.body else {
+            return Decoded::Absent;
+        };
+
+        match Content::read(key, val.schema, body) {
+            Ok(content) => Decoded::Content(content),
+            Err(error) => Decoded::Unreadable(error),
         }
     }
 }
@@ -176,14 +173,13 @@ pub(super) enum Content {
 
 impl Content {
     pub(super) fn read(key: &Key, schema: u16, body: &[u8]) -> Result<Self, ValueError> {
-        let invalid = |_| ValueError::Invalid("spec is not valid JSON of its type");
         Ok(match Value::decode(key, schema, body)? {
             Value::Node(node) => {
-                let spec = NodeSpec::read(&node.spec).map_err(invalid)?;
+                let spec = NodeSpec::read(&node.spec).map_err(|_| INVALID_SPEC)?;
                 Self::Node(Box::new((node, spec)))
             }
             Value::Service(service) => {
-                let spec = ServiceSpec::read(&service.spec).map_err(invalid)?;
+                let spec = ServiceSpec::read(&service.spec).map_err(|_| INVALID_SPEC)?;
                 Self::Service(Box::new((service, spec)))
             }
             Value::Slot(slot) => Self::Slot(slot),

@@ -51,7 +51,7 @@ pub(crate) fn is_catalog(key: &Key) -> bool {
     }
 }
 
-/// Returns whether the stamp of a record has to match the lineage of the state. That is so for all records that
+/// Returns whether the stamp of a record has to match the lineage of the state. This holds for all records that
 /// managers write under a lease.
 pub(crate) fn has_lineage(key: &Key) -> bool {
     !matches!(key, Key::Voters) && key.status_of().is_none()

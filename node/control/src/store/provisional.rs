@@ -1,7 +1,7 @@
 //! Shows provisional tasks in their slots, so that routes, names and the API need not know of them.
 //!
-//! Which of the reported ones count depends on the health of nodes, so the store's owner decides that: see
-//! [`crate::provisional`]. They are never a part of a slot's record, nor of the digests.
+//! Which of the reported tasks count depends on the health of nodes, so the store's owner decides that: see
+//! [`crate::provisional`]. They are never part of a slot's record, nor of the digests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,10 +28,10 @@ pub type StandIns = BTreeMap<(ServiceId, SlotName), Vec<StandIn>>;
 /// The provisional tasks that nodes report, and those of them that count.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Provisional {
-    /// The identifiers of all that each node reports, in the order of its report.
+    /// The IDs of all provisional tasks that each node reports, in the order of its report.
     reported: BTreeMap<NodeId, Vec<TaskId>>,
     counted: StandIns,
-    /// The slots in which any count, with those tasks in front.
+    /// The slots that have counted provisional tasks, with those tasks in front.
     slots: BTreeMap<(ServiceId, SlotName), Slot>,
 }
 
@@ -61,10 +61,7 @@ impl Store {
             .iter()
             .filter(|(node, _)| self.is_listed(**node));
         members.flat_map(|(&node, ids)| {
-            let tasks = self
-                .provisional_tasks(node)
-                .into_iter()
-                .flat_map(|report| &report.tasks);
+            let tasks = self.reported_tasks(node);
             ids.iter().zip(tasks).map(move |(&id, task)| StandIn {
                 id,
                 node,
@@ -110,10 +107,7 @@ impl Store {
         node: NodeId,
     ) -> impl Iterator<Item = (ServiceId, SlotName, &SlotTask)> {
         let reported = self.provisional.reported.get(&node).into_iter().flatten();
-        let tasks = self
-            .provisional_tasks(node)
-            .into_iter()
-            .flat_map(|report| &report.tasks);
+        let tasks = self.reported_tasks(node);
         reported.zip(tasks).filter_map(|(id, task)| {
             let slot = self.slot(task.service, task.slot)?;
             let shown = slot.tasks.iter().find(|shown| shown.id == *id)?;
@@ -122,13 +116,19 @@ impl Store {
         })
     }
 
+    /// Returns the provisional tasks that a node reports, in the order of its report.
+    fn reported_tasks(&self, node: NodeId) -> impl Iterator<Item = &ProvisionalTask> {
+        self.provisional_tasks(node)
+            .into_iter()
+            .flat_map(|report| &report.tasks)
+    }
+
     /// Updates the indices after a node's report of its provisional tasks has changed.
     pub(super) fn reindex_stand_ins(&mut self, node: NodeId) {
-        let tasks = self
-            .provisional_tasks(node)
-            .into_iter()
-            .flat_map(|report| &report.tasks);
-        let after: Vec<TaskId> = tasks.map(|task| task.id(node)).collect();
+        let after: Vec<TaskId> = self
+            .reported_tasks(node)
+            .map(|task| task.id(node))
+            .collect();
         let before = if after.is_empty() {
             self.provisional.reported.remove(&node)
         } else {
@@ -151,9 +151,10 @@ impl Store {
             return;
         };
 
-        // One that was adopted is a task like any other.
-        let is_written = |id| slot.tasks.iter().any(|task| task.id == id);
-        stand_ins.retain(|stand_in| !is_written(stand_in.id) && is_written(stand_in.task.replaces));
+        // A provisional task that was adopted is an ordinary task.
+        stand_ins.retain(|stand_in| {
+            !has_task(&slot, stand_in.id) && has_task(&slot, stand_in.task.replaces)
+        });
         for stand_in in &stand_ins {
             stand_in.insert_into(&mut slot);
         }
@@ -167,7 +168,7 @@ impl Store {
 
 impl StandIn {
     /// Puts the task at the head of a slot that has the task which it replaces. If that is on the same node, it must
-    /// not start any more.
+    /// no longer start.
     pub fn insert_into(&self, slot: &mut Slot) {
         let Some(replaced) = slot
             .tasks
@@ -192,4 +193,8 @@ impl StandIn {
         };
         slot.tasks.insert(0, task);
     }
+}
+
+fn has_task(slot: &Slot, id: TaskId) -> bool {
+    slot.tasks.iter().any(|task| task.id == id)
 }

@@ -42,8 +42,8 @@ fn content(entry: &Entry) -> Option<&Content> {
     }
 }
 
-/// Takes a value out of an entry's content. The key determines the kind of value, so the pattern matches every readable
-/// entry.
+/// Extracts a value from an entry's content. The key determines the kind of value, so the pattern matches every
+/// readable entry.
 macro_rules! plain {
     ($entry:expr, $kind:ident) => {
         match content($entry) {
@@ -72,7 +72,7 @@ impl Store {
         self.entries.is_empty()
     }
 
-    /// Returns the stamp of a key's record, also if it is a tombstone.
+    /// Returns the stamp of a key's record, even if it is a tombstone.
     pub fn stamp(&self, key: &Key) -> Option<Stamp> {
         self.entries.get(key)?.register.stamp()
     }
@@ -84,7 +84,7 @@ impl Store {
             .map_or(0, |entry| entry.register.hash())
     }
 
-    /// Returns the record of a key as its author sent it, also if it is a tombstone.
+    /// Returns the record of a key as its author sent it, even if it is a tombstone.
     pub fn record(&self, key: &Key) -> Option<Record> {
         self.entries.get(key)?.register.record(*key)
     }
@@ -118,7 +118,7 @@ impl Store {
         plain!(self.entries.get(&Key::Cluster)?, Cluster)
     }
 
-    /// Returns the cluster's rule for tasks with data on a lost node. While that is not known, they wait.
+    /// Returns whether stateful tasks on a lost node wait for it. They do while the cluster's settings are unknown.
     pub fn waits_for_data(&self) -> bool {
         self.cluster().is_none_or(ClusterObject::waits_for_data)
     }
@@ -183,11 +183,9 @@ impl Store {
 
     /// Returns whether the cluster lists a node, even if this version cannot read its record.
     pub fn is_listed(&self, node: NodeId) -> bool {
-        let removed =
-            |entry: &Entry| entry.register.stamp().is_none() || entry.register.removed().is_some();
-        self.entries
-            .get(&Key::Node(node))
-            .is_some_and(|entry| !removed(entry))
+        self.entries.get(&Key::Node(node)).is_some_and(|entry| {
+            entry.register.stamp().is_some() && entry.register.removed().is_none()
+        })
     }
 
     /// Returns all nodes that the cluster lists, including those whose records this version cannot read.
@@ -217,7 +215,7 @@ impl Store {
             })
     }
 
-    /// Returns the log of the requests of a node that were carried out.
+    /// Returns the log of a node's completed requests.
     pub fn request_log(&self, node: NodeId) -> Option<&RequestLog> {
         plain!(self.entries.get(&Key::Requests(node))?, Requests)
     }
@@ -242,14 +240,14 @@ impl Store {
         let runs = self
             .services()
             .filter_map(|(_, service, _)| Some(service.runs.as_ref()?.last?.index));
-        let services = self
-            .services()
-            .map(|(_, service, _)| service.index)
-            .chain(runs);
+        let services = self.services().map(|(_, service, _)| service.index);
+        let cluster = self.cluster().map(|cluster| cluster.index);
+
         objects
             .chain(nodes)
             .chain(services)
-            .chain(self.cluster().map(|cluster| cluster.index))
+            .chain(runs)
+            .chain(cluster)
             .max()
             .unwrap_or(0)
     }
@@ -342,7 +340,7 @@ impl Store {
             .ipv6(id)
     }
 
-    /// Returns the shares of a network's addresses that nodes have; `None` until the first one is given out.
+    /// Returns the shares of a network's addresses that nodes have; `None` until the first one is allocated.
     pub fn shares(&self, network: ObjectId) -> Option<&Shares> {
         plain!(self.entries.get(&Key::Shares(network))?, Shares)
     }
@@ -359,13 +357,13 @@ impl Store {
 
     /// Returns the records of all volumes that have one.
     pub fn volumes(&self) -> impl Iterator<Item = &VolumeRecord> {
-        let key = |about| Key::Other {
+        let [first, last] = [0, u128::MAX].map(|about| Key::Other {
             tag: VOLUME_TAG,
             about,
             part: 0,
-        };
+        });
         self.entries
-            .range(key(0)..=key(u128::MAX))
+            .range(first..=last)
             .filter_map(|(_, entry)| plain!(entry, Volume))
     }
 
@@ -381,7 +379,7 @@ impl Store {
         plain!(self.entries.get(&Key::Progress(service))?, Progress)
     }
 
-    /// Returns what a node reports that it runs without a quorum.
+    /// Returns the tasks that a node reports running without a quorum.
     pub fn provisional_tasks(&self, node: NodeId) -> Option<&ProvisionalTasks> {
         plain!(self.entries.get(&Key::provisional(node))?, Provisional)
     }
@@ -399,7 +397,7 @@ impl Store {
             .map(move |(name, slot)| (name, self.provisional.slot(service, name).unwrap_or(slot)))
     }
 
-    /// Returns one slot of a service as its lease holder wrote it. Whatever is written back has to come from here.
+    /// Returns one slot of a service as its lease holder wrote it. Any slot that is written back has to come from here.
     pub fn written_slot(&self, service: ServiceId, name: SlotName) -> Option<&Slot> {
         content(self.entries.get(&Key::Slot(service, name))?)?.slot()
     }
@@ -423,15 +421,12 @@ impl Store {
                 return None;
             };
             let written = content(entry)?.slot()?;
-            Some((
-                *service,
-                *name,
-                self.provisional.slot(*service, *name).unwrap_or(written),
-            ))
+            let slot = self.provisional.slot(*service, *name).unwrap_or(written);
+            Some((*service, *name, slot))
         })
     }
 
-    /// Returns every present and past task of `node`, with the provisional ones that count.
+    /// Returns every current and past task of `node`, with the provisional ones that count.
     pub fn slots_on(&self, node: NodeId) -> impl Iterator<Item = (ServiceId, SlotName, &SlotTask)> {
         self.written_tasks_on(node).chain(self.stand_ins_on(node))
     }
@@ -446,12 +441,10 @@ impl Store {
             .assigned
             .range(first..)
             .take_while(move |(owner, ..)| *owner == node);
+
         assigned.filter_map(|(_, id, service, name)| {
-            let task = self
-                .slot(*service, *name)?
-                .tasks
-                .iter()
-                .find(|task| task.id == *id)?;
+            let slot = self.slot(*service, *name)?;
+            let task = slot.tasks.iter().find(|task| task.id == *id)?;
             Some((*service, *name, task))
         })
     }
@@ -489,6 +482,7 @@ impl Store {
             .range(all)
             .filter(|(_, entry)| entry.register.removed().is_none());
         let mut unreferenced: BTreeSet<Key> = present.map(|(key, _)| *key).collect();
+
         for (service, _, slot) in self.all_slots() {
             for task in &slot.tasks {
                 if let TemplateRef::Hash(hash) = task.template {
@@ -496,16 +490,13 @@ impl Store {
                 }
             }
         }
-        let unreadable = self.quarantined.iter();
-        let unreadable: BTreeSet<ServiceId> = unreadable
-            .filter_map(|key| {
-                if let Key::Slot(service, _) = *key {
-                    Some(service)
-                } else {
-                    None
-                }
-            })
-            .collect();
+
+        let mut unreadable = BTreeSet::new();
+        for key in &self.quarantined {
+            if let Key::Slot(service, _) = *key {
+                unreadable.insert(service);
+            }
+        }
         unreferenced.retain(|key| {
             key.template_of()
                 .is_some_and(|service| !unreadable.contains(&service))
@@ -526,8 +517,10 @@ impl Store {
 
     /// Returns the host name of a node, or its ID if it has not reported its name yet.
     pub fn hostname_or_id(&self, node: NodeId) -> String {
-        self.hostname(node)
-            .map_or_else(|| node.to_string(), str::to_owned)
+        match self.hostname(node) {
+            Some(hostname) => hostname.to_owned(),
+            None => node.to_string(),
+        }
     }
 
     /// Returns the status that a node reports of one of its tasks.

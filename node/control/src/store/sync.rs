@@ -8,8 +8,9 @@
 //! A node does not list collected tombstones. So a peer that missed one learns of it only in a round in which the peer
 //! itself lists its records. That is why each of two nodes begins rounds with the other.
 //!
-//! An answer reaches only the run of the daemon that asked, as the next run may lack what the last had in memory.
+//! A response reaches only the daemon process that asked, as the next process may lack what the last had in memory.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_protocol::NodeId;
@@ -23,10 +24,10 @@ use super::Store;
 use super::acceptance::is_authorized;
 
 /// Upper bound on the summaries in one message. Further buckets wait for the next round. If a single bucket has more
-/// keys than this, the rest of it is not repaired; that is far beyond the size that shoal is made for.
+/// keys than this, the rest of it is not repaired; that is far beyond the size that shoal is designed for.
 pub const SUMMARIES_MAX: usize = 12_000;
 
-/// Upper bound on the estimated bytes of records in one message. It leaves room for the keys that the message asks for.
+/// Upper bound on the estimated bytes of records in one message. It leaves space for the requested keys.
 pub(super) const RECORDS_BYTES_MAX: usize = FRAME_BYTES_MAX / 4 * 3;
 
 /// Upper bound on the bytes of an encoded record without its body.
@@ -38,31 +39,35 @@ impl Store {
         self.digests.clone()
     }
 
-    /// Answers [`SyncMessage::Digest`] with a summary of the buckets that differ. Returns `None` if no bucket differs
-    /// or the digests are malformed. `applied` is this node's position in the catalog.
+    /// Responds to [`SyncMessage::Digest`] with a summary of the buckets that differ. Returns `None` if no bucket
+    /// differs or the digests are malformed. `applied` is this node's position in the catalog.
     pub fn answer_digest(&mut self, theirs: &[u64], applied: Position) -> Option<SyncMessage> {
         if theirs.len() != BUCKETS {
             return None;
         }
-        let differs = |bucket: &usize| self.digests[*bucket] != theirs[*bucket];
-        let waiting: Vec<usize> = (self.next_bucket..BUCKETS)
+
+        let differing: Vec<usize> = (self.next_bucket..BUCKETS)
             .chain(0..self.next_bucket)
-            .filter(differs)
+            .filter(|bucket| self.digests[*bucket] != theirs[*bucket])
             .collect();
+        if differing.is_empty() {
+            return None;
+        }
+
         let mut records = Vec::new();
         let mut buckets = BTreeSet::new();
-        for &bucket in &waiting {
-            let of_bucket = self.summaries(bucket);
-            if !buckets.is_empty() && records.len() + of_bucket.len() > SUMMARIES_MAX {
+        for &bucket in &differing {
+            let summaries = self.summaries(bucket);
+            if !buckets.is_empty() && records.len() + summaries.len() > SUMMARIES_MAX {
                 break;
             }
-            records.extend(of_bucket);
+            records.extend(summaries);
             buckets.insert(bucket as u16);
+            self.next_bucket = (bucket + 1) % BUCKETS;
         }
         records.truncate(SUMMARIES_MAX);
-        let last = *waiting.get(buckets.len().checked_sub(1)?)?;
-        self.next_bucket = (last + 1) % BUCKETS;
-        let more = buckets.len() < waiting.len();
+
+        let more = buckets.len() < differing.len();
         Some(SyncMessage::Summary {
             buckets: buckets.into_iter().collect(),
             records,
@@ -71,9 +76,9 @@ impl Store {
         })
     }
 
-    /// Answers [`SyncMessage::Summary`] with the records that the sender lacks, and with the keys that this node wants
-    /// from it. Those are the keys that this node lacks, or has `abandoned`, and that the sender may send. Returns
-    /// `None` if there are none of either.
+    /// Responds to [`SyncMessage::Summary`] with the records that the sender lacks, and with the keys that this node
+    /// wants from it. Those are the keys that this node lacks, or has `abandoned`, and that the sender may send.
+    /// Returns `None` if there are none of either.
     pub fn answer_summary(
         &mut self,
         buckets: &[u16],
@@ -87,6 +92,7 @@ impl Store {
             .collect();
         let mut batch = RecordBatch::default();
         let mut wanted = Vec::new();
+
         // A node accepts the record of a new lineage before any other record of it.
         let mut compared: Vec<&&Summary> = theirs
             .values()
@@ -103,6 +109,8 @@ impl Store {
                 wanted.push(summary.key);
             }
         }
+
+        // Add the records that the sender does not list at all.
         let buckets: BTreeSet<usize> = buckets.iter().map(|bucket| usize::from(*bucket)).collect();
         let bucket_keys = buckets
             .iter()
@@ -114,15 +122,18 @@ impl Store {
             }
             batch.push(self.record(key));
         }
-        let nothing = batch.records.is_empty() && wanted.is_empty();
-        (!nothing).then_some(SyncMessage::Exchange {
+
+        if batch.records.is_empty() && wanted.is_empty() {
+            return None;
+        }
+        Some(SyncMessage::Exchange {
             records: batch.records,
             wanted,
         })
     }
 
-    /// Answers the wanted keys of [`SyncMessage::Exchange`] with their records. Returns `None` if there is nothing to
-    /// send.
+    /// Responds to the wanted keys of [`SyncMessage::Exchange`] with their records. Returns `None` if there is nothing
+    /// to send.
     pub fn answer_exchange(&mut self, wanted: &[Key]) -> Option<SyncMessage> {
         let mut batch = RecordBatch::default();
         for key in wanted.iter().take(RECORDS_MAX) {
@@ -136,21 +147,22 @@ impl Store {
 
     /// Returns the summaries of the records in a bucket's digest; none if there is no such bucket.
     pub(crate) fn summaries(&self, bucket: usize) -> Vec<Summary> {
-        let counted = self
-            .bucket_keys
-            .get(bucket)
-            .into_iter()
-            .flatten()
-            .filter(|key| self.is_in_digest(key));
-        let summary = |key: &Key| {
-            let register = &self.entries.get(key)?.register;
-            Some(Summary {
-                key: *key,
-                stamp: register.stamp().unwrap_or_default(),
-                hash: register.hash() as u64,
-            })
+        let Some(keys) = self.bucket_keys.get(bucket) else {
+            return Vec::new();
         };
-        counted.filter_map(summary).collect()
+        keys.iter()
+            .filter(|key| self.is_in_digest(key))
+            .filter_map(|key| self.summary(key))
+            .collect()
+    }
+
+    fn summary(&self, key: &Key) -> Option<Summary> {
+        let register = &self.entries.get(key)?.register;
+        Some(Summary {
+            key: *key,
+            stamp: register.stamp().unwrap_or_default(),
+            hash: register.hash() as u64,
+        })
     }
 
     /// Returns whether the sender of a summary lacks this node's record, and whether this node lacks the sender's.
@@ -162,10 +174,11 @@ impl Store {
         if register.hash() as u64 == theirs.hash {
             return (false, false);
         }
+
         match register.stamp().unwrap_or_default().cmp(&theirs.stamp) {
-            std::cmp::Ordering::Less => (false, true),
-            std::cmp::Ordering::Equal => (true, true),
-            std::cmp::Ordering::Greater => (true, false),
+            Ordering::Less => (false, true),
+            Ordering::Equal => (true, true),
+            Ordering::Greater => (true, false),
         }
     }
 }
@@ -191,6 +204,7 @@ impl RecordBatch {
             self.full = true;
             return;
         }
+
         self.bytes += bytes;
         self.records.push(record);
     }

@@ -36,7 +36,7 @@ impl Store {
         self.tls_record(key)?.site()
     }
 
-    /// Returns all sites, also those whose route is gone.
+    /// Returns all sites, including those whose route is gone.
     pub fn sites(&self) -> impl Iterator<Item = (Key, &Site)> {
         self.tls_records(tls::KEYS)
             .filter_map(|(key, record)| Some((key, record.site()?)))
@@ -62,15 +62,21 @@ impl Store {
 
     /// Returns the stamp that a [`TlsChange`] has to expect.
     pub fn tls_version(&self, key: Key) -> Option<Stamp> {
-        self.stamp(&key).filter(|_| !self.is_removed(&key))
+        if self.is_removed(&key) {
+            return None;
+        }
+        self.stamp(&key)
     }
 
     /// Returns the change that stores a record; `None` if it is stored already.
     pub fn tls_change(&self, record: impl Into<TlsRecord>) -> Option<TlsChange> {
         let record = record.into();
         let key = record.key();
-        let is_new = self.tls_record(key) != Some(&record);
-        is_new.then(|| TlsChange {
+        if self.tls_record(key) == Some(&record) {
+            return None;
+        }
+
+        Some(TlsChange {
             key,
             expected: self.tls_version(key),
             record: Some(record),

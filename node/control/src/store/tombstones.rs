@@ -1,7 +1,7 @@
 //! Decides when a tombstone may be collected: once every listed node has it on disk.
 //!
 //! The holder of the key's lease asks the listed nodes which of its tombstones they have on disk
-//! ([`Store::tombstones`], [`Store::confirm`]) and collects their answers here. If all of them have confirmed a
+//! ([`Store::tombstones`], [`Store::confirm`]) and records their responses here. If all of them have confirmed a
 //! tombstone, the holder marks it as collected ([`Store::put_collected`]). The mark replaces the tombstone, counts in
 //! no digest, and any node may drop it ([`Store::collect`]).
 //!
@@ -45,22 +45,23 @@ impl Tombstones {
         node: NodeId,
         tombstones: impl Iterator<Item = (Key, Stamp)>,
     ) -> Vec<(Key, Stamp)> {
-        let now: BTreeMap<Key, Stamp> = tombstones.take(TOMBSTONES_ASKED_MAX).collect();
+        let current: BTreeMap<Key, Stamp> = tombstones.take(TOMBSTONES_ASKED_MAX).collect();
         self.asked
-            .retain(|key, (stamp, _)| now.get(key) == Some(stamp));
-        for (key, stamp) in &now {
+            .retain(|key, (stamp, _)| current.get(key) == Some(stamp));
+        for (key, stamp) in &current {
             self.asked
                 .entry(*key)
                 .or_insert_with(|| (*stamp, BTreeSet::new()));
         }
-        let open = self
-            .asked
+
+        self.asked
             .iter()
-            .filter(|(_, (_, confirmed))| !confirmed.contains(&node));
-        open.map(|(key, (stamp, _))| (*key, *stamp)).collect()
+            .filter(|(_, (_, confirmed))| !confirmed.contains(&node))
+            .map(|(key, (stamp, _))| (*key, *stamp))
+            .collect()
     }
 
-    /// Notes that `node` has these tombstones on disk. Tombstones that were not asked about are ignored.
+    /// Records that `node` has these tombstones on disk. Tombstones that were not asked about are ignored.
     pub fn confirmed(&mut self, node: NodeId, tombstones: &[(Key, Stamp)]) {
         for (key, stamp) in tombstones {
             if let Some((asked, confirmed)) = self.asked.get_mut(key)
@@ -73,11 +74,11 @@ impl Tombstones {
 
     /// Returns the tombstones that all `listed` nodes have confirmed.
     pub fn ready(&self, listed: &BTreeSet<NodeId>) -> Vec<Key> {
-        let ready = self
-            .asked
+        self.asked
             .iter()
-            .filter(|(_, (_, confirmed))| confirmed.is_superset(listed));
-        ready.map(|(key, _)| *key).collect()
+            .filter(|(_, (_, confirmed))| confirmed.is_superset(listed))
+            .map(|(key, _)| *key)
+            .collect()
     }
 }
 

@@ -1,4 +1,4 @@
-//! Drives the decisions of one node by hand: events and the time go in, actions come out. No thread, no clock, no disk.
+//! Drives one node's decisions by hand: events and the time go in, actions come out. Needs no thread, clock or disk.
 //!
 //! Run with `cargo run --example one_node`.
 
@@ -22,14 +22,17 @@ fn main() {
         spec,
         credentials: None,
     };
+
     let mut control = Control::new(first_manager(), at(0));
     control.handle_event(Event::ContainersFound(Vec::new()), at(0)); // the driver has no containers yet
     control.handle_event(Event::Request { request: 1, write }, at(0)); // waits until the node may order writes
+
     for ms in (0..1_000).step_by(100) {
         control.handle_event(Event::Tick, at(ms));
         while let Some(action) = control.poll_action() {
             println!("{ms:>5} ms  {}", summarize(&action));
-            // The shells would do what is asked. Here everything succeeds at once.
+
+            // In the daemon, a shell performs each action. Here every action succeeds at once.
             let done = match action {
                 Action::Persist { token, .. } => Event::Persisted { token },
                 Action::Driver {
@@ -66,14 +69,8 @@ fn at(ms: u64) -> Now {
 fn summarize(action: &Action) -> String {
     let text = match action {
         Action::Persist { batch, .. } => {
-            format!(
-                "Persist {:?}",
-                batch
-                    .records
-                    .iter()
-                    .map(|record| record.key)
-                    .collect::<Vec<_>>()
-            )
+            let keys: Vec<_> = batch.records.iter().map(|record| record.key).collect();
+            format!("Persist {keys:?}")
         }
         other => format!("{other:?}"),
     };
@@ -81,13 +78,11 @@ fn summarize(action: &Action) -> String {
 }
 
 fn running() -> Running {
-    let container_id = "c1".to_owned();
-    let started = WallTime(0);
     Running {
-        container_id,
+        container_id: "c1".to_owned(),
         pid: 1,
         address: None,
-        started,
+        started: WallTime(0),
         health: None,
         keeps_data: false,
         unnamed_volumes: None,
@@ -101,6 +96,7 @@ fn first_manager() -> Boot {
     let (records, leases) =
         bootstrap::first_records(me, Availability::Active, cluster, WallTime(0))
             .expect("small records can be encoded");
+
     Boot {
         me,
         cluster: ClusterId(1),

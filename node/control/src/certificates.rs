@@ -2,16 +2,16 @@
 //!
 //! A connection proves a peer's key. The certificate adds what the replicated state may not have yet: that the owner of
 //! the key was admitted, and with which role. For the newest known root both are trusted. The key of a former root may
-//! be in the wrong hands, so its certificates admit only listed members, with the role in their records. An unknown
-//! root may be a later one that this node has not heard of. Its certificates admit only nodes that the replicated state
+//! be compromised, so its certificates admit only listed members, with the role in their records. An unknown root may
+//! be a later one that this node has not received yet. Its certificates admit only nodes that the replicated state
 //! lists as managers, from which this node then learns the new root.
 //!
 //! An expired certificate still admits a listed member, which then renews it. Expiry depends on the clocks of this node
 //! and of the issuer, so enforcing it would let one wrong clock lock all members out. Only the removal of a node ends
 //! its membership. A node that has no member list yet relies on certificates alone and ignores their expiry.
 //!
-//! Does not verify signatures: the caller tells which root signed a certificate. When a node gets its next one is
-//! decided in [`crate::renewal`].
+//! This module does not verify signatures: the caller states which root signed a certificate. [`crate::renewal`]
+//! decides when a node gets its next one.
 
 use std::collections::BTreeMap;
 
@@ -49,8 +49,8 @@ impl Members {
         expires > now || self.0.is_empty() || self.0.contains_key(&node)
     }
 
-    /// Returns whether a node that was admitted may stay connected. `is_newest` tells whether its certificate is of the
-    /// newest key generation.
+    /// Returns whether an admitted node may stay connected. `is_newest` is true if its certificate is of the newest key
+    /// generation.
     pub fn may_stay(
         &self,
         node: NodeId,

@@ -1,9 +1,9 @@
 //! Measures clock skew between nodes, for the warnings of `shoal status`, for schedules and for ordering recoveries.
 //!
 //! Only schedules, certificate expiry and log timestamps depend on a wall clock. A node cannot know which clock is
-//! right, so it goes by the majority and reports those that differ.
+//! right, so it follows the majority and reports those that differ.
 //!
-//! If the cluster is recovered from two nodes that do not reach each other, the later recovery wins. A recovery
+//! If the cluster is recovered from two nodes that cannot reach each other, the later recovery wins. A recovery
 //! therefore takes its time from the clock that was last seen furthest ahead.
 
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ pub(crate) struct ClockSkew {
     ahead: BTreeMap<NodeId, i128>,
     /// The last offsets of nodes that have disconnected since this one started.
     gone: BTreeMap<NodeId, i128>,
-    /// The time in each connected node's last ping, and when that arrived. A step of this node's clock spoils the
+    /// The time in each connected node's last ping, and when that arrived. A step of this node's clock invalidates the
     /// offsets, but not these.
     pings: BTreeMap<NodeId, (WallTime, Time)>,
 }
@@ -40,7 +40,7 @@ impl ClockSkew {
         }
     }
 
-    /// Notes that a node is not connected any more.
+    /// Records that a node has disconnected.
     pub(crate) fn lost(&mut self, node: NodeId) {
         self.gone.extend(self.ahead.remove_entry(&node));
         self.pings.remove(&node);
@@ -48,26 +48,30 @@ impl ClockSkew {
 
     /// Returns the time on which the clocks of a majority of the voters agree; `None` if there is none.
     pub(crate) fn agreed(&self, me: NodeId, voters: &VoterSet, now: Now) -> Option<WallTime> {
-        let clock = |voter: &NodeId| {
-            let (theirs, at) = if *voter == me {
-                (now.wall, now.time)
-            } else {
-                *self.pings.get(voter)?
-            };
-            theirs
-                .0
-                .checked_add(u64::try_from(now.time.since(at).as_nanos()).ok()?)
-        };
-        let mut clocks: Vec<u64> = voters.members.iter().filter_map(clock).collect();
+        let mut clocks: Vec<u64> = voters
+            .members
+            .iter()
+            .filter_map(|voter| self.estimate_clock(*voter, me, now))
+            .collect();
         clocks.sort_unstable();
-        let majorities = clocks
+
+        // The slowest clock of the closest majority counts, so that nothing starts early.
+        let (spread, slowest) = clocks
             .windows(voters.majority())
-            .map(|clocks| (clocks[clocks.len() - 1] - clocks[0], clocks[0]));
-        // Of the closest majority the slowest clock counts, so that nothing starts early.
-        majorities
-            .min()
-            .filter(|(spread, _)| i128::from(*spread) < DIFFERENCE_MIN)
-            .map(|(_, time)| WallTime(time))
+            .map(|clocks| (clocks[clocks.len() - 1] - clocks[0], clocks[0]))
+            .min()?;
+        (i128::from(spread) < DIFFERENCE_MIN).then_some(WallTime(slowest))
+    }
+
+    /// Returns the current time on a node's clock in nanoseconds, extrapolated from its last ping.
+    fn estimate_clock(&self, node: NodeId, me: NodeId, now: Now) -> Option<u64> {
+        let (theirs, received_at) = if node == me {
+            (now.wall, now.time)
+        } else {
+            *self.pings.get(&node)?
+        };
+        let elapsed = u64::try_from(now.time.since(received_at).as_nanos()).ok()?;
+        theirs.0.checked_add(elapsed)
     }
 
     /// Returns the time by another node's clock, when it is `local` by this node's. An unknown clock is assumed to have
@@ -84,56 +88,50 @@ impl ClockSkew {
 
     /// Returns the time by the clock that is furthest ahead, when it is `local` by this node's clock.
     pub(crate) fn latest(&self, local: WallTime) -> WallTime {
-        let furthest = self
-            .ahead
-            .values()
-            .chain(self.gone.values())
-            .copied()
-            .max()
-            .unwrap_or_default()
-            .max(0);
-        WallTime(
-            local
-                .0
-                .saturating_add(u64::try_from(furthest).unwrap_or(u64::MAX)),
-        )
+        let offsets = self.ahead.values().chain(self.gone.values());
+        let furthest = offsets.copied().max().unwrap_or_default().max(0);
+        let furthest = u64::try_from(furthest).unwrap_or(u64::MAX);
+        WallTime(local.0.saturating_add(furthest))
     }
 
     /// Describes the clocks that are wrong, for operators.
     pub(crate) fn differences(&self, me: NodeId, store: &Store) -> Vec<String> {
-        let all: BTreeMap<NodeId, i128> = self
-            .ahead
-            .iter()
-            .map(|(&node, &ahead)| (node, ahead))
-            .chain([(me, 0)])
-            .collect();
+        let mut all = self.ahead.clone();
+        all.insert(me, 0);
         let mut sorted: Vec<i128> = all.values().copied().collect();
         sorted.sort_unstable();
+
         // If more than half of the clocks agree, the middle one is among them.
         let median = sorted[sorted.len() / 2];
-        let differs = |ahead: i128| (ahead - median).abs() >= DIFFERENCE_MIN;
         let wrong: Vec<(NodeId, i128)> = all
             .into_iter()
-            .filter(|(_, ahead)| differs(*ahead))
+            .filter(|(_, ahead)| (ahead - median).abs() >= DIFFERENCE_MIN)
             .collect();
+
         if wrong.len() * 2 >= sorted.len() {
             let apart = human_duration(sorted[sorted.len() - 1] - sorted[0]).to_lowercase();
             return vec![format!(
                 "the clocks of the nodes are up to {apart} apart, and no majority agrees: set them"
             )];
         }
-        let describe = |(node, ahead): (NodeId, i128)| {
-            let whose = if node == me {
-                "this node".to_owned()
-            } else {
-                format!("node {}", store.hostname_or_id(node))
-            };
-            let by = human_duration((ahead - median).abs()).to_lowercase();
-            let direction = if ahead > median { "ahead of" } else { "behind" };
-            format!("the clock of {whose} is {by} {direction} those of the others: set it")
-        };
-        wrong.into_iter().map(describe).collect()
+
+        wrong
+            .into_iter()
+            .map(|(node, ahead)| describe_skew(node, ahead - median, me, store))
+            .collect()
     }
+}
+
+/// Returns the warning for a node whose clock is `skew` nanoseconds ahead of the majority's.
+fn describe_skew(node: NodeId, skew: i128, me: NodeId, store: &Store) -> String {
+    let whose = if node == me {
+        "this node".to_owned()
+    } else {
+        format!("node {}", store.hostname_or_id(node))
+    };
+    let by = human_duration(skew.abs()).to_lowercase();
+    let direction = if skew > 0 { "ahead of" } else { "behind" };
+    format!("the clock of {whose} is {by} {direction} those of the others: set it")
 }
 
 #[cfg(test)]

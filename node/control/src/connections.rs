@@ -1,9 +1,10 @@
 //! Limits the TCP connections that a node forwards at the same time, and decides which one to evict for a new one.
 //!
-//! One [`ConnectionTable`] serves all published ports of a node, so that no single port or client can keep the others
-//! out. Nothing is reserved: shares only matter once the table is full. For each connection the table keeps a handle
-//! with which the caller can close it and tell when its last byte was sent. The table knows nothing of sockets.
+//! One [`ConnectionTable`] serves all published ports of a node, so that no single port or client can starve the
+//! others. Nothing is reserved: shares only matter once the table is full. For each connection the table keeps a handle
+//! with which the caller can close it and find out when its last byte was sent. The table knows nothing of sockets.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -90,7 +91,7 @@ impl<T> ConnectionTable<T> {
     /// any. `used` returns the time at which the last byte of a connection was sent in either direction.
     ///
     /// If the table is full, a connection whose client exceeds its share is closed, else one whose port does, else any;
-    /// among these the one that has been silent longest. A connection with recent traffic is closed only for one with a
+    /// among these the one that has been idle longest. A connection with recent traffic is closed only for one with a
     /// smaller excess.
     pub fn add(
         &mut self,
@@ -100,10 +101,12 @@ impl<T> ConnectionTable<T> {
         now: Time,
     ) -> Result<(ConnectionId, Option<T>), Full> {
         let client = client_key(client);
-        let evicted = match self.open.len() < self.max {
-            true => None,
-            false => Some(self.evict(port, client, used, now).ok_or(Full)?),
+        let evicted = if self.open.len() < self.max {
+            None
+        } else {
+            Some(self.evict(port, client, used, now).ok_or(Full)?)
         };
+
         let id = ConnectionId(self.next);
         self.next += 1;
         self.open.insert(
@@ -131,6 +134,7 @@ impl<T> ConnectionTable<T> {
         Some(handle)
     }
 
+    /// Removes a connection in favour of a new one from `client` to `port`, and returns its handle.
     fn evict(
         &mut self,
         port: u16,
@@ -138,34 +142,34 @@ impl<T> ConnectionTable<T> {
         used: impl Fn(&T) -> Time,
         now: Time,
     ) -> Option<T> {
-        let (candidates, since) = &self.candidates;
-        if *since + CANDIDATES_AGE_MAX <= now
-            || !candidates.iter().any(|id| self.open.contains_key(id))
-        {
+        let (candidates, chosen_at) = &self.candidates;
+        let is_stale = *chosen_at + CANDIDATES_AGE_MAX <= now
+            || !candidates.iter().any(|id| self.open.contains_key(id));
+        if is_stale {
             self.candidates = (self.eviction_candidates(&used), now);
         }
-        let excess = self.excess(port, client, 1);
-        let is_evictable = |id: &ConnectionId| {
-            self.open.get(id).is_some_and(|open| {
-                used(&open.handle) + EVICTABLE_IDLE_MIN <= now
-                    || self.excess(open.port, open.client, 0) > excess
-            })
-        };
-        let index = self.candidates.0.iter().position(is_evictable)?;
+
+        let new_excess = self.excess(port, client, 1);
+        let index = self.candidates.0.iter().position(|id| {
+            let Some(open) = self.open.get(id) else {
+                return false;
+            };
+            let is_idle = used(&open.handle) + EVICTABLE_IDLE_MIN <= now;
+            is_idle || self.excess(open.port, open.client, 0) > new_excess
+        })?;
+
         let id = self.candidates.0.remove(index)?;
         self.remove(id)
     }
 
     /// Returns the eviction candidates in order.
     fn eviction_candidates(&self, used: impl Fn(&T) -> Time) -> VecDeque<ConnectionId> {
-        let rank = |(id, open): (&ConnectionId, &Connection<T>)| {
-            (
-                std::cmp::Reverse(self.excess(open.port, open.client, 0)),
-                used(&open.handle),
-                *id,
-            )
-        };
-        let mut ranked: Vec<_> = self.open.iter().map(rank).collect();
+        let mut ranked = Vec::with_capacity(self.open.len());
+        for (id, open) in &self.open {
+            let excess = self.excess(open.port, open.client, 0);
+            ranked.push((Reverse(excess), used(&open.handle), *id));
+        }
+
         if ranked.len() > CANDIDATES_MAX {
             ranked.select_nth_unstable(CANDIDATES_MAX);
             ranked.truncate(CANDIDATES_MAX);

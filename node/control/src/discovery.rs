@@ -2,7 +2,7 @@
 //! DNS names that it joined by, and which announcing nodes to dial.
 //!
 //! Known addresses are dialled by the transport itself. Announcements are not trusted: they only trigger a dial, and
-//! the handshake proves which node answers. An attacker on the link can therefore only cause dials, and these are
+//! the handshake proves which node responds. An attacker on the link can therefore only cause dials, and these are
 //! limited for each member and in total. Time and randomness are arguments.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -31,8 +31,9 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 const JITTER: Duration = Duration::from_millis(300);
 
 /// Delay of an announcement for each member without a permanent link; jitter may double it. Every node reads every
-/// announcement, and all workers of a star miss a lost manager at once. With this delay they send at most five a second
-/// in total. Managers are linked to all members and have no delay, so their workers still find them within a second.
+/// announcement, and all workers of a star detect a lost manager at the same time. With this delay they send at most
+/// five a second in total. Managers are linked to all members and have no delay, so their workers still find them
+/// within a second.
 const DELAY_PER_MEMBER: Duration = Duration::from_millis(200);
 
 /// Time in which an announcing node is dialled at most once. Its other announcements are dropped.
@@ -61,11 +62,11 @@ pub enum Event {
     Up(NodeId),
     /// The last connection to this node has ended.
     Down(NodeId),
-    /// An announcement arrived from the local link. Its content is not proven.
+    /// An announcement arrived from the local link. Its content is not authenticated.
     Announced {
         /// Node that the announcement names.
         node: NodeId,
-        /// Address at which the node is said to listen.
+        /// Address at which the node claims to listen.
         address: SocketAddr,
     },
 }
@@ -77,7 +78,7 @@ pub enum Action {
     Announce,
     /// Resolve the names that the node joined by, and dial the resulting addresses.
     ResolveNames,
-    /// Dial an address, regardless of which node answers.
+    /// Dial an address, regardless of which node responds.
     Dial(SocketAddr),
 }
 
@@ -133,18 +134,7 @@ impl Discovery {
     pub fn handle_event(&mut self, event: Event, now: Time) {
         match event {
             Event::Tick => {}
-            Event::Members { mut near, far } => {
-                near.remove(&self.me);
-                self.far = far;
-                if near
-                    .difference(&self.near)
-                    .any(|node| !self.linked.contains(node))
-                {
-                    self.on_member_missing(now);
-                }
-                self.dialled.retain(|node, _| near.contains(node));
-                self.near = near;
-            }
+            Event::Members { near, far } => self.set_members(near, far, now),
             Event::Up(node) => {
                 self.linked.insert(node);
             }
@@ -171,6 +161,19 @@ impl Discovery {
         }
     }
 
+    fn set_members(&mut self, mut near: BTreeSet<NodeId>, far: BTreeSet<NodeId>, now: Time) {
+        near.remove(&self.me);
+        self.far = far;
+
+        let mut added = near.difference(&self.near);
+        if added.any(|node| !self.linked.contains(node)) {
+            self.on_member_missing(now);
+        }
+
+        self.dialled.retain(|node, _| near.contains(node));
+        self.near = near;
+    }
+
     fn missing(&self) -> Missing {
         match (self.near.is_subset(&self.linked), self.linked.is_empty()) {
             (true, _) => Missing::None,
@@ -194,6 +197,7 @@ impl Discovery {
             Missing::Some if now.since(self.missing_since) > FAST_PERIOD => SLOW_INTERVAL,
             Missing::Some | Missing::All => FAST_INTERVAL,
         };
+
         if self.announce_at <= now {
             self.announce_at = now + interval + self.jitter() + self.delay();
             self.push_action(Action::Announce);
@@ -212,13 +216,18 @@ impl Discovery {
         {
             return;
         }
+
+        // An unknown node may have joined while this node was away, and may be the only one that is left. It is not
+        // needed while no member is missing.
         let is_known = self.near.contains(&node);
-        let due = match is_known {
-            true => self.dialled.get(&node).copied().unwrap_or(now),
-            // An unknown node may have joined while this node was away, and may be the only one that is left. A node
-            // that misses no member does not need it.
-            false if self.missing() == Missing::None => return,
-            false => self.dial_unknown_at,
+        if !is_known && self.missing() == Missing::None {
+            return;
+        }
+
+        let due = if is_known {
+            self.dialled.get(&node).copied().unwrap_or(now)
+        } else {
+            self.dial_unknown_at
         };
         while self.recent.front().is_some_and(|until| *until <= now) {
             self.recent.pop_front();
@@ -226,11 +235,13 @@ impl Discovery {
         if due > now || self.recent.len() >= DIALS_MAX {
             return;
         }
-        let again = now + DIAL_EVERY;
-        self.recent.push_back(again);
-        match is_known {
-            true => drop(self.dialled.insert(node, again)),
-            false => self.dial_unknown_at = again,
+
+        let next_dial = now + DIAL_EVERY;
+        self.recent.push_back(next_dial);
+        if is_known {
+            self.dialled.insert(node, next_dial);
+        } else {
+            self.dial_unknown_at = next_dial;
         }
         self.push_action(Action::Dial(address));
     }

@@ -1,8 +1,8 @@
-//! Lets a node drain itself before its daemon ends, and restores its availability when the daemon is back.
+//! Lets a node drain itself before its daemon exits, and restores its availability when the daemon is back.
 //!
-//! The node's record notes that the node drained itself: a label has its previous availability and the index of that
-//! very write. Whatever an operator writes later has another index, so managers can tell the two apart and keep the
-//! operator's choice.
+//! The node's record shows that the node drained itself: a label holds its previous availability and the index of the
+//! write that drained it. Any later write by an operator has another index, so managers can distinguish the two and
+//! keep the operator's choice.
 
 use std::time::Duration;
 
@@ -32,32 +32,32 @@ pub struct DrainStatus {
     pub availability: Option<Availability>,
     /// True if the record has the label [`LABEL`].
     pub is_marked: bool,
-    /// Number of the node's tasks that run or should run here. Only used once the daemon was told to end, like the next
-    /// field.
+    /// Number of the node's tasks that run or should run here. Like the next field, it is only used once the daemon was
+    /// told to exit.
     pub tasks: usize,
-    /// True if another node can take tasks.
+    /// True if another node can accept tasks.
     pub others: bool,
 }
 
-/// The reason why a daemon may end.
+/// The reason why a daemon may exit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DrainOutcome {
     /// No task is left on the node.
     Empty,
-    /// No other node can take the tasks, so they stay here, where they keep running without a daemon.
+    /// No other node can accept the tasks, so they stay here and keep running without a daemon.
     NoOtherNode,
-    /// The wait is over, with this number of tasks left.
+    /// The wait timed out with this number of tasks left.
     TimedOut(usize),
 }
 
 /// The state machine that drains a node and restores it.
 #[derive(Debug)]
 pub struct Drain {
-    /// End of the wait for tasks to move; `None` until the daemon is told to end.
+    /// Deadline for tasks to move; `None` until the daemon is told to exit.
     deadline: Option<Time>,
     /// Earliest time for the next request.
     next_request: Time,
-    /// True while a request has not been answered.
+    /// True while a request awaits its response.
     is_in_flight: bool,
 }
 
@@ -71,22 +71,24 @@ impl Drain {
         }
     }
 
-    /// Records that the daemon was told to end. It waits for its tasks to move, for at most `wait`.
+    /// Records that the daemon was told to exit. It waits for its tasks to move, for at most `wait`.
     pub fn leave(&mut self, wait: Duration, now: Time) {
         self.deadline = Some(now + wait);
         self.next_request = now;
     }
 
-    /// Returns whether the daemon was told to end.
+    /// Returns whether the daemon was told to exit.
     pub fn is_leaving(&self) -> bool {
         self.deadline.is_some()
     }
 
     /// Returns the request to send to a manager, if one is due. [`Drain::answered`] has to follow.
     pub fn poll(&mut self, status: DrainStatus, now: Time) -> Option<DrainRequest> {
-        let request = self
-            .needed_request(status)
-            .filter(|_| !self.is_in_flight && now >= self.next_request)?;
+        if self.is_in_flight || now < self.next_request {
+            return None;
+        }
+
+        let request = self.needed_request(status)?;
         self.is_in_flight = true;
         Some(request)
     }
@@ -101,18 +103,18 @@ impl Drain {
         }
     }
 
-    /// Records that the last request was answered or failed. Its effect, if any, shows in the node's record.
+    /// Records that the last request got a response or failed. Its effect, if any, shows in the node's record.
     pub fn answered(&mut self, now: Time) {
         self.is_in_flight = false;
         self.next_request = now + RETRY_INTERVAL;
     }
 
-    /// Returns the reason why the daemon may end now, or `None` if it was not told to end or still has to wait.
+    /// Returns the reason why the daemon may exit now, or `None` if it was not told to exit or still has to wait.
     pub fn outcome(&self, status: DrainStatus, now: Time) -> Option<DrainOutcome> {
         let deadline = self.deadline?;
         match status.availability {
             _ if status.tasks == 0 => Some(DrainOutcome::Empty),
-            // This does not apply to drained nodes: their tasks should leave even if no other node can take them yet.
+            // This does not apply to drained nodes: their tasks should leave even if no other node can accept them yet.
             Some(Availability::Active | Availability::Pause) | None if !status.others => {
                 Some(DrainOutcome::NoOtherNode)
             }
@@ -123,37 +125,37 @@ impl Drain {
 
     /// Returns the latest time at which to check again, if there is anything to wait for.
     pub fn poll_timeout(&self, status: DrainStatus) -> Option<Time> {
-        let next_request = self
-            .needed_request(status)
-            .filter(|_| !self.is_in_flight)
-            .map(|_| self.next_request);
+        let will_request = !self.is_in_flight && self.needed_request(status).is_some();
+        let next_request = will_request.then_some(self.next_request);
         [self.deadline, next_request].into_iter().flatten().min()
     }
 }
 
 /// Returns the new spec for the record of a node that sent `request`, or `None` if nothing changes.
 ///
-/// `json` and `index` are the spec and the index of the present record, and `next` is the index of the write. All other
-/// fields of the spec stay as they are.
+/// `json` and `index` are the spec and the index of the current record, and `next` is the index of the write. All other
+/// fields of the spec are unchanged.
 pub fn updated_spec(request: DrainRequest, json: &str, index: u64, next: u64) -> Option<String> {
     let mut spec = NodeSpec::read(json).ok()?;
+
     match request {
         DrainRequest::Drain if spec.availability == Availability::Drain => return None,
         DrainRequest::Drain => {
-            spec.labels.insert(
-                LABEL.to_owned(),
-                format!("{}@{next}", availability_name(spec.availability)),
-            );
+            let mark = format!("{}@{next}", availability_name(spec.availability));
+            spec.labels.insert(LABEL.to_owned(), mark);
             spec.availability = Availability::Drain;
         }
         DrainRequest::Resume => {
             let mark = spec.labels.remove(LABEL)?;
-            let before = mark.strip_suffix(&format!("@{index}"));
-            if let Some(before) = before.filter(|_| spec.availability == Availability::Drain) {
-                spec.availability = serde_json::from_value(before.into()).unwrap_or_default();
+            // Another index means that an operator has written the record since.
+            if let Some(previous) = mark.strip_suffix(&format!("@{index}"))
+                && spec.availability == Availability::Drain
+            {
+                spec.availability = serde_json::from_value(previous.into()).unwrap_or_default();
             }
         }
     }
+
     serde_json::to_string(&spec).ok()
 }
 

@@ -1,4 +1,4 @@
-//! Fault injection: switches that turn safety rules off, so that tests can prove that their checks notice.
+//! Fault injection: switches that turn safety rules off, so that tests can prove that their checks detect violations.
 //!
 //! The switches exist only in unit tests and with the feature `fault-injection`. In any other build [`Faults`] has no
 //! fields, and no rule can be turned off.

@@ -1,11 +1,11 @@
-//! What the checks of `shoal status` find: problems, which fail it and reach the webhook, and notes, which do neither.
+//! The findings of `shoal status`. Problems make it fail and are sent to the webhook; notes do neither.
 
 pub use shoal_protocol::status::Problem;
 
-/// Start of the keys of problems that only the affected node knows of, such as its full disk.
+/// Key prefix of problems that only the affected node knows of, such as its full disk.
 pub const LOCAL: &str = "local/";
 
-/// Start of the keys of things that have happened, such as a promotion. The webhook hears of them at once, and of no end.
+/// Key prefix of events, such as a promotion. An event is sent to the webhook at once, and is never resolved.
 pub const EVENT: &str = "event/";
 
 /// Upper bound on the bytes of a cause that is stored or sent.
@@ -16,7 +16,7 @@ const LINE_BYTES_MAX: usize = 600;
 pub struct Findings {
     /// Conditions that make the cluster unhealthy.
     pub problems: Vec<Problem>,
-    /// Facts that an operator should know, but that are no fault.
+    /// Facts that an operator should know, but that are not faults.
     pub notes: Vec<String>,
 }
 
@@ -31,9 +31,9 @@ impl Findings {
 
     /// Adds problems of one kind that only this node knows of.
     pub fn local(&mut self, kind: &str, messages: impl IntoIterator<Item = String>) {
-        messages
-            .into_iter()
-            .for_each(|message| self.problem(format!("{LOCAL}{kind}"), message));
+        for message in messages {
+            self.problem(format!("{LOCAL}{kind}"), message);
+        }
     }
 
     /// Adds a note.
@@ -45,5 +45,6 @@ impl Findings {
 /// Returns a text, which a task or another node may have written, as one line of limited length.
 pub fn one_line(text: &str) -> String {
     let end = text.floor_char_boundary(LINE_BYTES_MAX);
-    text[..end].replace(char::is_control, " ") + if end < text.len() { "…" } else { "" }
+    let ellipsis = if end < text.len() { "…" } else { "" };
+    text[..end].replace(char::is_control, " ") + ellipsis
 }

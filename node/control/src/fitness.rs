@@ -1,9 +1,9 @@
 //! Decides whether a node can work, from the checks of its disks and its container runtime.
 //!
-//! A node that answers pings may still be unable to run a task. It then reports an [`Impairment`] in its status, and is
-//! *unfit*: it gets no new tasks, holds no leases and keeps no standby copies. Its stateless tasks move, and a standby
-//! may take over from its volumes. The models are Elasticsearch's file system health check and CockroachDB's detection
-//! of disk stalls.
+//! A node that responds to pings may still be unable to run a task. It then reports an [`Impairment`] in its status,
+//! and is *unfit*: it gets no new tasks, holds no leases and keeps no standby copies. Its stateless tasks move, and its
+//! volumes may fail over to their standbys. The models are Elasticsearch's file system health check and CockroachDB's
+//! detection of disk stalls.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use shoal_protocol::{NodeId, WallTime};
 
 use crate::store::Store;
 
-/// Interval of the checks. One that has not ended within it counts as failed, in each interval until it ends.
+/// Interval of the checks. A check that is still running counts as failed in each interval until it completes.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Number of failed checks in a row that make a node unfit. So a disk may stall for up to 20 s, as in CockroachDB.
@@ -23,7 +23,7 @@ const FAILURES_MIN: u32 = 4;
 /// Number of passed checks in a row that make it fit again.
 const PASSES_MIN: u32 = 3;
 
-/// The recent checks of this node. They are counted and not timed, so a stall of the daemon itself is no failure.
+/// The recent checks of this node. They are counted, not timed, so a stall of the daemon itself is not a failure.
 #[derive(Debug, Default)]
 pub(crate) struct Fitness {
     /// The failure that the last check found, with the time at which it was first found.
@@ -51,7 +51,7 @@ impl Fitness {
     fn count_failure(&mut self, failure: Impairment) -> bool {
         self.passes = 0;
         self.failures = self.failures.saturating_add(1);
-        // A disk that is full from the start probably was before, and the node must not pass for fit meanwhile.
+        // A disk that is full at startup was probably full before, and the node must not appear fit in the meantime.
         let was_full = !self.has_passed && failure.kind == ImpairmentKind::DiskFull;
         let is_confirmed = was_full || self.failures >= FAILURES_MIN || self.reported.is_some();
 
@@ -89,7 +89,7 @@ impl Fitness {
         true
     }
 
-    /// Notes that the machine shuts down. A fault that is already reported stays, as it says more.
+    /// Records that the machine is shutting down. A fault that is already reported stays, as it is more informative.
     pub(crate) fn shut_down(&mut self, now: WallTime) {
         self.reported.get_or_insert_with(|| Impairment {
             kind: ImpairmentKind::ShuttingDown,
@@ -117,8 +117,8 @@ pub fn fault(store: &Store, node: NodeId) -> Option<&Impairment> {
     impairment(store, node).filter(|impairment| impairment.kind.is_fault())
 }
 
-/// Returns false if a node reports that its disk stores nothing. It then responds as a voter, but grants no lease and
-/// acknowledges no write.
+/// Returns false if a node reports that its disk fails to store anything. It then responds as a voter, but grants no
+/// lease and acknowledges no write.
 pub fn can_vote(store: &Store, node: NodeId) -> bool {
     !impairment(store, node).is_some_and(|impairment| impairment.blocks_store)
 }
@@ -151,8 +151,8 @@ pub fn is_stateless(template: &TaskTemplate, report: Option<&TaskReport>) -> boo
         && !report.is_some_and(|report| report.keeps_data)
 }
 
-/// Returns whether a task leaves an unfit node: it would start elsewhere at once if the node were lost, and leaves no
-/// volume behind.
+/// Returns whether a task is moved off an unfit node: it would start elsewhere at once if the node were lost, and it
+/// leaves no volume behind.
 pub fn is_movable(
     spec: &ServiceSpec,
     template: &TaskTemplate,
@@ -162,11 +162,11 @@ pub fn is_movable(
         return false;
     }
 
-    let unnamed = report.and_then(|report| report.unnamed_volumes.as_ref());
+    let anonymous = report.and_then(|report| report.unnamed_volumes.as_ref());
     let keeps_volumes =
-        unnamed.is_some_and(|volumes| volumes.values().any(|name| !name.is_empty()));
-    let patience = OnNodeLoss::effective(&spec.labels, true).timeout(false);
-    is_stateless(template, report) && !keeps_volumes && patience == Some(Duration::ZERO)
+        anonymous.is_some_and(|volumes| volumes.values().any(|name| !name.is_empty()));
+    let grace_period = OnNodeLoss::effective(&spec.labels, true).timeout(false);
+    is_stateless(template, report) && !keeps_volumes && grace_period == Some(Duration::ZERO)
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Connection tracking for UDP: groups datagrams into flows, expires idle flows, and evicts one when the table is full.
 //!
 //! UDP has no connections, so a flow consists of all datagrams between one client and one published port until both
-//! sides are silent. One [`Flows`] serves a node. The caller chooses the backend, and [`Flows`] keeps the caller's
+//! sides are idle. One [`Flows`] serves a node. The caller chooses the backend, and [`Flows`] keeps the caller's
 //! handle to it for each flow; the caller has to close every handle that is returned or dropped here. This module knows
 //! nothing of sockets.
 
@@ -17,17 +17,16 @@ use crate::quota::{Limits, Quota};
 use crate::routes::Route;
 
 /// Upper bound on the flows of a node. At this limit a new flow evicts one of a client that has more than 1/8 of them,
-/// its own client first, or else of any client. Among these, the oldest flow without an answer from its backend is
-/// evicted, or else the oldest one. So flows with forged client addresses, which no backend answers, only evict each
-/// other. The limit is lower than the number of streams on a link to another node, which leaves some for TCP
+/// its own client first, or else of any client. Among these, the oldest flow without a response from its backend is
+/// evicted, or else the oldest one. So flows with forged client addresses, to which no backend responds, only evict
+/// each other. The limit is lower than the number of streams on a link to another node, which leaves some for TCP
 /// connections.
 pub const FLOWS_MAX: usize = 1024;
 
-/// Time without datagrams after which a flow ends if its backend never answered. Source: Linux,
-/// `nf_conntrack_udp_timeout`.
+/// Idle timeout of a flow whose backend has never responded. Source: Linux, `nf_conntrack_udp_timeout`.
 pub const UNANSWERED_IDLE_MAX: Duration = Duration::from_secs(30);
 
-/// Time without datagrams in either direction after which an answered flow ends. Sources: Linux,
+/// Idle timeout of a flow whose backend has responded. Datagrams in either direction reset it. Sources: Linux,
 /// `nf_conntrack_udp_timeout_stream`; RFC 4787, REQ-5, which asks for at least this.
 pub const ANSWERED_IDLE_MAX: Duration = Duration::from_secs(120);
 
@@ -38,8 +37,8 @@ pub struct FlowKey {
     pub port: u16,
     /// Address and port of the client.
     pub client: SocketAddr,
-    /// Address of this node to which the client sends, and from which it expects answers; `None` if the node has only
-    /// one.
+    /// Address of this node to which the client sends, and from which it expects responses; `None` if the node has
+    /// only one.
     pub local: Option<IpAddr>,
 }
 
@@ -51,7 +50,7 @@ pub struct FlowId(u64);
 #[derive(Debug)]
 pub struct Flows<T> {
     flows: BTreeMap<FlowKey, Flow<T>>,
-    /// Flows in eviction order: those without an answer first, then by the time of their last datagram.
+    /// Flows in eviction order: those without a response first, then by the time of their last datagram.
     order: BTreeSet<(bool, Time, FlowKey)>,
     client_quota: Quota<IpAddr>,
     max: usize,
@@ -67,14 +66,25 @@ struct Flow<T> {
     upstream: T,
 }
 
+impl<T> Flow<T> {
+    fn is_expired(&self, now: Time) -> bool {
+        let idle_max = if self.answered {
+            ANSWERED_IDLE_MAX
+        } else {
+            UNANSWERED_IDLE_MAX
+        };
+        self.used + idle_max <= now
+    }
+}
+
 /// The meaning of a datagram from a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Answer {
-    /// The first answer of the flow.
+    /// The first response of the flow.
     First,
-    /// A later answer of the flow.
+    /// A later response of the flow.
     Subsequent,
-    /// The flow has ended, so the answer should be dropped.
+    /// The flow has ended, so the response should be dropped.
     Late,
 }
 
@@ -82,7 +92,7 @@ pub enum Answer {
 /// connection or flow to the task failed recently.
 ///
 /// Flows stay on suspect nodes. Moving a flow breaks stateful protocols, and a suspect node is soon either alive again
-/// or found dead.
+/// or declared down.
 pub fn keeps_backend(task: TaskId, route: &Route, balancer: &Balancer, now: Time) -> bool {
     route.backends.contains_key(&task) && !balancer.is_ejected(task, now)
 }
@@ -124,13 +134,14 @@ impl<T> Flows<T> {
             self.remove(key);
             return None;
         }
+
         let flow = self.flows.get_mut(key)?;
         touch(&mut self.order, key, flow, now, flow.answered);
         Some((flow.id, &flow.upstream))
     }
 
     /// Starts a flow to `task`. `upstream` creates the handle; it gets the flow's ID, which later reports on the flow
-    /// need. Returns the flows that ended: the client's previous one, and the one that made room.
+    /// need. Returns the flows that ended: the client's previous one, and the one that was evicted.
     pub fn begin(
         &mut self,
         key: FlowKey,
@@ -140,15 +151,17 @@ impl<T> Flows<T> {
     ) -> Ended<T> {
         let id = FlowId(self.next);
         self.next += 1;
+        let client = client_key(key.client.ip());
+
         let before = self.remove(&key);
-        let evicted = match self.flows.len() < self.max {
-            true => None,
-            false => self
-                .eviction_candidate(client_key(key.client.ip()))
-                .and_then(|flow| self.remove(&flow)),
+        let evicted = if self.flows.len() < self.max {
+            None
+        } else {
+            self.eviction_candidate(client)
+                .and_then(|flow| self.remove(&flow))
         };
-        self.client_quota
-            .force_acquire(&client_key(key.client.ip()), 1);
+
+        self.client_quota.force_acquire(&client, 1);
         self.order.insert((false, now, key));
         self.flows.insert(
             key,
@@ -168,6 +181,7 @@ impl<T> Flows<T> {
         let Some(flow) = self.flows.get_mut(key).filter(|flow| flow.id == id) else {
             return Answer::Late;
         };
+
         let answer = if flow.answered {
             Answer::Subsequent
         } else {
@@ -179,7 +193,9 @@ impl<T> Flows<T> {
 
     /// Ends a flow and returns its handle; `None` if it has already ended.
     pub fn end(&mut self, key: &FlowKey, id: FlowId) -> Option<T> {
-        self.flows.get(key).filter(|flow| flow.id == id)?;
+        if self.flows.get(key)?.id != id {
+            return None;
+        }
         self.remove(key)
     }
 
@@ -194,20 +210,12 @@ impl<T> Flows<T> {
         keys.iter().filter_map(|key| self.remove(key)).collect()
     }
 
-    /// Ends the flows that have been silent for too long.
+    /// Ends the flows that have been idle for too long.
     pub fn expire(&mut self, now: Time) -> Vec<T> {
-        let is_idle = |flow: &Flow<T>| {
-            let idle_max = if flow.answered {
-                ANSWERED_IDLE_MAX
-            } else {
-                UNANSWERED_IDLE_MAX
-            };
-            flow.used + idle_max <= now
-        };
         let keys: Vec<FlowKey> = self
             .flows
             .iter()
-            .filter(|(_, flow)| is_idle(flow))
+            .filter(|(_, flow)| flow.is_expired(now))
             .map(|(key, _)| *key)
             .collect();
         keys.iter().filter_map(|key| self.remove(key)).collect()
@@ -220,10 +228,12 @@ impl<T> Flows<T> {
         } else {
             self.client_quota.source_over_share().copied()
         };
+
         let mut keys = self.order.iter().map(|(.., key)| *key);
-        keys.find(|key| {
-            over_share.is_none_or(|over_share| client_key(key.client.ip()) == over_share)
-        })
+        match over_share {
+            Some(client) => keys.find(|key| client_key(key.client.ip()) == client),
+            None => keys.next(),
+        }
     }
 
     fn remove(&mut self, key: &FlowKey) -> Option<T> {
@@ -243,6 +253,7 @@ pub struct Ended<T> {
     pub evicted: Option<T>,
 }
 
+/// Records a datagram of a flow, and updates the flow's place in the eviction order.
 fn touch<T>(
     order: &mut BTreeSet<(bool, Time, FlowKey)>,
     key: &FlowKey,
@@ -251,7 +262,8 @@ fn touch<T>(
     answered: bool,
 ) {
     order.remove(&(flow.answered, flow.used, *key));
-    (flow.used, flow.answered) = (flow.used.max(now), answered);
+    flow.used = flow.used.max(now);
+    flow.answered = answered;
     order.insert((flow.answered, flow.used, *key));
 }
 

@@ -1,9 +1,9 @@
-//! Decides whether a peer that is in no cluster creates one. `docs/design/peers.md` has the reasons.
+//! Decides whether a peer that is in no cluster bootstraps one. `docs/design/peers.md` has the reasons.
 //!
 //! Each peer polls all of its seeds, and tells the peers that poll it which nodes it found there. A cluster is created
-//! only if *every* seed answers that it is in none and has found the same nodes, and no member of an existing cluster
-//! is calling. Of the seeds with `bootstrap-expect`, the one with the lowest ID creates it. The others then find a
-//! member among their seeds.
+//! only if *every* seed responds that it is in none and has found the same nodes, and no member of an existing cluster
+//! is dialling this node. Of the seeds with `bootstrap-expect`, the one with the lowest ID, the *founder*, creates it.
+//! The others then find a member among their seeds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -11,11 +11,12 @@ use std::time::Duration;
 
 use shoal_protocol::{NodeId, Time};
 
-/// The lowest number of founders. A single one that was wiped could not learn that it had founded a cluster before.
+/// The lowest value of `bootstrap-expect`. A single seed that was wiped could not learn that it had bootstrapped a
+/// cluster before.
 pub const FOUNDERS_MIN: usize = 2;
 
-/// Time for which an address stays a seed after its name has last resolved to it. The node there may be founding a
-/// cluster on the strength of this one's answer.
+/// Time for which an address stays a seed after its name has last resolved to it. The node there may be bootstrapping
+/// a cluster based on this node's response.
 const SEED_MEMORY: Duration = Duration::from_secs(60);
 
 /// Time for which the founder listens before it creates a cluster. It is longer than the longest backoff with which
@@ -28,7 +29,7 @@ const MEMBER_MEMORY: Duration = Duration::from_secs(30);
 /// Upper bound on the members that are remembered. One is enough to prevent a cluster, so more are ignored.
 const MEMBERS_MAX: usize = 8;
 
-/// What was found at the address of a seed, if it is no member of a cluster with the same secret.
+/// What was found at the address of a seed, unless it is a member of a cluster with the same secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
     /// This node itself.
@@ -42,14 +43,14 @@ pub enum Answer {
         /// True if the node has `bootstrap-expect`.
         may_found: bool,
     },
-    /// Nothing that can be relied on, and why. There may be a cluster.
+    /// No reliable response, with the reason. There may be a cluster.
     Unknown(String),
 }
 
 /// The reason why a peer does not create a cluster now.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Wait {
-    /// A member of a cluster has called this node, or has answered it.
+    /// A member of a cluster has dialled this node, or has responded to it.
     #[error(
         "not creating a cluster, because the node at {address} is a member of an existing one; to join that cluster, \
          use its cluster secret, and run 'shoal recover' there if it has lost its quorum; to start a new cluster, run \
@@ -67,7 +68,7 @@ pub enum Wait {
         /// What happened there.
         reason: String,
     },
-    /// The seeds are too few.
+    /// There are too few seeds.
     #[error(
         "waiting for {expected} seeds (bootstrap-expect), but the addresses in 'join' lead to {found}; check \
          'join', and that advertise-addr is not the address of another seed"
@@ -75,10 +76,10 @@ pub enum Wait {
     Founders {
         /// Number of nodes at the addresses of the seeds.
         found: usize,
-        /// Number of founders that was asked for.
+        /// The value of `bootstrap-expect`.
         expected: usize,
     },
-    /// A seed has an obstacle of its own.
+    /// A seed is itself waiting.
     #[error(
         "waiting for the seed {address}, which is waiting too; run 'shoal node ls' there to see why"
     )]
@@ -121,7 +122,7 @@ pub enum Wait {
 #[derive(Debug)]
 pub struct Founding {
     me: NodeId,
-    /// The number of founders; `None` if this node only joins.
+    /// The value of `bootstrap-expect`; `None` if this node only joins.
     expected: Option<usize>,
     started: Time,
     /// The addresses of the seeds, each with the time at which it was last resolved.
@@ -155,8 +156,8 @@ impl Founding {
         self.found.clear();
     }
 
-    /// Takes the addresses to which all seeds resolve now. Returns the addresses to ask: the seeds, and the members
-    /// that have called.
+    /// Records the addresses to which the seeds resolve now. Returns the addresses to poll: the seeds, and the members
+    /// that have dialled this node.
     pub fn begin_round(
         &mut self,
         resolved: impl IntoIterator<Item = SocketAddr>,
@@ -177,15 +178,16 @@ impl Founding {
             .collect()
     }
 
-    /// Takes the answer of each of those addresses. Succeeds if this node has to create the cluster, before it answers
-    /// anybody else.
+    /// Evaluates the response from each of those addresses. Succeeds if this node has to create the cluster, which it
+    /// must do before it responds to any other node.
     pub fn end_round(
         &mut self,
-        answers: &BTreeMap<SocketAddr, Answer>,
+        responses: &BTreeMap<SocketAddr, Answer>,
         now: Time,
     ) -> Result<(), Wait> {
+        // Cleared first, so that it is empty if there may be a cluster.
         self.found.clear();
-        self.found = self.nodes_at_seeds(answers)?;
+        self.found = self.nodes_at_seeds(responses)?;
 
         let expected = self.expected.unwrap_or(0).max(FOUNDERS_MIN);
         if self.expected.is_some() && self.found.len() < expected {
@@ -193,12 +195,12 @@ impl Founding {
             return Err(Wait::Founders { found, expected });
         }
 
-        let (founder, address) = self.founder(answers).ok_or(Wait::NoFounder)?;
-        self.check_agreement(answers)?;
+        let (founder, address) = self.founder(responses).ok_or(Wait::NoFounder)?;
+        self.check_agreement(responses)?;
         if founder != self.me {
             return Err(Wait::Founder { address });
         }
-        if !self.is_seed_now(answers) {
+        if !self.is_seed_now(responses) {
             return Err(Wait::NotASeed);
         }
         if now.since(self.started) < LISTEN_PERIOD {
@@ -215,23 +217,23 @@ impl Founding {
     /// Returns the nodes at all seeds, unless there may be a cluster.
     fn nodes_at_seeds(
         &self,
-        answers: &BTreeMap<SocketAddr, Answer>,
+        responses: &BTreeMap<SocketAddr, Answer>,
     ) -> Result<BTreeSet<NodeId>, Wait> {
         let mut found = BTreeSet::new();
         for &address in self.seeds.keys() {
-            let reason = match answers.get(&address) {
-                Some(Answer::Me) => {
-                    found.insert(self.me);
-                    continue;
+            let node = match responses.get(&address) {
+                Some(Answer::Me) => self.me,
+                Some(Answer::Waiting { node, .. }) => *node,
+                Some(Answer::Unknown(reason)) => {
+                    let reason = reason.clone();
+                    return Err(Wait::Seed { address, reason });
                 }
-                Some(Answer::Waiting { node, .. }) => {
-                    found.insert(*node);
-                    continue;
+                None => {
+                    let reason = "it was not asked".to_owned();
+                    return Err(Wait::Seed { address, reason });
                 }
-                Some(Answer::Unknown(reason)) => reason.clone(),
-                None => "it was not asked".to_owned(),
             };
-            return Err(Wait::Seed { address, reason });
+            found.insert(node);
         }
 
         match self.members.keys().next() {
@@ -241,20 +243,23 @@ impl Founding {
     }
 
     /// Returns the seed with the lowest ID among those that may create a cluster.
-    fn founder(&self, answers: &BTreeMap<SocketAddr, Answer>) -> Option<(NodeId, SocketAddr)> {
-        let candidates = answers.iter().filter_map(|(address, answer)| match answer {
-            Answer::Me => self.expected.map(|_| (self.me, *address)),
-            Answer::Waiting {
-                node, may_found, ..
-            } => may_found.then_some((*node, *address)),
-            Answer::Unknown(_) => None,
-        });
+    fn founder(&self, responses: &BTreeMap<SocketAddr, Answer>) -> Option<(NodeId, SocketAddr)> {
+        let candidates = responses
+            .iter()
+            .filter_map(|(address, response)| match response {
+                Answer::Me => self.expected.is_some().then_some((self.me, *address)),
+                Answer::Waiting {
+                    node, may_found, ..
+                } => may_found.then_some((*node, *address)),
+                Answer::Unknown(_) => None,
+            });
         candidates.min()
     }
 
-    fn check_agreement(&self, answers: &BTreeMap<SocketAddr, Answer>) -> Result<(), Wait> {
-        for (&address, answer) in answers {
-            let Answer::Waiting { found, .. } = answer else {
+    /// Fails unless every other seed has found the same nodes as this one.
+    fn check_agreement(&self, responses: &BTreeMap<SocketAddr, Answer>) -> Result<(), Wait> {
+        for (&address, response) in responses {
+            let Answer::Waiting { found, .. } = response else {
                 continue;
             };
             if found.is_empty() {
@@ -268,9 +273,9 @@ impl Founding {
     }
 
     /// Returns true if a seed has resolved to this node in this round, and not only in an earlier one.
-    fn is_seed_now(&self, answers: &BTreeMap<SocketAddr, Answer>) -> bool {
+    fn is_seed_now(&self, responses: &BTreeMap<SocketAddr, Answer>) -> bool {
         self.seeds.iter().any(|(address, resolved)| {
-            *resolved == self.resolved_at && answers.get(address) == Some(&Answer::Me)
+            *resolved == self.resolved_at && responses.get(address) == Some(&Answer::Me)
         })
     }
 }

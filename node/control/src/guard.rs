@@ -1,5 +1,5 @@
-//! The facts of a guarded update that both the orchestrator and the table of routes need: whether one is in progress,
-//! and what front doors have found out about its tasks.
+//! The state of a guarded update that both the orchestrator and the routing table need: whether one is in progress,
+//! and the verdicts of the ingress nodes on its tasks.
 
 use std::collections::BTreeMap;
 
@@ -22,13 +22,13 @@ pub fn verdicts(service: ServiceId, store: &Store) -> Option<Verdicts> {
         return None;
     }
 
-    let front_doors = front_doors(store);
-    if front_doors.is_empty() {
+    let ingress_nodes = front_doors(store);
+    if ingress_nodes.is_empty() {
         return None;
     }
 
     let mut verdicts = Verdicts::new();
-    let statuses = front_doors
+    let statuses = ingress_nodes
         .into_iter()
         .filter_map(|node| store.node_status(node));
     for (task, verdict) in statuses.flat_map(|status| &status.verdicts) {

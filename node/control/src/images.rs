@@ -1,10 +1,10 @@
 //! Image garbage collection: decides which images a node removes, because they have been unused for long or because
 //! disk space is low.
 //!
-//! An image is in use if a container has it, or a version of a service that may start on this node: the current one, or
-//! the one that a rollback restores. An image that a user added is kept until a task has used it. Images that did not
-//! come from a registry may exist nowhere else, so they are kept unless the policy allows their removal. Those that a
-//! deployment has built can be built again, and count as pulled.
+//! An image is in use if a container uses it, or a version of a service that may start on this node: the current one,
+//! or the one that a rollback restores. An image that a user added is kept until a task has used it. Images that did
+//! not come from a registry may exist nowhere else, so they are kept unless the policy allows their removal. Those that
+//! a deployment has built can be rebuilt, and count as pulled.
 //!
 //! This module does not know which images share layers. So it picks one image at a time, and the caller asks again with
 //! the new free space.
@@ -27,7 +27,7 @@ pub mod spares;
 /// The policy for image garbage collection.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct GcPolicy {
-    /// Time for which an unused image is kept; `None` means for ever.
+    /// Time for which an unused image is kept; `None` means forever.
     pub retention: Option<Duration>,
     /// Percentage of the disk to keep free. Below it, unused images are removed at once. 0 disables this rule.
     pub free_percent: u64,
@@ -97,6 +97,13 @@ impl GcPolicy {
     }
 }
 
+impl Usage {
+    /// Reports whether the policy allows the image to be removed once it is unused.
+    fn is_removable(&self, policy: &GcPolicy) -> bool {
+        self.was_needed && (self.is_pulled || self.is_built || policy.removes_loaded)
+    }
+}
+
 impl DiskSpace {
     fn free_percent(self) -> u64 {
         let percent = u128::from(self.free) * 100 / u128::from(self.total.max(1));
@@ -111,6 +118,7 @@ impl ServiceImages {
         if store.unreadable_services().next().is_some() {
             return None;
         }
+
         let mut images = Self::default();
         for (_, service, spec) in store.services() {
             images.present.extend(images_of(spec));
@@ -122,7 +130,7 @@ impl ServiceImages {
     /// Returns the references of the images that services need, or may need after a rollback.
     pub fn references(self) -> BTreeSet<String> {
         let mut references = self.present;
-        // The spec was read before it was stored.
+        // Each spec was parsed successfully before it was stored.
         let previous = self
             .previous
             .iter()
@@ -132,7 +140,7 @@ impl ServiceImages {
     }
 }
 
-/// Returns the names of a container's image that fix its content, so that any node can be asked for it: a reference
+/// Returns the names of a container's image that pin its content, so that it can be fetched from any node: a reference
 /// with a digest, or the IDs of a loaded image. Empty if it is named only by a tag.
 pub fn pins(container: &ContainerSpec) -> Vec<&str> {
     let ids = container.image_ids();
@@ -159,11 +167,12 @@ fn images_of(spec: &ServiceSpec) -> Vec<String> {
         .collect()
 }
 
-/// Notes for each image whether it is needed now.
+/// Records for each image whether it is needed now.
 pub fn mark_needed(images: &mut BTreeMap<String, Usage>, needed: &BTreeSet<String>, now: WallTime) {
     for (id, usage) in images {
         if needed.contains(id) {
-            (usage.was_needed, usage.idle_since) = (true, None);
+            usage.was_needed = true;
+            usage.idle_since = None;
         } else if usage.idle_since.is_none_or(|since| since > now) {
             usage.idle_since = Some(now);
         }
@@ -177,19 +186,20 @@ pub fn next_to_remove(
     policy: &GcPolicy,
     now: WallTime,
 ) -> Option<(String, Reason)> {
-    let is_removable = |usage: &Usage| {
-        usage.was_needed && (usage.is_pulled || usage.is_built || policy.removes_loaded)
-    };
-    let idle = images.iter().filter(|(_, usage)| is_removable(usage));
-    let (since, id) = idle
+    let (idle_since, id) = images
+        .iter()
+        .filter(|(_, usage)| usage.is_removable(policy))
         .filter_map(|(id, usage)| Some((usage.idle_since?, id)))
         .min()?;
-    let unused = now.since(since);
-    let free = space.free_percent();
-    if policy.retention.is_some_and(|kept| unused >= kept) {
+
+    let unused = now.since(idle_since);
+    if policy
+        .retention
+        .is_some_and(|retention| unused >= retention)
+    {
         Some((id.clone(), Reason::Unused(unused)))
     } else if policy.is_low_on_space(space) {
-        Some((id.clone(), Reason::LowSpace(free)))
+        Some((id.clone(), Reason::LowSpace(space.free_percent())))
     } else {
         None
     }

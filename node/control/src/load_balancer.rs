@@ -1,9 +1,9 @@
-//! Load balancer: keeps the load and the failures of a published port's backends, by which [`shoal_balancer`] chooses
-//! one for each new connection.
+//! Load balancer: tracks the load and the failures of a published port's backends, from which [`shoal_balancer`]
+//! chooses one for each new connection.
 //!
-//! One [`Balancer`] serves one port. Its caller has to report every connection that it opens, ends or fails to open.
-//! The balancer does not know how backends are reached and does not judge nodes: the route tells which nodes are
-//! suspect.
+//! One [`Balancer`] serves one port. Its caller has to report every connection that it opens, closes or fails to open.
+//! The balancer does not know how backends are reached and does not track the health of nodes: the route says which
+//! nodes are suspect.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,8 +14,8 @@ use shoal_protocol::{NodeId, TaskId, Time};
 
 use crate::routes::{Backend, Route};
 
-/// The delay that each open connection is assumed to cause, as a port does not see responses. A backend that is 100 ms away
-/// is used once a near one has ten connections more.
+/// The delay that each open connection is assumed to cause, as a port does not see responses. A backend that is 100 ms
+/// away is used once a nearby one has ten more connections.
 const DELAY_PER_CONNECTION: Duration = Duration::from_millis(10);
 
 /// A backend is overdue while a connection has waited this long for its first byte. Then it may be hung or queueing, so
@@ -33,17 +33,17 @@ pub struct Balancer {
 struct BackendState {
     /// Connections that are open or being opened.
     open: u32,
-    /// The number of connections that wait for their first byte, by the time at which they began to.
+    /// The number of connections that wait for their first byte, by the time at which they started waiting.
     waiting: BTreeMap<Time, u32>,
     /// Number of ejections since the last successful connection.
     ejections: u32,
-    /// End of the present ejection.
+    /// End of the current ejection.
     ejected_until: Option<Time>,
 }
 
 impl Balancer {
-    /// Chooses a backend of `route` that is not in `tried`, or returns `None` if there is none. `distances` has the round
-    /// trips to other nodes.
+    /// Chooses a backend of `route` that is not in `tried`, or returns `None` if there is none. `distances` has the
+    /// round-trip times to other nodes.
     pub fn choose(
         &self,
         route: &Route,
@@ -58,6 +58,7 @@ impl Balancer {
             .iter()
             .filter(|(task, _)| !tried.contains(task))
             .collect();
+
         let describe = |&(&task, backend): &(&TaskId, &Backend)| {
             Some(Candidate {
                 tier: self.tier(task, backend, now),
@@ -67,6 +68,7 @@ impl Balancer {
                 latency: self.latency(task, now),
             })
         };
+
         shoal_balancer::choose(&untried, describe, rng).map(|(task, _)| **task)
     }
 
@@ -117,12 +119,13 @@ impl Balancer {
         if state.ejected_until.is_some_and(|until| now < until) {
             return false;
         }
+
         state.ejected_until = Some(now + ejection_time(state.ejections));
         state.ejections = state.ejections.saturating_add(1);
         true
     }
 
-    /// Forgets backends that are not in `route` any more and have no connections left.
+    /// Forgets backends that are no longer in `route` and have no connections left.
     pub fn retain(&mut self, route: &Route) {
         self.backends
             .retain(|task, state| state.open > 0 || route.backends.contains_key(task));

@@ -1,7 +1,7 @@
-//! Decides which logs of removed tasks a node gives up.
+//! Decides which logs of removed tasks a node evicts from its archive.
 //!
-//! The oldest must not simply go first: a crash loop would push out its own cause, and then the logs of all other
-//! services. So the service that takes the most room pays, and first with the repetitions of a loop.
+//! Evicting the oldest first would not do: a crash loop would push out the log of its own cause, and then the logs of
+//! all other services. So logs are evicted from the service that uses the most space, the repetitions of a loop first.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -12,13 +12,13 @@ use shoal_protocol::{ServiceId, TaskId, WallTime};
 const SERVICE_LOGS_MAX: usize = 500;
 /// What a log costs besides its bytes: a directory and the last blocks of two files.
 const OVERHEAD_BYTES: u64 = 12 << 10;
-/// Tasks of a slot form a series while each ends within this time after the one before.
+/// Tasks of a slot form a series as long as each exits within this time of the previous one.
 const SERIES_GAP: Duration = Duration::from_secs(10 * 60);
-/// Number of tasks at the start of a series that are no repetitions. A deployment or two may precede the first crash.
+/// Number of tasks at the start of a series that are not repetitions. A deployment or two may precede the first crash.
 const SERIES_HEAD: u32 = 5;
 /// Number of logs of the largest size that fill the archive.
 const LARGEST_LOGS: u64 = 32;
-/// Upper bound on one log whatever the policy, as it passes through memory.
+/// Upper bound on one log regardless of the policy, as it passes through memory.
 const LOG_BYTES_MAX: u64 = 32 << 20;
 
 /// The limits of a node's archive.
@@ -50,20 +50,23 @@ pub struct ArchivedLog {
 impl ArchivedLog {
     /// Returns the position that this log gets in an archive with these others.
     pub fn position_after<'a>(&self, others: impl IntoIterator<Item = &'a Self>) -> u32 {
-        let precedes = |other: &&Self| {
-            (other.service, &other.slot) == (self.service, &self.slot)
-                && other.ended < self.ended
-                && self.ended.since(other.ended) <= SERIES_GAP
-        };
         let last = others
             .into_iter()
-            .filter(precedes)
+            .filter(|other| self.continues_series_of(other))
             .max_by_key(|other| other.ended);
         last.map_or(0, |last| last.position.saturating_add(1))
     }
+
+    /// Reports whether `other` is a log of the same slot that ended at most [`SERIES_GAP`] before this one.
+    fn continues_series_of(&self, other: &Self) -> bool {
+        other.service == self.service
+            && other.slot == self.slot
+            && other.ended < self.ended
+            && self.ended.since(other.ended) <= SERIES_GAP
+    }
 }
 
-/// The logs of one service, in the order in which they are given up.
+/// The logs of one service, in eviction order.
 struct Share<'a> {
     logs: VecDeque<&'a ArchivedLog>,
     bytes: u64,
@@ -75,7 +78,7 @@ impl Policy {
         (self.bytes_max / LARGEST_LOGS).min(LOG_BYTES_MAX)
     }
 
-    /// Returns the tasks whose logs have to go for the rest to be within the limits.
+    /// Returns the tasks whose logs have to be evicted so that the rest is within the limits.
     pub fn excess<'a>(
         self,
         logs: impl IntoIterator<Item = &'a ArchivedLog>,
@@ -94,13 +97,13 @@ impl Policy {
         let mut shares: Vec<Share<'_>> = by_service.into_values().map(Share::new).collect();
         for share in &mut shares {
             while share.logs.len() > SERVICE_LOGS_MAX {
-                excess.extend(share.give_up());
+                excess.extend(share.evict());
             }
         }
 
         while shares.iter().map(|share| share.bytes).sum::<u64>() > self.bytes_max {
             let largest = shares.iter_mut().max_by_key(|share| share.bytes);
-            excess.extend(largest.and_then(Share::give_up));
+            excess.extend(largest.and_then(Share::evict));
         }
         excess
     }
@@ -108,7 +111,7 @@ impl Policy {
 
 impl<'a> Share<'a> {
     fn new(mut logs: Vec<&'a ArchivedLog>) -> Self {
-        // The newest log of a slot is what the next one continues its series from.
+        // The newest log of a slot is evicted late, because the next one continues its series from it.
         logs.sort_by_key(|log| log.ended);
         let newest: BTreeMap<&str, TaskId> =
             logs.iter().map(|log| (&*log.slot, log.task)).collect();
@@ -120,7 +123,7 @@ impl<'a> Share<'a> {
         }
     }
 
-    fn give_up(&mut self) -> Option<TaskId> {
+    fn evict(&mut self) -> Option<TaskId> {
         let log = self.logs.pop_front()?;
         self.bytes -= log.bytes + OVERHEAD_BYTES;
         Some(log.task)

@@ -11,8 +11,9 @@ const SIGNATURE: [u8; 12] = *b"\r\n\r\n\0\r\nQUIT\n";
 /// Version 2 with the command PROXY: the connection is forwarded for a client.
 const VERSION_2_PROXY: u8 = 0x21;
 
-/// Address families: TCP over IPv4 and TCP over IPv6.
-const TCP: (u8, u8) = (0x11, 0x21);
+/// Address families in a version 2 header.
+const TCP_OVER_IPV4: u8 = 0x11;
+const TCP_OVER_IPV6: u8 = 0x21;
 
 /// Returns the header to send before the first byte of `client`, which connected to `server`, an address of this node.
 ///
@@ -23,35 +24,53 @@ pub fn header(version: ProxyVersion, client: SocketAddr, server: SocketAddr) -> 
         (IpAddr::V6(from), IpAddr::V4(to)) => (from.into(), to.to_ipv6_mapped().into()),
         same => same,
     };
+    let from = SocketAddr::new(from, client.port());
+    let to = SocketAddr::new(to, server.port());
+
     match version {
-        ProxyVersion::V1 => {
-            let family = if from.is_ipv4() { "TCP4" } else { "TCP6" };
-            format!(
-                "PROXY {family} {from} {to} {} {}\r\n",
-                client.port(),
-                server.port()
-            )
-            .into_bytes()
-        }
-        ProxyVersion::V2 => {
-            let mut addresses = Vec::new();
-            for address in [from, to] {
-                match address {
-                    IpAddr::V4(address) => addresses.extend(address.octets()),
-                    IpAddr::V6(address) => addresses.extend(address.octets()),
-                }
-            }
-            addresses.extend(client.port().to_be_bytes());
-            addresses.extend(server.port().to_be_bytes());
-            let length = u16::try_from(addresses.len())
-                .expect("two addresses and two ports are at most 36 bytes");
-            let mut header = SIGNATURE.to_vec();
-            header.extend([VERSION_2_PROXY, if from.is_ipv4() { TCP.0 } else { TCP.1 }]);
-            header.extend(length.to_be_bytes());
-            header.extend(addresses);
-            header
+        ProxyVersion::V1 => text_header(from, to),
+        ProxyVersion::V2 => binary_header(from, to),
+    }
+}
+
+/// Returns a version 1 header. Both addresses are of the same family.
+fn text_header(from: SocketAddr, to: SocketAddr) -> Vec<u8> {
+    let family = if from.is_ipv4() { "TCP4" } else { "TCP6" };
+    let line = format!(
+        "PROXY {family} {} {} {} {}\r\n",
+        from.ip(),
+        to.ip(),
+        from.port(),
+        to.port()
+    );
+    line.into_bytes()
+}
+
+/// Returns a version 2 header. Both addresses are of the same family.
+fn binary_header(from: SocketAddr, to: SocketAddr) -> Vec<u8> {
+    let mut addresses = Vec::new();
+    for address in [from.ip(), to.ip()] {
+        match address {
+            IpAddr::V4(address) => addresses.extend(address.octets()),
+            IpAddr::V6(address) => addresses.extend(address.octets()),
         }
     }
+    addresses.extend(from.port().to_be_bytes());
+    addresses.extend(to.port().to_be_bytes());
+
+    let family = if from.is_ipv4() {
+        TCP_OVER_IPV4
+    } else {
+        TCP_OVER_IPV6
+    };
+    let length =
+        u16::try_from(addresses.len()).expect("two addresses and two ports are at most 36 bytes");
+
+    let mut header = SIGNATURE.to_vec();
+    header.extend([VERSION_2_PROXY, family]);
+    header.extend(length.to_be_bytes());
+    header.extend(addresses);
+    header
 }
 
 #[cfg(test)]

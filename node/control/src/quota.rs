@@ -37,10 +37,10 @@ pub struct Limits {
 
 impl Limits {
     /// Returns limits without a reserve for local users.
-    pub const fn new(total: usize, each: usize) -> Self {
+    pub const fn new(total: usize, per_source: usize) -> Self {
         Self {
             total,
-            per_source: each,
+            per_source,
             local_reserve: 0,
         }
     }
@@ -65,7 +65,7 @@ pub struct Quota<S> {
 }
 
 impl<S: Source> Quota<S> {
-    /// Returns a quota of which nothing is used.
+    /// Returns an unused quota.
     pub fn new(limits: Limits) -> Self {
         Self {
             limits,
@@ -89,23 +89,26 @@ impl<S: Source> Quota<S> {
     pub fn try_acquire(&mut self, source: &S, amount: usize) -> bool {
         let Limits {
             total,
-            local_reserve: own,
+            local_reserve,
             ..
         } = self.limits;
-        let is_left = self.total + amount <= total
-            && (source.is_local() || self.remote_total + amount <= total - own);
-        let fits = is_left && !self.exceeds(source, amount);
-        if fits {
-            self.force_acquire(source, amount);
+        let is_available = self.total + amount <= total
+            && (source.is_local() || self.remote_total + amount <= total - local_reserve);
+        if !is_available || self.exceeds(source, amount) {
+            return false;
         }
-        fits
+
+        self.force_acquire(source, amount);
+        true
     }
 
     /// Acquires an amount without checking the limits, for callers that enforce them by eviction.
     pub fn force_acquire(&mut self, source: &S, amount: usize) {
         *self.used.entry(source.clone()).or_default() += amount;
         self.total += amount;
-        self.remote_total += if source.is_local() { 0 } else { amount };
+        if !source.is_local() {
+            self.remote_total += amount;
+        }
     }
 
     /// Releases an amount that a source had acquired.
@@ -113,13 +116,17 @@ impl<S: Source> Quota<S> {
         let Some(used) = self.used.get_mut(source) else {
             return;
         };
+
         let amount = amount.min(*used);
         *used -= amount;
         if *used == 0 {
             self.used.remove(source);
         }
+
         self.total -= amount;
-        self.remote_total -= if source.is_local() { 0 } else { amount };
+        if !source.is_local() {
+            self.remote_total -= amount;
+        }
     }
 
     /// Returns whether a source would exceed its share if it acquired `more`.

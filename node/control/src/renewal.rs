@@ -1,7 +1,7 @@
 //! Certificate renewal: decides when a node requests its next certificate, and from which manager.
 //!
 //! A certificate is usually renewed because it will expire. It is renewed at once if its content is outdated, because
-//! the node was promoted or demoted, and if it ends later than it should, because a clock was wrong when it was issued.
+//! the node was promoted or demoted, or if it expires too late, because a clock was wrong when it was issued.
 //! Renewal starts long before a certificate expires, so a cluster may be without managers for weeks. Time, the
 //! reachable managers and randomness are arguments; the daemon issues and stores the certificates.
 //!
@@ -38,7 +38,7 @@ const NO_MANAGER_RETRY: Duration = Duration::from_secs(10);
 /// Tolerated difference between the clocks of the node that issued a certificate and of the node that has it.
 const SKEW: Duration = Duration::from_secs(3600);
 
-/// Smallest change of the wall clock that counts as setting it.
+/// Smallest jump of the wall clock that counts as a step.
 const CLOCK_STEP: Duration = Duration::from_secs(60);
 
 /// The expiry of a certificate, and the lifetime that the cluster gives to new ones.
@@ -59,8 +59,8 @@ impl Validity {
     }
 }
 
-/// Returns whether a new certificate may replace the present one. An expired one is accepted only if it expires later
-/// than the present one: this node's clock may be ahead, so that all certificates look expired.
+/// Returns whether a new certificate may replace the current one. An expired one is accepted only if it expires later
+/// than the current one: this node's clock may be ahead, so that all certificates look expired.
 pub fn may_replace(new: WallTime, present: WallTime, now: WallTime) -> bool {
     new > now.min(present)
 }
@@ -86,21 +86,18 @@ pub struct Renewal {
     /// Source of the last attempt, unless that succeeded.
     last_source: Option<Source>,
     is_in_flight: bool,
-    /// True if the content of the present certificate is outdated, for example because the node has another role now.
+    /// True if the content of the current certificate is outdated, for example because the node has another role now.
     outdated: bool,
 }
 
 impl Renewal {
-    /// Starts with the present certificate, which may have expired.
+    /// Starts with the current certificate, which may have expired.
     pub fn new(valid: Validity, seed: u64, now: Now) -> Self {
-        let random = StdRng::seed_from_u64(seed);
-        let next = now.time;
-        let clocks = now;
         Self {
-            random,
+            random: StdRng::seed_from_u64(seed),
             valid,
-            next,
-            clocks,
+            next: now.time,
+            clocks: now,
             failures: 0,
             last_source: None,
             is_in_flight: false,
@@ -108,13 +105,17 @@ impl Renewal {
         }
     }
 
-    /// Records the time, the lifetime of new certificates, and whether the present certificate is outdated. An outdated
-    /// certificate is renewed at once. If the wall clock was set, the expiry is checked at once.
+    /// Records the time, the lifetime of new certificates, and whether the current certificate is outdated. An outdated
+    /// certificate is renewed at once. If the wall clock was stepped, the expiry is checked at once.
     pub fn observe(&mut self, outdated: bool, lifetime: Duration, now: Now) {
         if (outdated && !self.outdated) || has_clock_stepped(self.clocks, now) {
-            (self.next, self.failures) = (now.time, 0);
+            self.next = now.time;
+            self.failures = 0;
         }
-        (self.outdated, self.valid.lifetime, self.clocks) = (outdated, lifetime, now);
+
+        self.outdated = outdated;
+        self.valid.lifetime = lifetime;
+        self.clocks = now;
     }
 
     /// Returns the source to request a certificate from, if a renewal is due. [`Renewal::renewed`] or
@@ -128,30 +129,36 @@ impl Renewal {
             self.next = now.time + CHECK_EVERY;
             return None;
         }
-        let source = self.choose(managers, signs);
-        match source {
-            Some(_) => (self.last_source, self.is_in_flight) = (source, true),
-            None => {
-                self.next = now.time
-                    + if self.outdated {
-                        OUTDATED_BACKOFF_MIN
-                    } else {
-                        NO_MANAGER_RETRY
-                    }
-            }
-        }
-        source
+
+        let Some(source) = self.choose(managers, signs) else {
+            let delay = if self.outdated {
+                OUTDATED_BACKOFF_MIN
+            } else {
+                NO_MANAGER_RETRY
+            };
+            self.next = now.time + delay;
+            return None;
+        };
+
+        self.last_source = Some(source);
+        self.is_in_flight = true;
+        Some(source)
     }
 
-    /// Records that a new certificate is in use, which ends at `expires`. If its content is outdated already,
+    /// Records that a new certificate is in use, which expires at `expires`. If its content is already outdated,
     /// [`Renewal::observe`] has to be called again.
     pub fn renewed(&mut self, expires: WallTime, now: Now) {
-        (self.valid.expires, self.outdated) = (expires, false);
+        self.valid.expires = expires;
+        self.outdated = false;
         if self.valid.is_renewal_due(now.wall) {
             // The issuer's clock differs from this node's, so back off and ask another manager.
+            tracing::debug!(%expires, "the new certificate is already due for renewal; backing off");
             return self.failed(now.time);
         }
-        (self.failures, self.last_source, self.is_in_flight) = (0, None, false);
+
+        self.failures = 0;
+        self.last_source = None;
+        self.is_in_flight = false;
         self.next = now.time + CHECK_EVERY;
     }
 
@@ -163,6 +170,7 @@ impl Renewal {
             (BACKOFF_MIN, BACKOFF_MAX)
         };
         let delay = backoff::exponential(min, max, self.failures);
+
         self.failures = self.failures.saturating_add(1);
         self.is_in_flight = false;
         self.next = now + delay + (delay / 4).mul_f64(self.random.random());
@@ -173,17 +181,20 @@ impl Renewal {
         (!self.is_in_flight).then_some(self.next)
     }
 
+    /// Chooses a source, preferring one other than that of the last failed attempt.
     fn choose(&mut self, managers: &BTreeSet<NodeId>, signs: bool) -> Option<Source> {
         if signs && self.last_source != Some(Source::Local) {
             return Some(Source::Local);
         }
-        let others: Vec<Source> = managers.iter().copied().map(Source::Manager).collect();
-        let fresh: Vec<Source> = others
+
+        let all: Vec<Source> = managers.iter().copied().map(Source::Manager).collect();
+        let others: Vec<Source> = all
             .iter()
             .copied()
             .filter(|source| Some(*source) != self.last_source)
             .collect();
-        let pool = if fresh.is_empty() { others } else { fresh };
+        let pool = if others.is_empty() { all } else { others };
+
         match pool.len() {
             0 => signs.then_some(Source::Local),
             count => pool.get(self.random.random_range(0..count)).copied(),
@@ -191,12 +202,10 @@ impl Renewal {
     }
 }
 
-/// Returns whether the wall clock was set between two moments.
+/// Returns whether the wall clock was stepped between two moments.
 fn has_clock_stepped(before: Now, now: Now) -> bool {
-    let expected = before
-        .wall
-        .0
-        .saturating_add(nanos(now.time.since(before.time)));
+    let elapsed = now.time.since(before.time);
+    let expected = before.wall.0.saturating_add(nanos(elapsed));
     now.wall.0.abs_diff(expected) > nanos(CLOCK_STEP)
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use shoal_protocol::spec::node_loss::OnNodeLoss;
 use shoal_protocol::spec::{
-    NodeNetwork, PortConfig, PortSettings, PublishMode, PublishedPort, ServiceSpec, Transport,
+    NodeNetwork, PortConfig, PortSettings, PublishMode, PublishedPort, Transport,
 };
 use shoal_protocol::value::{Slot, SlotTask, TaskReport};
 use shoal_protocol::{NodeId, ServiceId, TaskId, TaskState};
@@ -51,15 +51,16 @@ pub struct Backend {
 
 /// Returns the routes of all published ports.
 ///
-/// Backends are tasks that should run and are reported running with an address, on nodes that were not found dead. A
+/// Backends are tasks that should run and are reported running with an address, on nodes that are not down. A
 /// service without backends still has its routes: the ingress listens and refuses connections. Two services can only
 /// have the same port while a conflict is being resolved; the one with the lower ID gets it then.
 pub fn route_table(store: &Store, health: impl Fn(NodeId) -> Health) -> RouteTable {
     let mut table = RouteTable::new();
-    // In the host's network namespace, tasks open their ports themselves.
-    let is_routed =
-        |spec: &ServiceSpec| NodeNetwork::from_attachments(spec.networks()) == NodeNetwork::Bridge;
-    for (service, object, spec) in store.services().filter(|(_, _, spec)| is_routed(spec)) {
+    for (service, object, spec) in store.services() {
+        // In the host's network namespace, tasks open their ports themselves.
+        if NodeNetwork::from_attachments(spec.networks()) != NodeNetwork::Bridge {
+            continue;
+        }
         add_routes(
             &mut table,
             service,
@@ -70,6 +71,7 @@ pub fn route_table(store: &Store, health: impl Fn(NodeId) -> Health) -> RouteTab
             &health,
         );
     }
+
     // The tasks of a service whose spec cannot be read keep running, so their ports stay open as well.
     for service in store.unreadable_services() {
         let name = service.to_string();
@@ -87,6 +89,7 @@ pub fn route_table(store: &Store, health: impl Fn(NodeId) -> Health) -> RouteTab
     table
 }
 
+/// Adds the routes of one service. A port that is already in the table keeps its route.
 fn add_routes(
     table: &mut RouteTable,
     service: ServiceId,
@@ -100,41 +103,55 @@ fn add_routes(
     if ports.is_empty() {
         return;
     }
+
     let settings = PortSettings::from_labels(labels);
     let on_loss = OnNodeLoss::effective(labels, false); // the cluster's rule only makes a long wait longer
-    let is_awaited = store
+    let expects_backends = store
         .slots(service)
         .any(|(_, slot)| expects_backend(slot, on_loss, store, health));
-    let route = |published: PublishedPort| {
-        let settings = settings.get(&published).copied().unwrap_or_default();
-        Route {
+    let mut routes = RouteTable::new();
+    for port in &ports {
+        let published = port.published();
+        let route = Route {
             service,
-            settings,
+            settings: settings.get(&published).copied().unwrap_or_default(),
             backends: BTreeMap::new(),
-            expects_backends: is_awaited,
-        }
-    };
-    let mut routes: RouteTable = ports
-        .iter()
-        .map(|port| (port.published(), route(port.published())))
-        .collect();
+            expects_backends,
+        };
+        routes.insert(published, route);
+    }
+
+    add_backends(&mut routes, service, service_name, &ports, store, health);
+    for (port, route) in routes {
+        table.entry(port).or_insert(route);
+    }
+}
+
+/// Adds each serving task of a service to the routes of all its `ports`.
+fn add_backends(
+    routes: &mut RouteTable,
+    service: ServiceId,
+    service_name: &str,
+    ports: &[&PortConfig],
+    store: &Store,
+    health: &impl Fn(NodeId) -> Health,
+) {
     for (number, slot) in store.slots(service) {
         let name: Arc<str> = format!("{service_name}.{number}").into();
-        for task in slot
-            .tasks
-            .iter()
-            .filter(|task| task.desired == TaskState::Running)
-        {
+        for task in &slot.tasks {
+            if task.desired != TaskState::Running {
+                continue;
+            }
             let Some((node, report, suspect)) = reachable(task, store, health) else {
                 continue;
             };
             let Some(address) = report.address else {
                 continue;
             };
-            for port in &ports {
-                let name = name.clone();
+
+            for port in ports {
                 let backend = Backend {
-                    name,
+                    name: name.clone(),
                     node,
                     address,
                     port: target_port(task, port),
@@ -146,9 +163,6 @@ fn add_routes(
             }
         }
     }
-    for (port, route) in routes {
-        table.entry(port).or_insert(route);
-    }
 }
 
 /// Returns whether a slot is about to have a task that serves.
@@ -158,34 +172,40 @@ pub(crate) fn expects_backend(
     store: &Store,
     health: &impl Fn(NodeId) -> Health,
 ) -> bool {
-    let starts = |task: &SlotTask| {
-        task.node.is_some_and(|node| {
-            let report = store.report(node, task.id);
-            match health(node) {
-                // The task is started elsewhere at once, unless its node is waited for: that may take long.
-                Health::Failed | Health::Left => {
-                    on_loss.timeout(report.is_some_and(|report| report.keeps_data))
-                        == Some(Duration::ZERO)
-                }
-                Health::Unknown
-                | Health::Alive
-                | Health::Suspect
-                | Health::Restarting { .. }
-                | Health::Incompatible => {
-                    report.is_none_or(|report| report.state < TaskState::Running)
-                }
-            }
-        })
-    };
     if slot.current().next().is_some() {
-        return slot.current().any(starts);
+        return slot
+            .current()
+            .any(|task| starts_soon(task, on_loss, store, health));
     }
-    // The next task is placed once the last one has ended, unless that ended by itself and should not be restarted.
-    let last = slot
-        .tasks
-        .first()
-        .filter(|task| task.desired == TaskState::Shutdown);
-    last.is_some_and(|task| !task.last_seen.is_some_and(TaskState::is_terminal))
+
+    // The next task is placed once the last one has exited, unless that exited by itself and should not be restarted.
+    slot.tasks.first().is_some_and(|last| {
+        last.desired == TaskState::Shutdown && !last.last_seen.is_some_and(TaskState::is_terminal)
+    })
+}
+
+/// Reports whether a task is starting, or is about to be replaced because its node is gone.
+fn starts_soon(
+    task: &SlotTask,
+    on_loss: OnNodeLoss,
+    store: &Store,
+    health: &impl Fn(NodeId) -> Health,
+) -> bool {
+    let Some(node) = task.node else { return false };
+
+    let report = store.report(node, task.id);
+    match health(node) {
+        // The task is started elsewhere at once, unless its node has a grace period, which may be long.
+        Health::Failed | Health::Left => {
+            let is_stateful = report.is_some_and(|report| report.keeps_data);
+            on_loss.timeout(is_stateful) == Some(Duration::ZERO)
+        }
+        Health::Unknown
+        | Health::Alive
+        | Health::Suspect
+        | Health::Restarting { .. }
+        | Health::Incompatible => report.is_none_or(|report| report.state < TaskState::Running),
+    }
 }
 
 fn is_routed(port: &PortConfig) -> bool {
@@ -204,12 +224,14 @@ pub(crate) fn reachable<'a>(
     health: impl Fn(NodeId) -> Health,
 ) -> Option<(NodeId, &'a TaskReport, bool)> {
     let node = task.node?;
+    let report = store.report(node, task.id)?;
     // An unhealthy task has no address.
-    let serves =
-        |report: &&TaskReport| report.state == TaskState::Running && report.address.is_some();
-    let report = store.report(node, task.id).filter(serves)?;
+    if report.state != TaskState::Running || report.address.is_none() {
+        return None;
+    }
+
     match health(node) {
-        // A node that was not heard yet, or that is restarting, may still serve, so the balancer prefers others.
+        // A node that has not responded yet, or that is restarting, may still serve, but the balancer prefers others.
         Health::Unknown | Health::Suspect | Health::Restarting { .. } | Health::Incompatible => {
             Some((node, report, true))
         }

@@ -36,7 +36,7 @@ impl TokenBucket {
         allowed
     }
 
-    /// Puts back a token that was taken.
+    /// Returns a token to the bucket.
     pub fn refund(&mut self) {
         self.full_at = self.full_at - self.refill;
     }

@@ -1,11 +1,11 @@
 //! The cluster's topology, mesh or star: decides which nodes keep links to each other, and which watch each other
-//! closely. All nodes with the same members come to the same result.
+//! closely. All nodes with the same members compute the same result.
 //!
 //! A small cluster is a *mesh*: all nodes are linked. A larger one is a *star*: its managers are linked to all nodes,
-//! and a worker only to the managers and to its neighbours on a ring. Such a worker is a *spoke*. It hears of the other
-//! nodes from a manager, and is linked to them only while it has traffic for them.
+//! and a worker only to the managers and to its neighbours on a ring. Such a worker is a *spoke*. It learns about the
+//! other nodes from a manager, and is linked to them only while it has traffic for them.
 //!
-//! Among many managers only the voters are hubs, and the others are spokes like workers.
+//! If there are many managers, only the voters are hubs, and the others are spokes like workers.
 //!
 //! During an upgrade from 0.1, the cluster becomes a star once all managers have the new version. Older workers keep
 //! links to all nodes.
@@ -60,6 +60,7 @@ impl Topology {
         if members.len() <= mesh_limit {
             return members.into_iter().collect();
         }
+
         let hubs: BTreeSet<NodeId> = members
             .iter()
             .copied()
@@ -70,6 +71,7 @@ impl Topology {
             .copied()
             .filter(|node| is_legacy(*node))
             .collect();
+
         if hubs.is_disjoint(&legacy) {
             Self::star(members, hubs, legacy)
         } else {
@@ -130,11 +132,10 @@ impl Topology {
 
     /// Returns whether one member watches another closely.
     pub fn watches(&self, watcher: NodeId, node: NodeId) -> bool {
-        match self.are_all_watched() {
-            true => {
-                self.is_member(watcher) && self.is_member(node) && self.are_linked(watcher, node)
-            }
-            false => self.is_hub(watcher) && self.is_hub(node) || self.precedes(watcher, node),
+        if self.are_all_watched() {
+            self.is_member(watcher) && self.is_member(node) && self.are_linked(watcher, node)
+        } else {
+            (self.is_hub(watcher) && self.is_hub(node)) || self.precedes(watcher, node)
         }
     }
 
@@ -152,8 +153,9 @@ impl Topology {
         ) else {
             return false;
         };
-        !self.are_all_watched()
-            && (1..=WATCHED).contains(&((to + self.ring.len() - from) % self.ring.len()))
+
+        let distance = (to + self.ring.len() - from) % self.ring.len();
+        !self.are_all_watched() && (1..=WATCHED).contains(&distance)
     }
 }
 

@@ -26,32 +26,35 @@ pub fn peers_for(
     let mut pulling = BTreeSet::new();
     for (service, _, spec) in store.services() {
         let named = spec.task_template.container_spec.image_to_pull();
-        if Reference::parse(named).is_none_or(|named| named.with_default_tag().to_string() != image)
-        {
+        let is_same_image = Reference::parse(named)
+            .is_some_and(|reference| reference.with_default_tag().to_string() == image);
+        if !is_same_image {
             continue;
         }
+
         let quoted = format!("\"{named}\"");
         for task in store.slots(service).flat_map(|(_, slot)| &slot.tasks) {
-            let Some(node) = task
-                .node
-                .filter(|node| *node != me && health(*node) == Health::Alive)
-            else {
-                continue;
-            };
-            // During an update, tasks have the image of an earlier spec.
-            if !store
-                .template(service, task)
-                .is_some_and(|template| template.contains(&quoted))
-            {
+            let Some(node) = task.node else { continue };
+            if node == me || health(node) != Health::Alive {
                 continue;
             }
-            match store.report(node, task.id) {
-                Some(report) if !report.container_id.is_empty() => holders.insert(node),
-                Some(report) if report.state > TaskState::Preparing => false,
-                Some(_) | None => task.desired <= TaskState::Running && pulling.insert(node),
-            };
+            // During an update, tasks have the image of an earlier spec.
+            let template = store.template(service, task);
+            if !template.is_some_and(|template| template.contains(&quoted)) {
+                continue;
+            }
+
+            let report = store.report(node, task.id);
+            if report.is_some_and(|report| !report.container_id.is_empty()) {
+                holders.insert(node);
+            } else if task.desired <= TaskState::Running
+                && report.is_none_or(|report| report.state <= TaskState::Preparing)
+            {
+                pulling.insert(node);
+            }
         }
     }
+
     choose(me, &holders, &(&pulling - &holders))
 }
 
@@ -60,15 +63,14 @@ fn choose(me: NodeId, holders: &BTreeSet<NodeId>, pulling: &BTreeSet<NodeId>) ->
     let mut order: Vec<NodeId> = holders.iter().copied().collect();
     // Each node sorts these differently, which spreads the load.
     order.sort_by_key(|node| node.0 ^ me.0);
+
     let before: Vec<NodeId> = pulling.range(..me).copied().collect();
     let position = before.len().saturating_sub(usize::from(order.is_empty()));
     order.extend(before);
-    let mut chosen: Vec<NodeId> = order
-        .get(position / FANOUT)
-        .into_iter()
-        .chain(order.first())
-        .copied()
-        .collect();
+
+    let parent = order.get(position / FANOUT);
+    let root = order.first();
+    let mut chosen: Vec<NodeId> = [parent, root].into_iter().flatten().copied().collect();
     chosen.dedup();
     chosen
 }

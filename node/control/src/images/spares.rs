@@ -1,7 +1,7 @@
 //! Spare images: decides which nodes keep the image of a service although they run none of its tasks, so that a
 //! failover needs no registry, and which nodes may get an image from a peer.
 //!
-//! Every node computes this from the replicated state and its own view. If views differ, there is a copy too many, or
+//! Every node computes this from the replicated state and its own view. If views differ, there is an extra copy, or
 //! one is made a little later.
 
 use std::collections::BTreeSet;
@@ -15,13 +15,13 @@ use crate::scheduler::{Node, Request};
 use crate::store::Store;
 use crate::view::Health;
 
-/// Number of nodes that have the image of each service, at least.
+/// Minimum number of nodes that have the image of each service.
 const COPIES_MIN: usize = 2;
 
 /// An image that a node should have.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Spare {
-    /// A task on another node that has the image, in whose name the registry credentials are asked for.
+    /// A task on another node that has the image. Registry credentials are requested on its behalf.
     pub task: TaskId,
     /// The container spec of the service.
     pub container: ContainerSpec,
@@ -31,26 +31,31 @@ pub struct Spare {
 #[derive(Debug)]
 pub struct Keepers<'a> {
     store: &'a Store,
-    /// In the order of their IDs, which is a ring.
+    /// Sorted by ID. This order forms the ring.
     members: Vec<NodeId>,
 }
 
 impl<'a> Keepers<'a> {
     /// Finds the members. Below [`Level::PEERS`] none keeps a spare image.
     pub fn new(store: &'a Store, health: impl Fn(NodeId) -> Health) -> Self {
-        let is_there = |node: &NodeId| store.level() >= Level::PEERS && !health(*node).is_gone();
-        Self {
-            store,
-            members: store.listed().filter(is_there).collect(),
-        }
+        let members = if store.level() >= Level::PEERS {
+            store
+                .listed()
+                .filter(|node| !health(*node).is_gone())
+                .collect()
+        } else {
+            Vec::new()
+        };
+        Self { store, members }
     }
 
-    /// Returns the nodes that keep a spare image of a service: those with the standby copies of its volumes, and if
-    /// that makes too few with the nodes of its tasks, the next ones on the ring that could run it.
+    /// Returns the nodes that keep a spare image of a service: those with the standby copies of its volumes. If these
+    /// and the nodes of its tasks are too few, the next nodes on the ring that could run it are added.
     pub fn of(&self, service: ServiceId) -> BTreeSet<NodeId> {
         let Some(spec) = self.store.service_spec(service) else {
             return BTreeSet::new();
         };
+
         let tasks = self
             .store
             .slots(service)
@@ -68,8 +73,11 @@ impl<'a> Keepers<'a> {
             .collect();
 
         if all.len() < COPIES_MIN {
-            let others = self.ring(service, spec).filter(|node| !all.contains(node));
-            let others: Vec<NodeId> = others.take(COPIES_MIN - all.len()).collect();
+            let others: Vec<NodeId> = self
+                .ring(service, spec)
+                .filter(|node| !all.contains(node))
+                .take(COPIES_MIN - all.len())
+                .collect();
             all.extend(others);
         }
         &all - &running
@@ -78,17 +86,18 @@ impl<'a> Keepers<'a> {
     /// Returns the images that a node should keep. An image counts once a task has it, so that the registry is asked
     /// for it only once, and never for one that does not exist.
     pub fn spares_of(&self, node: NodeId) -> Vec<Spare> {
-        let kept = self
-            .store
-            .services()
-            .filter(|(service, ..)| self.of(*service).contains(&node));
-        kept.filter_map(|(service, _, spec)| {
-            Some(Spare {
-                task: self.prepared_tasks(service, spec).next()?.id,
-                container: spec.task_template.container_spec.clone(),
-            })
-        })
-        .collect()
+        let mut spares = Vec::new();
+        for (service, _, spec) in self.store.services() {
+            if self.of(service).contains(&node)
+                && let Some(task) = self.prepared_tasks(service, spec).next()
+            {
+                spares.push(Spare {
+                    task: task.id,
+                    container: spec.task_template.container_spec.clone(),
+                });
+            }
+        }
+        spares
     }
 
     /// Returns the nodes that probably have the image with this digest, in the order in which `me` asks them.
@@ -96,25 +105,21 @@ impl<'a> Keepers<'a> {
         let mut with_tasks = BTreeSet::new();
         let mut with_spares = BTreeSet::new();
         for (service, object, spec) in self.store.services() {
-            if !object.spec.contains(digest)
-                && object
-                    .previous_spec
-                    .as_ref()
-                    .is_none_or(|spec| !spec.contains(digest))
-            {
+            let previous_spec = object.previous_spec.as_ref();
+            let mentions_digest = object.spec.contains(digest)
+                || previous_spec.is_some_and(|spec| spec.contains(digest));
+            if !mentions_digest {
                 continue;
             }
+
             let tasks = self.store.slots(service).flat_map(|(_, slot)| &slot.tasks);
             let tasks = tasks
                 .filter(|task| self.is_prepared(task) && self.runs_image(service, task, digest));
             with_tasks.extend(tasks.filter_map(|task| task.node));
 
             // The choice changes when a node is lost, but the earlier keeper still has the image.
-            with_spares.extend(
-                self.ring(service, spec)
-                    .take(COPIES_MIN)
-                    .chain(self.of(service)),
-            );
+            with_spares.extend(self.ring(service, spec).take(COPIES_MIN));
+            with_spares.extend(self.of(service));
         }
 
         let mut holders: Vec<NodeId> = with_tasks.union(&with_spares).copied().collect();
@@ -135,7 +140,7 @@ impl<'a> Keepers<'a> {
             })
     }
 
-    /// Returns the tasks of members that have made a container of the service's present image.
+    /// Returns the tasks that have created a container from the service's current image.
     fn prepared_tasks(
         &self,
         service: ServiceId,
@@ -177,19 +182,23 @@ impl<'a> Keepers<'a> {
         spec: &'s ServiceSpec,
     ) -> impl Iterator<Item = NodeId> + 's {
         let request = Request::new(service, &spec.task_template, &[]);
-        let could_run = move |id: &NodeId| {
-            let node = self
-                .store
-                .node_spec(*id)
-                .map(|spec| Node::new(spec, self.store.node_status(*id)));
-            node.is_some_and(|node| {
-                node.ready && !node.is_drained() && request.matches_node(*id, &node)
-            })
-        };
         let (before, after) = self
             .members
             .split_at(self.members.partition_point(|node| node.0 < service.0));
-        after.iter().chain(before).copied().filter(could_run)
+        after
+            .iter()
+            .chain(before)
+            .copied()
+            .filter(move |node| self.could_run(*node, &request))
+    }
+
+    /// Reports whether a node is ready, is not drained, and matches the request.
+    fn could_run(&self, id: NodeId, request: &Request) -> bool {
+        let Some(spec) = self.store.node_spec(id) else {
+            return false;
+        };
+        let node = Node::new(spec, self.store.node_status(id));
+        node.ready && !node.is_drained() && request.matches_node(id, &node)
     }
 }
 

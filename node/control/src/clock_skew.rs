@@ -111,7 +111,7 @@ impl ClockSkew {
         if wrong.len() * 2 >= sorted.len() {
             let apart = human_duration(sorted[sorted.len() - 1] - sorted[0]).to_lowercase();
             return vec![format!(
-                "the clocks of the nodes are up to {apart} apart, and no majority agrees: set them"
+                "the clocks of the nodes are up to {apart} apart, and no majority agrees; synchronise them"
             )];
         }
 
@@ -131,7 +131,7 @@ fn describe_skew(node: NodeId, skew: i128, me: NodeId, store: &Store) -> String 
     };
     let by = human_duration(skew.abs()).to_lowercase();
     let direction = if skew > 0 { "ahead of" } else { "behind" };
-    format!("the clock of {whose} is {by} {direction} those of the others: set it")
+    format!("the clock of {whose} is {by} {direction} the other nodes; synchronise it")
 }
 
 #[cfg(test)]
@@ -174,11 +174,10 @@ mod tests {
     #[test]
     fn the_clock_that_differs_from_most_others_is_named() {
         let other = format!(
-            "the clock of node {} is 3 hours ahead of those of the others: set it",
+            "the clock of node {} is 3 hours ahead of the other nodes; synchronise it",
             NodeId(3)
         );
-        let apart =
-            "the clocks of the nodes are up to 3 hours apart, and no majority agrees: set them";
+        let apart = "the clocks of the nodes are up to 3 hours apart, and no majority agrees; synchronise them";
         let cases: [(&str, u64, &[u64], &[&str]); 7] = [
             ("alone", 10, &[], &[]),
             ("equal", 10, &[10, 10], &[]),
@@ -187,7 +186,7 @@ mod tests {
                 "this one",
                 10,
                 &[13, 13],
-                &["the clock of this node is 3 hours behind those of the others: set it"],
+                &["the clock of this node is 3 hours behind the other nodes; synchronise it"],
             ),
             ("two", 10, &[13], &[apart]),
             ("two and two", 10, &[10, 13, 13], &[apart]),

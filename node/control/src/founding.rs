@@ -70,7 +70,7 @@ pub enum Wait {
     },
     /// There are too few seeds.
     #[error(
-        "waiting for {expected} seeds (bootstrap-expect), but the addresses in 'join' lead to {found}; check \
+        "waiting for {expected} seeds (bootstrap-expect), but the addresses in 'join' reach only {found}; check \
          'join', and that advertise-addr is not the address of another seed"
     )]
     Founders {

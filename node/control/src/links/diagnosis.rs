@@ -45,8 +45,7 @@ impl Links {
 
         let unconnected = pairs_with(&troubled, |link| link.path == LinkPath::None);
         for pair in unconnected.into_keys().take(NAMED_MAX) {
-            let remedy =
-                "open the TCP port of one to the other, or upgrade both and a node that they reach";
+            let remedy = "open one node's TCP port to the other, or upgrade both and a node that both can reach";
             let message = format!(
                 "no path between {}, neither direct nor relayed; {remedy}",
                 pair_names(pair, &name)

@@ -135,7 +135,7 @@ impl Standalones {
 
             reserved.attachments = if count > STANDALONE_MAX {
                 Err(format!(
-                    "this node already has {STANDALONE_MAX} standalone containers in networks, and may not have more; \
+                    "this node already has {STANDALONE_MAX} standalone containers in networks, which is the limit; \
                      remove one of them"
                 ))
             } else {

@@ -184,7 +184,7 @@ impl StrayLineages {
             node = %from,
             recovered = %lineage.since,
             by = %lineage.from,
-            course = ?decision,
+            ?decision,
             "ignoring a peer's later lineage"
         );
         self.is_undecided |= is_pending(store, &lineage, decision);

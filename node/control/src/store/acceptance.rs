@@ -41,7 +41,7 @@ pub enum RecordError {
         from: NodeId,
     },
     /// The node has reported more than [`super::REPORTS_AHEAD_MAX`] tasks that no known slot names.
-    #[error("node {node} reports too many tasks that no known slot has")]
+    #[error("node {node} reports too many tasks that are in no known slot")]
     TooManyReports {
         /// The node that sent the reports.
         node: NodeId,

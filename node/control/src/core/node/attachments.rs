@@ -605,6 +605,6 @@ mod tests {
         node.advance(500);
         node.find(&all);
         let refused = node.reserve(2, &[NETWORK]).unwrap().unwrap_err();
-        assert!(refused.contains("may not have more"), "{refused}");
+        assert!(refused.contains("which is the limit"), "{refused}");
     }
 }

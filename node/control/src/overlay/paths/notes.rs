@@ -94,13 +94,13 @@ fn describe(kind: PathKind, obstacle: Obstacle, places: &BTreeSet<String>) -> St
             } else {
                 ""
             };
-            format!("on {named}: UDP port {port} is in use; stop the program that has it{or_else}")
+            format!("on {named}: UDP port {port} is in use; stop the process that uses it{or_else}")
         }
         Obstacle::Failed => {
             format!("on {named}: failed to set up the device; see the daemon's log")
         }
         Obstacle::Blocked(port) => {
-            format!("between {named}: probes get no answer; open UDP port {port} between them")
+            format!("between {named}: probes get no reply; open UDP port {port} between them")
         }
         Obstacle::TooLarge(bytes) => format!(
             "between {named}: packets of {bytes} bytes are lost; correct the MTU of the machines' interfaces, or lower \

@@ -288,12 +288,29 @@ def image():
         return archive.read_bytes()
 
 
+def create_networks(nodes: Nodes) -> None:
+    """Creates the networks so that `far` has a lower ID than `lan`, as in the recording of Swarm.
+
+    Docker's client sorts a service's networks by their random IDs, and the first becomes `eth0`.
+    """
+    for network, flags in NETWORKS.items():
+        nodes.must("network", "create", "-d", "overlay", *flags, network)
+
+    for _ in range(40):
+        far, lan = nodes.objects("network", "far", "lan")
+        if far["Id"] < lan["Id"]:
+            return
+        for network in ("lan", "far"):
+            nodes.must("network", "rm", network)
+            nodes.must("network", "create", "-d", "overlay", *NETWORKS[network], network)
+    raise RuntimeError("the ID of far is never lower than that of lan")
+
+
 def main():
     nodes = Nodes()
     names = Names(nodes)
     nodes.load(image())
-    for network, flags in NETWORKS.items():
-        nodes.must("network", "create", "-d", "overlay", *flags, network)
+    create_networks(nodes)
     nodes.must("network", "create", "-d", "overlay", "shared")
     port = "--publish=mode=host,published=53,target=53,protocol=udp"
     nodes.serve("dns", port, "--constraint=node.hostname==n2", "lookup", "glibc", "--serve", STRANGER)

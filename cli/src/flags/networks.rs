@@ -76,7 +76,9 @@ pub(crate) async fn resolve(
     Ok(attachments)
 }
 
-/// Removes attachments by the identifiers of their networks, then adds others. Fails if a network is attached twice.
+/// Removes attachments by the identifiers of their networks, then appends others. Fails if a network is attached twice.
+///
+/// The order is kept, because it decides which network a container gets as `eth0`.
 pub(crate) fn change(
     attachments: &mut Vec<NetworkAttachment>,
     remove: &[String],
@@ -99,7 +101,6 @@ pub(crate) fn change(
         attachments.push(attachment);
     }
 
-    attachments.sort_by(|one, other| one.target.cmp(&other.target));
     Ok(())
 }
 
@@ -146,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn attachments_change_by_identifier() {
+    fn attachments_change_by_identifier_and_keep_their_order() {
         let mut attachments = vec![network("c", &[]), network("b", &[])];
         change(
             &mut attachments,
@@ -154,7 +155,7 @@ mod tests {
             vec![network("a", &["x"])],
         )
         .unwrap();
-        assert_eq!(attachments, [network("a", &["x"]), network("c", &[])]);
+        assert_eq!(attachments, [network("c", &[]), network("a", &["x"])]);
         let twice = change(&mut attachments, &[], vec![network("c", &[])]).unwrap_err();
         assert_eq!(
             twice.to_string(),

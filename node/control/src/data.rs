@@ -1,14 +1,14 @@
 //! Finds the data of services: the storage that their tasks have mounted writable, and the nodes that have it.
 //!
-//! [`shoal_protocol::spec::data`] says which mounts of a spec are data. This module adds what only nodes know: the
-//! volumes that an image declares, the volumes behind a template, and whether a host path is a directory. It is derived
-//! from the replicated state alone, so pruning, moves, standbys, forecasts and plans get the same answer.
+//! [`shoal_protocol::spec::data`] defines which mounts of a spec hold data. This module adds what only nodes know: the
+//! volumes that an image declares, the volumes behind a template, and whether a host path is a directory. It depends
+//! only on the replicated state, so pruning, moves, standbys, forecasts and plans all get the same result.
 //!
 //! | module | decides |
 //! | --- | --- |
 //! | [`usage`] | which services mount a volume, and which volumes are left over |
 //! | [`changes`] | which data a service would no longer see with another spec |
-//! | [`writers`] | whether a task and its successor may run at once, and when to warn of a second writer |
+//! | [`writers`] | whether a task and its successor may run concurrently, and when to warn of a second writer |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -33,13 +33,13 @@ pub mod writers;
 /// The only slot that keeps the volumes of its image.
 pub const FIRST_SLOT: SlotName = SlotName::Replica(1);
 
-/// A service with the spec that it has, or is about to get.
+/// A service with its current or proposed spec.
 pub type Service<'a> = (ServiceId, &'a ServiceSpec);
 
 /// Data that a service has on one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Held {
-    /// The storage, with its templates expanded. The target is empty if no task has reported that of an image's volume.
+    /// The storage, with its templates expanded. For an image's volume, the target is empty until a task reports it.
     pub mount: DataMount,
     /// The slot that mounts it.
     pub slot: SlotName,
@@ -49,7 +49,7 @@ pub struct Held {
     pub is_of_image: bool,
 }
 
-/// Returns the data of a service that exist.
+/// Returns the existing data of a service.
 pub fn of_service(store: &Store, service: Service<'_>) -> Vec<Held> {
     let (_, spec) = service;
     let mut held = Vec::new();
@@ -72,8 +72,8 @@ pub fn of_service(store: &Store, service: Service<'_>) -> Vec<Held> {
     held
 }
 
-/// Returns the volumes that a service keeps for its image, each with its path in the container. Without a report of a
-/// task, all that were ever made for it count, and their paths are empty.
+/// Returns the volumes that a service keeps for its image, each with its path in the container. If no task has reported
+/// them, returns every volume that was ever created for the service, with an empty path.
 pub fn image_volumes<'a>(store: &'a Store, service: Service<'_>) -> BTreeMap<&'a str, &'a str> {
     let (id, spec) = service;
     let mut found: BTreeMap<&str, &str> = BTreeMap::new();
@@ -119,7 +119,7 @@ fn unnamed_volumes(store: &Store, service: ServiceId) -> Option<&UnnamedVolumes>
         .find_map(|task| store.report(task.node?, task.id)?.unnamed_volumes.as_ref())
 }
 
-/// Returns the mount of a spec that takes the place of an image's volume.
+/// Returns the mount in `spec` that overrides an image's volume.
 fn covering_mount<'a>(
     spec: &'a ServiceSpec,
     owner: &Owner,
@@ -173,7 +173,7 @@ pub(crate) fn holders<'a>(store: &'a Store, name: &'a str) -> impl Iterator<Item
     })
 }
 
-/// Locates a volume that has one name for all slots: by its record, else by the service's tasks, else by its name.
+/// Locates a volume whose name is the same for all slots: by its record, else by the service's tasks, else by its name.
 fn in_volume(
     store: &Store,
     (id, spec): Service<'_>,
@@ -212,22 +212,25 @@ fn in_volume(
     held
 }
 
-/// Locates the volumes behind a template, also those of slots that do not exist at the moment.
+/// Locates the volumes behind a template, including those of slots that do not currently exist.
 fn in_slot_volumes(store: &Store, service: Service<'_>, mount: &Mount) -> Vec<Held> {
     let mut held = Vec::new();
     for node in store.listed() {
-        let names = store.node_status(node).map(|status| status.volumes.keys());
-        for name in names.into_iter().flatten() {
+        let Some(status) = store.node_status(node) else {
+            continue;
+        };
+        for name in status.volumes.keys() {
             if let Some(slot) = slot_of_volume(store, service, mount, node, name) {
                 held.extend(held_by_slot(store, service, mount, slot, node));
             }
         }
     }
+
     held.sort_by_key(|held| held.slot);
     held
 }
 
-/// Returns the slot for which a template expands to a node's volume. Each number in its name is tried as a replica's.
+/// Returns the slot for which a template expands to `volume` on `node`. Tries each number in the name as a replica.
 fn slot_of_volume(
     store: &Store,
     service: Service<'_>,
@@ -249,17 +252,21 @@ fn slot_of_volume(
     })
 }
 
-/// Locates a host path. It is left out where the tasks have found no directory on their node's disks, as for a file of
-/// settings, unless the service says that it waits for shared storage.
+/// Locates a host path. Returns nothing if the tasks found no directory on their nodes' disks (for example, for a
+/// configuration file), unless the service declares that it waits for shared storage.
 fn in_host_path(store: &Store, service: Service<'_>, mount: &Mount) -> Vec<Held> {
     let (id, spec) = service;
     if spec.tasks_at_once() == Some(0) {
         return Vec::from_iter(mount.data().map(Held::anywhere));
     }
 
-    let is_known = writers::has_shared_storage(&spec.labels) || keeps_data(store, id);
+    let holds_data = writers::has_shared_storage(&spec.labels) || keeps_data(store, id);
+    if !holds_data {
+        return Vec::new();
+    }
+
     let mut held: Vec<Held> = Vec::new();
-    for (slot, node) in last_nodes(store, id).into_iter().filter(|_| is_known) {
+    for (slot, node) in last_nodes(store, id) {
         if let Some(next) = held_by_slot(store, service, mount, slot, node)
             && !held
                 .iter()
@@ -312,6 +319,7 @@ fn context(
         slot: slot.to_string(),
         ..TaskContext::default()
     };
+
     if let Some(node) = node {
         context.node_id = node.to_string();
     }

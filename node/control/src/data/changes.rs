@@ -1,6 +1,6 @@
 //! Compares the storage of a service before and after a change of its spec.
 //!
-//! Each path that holds data either keeps its storage, or the user is told where the data stay.
+//! Each path that holds data either keeps its storage, or the user is told where the data remains.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -8,11 +8,11 @@ use std::path::Path;
 use shoal_protocol::NodeId;
 use shoal_protocol::docker_api::{CopySource, DataCopy, StorageChange};
 use shoal_protocol::record::SlotName;
-use shoal_protocol::spec::Mount;
 use shoal_protocol::spec::data::{DataMount, Storage};
 use shoal_protocol::spec::image_volumes::{IMAGE_VOLUMES, KEEP, Owner, are_kept};
 use shoal_protocol::spec::mount::clean_path;
 use shoal_protocol::spec::templates::expand_source;
+use shoal_protocol::spec::{Mount, ServiceSpec};
 
 use super::usage::Usage;
 use super::{
@@ -22,8 +22,7 @@ use super::{
 use crate::scheduler::{Node, Request};
 use crate::store::Store;
 
-/// Returns the data of `before` that the tasks of `after` would not see. The two are one service, or a service and its
-/// new name.
+/// Returns the data of `before` that the tasks of `after` would not see. Both are the same service, possibly renamed.
 pub fn compare(store: &Store, before: Service<'_>, after: Service<'_>) -> Vec<StorageChange> {
     let mut comparison = Comparison {
         store,
@@ -37,7 +36,7 @@ pub fn compare(store: &Store, before: Service<'_>, after: Service<'_>) -> Vec<St
         .collect()
 }
 
-/// Returns a warning for each volume that the image of a single replica declares, and that its next task gets empty.
+/// Returns a warning for each volume that a single replica's image declares and that would be empty in its next task.
 pub fn discarded_image_volumes(store: &Store, (id, after): Service<'_>) -> Vec<String> {
     let (Some(before), Some(mounted)) = (store.service_spec(id), unnamed_volumes(store, id)) else {
         return Vec::new();
@@ -63,7 +62,7 @@ pub fn discarded_image_volumes(store: &Store, (id, after): Service<'_>) -> Vec<S
     warnings
 }
 
-/// Returns a warning if a single replica whose image has volumes gets more replicas, which do not see them.
+/// Returns a warning if a single replica with image volumes is scaled up, since the new replicas do not see them.
 pub fn unshared_image_volumes(store: &Store, (id, after): Service<'_>) -> Option<String> {
     let replicas = after.tasks_at_once().filter(|tasks| *tasks > 1)?;
     let before = store.service_spec(id)?;
@@ -83,7 +82,7 @@ struct Comparison<'a> {
     store: &'a Store,
     before: Service<'a>,
     after: Service<'a>,
-    /// The volumes into which a copy is offered so far, with their node if each node has its own.
+    /// The volumes that are already the target of a suggested copy, with the node if each node has its own volume.
     copied: BTreeSet<(String, Option<NodeId>)>,
 }
 
@@ -100,10 +99,8 @@ impl Comparison<'_> {
 
         let next = self.next_mount(held);
         let (message, copy) = if self.is_same_storage(held, next.as_ref()) {
-            (
-                self.hidden_part(held).or_else(|| self.other_node(held))?,
-                None,
-            )
+            let message = self.hidden_part(held).or_else(|| self.other_node(held))?;
+            (message, None)
         } else if let Some(message) = self.ignored_options(held, next.as_ref()) {
             (message, None)
         } else {
@@ -118,7 +115,7 @@ impl Comparison<'_> {
         })
     }
 
-    /// Returns the mount that would provide the path of some data, with its template expanded.
+    /// Returns the mount of the new spec that provides the path of `held`, with its template expanded.
     fn next_mount(&self, held: &Held) -> Option<Mount> {
         let (id, before) = self.before;
         let owner = Owner::of(id, &before.name, &before.labels);
@@ -145,24 +142,29 @@ impl Comparison<'_> {
         })
     }
 
-    /// Describes that a volume is to get another device. As in Docker, an existing volume keeps its options.
+    /// Describes an attempt to change a volume's device. As in Docker, an existing volume keeps its options.
     fn ignored_options(&self, held: &Held, next: Option<&Mount>) -> Option<String> {
         let (_, before) = self.before;
         let present = mount_at(before, &held.mount.target)?;
-        let next = next.filter(|next| next.is_named_volume() && next.source == present.source)?;
-        let wanted = next.storage()?.storage;
+        let next = next?;
+        if !next.is_named_volume() || next.source != present.source {
+            return None;
+        }
 
-        (wanted != held.mount.storage).then(|| {
-            format!(
-                "volume {} keeps the options with which it was created, so its data stay in {}, but other nodes would \
-                 use {wanted}; give the volume another name to change its options",
-                next.source,
-                self.describe(held)
-            )
-        })
+        let wanted = next.storage()?.storage;
+        if wanted == held.mount.storage {
+            return None;
+        }
+
+        Some(format!(
+            "volume {} keeps the options with which it was created, so its data stay in {}, but other nodes would \
+             use {wanted}; give the volume another name to change its options",
+            next.source,
+            self.describe(held)
+        ))
     }
 
-    /// Describes that a path gets other storage.
+    /// Describes a path whose storage is replaced.
     fn replacement(&self, held: &Held, next: Option<&Mount>) -> String {
         let (_, after) = self.after;
         let old = self.describe(held);
@@ -196,18 +198,14 @@ impl Comparison<'_> {
         format!("{path} {new}; its present data stay in {old}")
     }
 
-    /// Describes that a new mount hides a directory within the data.
+    /// Describes a new mount that hides a directory within the data.
     fn hidden_part(&self, held: &Held) -> Option<String> {
         let (_, before) = self.before;
         let (_, after) = self.after;
-        let is_new = |mount: &DataMount| {
-            mount_at(before, &mount.target)
-                .is_none_or(|old| clean_path(&old.target) != mount.target)
-        };
         let inner = after.data_mounts().find(|mount| {
             !has_same_target(held, mount)
                 && Path::new(&mount.target).starts_with(&held.mount.target)
-                && is_new(mount)
+                && is_new_target(before, mount)
         })?;
 
         Some(format!(
@@ -218,7 +216,7 @@ impl Comparison<'_> {
         ))
     }
 
-    /// Describes that new constraints take the service away from the node of its data.
+    /// Describes new constraints that exclude the node with the data.
     fn other_node(&self, held: &Held) -> Option<String> {
         let node = held.node?;
         if self.may_run_on(self.after, node) || !self.may_run_on(self.before, node) {
@@ -239,7 +237,7 @@ impl Comparison<'_> {
         }
     }
 
-    /// Returns the copy by which the next mount would have the data, if there is a simple one.
+    /// Returns the copy that would bring the data into the new mount, if a simple one exists.
     fn copy(&mut self, held: &Held, next: &Mount) -> Option<DataCopy> {
         let node = held.node?;
         let mounted = next.storage()?;
@@ -248,14 +246,14 @@ impl Comparison<'_> {
             return None;
         }
 
-        // The files of a volume that a service mounts now are that service's data.
+        // A volume that a service currently mounts holds that service's data.
         let volume = &next.source;
         let is_free = Usage::new(self.store).services(node, volume).is_empty();
         if !is_free || !self.may_run_on(self.after, node) {
             return None;
         }
 
-        // Of several volumes that become one, that of the first slot counts.
+        // If several volumes become one, only the first slot's is copied.
         let (_, after) = self.after;
         let is_single = after.shares_volumes();
         let place = (volume.clone(), (!is_single).then_some(node));
@@ -296,7 +294,12 @@ impl Comparison<'_> {
     }
 }
 
-/// Returns true if a mount is at the path of some data. An unknown path has been matched by the volume's name.
+/// Returns true if `before` has no mount at exactly the target of `mount`.
+fn is_new_target(before: &ServiceSpec, mount: &DataMount) -> bool {
+    mount_at(before, &mount.target).is_none_or(|old| clean_path(&old.target) != mount.target)
+}
+
+/// Returns true if `mount` is at the path of `held`. If that path is unknown, the volume's name has already matched.
 fn has_same_target(held: &Held, mount: &DataMount) -> bool {
     held.mount.target.is_empty() || held.mount.target == mount.target
 }

@@ -1,7 +1,7 @@
-//! Tells which services mount a volume, and which volumes are left over from a service or stack that still exists.
+//! Finds the services that mount a volume, and the volumes left over from a service or stack that still exists.
 //!
-//! `prune` removes neither kind. A volume is left over after an edit gave its service other storage, or after its
-//! service left the stack. It may hold the only copy of the data, and a rollback would return to it.
+//! `prune` removes neither kind. A volume is left over once an edit gives its service other storage, or its service
+//! leaves the stack. It may hold the only copy of the data, and a rollback would mount it again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,13 +19,13 @@ pub struct Usage<'a> {
     store: &'a Store,
     /// The services that name a volume.
     by_name: BTreeMap<&'a str, Vec<Service<'a>>>,
-    /// The mounts whose volume has a template as its name.
+    /// The mounts whose volume name is a template.
     templates: Vec<(Service<'a>, &'a Mount)>,
-    /// The services by the identifier in the names of their image's volumes.
+    /// The services, by the identifier in the names of their image volumes.
     by_keeper: BTreeMap<String, Vec<Service<'a>>>,
     /// The names of all services.
     names: BTreeMap<&'a str, ServiceId>,
-    /// The stacks that have a service or a network. One whose only service is being replaced has just the latter.
+    /// The stacks that have a service or a network. While its only service is replaced, a stack has just networks.
     stacks: BTreeSet<String>,
 }
 
@@ -97,7 +97,7 @@ impl<'a> Usage<'a> {
             return Some(format!("service {service}"));
         }
 
-        // Clients begin the names of a stack's services and volumes with the name of the stack.
+        // Clients prefix the names of a stack's services and volumes with the name of the stack.
         let writers = self.store.volume(volume).map(|record| &record.services);
         let names = writers.into_iter().flatten().map(String::as_str);
         let stack = names.chain([volume]).find_map(|name| self.stack_of(name))?;
@@ -118,7 +118,7 @@ impl<'a> Usage<'a> {
         }
     }
 
-    /// Returns true if a volume may be named after a task, which no other task would find again.
+    /// Returns true if a volume may be named after a task, so that no later task would find it.
     fn is_of_one_task(&self, volume: &str) -> bool {
         self.templates.iter().any(|(_, mount)| {
             let (prefix, _) = mount.source.split_once("{{").unwrap_or_default();
@@ -162,7 +162,7 @@ fn stacks_of_networks(store: &Store) -> BTreeSet<String> {
     stacks
 }
 
-/// Returns true if a stored spec writes to a volume.
+/// Returns true if the serialised spec `json` writes to `volume`.
 fn writes(json: &str, volume: &str) -> bool {
     ServiceSpec::read(json).is_ok_and(|spec| {
         spec.data_mounts()

@@ -1,7 +1,7 @@
-//! Decides whether a task and its successor may run at once, and when to warn that data get a second writer.
+//! Decides whether a task and its successor may run concurrently, and when to warn that data gets a second writer.
 //!
-//! The node enforces the rule where a container starts: see [`crate::task::writers`]. The planner asks the same question
-//! here, so that it stops the task for which the node would wait.
+//! The node enforces the rule when it starts a container: see [`crate::task::writers`]. The planner applies the same
+//! rule here, so that it stops the task that the node would wait for.
 
 use std::collections::BTreeMap;
 
@@ -27,14 +27,14 @@ pub struct Observed {
     pub has_image_volumes: bool,
 }
 
-/// Returns true if the labels of a service say that its host paths are on storage that several nodes mount.
+/// Returns true if a service's labels declare that its host paths are on storage that several nodes mount.
 pub fn has_shared_storage(labels: &BTreeMap<String, String>) -> bool {
     labels
         .get(ON_NODE_LOSS)
         .is_some_and(|policy| policy == WAIT)
 }
 
-/// Returns true if a mount is known to hold data. A host path may also be a file of settings.
+/// Returns true if a mount is known to hold data. A host path may instead be a configuration file.
 pub fn holds_data(mount: &DataMount, labels: &BTreeMap<String, String>, keeps_data: bool) -> bool {
     match mount.storage {
         Storage::Volume(_) => true,
@@ -42,7 +42,7 @@ pub fn holds_data(mount: &DataMount, labels: &BTreeMap<String, String>, keeps_da
     }
 }
 
-/// Returns true if a task of a service has to end before the next one of its slot starts, whatever its update order.
+/// Returns true if a task has to exit before the next task of its slot starts, regardless of the update order.
 pub fn needs_stop_first(spec: &ServiceSpec, observed: Observed) -> bool {
     let sharing = spec.sharing();
     let has_exclusive_mount = spec.data_mounts().any(|mount| {
@@ -52,8 +52,8 @@ pub fn needs_stop_first(spec: &ServiceSpec, observed: Observed) -> bool {
     has_exclusive_mount || observed.has_image_volumes && !sharing.allows(true)
 }
 
-/// Returns a warning for each storage that a spec gives more writers than it had. `before` is the spec that the service has,
-/// under its former name if it is renamed.
+/// Returns a warning for each storage to which a spec adds writers. `before` is the service's current spec, under its
+/// former name if it is being renamed.
 pub fn added_writers(
     store: &Store,
     before: Option<Service<'_>>,
@@ -67,7 +67,7 @@ pub fn added_writers(
     warnings
 }
 
-/// Returns a warning if a service asks for start-first updates, and does not get them.
+/// Returns a warning if a service requests start-first updates but is updated stop-first.
 pub fn overridden_order(store: &Store, service: Service<'_>) -> Option<String> {
     let (id, spec) = service;
     if spec.mode.is_job() || spec.update_policy().order != UpdateOrder::StartFirst {
@@ -156,7 +156,7 @@ fn count_nodes(store: &Store, (id, spec): Service<'_>) -> usize {
     nodes.count()
 }
 
-/// Warns when a service begins to write to storage that a running service has had for itself.
+/// Warns when a service starts writing to storage that a running service has used exclusively.
 fn second_service(store: &Store, (id, spec): Service<'_>) -> Vec<String> {
     if spec.tasks_at_once() == Some(0) {
         return Vec::new();
@@ -193,7 +193,8 @@ fn writes_now(store: &Store, (id, spec): Service<'_>, mount: &DataMount) -> bool
     let mut tasks = store.slots(id).flat_map(|(_, slot)| slot.current());
     tasks.any(|task| {
         let report = task.node.and_then(|node| store.report(node, task.id));
-        let is_writing = report.is_some_and(|it| it.state == TaskState::Running && it.keeps_data);
+        let is_writing =
+            report.is_some_and(|report| report.state == TaskState::Running && report.keeps_data);
         match store.template(id, task).map(plan::read) {
             Some(Ok(template)) if is_writing => {
                 let mut mounts = template.container_spec.data_mounts();

@@ -1,14 +1,14 @@
-//! The decisions for HTTP routes and their certificates.
+//! Decisions about HTTP routes and their certificates.
 //!
 //! | module | decides |
 //! | --- | --- |
-//! | [`declared`] | which routes, certificates and front doors the specs ask for |
-//! | `addresses` | where visitors reach the nodes |
+//! | [`declared`] | which routes, certificates and ingress nodes the specs ask for |
+//! | `addresses` | the addresses at which clients reach the nodes |
 //! | [`conflicts`] | whether the catalog accepts a service's routes |
 //! | [`table`] | what one node serves |
-//! | `rollout` | which tasks get visitors during an update |
+//! | `rollout` | which tasks receive traffic during an update |
 //! | [`acme`] | the next request to the CA |
-//! | [`maintenance`] | the work on certificates that needs no CA |
+//! | [`maintenance`] | certificate maintenance that needs no CA |
 //! | [`status`] | what users are told |
 
 pub mod acme;

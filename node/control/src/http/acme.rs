@@ -1,9 +1,9 @@
 //! The state machine that orders and renews certificates by ACME (RFC 8555). The holder of the catalog lease runs it,
 //! one step at a time.
 //!
-//! All that a successor needs is in the catalog: the account, each order with its key, and the backoff. A request that
-//! counts towards a rate limit is stored before it is sent. The machine's own memory only spaces out requests that are
-//! free. Its time of day is the CA's, so a node's wrong clock neither hastens nor delays an order.
+//! Everything that a successor needs is in the catalog: the account, each order with its key, and the backoff. A
+//! request that counts towards a rate limit is stored before it is sent. In-memory state only paces the requests that
+//! do not count. The time of day comes from the CA, so a node's wrong clock neither hastens nor delays an order.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,7 +30,7 @@ use transition::{MINUTE, Next, RENEWAL_INFO_INTERVAL, Transition};
 
 /// Time after which the CA's clock is read again.
 const CLOCK_MAX_AGE: Duration = HOUR.saturating_mul(6);
-/// Bounds on the pause between polls of an order, self-checks, and attempts to read the directory.
+/// Bounds on the backoff between polls of an order, self-checks, and attempts to read the directory.
 const POLL_MIN: Duration = Duration::from_secs(1);
 const POLL_MAX: Duration = Duration::from_secs(120);
 
@@ -45,7 +45,7 @@ pub enum Step {
     Wait(Duration),
 }
 
-/// The memory of one term of the catalog lease.
+/// In-memory state, which lasts for one term of the catalog lease.
 #[derive(Debug, Default)]
 pub struct Acme {
     settings: Option<AcmeSettings>,
@@ -55,18 +55,18 @@ pub struct Acme {
     /// The changes that the last reply caused.
     changes: Vec<TlsChange>,
     follow_up: Option<FollowUp>,
-    /// The version of the record for which a call is under way.
+    /// The version of the record for which a call is in flight.
     version: Option<Stamp>,
 }
 
-/// A call that may only be made once the changes before it are stored.
+/// A call that may only be made once the preceding changes are stored.
 #[derive(Debug)]
 struct FollowUp {
     call: Call,
     are_changes_durable: bool,
 }
 
-/// The order in which sites take their turns. Fields are compared from the top, and the lowest goes first.
+/// The order in which sites are processed. Fields are compared from the top, and the lowest rank goes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     wait: Duration,
@@ -75,15 +75,15 @@ struct Rank {
     waiting_since: Time,
 }
 
-/// The pauses after the last calls for a record.
+/// The backoff state of the calls for one record.
 #[derive(Debug, Clone, Copy, Default)]
 struct Timer {
     until: Time,
-    /// Number of calls in a row that found nothing new.
+    /// Number of consecutive calls that found nothing new.
     polls: u32,
     /// Time of the next call that no order depends on: for a renewal window, or a contact address.
     ask_again_at: Time,
-    /// Number of such calls in a row that got no verdict.
+    /// Number of consecutive such calls that got no verdict.
     unanswered: u32,
 }
 
@@ -96,7 +96,7 @@ impl Acme {
             });
         }
 
-        // If the write failed, its follow-up is dropped, and the stored records decide again.
+        // If the write failed, drop its follow-up and decide again from the stored records.
         if let Some(follow_up) = self.follow_up.take()
             && follow_up.are_changes_durable
         {
@@ -149,14 +149,14 @@ impl Acme {
         self.start(call, store)
     }
 
-    /// Notes that the last [`Step::Write`] is durable.
+    /// Records that the last [`Step::Write`] is durable.
     pub fn handle_written(&mut self) {
         if let Some(follow_up) = &mut self.follow_up {
             follow_up.are_changes_durable = true;
         }
     }
 
-    /// Takes the result of the last [`Step::Call`]. It is dropped if the record has changed meanwhile.
+    /// Handles the result of the last [`Step::Call`]. Drops it if the record has changed in the meantime.
     pub fn handle_reply(
         &mut self,
         call: Call,
@@ -200,10 +200,10 @@ impl Acme {
         self.schedule(call, next, now);
     }
 
-    /// Arranges what follows `call`: another call at once, or a pause for its record.
+    /// Schedules what follows `call`: another call immediately, or a delay for its record.
     fn schedule(&mut self, call: Call, next: Next, now: Time) {
         if matches!(next, Next::Reconnect(_)) {
-            // Without the CA's time, the next call reads the directory.
+            // Forgetting the CA's time makes the next call read the directory.
             self.clock = None;
         }
 
@@ -231,8 +231,8 @@ impl Acme {
                 timer.unanswered = 0;
             }
             Next::AskAgainSoon(at_least) => {
-                let pause = backoff::exponential(MINUTE, RENEWAL_INFO_INTERVAL, timer.unanswered);
-                timer.ask_again_at = now + pause.max(at_least);
+                let delay = backoff::exponential(MINUTE, RENEWAL_INFO_INTERVAL, timer.unanswered);
+                timer.ask_again_at = now + delay.max(at_least);
                 timer.unanswered = timer.unanswered.saturating_add(1);
             }
         }
@@ -260,7 +260,8 @@ impl Acme {
         self.timers.get(&record).copied().unwrap_or_default()
     }
 
-    /// Returns the call that is due first, and the time until then. The CA's clock and the account come before any site.
+    /// Returns the call that is due first, and the time until then. Calls for the clock and the account precede all
+    /// calls for sites.
     fn earliest_call(
         &self,
         declared: &Declared,
@@ -275,18 +276,18 @@ impl Acme {
             return (timer.until.since(now), call);
         };
 
-        // The account's backoff holds back every other call.
-        let paused_until = account.backoff.until.max(account.backoff.retry_after);
-        let pause = paused_until.since(time);
+        // The account's backoff delays all remaining calls.
+        let backoff_until = account.backoff.until.max(account.backoff.retry_after);
+        let account_wait = backoff_until.since(time);
 
         let Some(registration) = usable_registration(settings, account) else {
             let wait = limits::next_registration(account).since(time);
             let call = account_call(settings, account, Operation::Register);
-            return (wait.max(pause), call);
+            return (wait.max(account_wait), call);
         };
         if registration.email != settings.email && timer.ask_again_at <= now {
             let call = account_call(settings, account, Operation::UpdateContact);
-            return (pause, call);
+            return (account_wait, call);
         }
 
         let usage = Usage::new(store, &account.directory);
@@ -303,10 +304,10 @@ impl Acme {
             host: site.host.clone(),
             ..account_call(settings, account, operation)
         };
-        (rank.wait.max(pause), call)
+        (rank.wait.max(account_wait), call)
     }
 
-    /// Returns a site's next operation, and its place among those of all sites.
+    /// Returns a site's rank among all sites, and its next operation.
     fn rank_site(
         &self,
         record: Key,
@@ -319,10 +320,10 @@ impl Acme {
         let renewal_info_in = timer.ask_again_at.since(now);
         let (due_in, operation) = next_operation(site, usage, renewal_info_in, ca_time);
 
-        // A user's request skips the pause between self-checks, but not the CA's `Retry-After`.
+        // A user's request skips the backoff between self-checks, but not the CA's `Retry-After`.
         let mut wait = due_in.max(site.backoff.retry_after.since(ca_time));
-        let skips_pause = operation == Operation::SelfCheck && limits::is_requested(site);
-        if !skips_pause {
+        let skips_backoff = operation == Operation::SelfCheck && limits::is_requested(site);
+        if !skips_backoff {
             wait = wait.max(timer.until.since(now));
         }
 
@@ -386,7 +387,7 @@ fn next_operation(
 
     if let Some(certificate) = &site.certificate {
         // A certificate is revoked only once another has replaced it. A renewal that is due comes first, as the CA may
-        // fail the revocation for ever.
+        // fail the revocation forever.
         if let Some(chain) = &site.revoke
             && *chain != certificate.chain
             && now < site.renew_at
@@ -399,14 +400,12 @@ fn next_operation(
         }
     }
 
-    // An unreachable name is checked during its backoff too, to notice at once when it is corrected.
+    // An unreachable name is checked even during its backoff, so that a fix is noticed immediately.
     let allowed_at = if site.unreachable.is_some() && !limits::is_requested(site) {
         now
     } else {
         site.backoff.until.max(usage.next_order(site).0)
     };
-    (
-        site.renew_at.max(allowed_at).since(now),
-        Operation::SelfCheck,
-    )
+    let due_in = site.renew_at.max(allowed_at).since(now);
+    (due_in, Operation::SelfCheck)
 }

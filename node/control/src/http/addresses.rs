@@ -1,4 +1,4 @@
-//! Derives the addresses at which visitors reach the nodes.
+//! Derives the addresses at which clients reach the nodes.
 
 use std::net::{AddrParseError, IpAddr, Ipv4Addr};
 
@@ -9,8 +9,8 @@ use shoal_protocol::subnet::Subnet;
 use super::declared::front_doors;
 use crate::store::Store;
 
-/// Returns the addresses of all front doors: those in a node's label, or else the one that it reports. Beside a public
-/// address, a private one counts only if a label names it: visitors from the internet would not reach it.
+/// Returns the addresses of all ingress nodes: those in a node's label, or else the one that it reports. If any address
+/// is public, private ones count only if a label lists them, since clients on the internet cannot reach them.
 pub(crate) fn of_front_doors(store: &Store) -> Vec<(NodeId, IpAddr)> {
     let mut chosen = Vec::new();
     let mut derived = Vec::new();
@@ -21,11 +21,11 @@ pub(crate) fn of_front_doors(store: &Store) -> Vec<(NodeId, IpAddr)> {
         }
     }
 
-    if chosen
+    let has_public = chosen
         .iter()
         .chain(&derived)
-        .any(|(_, address)| is_public(*address))
-    {
+        .any(|(_, address)| is_public(*address));
+    if has_public {
         derived.retain(|(_, address)| is_public(*address));
     }
     [chosen, derived].concat()
@@ -41,7 +41,7 @@ pub(super) fn owner(address: IpAddr, store: &Store) -> Option<NodeId> {
     })
 }
 
-/// Parses the value of the label.
+/// Parses the value of [`PUBLIC_ADDRESS_LABEL`].
 pub(super) fn parse(list: &str) -> Result<Vec<IpAddr>, AddrParseError> {
     list.split(',').map(|text| text.trim().parse()).collect()
 }
@@ -50,11 +50,14 @@ fn labelled(node: NodeId, store: &Store) -> Option<Vec<IpAddr>> {
     parse(store.node_spec(node)?.labels.get(PUBLIC_ADDRESS_LABEL)?).ok()
 }
 
-/// Returns the address to which a node has limited its ports, then the one that it advertises.
+/// Returns the address to which a node binds its published ports, then the one that it advertises.
 fn reported(node: NodeId, store: &Store) -> impl Iterator<Item = IpAddr> {
     let status = store.node_status(node).into_iter();
     status
-        .flat_map(|it| [it.publish_address, it.address.map(|address| address.ip())])
+        .flat_map(|status| {
+            let advertised = status.address.map(|address| address.ip());
+            [status.publish_address, advertised]
+        })
         .flatten()
         .filter(|address| !address.is_unspecified())
 }

@@ -1,4 +1,4 @@
-//! Derives the routes, the wanted certificates and the front doors from the specs of services and nodes.
+//! Derives the routes, the required certificates and the ingress nodes from the specs of services and nodes.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,15 +39,15 @@ pub struct Declared {
 }
 
 impl Declared {
-    /// Reads the routes of all services. Labels that an earlier version stored were never checked: malformed ones count
-    /// as absent, and of two services with one route the lower ID gets it.
+    /// Reads the routes of all services. Earlier versions stored labels without validation, so malformed labels are
+    /// ignored, and if two services have the same route, the one with the lower ID gets it.
     pub fn new(store: &Store) -> Self {
         let mut routes: Vec<(ServiceId, HttpRoute)> = Vec::new();
         for (id, _, spec) in store.services() {
             routes.extend(routes_of(spec, store).into_iter().map(|route| (id, route)));
         }
 
-        // Without the cluster's record the directory is unknown, and the default must not stand in for it.
+        // Without the cluster's record the directory is unknown, and falling back to the default would be wrong.
         if routes.is_empty() || store.cluster().is_none() {
             return Self::default();
         }
@@ -60,7 +60,7 @@ impl Declared {
         let mut issuers = BTreeMap::new();
         for (_, route) in &routes {
             if let Some(issuer) = issuer_for(&route.options.tls, &settings, &secrets, store) {
-                // While the routes of a name differ, the one with the first path decides.
+                // While the routes of a name disagree, the one with the first path decides.
                 issuers.entry(route.host.clone()).or_insert(issuer);
             }
         }
@@ -84,9 +84,9 @@ impl Declared {
         })
     }
 
-    /// Returns the certificate that is served for a host name, with the key of its record. After a change of the issuer
-    /// that is the former issuer's, until the new one has delivered. A staging CA replaces no certificate that browsers
-    /// may trust.
+    /// Returns the certificate that is served for a host name, with the key of its record. After a change of issuer,
+    /// the former issuer's certificate is served until the new one is issued. A staging certificate never replaces one
+    /// that browsers may trust.
     pub fn served<'a>(&self, host: &str, store: &'a Store) -> Option<(Key, &'a Certificate)> {
         let issuer = self.issuers.get(host)?;
         let candidates = store
@@ -96,7 +96,7 @@ impl Declared {
                 Some((&site.issuer, key, site.certificate.as_ref()?))
             });
 
-        // In order of preference: a live one while staging, the wanted issuer's, any but a staging CA's, the newest.
+        // In order of preference: a live one while staging, the configured issuer's, a non-staging one, the newest.
         let best = candidates.max_by_key(|&(from, _, certificate)| {
             let is_live = matches!(from, Issuer::Acme(_) | Issuer::Secret(_)) && !is_staging(from);
             (
@@ -138,20 +138,23 @@ pub fn routes_of(spec: &ServiceSpec, store: &Store) -> Vec<HttpRoute> {
     }
 }
 
-/// Returns the nodes that serve routes: those with the label set to `true`, or, if there are none, all that lack it.
+/// Returns the ingress nodes: those with the label set to `true`, or, if there are none, all that lack the label.
 pub fn front_doors(store: &Store) -> BTreeSet<NodeId> {
-    let with = |value: Option<&str>| -> BTreeSet<NodeId> {
-        let nodes = store
-            .nodes()
-            .filter(|(_, _, spec)| spec.labels.get(FRONT_DOOR_LABEL).map(String::as_str) == value);
-        nodes.map(|(node, ..)| node).collect()
-    };
-    let chosen = with(Some("true"));
+    let chosen = nodes_labelled(store, Some("true"));
     if chosen.is_empty() {
-        with(None)
+        nodes_labelled(store, None)
     } else {
         chosen
     }
+}
+
+/// Returns the nodes whose [`FRONT_DOOR_LABEL`] has this value; for `None`, those without the label.
+fn nodes_labelled(store: &Store, value: Option<&str>) -> BTreeSet<NodeId> {
+    store
+        .nodes()
+        .filter(|(_, _, spec)| spec.labels.get(FRONT_DOOR_LABEL).map(String::as_str) == value)
+        .map(|(node, ..)| node)
+        .collect()
 }
 
 /// Fails if a directory is known to refuse a name. It is then not contacted for that name.
@@ -167,7 +170,7 @@ pub(super) fn check_orderable(host: &str, directory: &str) -> Result<(), String>
     Ok(())
 }
 
-/// Returns the registered domain of a name, by the Public Suffix List.
+/// Returns the registered domain of a name, according to the Public Suffix List.
 pub(super) fn domain(host: &str) -> &str {
     shoal_public_suffix::registered_domain(host).unwrap_or(host)
 }
@@ -177,7 +180,7 @@ pub(super) fn is_staging(issuer: &Issuer) -> bool {
     matches!(issuer, Issuer::Acme(url) if url.starts_with("https://acme-staging") && url.contains(".letsencrypt."))
 }
 
-/// Returns the ports that front doors open for a route.
+/// Returns the ports that ingress nodes open for a route.
 pub(super) fn ports_of(route: &HttpRoute) -> &'static [u16] {
     if route.options.tls == TlsMode::Off {
         &[HTTP_PORT]
@@ -201,7 +204,8 @@ pub(super) fn secret_ids(store: &Store) -> BTreeMap<&str, ObjectId> {
 }
 
 pub(super) fn service_name(service: ServiceId, store: &Store) -> String {
-    store
-        .service_spec(service)
-        .map_or_else(|| service.to_string(), |spec| spec.name.clone())
+    match store.service_spec(service) {
+        Some(spec) => spec.name.clone(),
+        None => service.to_string(),
+    }
 }

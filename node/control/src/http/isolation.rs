@@ -1,4 +1,4 @@
-//! Decides whether a node is cut off from the rest of its cluster, for the health path that load balancers check.
+//! Decides whether a node is cut off from the rest of its cluster, for the health endpoint that load balancers check.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use crate::view::Health;
 /// How much of its cluster a node reaches.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Isolation {
-    /// It reaches a quorum, so what it cannot serve is down everywhere.
+    /// It reaches a quorum, so anything that it cannot serve is down everywhere.
     #[default]
     None,
     /// It has no quorum, but reaches at least half of the members. The others may well be dead.
@@ -38,7 +38,7 @@ impl Isolation {
     }
 }
 
-/// A node that is cut off has nobody to confirm its suspicions, so these count too.
+/// Returns true if a node is gone or suspect. Suspects count because an isolated node has no peer to confirm them.
 pub(super) fn is_lost(health: Health) -> bool {
     health == Health::Suspect || health.is_gone()
 }

@@ -1,5 +1,5 @@
-//! Plans the work on certificates that needs no CA: the private CA, users' own certificates, sealing keys again, and
-//! removing unused records. The holder of the catalog lease carries it out.
+//! Plans the certificate maintenance that needs no CA: running the private CA, importing users' certificates, resealing
+//! keys, and removing unused records. The holder of the catalog lease carries it out.
 
 use shoal_protocol::http::{RenewRequest, labels};
 use shoal_protocol::tls::{self, Account, Certificate, Issuer, Site, TlsChange, TlsRecord};
@@ -10,7 +10,7 @@ use super::acme::limits::{REQUESTED, WEEK};
 use super::declared::{self, Declared};
 use crate::store::Store;
 
-/// Upper bound on the records of one write. The rest follow in the next.
+/// Upper bound on the records in one write. The rest follow in the next write.
 const BATCH_MAX: usize = 16;
 /// Upper bound on the ACME sites that are kept without a route. Those that expire first are removed.
 const UNUSED_MAX: usize = 1024;
@@ -24,15 +24,15 @@ pub enum Work {
     Sign(Box<Site>, Certificate),
     /// Gives the site the certificate and key in this secret.
     Import(Box<Site>, ObjectId),
-    /// Seals the record's keys with the present managers' key.
+    /// Seals the record's keys with the current managers' key.
     Reseal(TlsRecord),
     /// Removes the record.
     Remove,
 }
 
-/// Returns the next work, each with the key of its record and the stamp that the write has to expect.
+/// Returns the next batch of work. Each item has the key of its record and the stamp that the write has to expect.
 pub fn plan(store: &Store, now: WallTime) -> Vec<(Key, Option<Stamp>, Work)> {
-    // Sealing has batches of its own, so that no batch has two changes of one record.
+    // Resealing gets separate batches, so that no batch changes a record twice.
     let mut batch = plan_resealing(store);
     if batch.is_empty() {
         batch = plan_certificates(store, now);
@@ -49,7 +49,7 @@ fn plan_resealing(store: &Store) -> Vec<(Key, Work)> {
     let generation = store.cluster().map_or(0, |cluster| cluster.key_generation);
     store
         .tls_records(tls::KEYS)
-        .filter(|(_, record)| record.sealed().any(|it| it.key_generation < generation))
+        .filter(|(_, record)| record.sealed().any(|key| key.key_generation < generation))
         .map(|(key, record)| (key, Work::Reseal(record.clone())))
         .take(BATCH_MAX)
         .collect()
@@ -75,8 +75,8 @@ fn plan_certificates(store: &Store, now: WallTime) -> Vec<(Key, Work)> {
     let removals = unused(&declared, store, now)
         .into_iter()
         .map(|key| (key, Work::Remove));
-    let room = BATCH_MAX - batch.len();
-    batch.extend(sites.chain(removals).take(room));
+    let capacity = BATCH_MAX - batch.len();
+    batch.extend(sites.chain(removals).take(capacity));
     batch
 }
 
@@ -86,9 +86,10 @@ fn work_for(site: &Site, store: &Store, now: WallTime) -> Option<Work> {
         || site
             .certificate
             .as_ref()
-            .is_some_and(|it| now < it.not_before);
+            .is_some_and(|certificate| now < certificate.not_before);
     // Secrets never change, so one attempt is enough.
     let is_untried = site.certificate.is_none() && site.backoff.error.is_empty();
+
     match site.issuer {
         Issuer::Internal(_) if is_due => Some(Work::Sign(
             Box::new(site.clone()),
@@ -99,8 +100,8 @@ fn work_for(site: &Site, store: &Store, now: WallTime) -> Option<Work> {
     }
 }
 
-/// Returns the records to remove. A site of an ACME directory outlives its route, so that removing and deploying a
-/// stack again neither needs an order nor resets the count of orders.
+/// Returns the records to remove. An ACME site outlives its route, so that removing and redeploying a stack neither
+/// needs a new order nor resets the order count.
 fn unused(declared: &Declared, store: &Store, now: WallTime) -> Vec<Key> {
     let mut sites: Vec<_> = store
         .sites()
@@ -132,7 +133,7 @@ fn is_used(key: Key, site: &Site, declared: &Declared, store: &Store) -> bool {
             .is_some_and(|(served, _)| served == key)
 }
 
-/// Returns until when a site's orders count or its certificate is valid; `None` if it has never ordered.
+/// Returns the time until which a site's orders count or its certificate is valid; `None` if it has never ordered.
 fn kept_until(site: &Site) -> Option<WallTime> {
     let counted_until = *site.ordered.last()? + WEEK;
     match &site.certificate {
@@ -141,13 +142,14 @@ fn kept_until(site: &Site) -> Option<WallTime> {
     }
 }
 
-/// An account is worth keeping if it exists at the CA, since a key for external binding may work only once.
+/// Returns true if an account can be removed. One that exists at the CA is kept, since a key for external account
+/// binding may work only once.
 fn is_abandoned(account: &Account, store: &Store) -> bool {
     account.registered.is_empty() && account.directory != declared::settings(store).acme.directory()
 }
 
-/// Returns the write that makes keys due at a user's request; `None` if they are due already. The limits on orders and
-/// the CA's `Retry-After` still apply.
+/// Returns the write that makes keys due for renewal at a user's request; `None` if they are already due. The limits on
+/// orders and the CA's `Retry-After` still apply.
 pub fn renew(request: &RenewRequest, store: &Store) -> Result<Option<Write>, WriteError> {
     let mut changes = Vec::new();
     if !request.host.is_empty() {
@@ -184,20 +186,22 @@ pub fn renew(request: &RenewRequest, store: &Store) -> Result<Option<Write>, Wri
     Ok(Some(Write::UpdateTls { changes }))
 }
 
+/// Marks a site as due for renewal. Fails if its issuer does not support the request.
 fn made_due(mut site: Site, revoke: bool) -> Result<Site, WriteError> {
-    let refuse = |source| {
-        Err(WriteError::Invalid(format!(
+    let unsupported_source = match site.issuer {
+        Issuer::Secret(_) => Some("a secret; deploy the service with a new one"),
+        Issuer::Internal(_) if revoke => {
+            Some("the private CA, which cannot revoke; use --new-root")
+        }
+        Issuer::Internal(_) | Issuer::Acme(_) => None,
+    };
+    if let Some(source) = unsupported_source {
+        return Err(WriteError::Invalid(format!(
             "the certificate of {} comes from {source}",
             site.host
-        )))
-    };
-    match site.issuer {
-        Issuer::Secret(_) => return refuse("a secret; deploy the service with a new one"),
-        Issuer::Internal(_) if revoke => {
-            return refuse("the private CA, which cannot revoke; use --new-root");
-        }
-        Issuer::Internal(_) | Issuer::Acme(_) => {}
+        )));
     }
+
     site.renew_at = WallTime(0);
     site.backoff.until = REQUESTED;
     if revoke && site.revoke.is_none() {

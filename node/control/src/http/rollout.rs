@@ -1,4 +1,4 @@
-//! Decides which part each task behind a route plays while its service is updated.
+//! Decides the role of each task behind a route while its service is updated.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use crate::guard::{self, Verdicts};
 use crate::store::Store;
 use crate::view::Health;
 
-/// Returns the parts of the tasks that `is_backend` accepts, as the node `me` sees them. Empty without an update.
+/// Returns the roles of the tasks that `is_backend` accepts, as seen by node `me`. Empty if no update is in progress.
 pub(super) fn of_service(
     service: ServiceId,
     store: &Store,
@@ -52,7 +52,7 @@ pub(super) fn of_service(
     rollouts
 }
 
-/// Gives the tasks of each template a number of their own.
+/// Assigns a version number to each task. Tasks with the same template get the same number.
 fn number_versions(slots: &[Vec<&SlotTask>]) -> BTreeMap<TaskId, Rollout> {
     let mut versions = BTreeMap::new();
     let mut rollouts = BTreeMap::new();
@@ -96,7 +96,7 @@ impl Update {
                 rollout.scrutiny = self.scrutiny(task);
                 match self.verdicts.get(&task.id) {
                     Some(Verdict::Passed) => has_passed = true,
-                    // Its verdict may have been lost with a front door.
+                    // Its verdict may have been lost with an ingress node.
                     None if !has_old_tasks => {}
                     Some(_) | None => rollout.role = Role::Held,
                 }
@@ -104,14 +104,14 @@ impl Update {
         }
 
         // A doubtful response is better than none.
-        if rollouts.values().all(|it| it.role == Role::Held) {
+        if rollouts.values().all(|rollout| rollout.role == Role::Held) {
             for rollout in rollouts.values_mut() {
                 rollout.role = Role::Serving;
             }
         }
     }
 
-    /// One front door probes a task: its own node if possible, as no link can distort the result there.
+    /// Exactly one ingress node probes a task: the task's own node if possible, where no link can distort the result.
     fn scrutiny(&self, task: &SlotTask) -> Scrutiny {
         let own_node = task.node.filter(|node| self.live_doors.contains(node));
         if own_node.or(self.live_doors.first().copied()) == Some(self.me) {

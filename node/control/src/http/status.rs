@@ -9,7 +9,7 @@ use shoal_protocol::http::{
 use shoal_protocol::spec::{PublishMode, ServiceSpec};
 use shoal_protocol::time::human_duration;
 use shoal_protocol::tls::{Certificate, Issuer, Site};
-use shoal_protocol::{Level, NodeId, TaskId, WallTime};
+use shoal_protocol::{Level, NodeId, ServiceId, TaskId, WallTime};
 
 use super::acme::limits::{Usage, is_requested};
 use super::conflicts::{port_owners, port_owners_on};
@@ -19,13 +19,13 @@ use crate::findings::{Findings, one_line};
 use crate::store::Store;
 use crate::view::Health;
 
-/// Upper bound on the names that `shoal status` warns of. `shoal route ls` has all.
+/// Upper bound on the names that `shoal status` warns about. `shoal route ls` lists all of them.
 const WARNINGS_MAX: usize = 32;
-/// Time before its expiry from which a certificate is a problem, unless a tenth of its lifetime is less.
+/// A certificate is a problem if it expires within this time, or within a tenth of its lifetime if that is shorter.
 const EXPIRY_WARNING: Duration = Duration::from_secs(14 * 86_400);
 
-/// Returns the state of all routes, and adds their problems to `findings`. A lack of tasks is left to the check of
-/// services.
+/// Returns the state of all routes, and adds their problems to `findings`. Missing tasks are reported by the check of
+/// services instead.
 pub fn check(
     store: &Store,
     health: impl Fn(NodeId) -> Health,
@@ -37,6 +37,7 @@ pub fn check(
     if declared.routes.is_empty() {
         return Vec::new();
     }
+
     let usage = Usage::new(store, declared.settings.acme.directory());
     let sites: BTreeMap<_, _> = declared
         .sites(store)
@@ -58,17 +59,21 @@ pub fn check(
         let certificate = if options.tls == TlsMode::Off {
             None
         } else {
-            declared.served(host, store).map(|(_, it)| it)
+            declared
+                .served(host, store)
+                .map(|(_, certificate)| certificate)
         };
 
-        // Only the first problem on a request's way is shown: the port, the certificate, or the tasks.
+        // Only the first problem along a request's path is shown: the port, the certificate, or the tasks.
         let of_port = ports_of(route)
             .iter()
             .find_map(|port| of_ports.get(port).cloned());
         let problem = of_port
             .or_else(|| certificate_problem(sites.get(host)?, certificate, &usage, store, now))
             .or_else(|| task_problem(&upstream, &failing, store));
-        warnings.extend(problem.clone().map(|problem| (host, problem)));
+        if let Some(problem) = &problem {
+            warnings.insert(host, problem.clone());
+        }
 
         statuses.push(RouteStatus {
             host: host.clone(),
@@ -79,10 +84,10 @@ pub fn check(
             backends: upstream.healthy,
             tls: options.tls.to_string(),
             issuer: certificate
-                .map(|it| it.issuer_name.clone())
+                .map(|cert| cert.issuer_name.clone())
                 .unwrap_or_default(),
-            not_after: certificate.map(|it| it.not_after.since(WallTime(0)).as_secs()),
-            days_left: certificate.map(|it| it.not_after.since(now).as_secs() / 86_400),
+            not_after: certificate.map(|cert| cert.not_after.since(WallTime(0)).as_secs()),
+            days_left: certificate.map(|cert| cert.not_after.since(now).as_secs() / 86_400),
             problem: problem
                 .or_else(|| lack_of_tasks(&upstream))
                 .unwrap_or_default(),
@@ -99,17 +104,16 @@ pub fn check(
     statuses
 }
 
-/// The tasks that give a live front door no response, each with one such node and the cause.
+/// The tasks that do not respond to a live ingress node, each with one such node and the cause.
 type FailingTasks<'a> = BTreeMap<TaskId, (NodeId, &'a str)>;
 
 fn failing_tasks(store: &Store, health: impl Fn(NodeId) -> Health) -> FailingTasks<'_> {
     let mut failing = BTreeMap::new();
     for node in store.listed().filter(|node| !health(*node).is_gone()) {
-        for (task, cause) in store
-            .node_status(node)
-            .into_iter()
-            .flat_map(|it| &it.failing_tasks)
-        {
+        let Some(status) = store.node_status(node) else {
+            continue;
+        };
+        for (task, cause) in &status.failing_tasks {
             failing.insert(*task, (node, cause.as_str()));
         }
     }
@@ -160,7 +164,7 @@ fn note_staging<'a>(sites: impl Iterator<Item = &'a Site>, findings: &mut Findin
     ));
 }
 
-/// Returns what keeps a certificate that is due from being ordered, whatever a user asks for.
+/// Returns why a certificate that is due cannot be ordered yet, even at a user's request.
 fn order_delay(site: &Site, usage: &Usage<'_>, store: &Store, now: WallTime) -> Option<String> {
     let Issuer::Acme(directory) = &site.issuer else {
         return None;
@@ -196,7 +200,7 @@ fn order_delay(site: &Site, usage: &Usage<'_>, store: &Store, now: WallTime) -> 
     ))
 }
 
-/// Tells of labels that were stored before they had a meaning.
+/// Reports route labels that have no effect because they were stored before routes were supported.
 fn note_ignored_labels(store: &Store, findings: &mut Findings) {
     let notes = store
         .services()
@@ -222,7 +226,7 @@ fn ignored_labels_note(spec: &ServiceSpec, store: &Store) -> Option<String> {
     ))
 }
 
-/// Returns for ports 80 and 443 why some front door does not listen there.
+/// Returns, for ports 80 and 443, why some ingress node does not listen on them.
 fn port_problems(store: &Store) -> BTreeMap<u16, String> {
     let nodes = front_doors(store);
     let mut problems = BTreeMap::new();
@@ -232,20 +236,9 @@ fn port_problems(store: &Store) -> BTreeMap<u16, String> {
             format!("no node is a front door; label one {FRONT_DOOR_LABEL}=true"),
         );
     }
-    let taken = |(port, owner)| {
-        (
-            port,
-            format!("service {} publishes it", service_name(owner, store)),
-        )
-    };
+
     for node in nodes {
-        let errors = store
-            .node_status(node)
-            .into_iter()
-            .flat_map(|status| &status.port_errors);
-        let errors = errors.filter(|(port, _)| [HTTP_PORT, HTTPS_PORT].contains(port));
-        let errors = errors.map(|(port, error)| (*port, error.clone()));
-        for (port, cause) in errors.chain(port_owners_on(store, node).map(taken)) {
+        for (port, cause) in unavailable_ports(store, node) {
             let node = store.hostname_or_id(node);
             let remedy = format!("free the port, or label the node {FRONT_DOOR_LABEL}=false");
             problems.insert(
@@ -254,13 +247,36 @@ fn port_problems(store: &Store) -> BTreeMap<u16, String> {
             );
         }
     }
-    for (port, cause) in port_owners(store, PublishMode::Ingress).map(taken) {
+
+    for (port, owner) in port_owners(store, PublishMode::Ingress) {
+        let cause = published_by(owner, store);
         problems.insert(
             port,
             format!("no node can open port {port}: {cause}; remove the port there"),
         );
     }
     problems
+}
+
+/// Returns which of the ports 80 and 443 a node cannot open, each with the cause.
+fn unavailable_ports(store: &Store, node: NodeId) -> Vec<(u16, String)> {
+    let mut ports = Vec::new();
+    if let Some(status) = store.node_status(node) {
+        for (port, error) in &status.port_errors {
+            if [HTTP_PORT, HTTPS_PORT].contains(port) {
+                ports.push((*port, error.clone()));
+            }
+        }
+    }
+
+    for (port, owner) in port_owners_on(store, node) {
+        ports.push((port, published_by(owner, store)));
+    }
+    ports
+}
+
+fn published_by(owner: ServiceId, store: &Store) -> String {
+    format!("service {} publishes it", service_name(owner, store))
 }
 
 fn certificate_problem(
@@ -309,7 +325,7 @@ fn is_expiring(certificate: &Certificate, now: WallTime) -> bool {
     certificate.not_after.since(now) <= EXPIRY_WARNING.min(certificate.lifetime() / 10)
 }
 
-/// Returns why a certificate that is due has not come.
+/// Returns why a certificate that is due has not been issued.
 fn order_problem(
     site: &Site,
     directory: &str,
@@ -322,7 +338,7 @@ fn order_problem(
         return Some(account.unreachable.clone());
     }
 
-    // Behind NAT the self-check always fails. So a renewal is no problem until the CA has failed too.
+    // Behind NAT the self-check always fails, so a renewal only becomes a problem once the CA has failed too.
     let is_confirmed = site.certificate.is_none() || site.backoff.failures > 0;
     if is_confirmed && let Some((_, diagnosis)) = &site.unreachable {
         let error = &site.backoff.error;
@@ -333,7 +349,7 @@ fn order_problem(
         });
     }
 
-    // The limits do not hold back an order that is open already.
+    // The limits do not delay an order that is already open.
     let (allowed_at, limited) = if site.order.is_none() {
         usage.next_order(site)
     } else {

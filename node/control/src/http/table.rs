@@ -21,7 +21,7 @@ use crate::routes::{Backend, expects_backend};
 use crate::store::Store;
 use crate::view::Health;
 
-/// What a node serves. One that is no front door has only routes, by which it admits tunnels to its tasks.
+/// What a node serves. A node that is not an ingress node has only routes, which it uses to admit tunnels to its tasks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HttpTable {
     /// The routes, ordered by host name and path.
@@ -30,11 +30,11 @@ pub struct HttpTable {
     pub ports: BTreeSet<u16>,
     /// The certificates that the node needs.
     pub keys: SiteKeys,
-    /// For each host name with `tls=auto`, the thumbprint with which its challenges are answered.
+    /// For each host name with `tls=auto`, the account thumbprint for responses to its challenges.
     pub challenges: BTreeMap<String, String>,
     /// The cluster's settings.
     pub settings: HttpSettings,
-    /// The nodes whose daemons are about to exit, or have not come back yet.
+    /// The nodes whose daemons are about to exit for a restart, or have not returned from it yet.
     pub restarting: BTreeSet<NodeId>,
     /// How much of the cluster this node reaches.
     pub isolation: Isolation,
@@ -42,13 +42,13 @@ pub struct HttpTable {
     pub without_database: BTreeSet<String>,
 }
 
-/// The certificates and private keys of a front door.
+/// The certificates and private keys of an ingress node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SiteKeys {
     /// For each host name, the key of a site's record and the ID of its certificate.
     pub wanted: BTreeMap<String, (Key, u128)>,
-    /// True if they are copied to the node's disk. A manager needs no copy, as it opens the sealed ones. With autolock
-    /// a worker gets none, as it has no unlock key to seal it with.
+    /// True if they are cached on the node's disk. A manager needs no cache, as it can unseal the stored keys. With
+    /// autolock, a worker gets none either, as it has no unlock key to seal it with.
     pub are_cached: bool,
 }
 
@@ -57,31 +57,31 @@ pub struct SiteKeys {
 pub struct Upstream {
     /// Name of the service.
     pub service: String,
-    /// The healthy tasks. If there are none, those that are overdue to listen, as they may serve their other ports.
+    /// The healthy tasks. If there are none, the tasks that are overdue to listen, as they may serve their other ports.
     pub backends: BTreeMap<TaskId, Backend>,
     /// True if tasks are starting or being replaced, so that requests wait for them.
     pub expects_backends: bool,
-    /// Number of healthy tasks, with those on nodes that restart.
+    /// Number of healthy tasks, including those on restarting nodes.
     pub healthy: usize,
-    /// True if a task is on a node that this one has lost.
+    /// True if a task is on a node with which this node has lost contact.
     pub has_lost_tasks: bool,
     /// Names a task that is overdue to listen, and the cause.
     pub not_listening: Option<String>,
-    /// The parts of the healthy tasks in an update. Empty without one.
+    /// The roles of the healthy tasks in an update. Empty if no update is in progress.
     pub rollouts: BTreeMap<TaskId, Rollout>,
 }
 
 impl HttpTable {
-    /// Returns true if this node cannot serve a route that other front doors probably can.
+    /// Returns true if this node cannot serve a route that other ingress nodes probably can.
     pub fn is_cut_off(&self, upstream: &Upstream) -> bool {
         let lacks_tasks =
-            upstream.has_lost_tasks && upstream.backends.values().all(|it| it.suspect);
+            upstream.has_lost_tasks && upstream.backends.values().all(|backend| backend.suspect);
         self.isolation != Isolation::None
             && (lacks_tasks || self.without_database.contains(&upstream.service))
     }
 
-    /// Returns true if a health check that names no site has to fail. The last machines of a cluster pass it for as
-    /// long as they serve any route.
+    /// Returns true if a health check that names no site has to fail. The last surviving machines of a cluster pass it
+    /// as long as they serve any route.
     pub fn is_node_cut_off(&self) -> bool {
         let mut upstreams = self.routes.iter().map(|(_, upstream)| upstream);
         match self.isolation {
@@ -100,9 +100,9 @@ pub fn http_table(
     health: impl Fn(NodeId) -> Health,
 ) -> HttpTable {
     let declared = Declared::new(store);
-    let routes = with_upstreams(&declared, store, Some(me), &health)
-        .map(|(_, route, upstream)| (route.clone(), upstream));
-    let routes: Vec<_> = routes.collect();
+    let routes: Vec<_> = with_upstreams(&declared, store, Some(me), &health)
+        .map(|(_, route, upstream)| (route.clone(), upstream))
+        .collect();
     if routes.is_empty() || !front_doors(store).contains(&me) {
         return HttpTable {
             routes,
@@ -149,14 +149,17 @@ fn site_keys(declared: &Declared, store: &Store, me: NodeId) -> SiteKeys {
     let is_worker = store
         .node_spec(me)
         .is_some_and(|spec| spec.role == Role::Worker);
-    let are_cached = is_worker && store.cluster().is_some_and(|it| !it.settings.auto_lock);
+    let are_cached = is_worker
+        && store
+            .cluster()
+            .is_some_and(|cluster| !cluster.settings.auto_lock);
     SiteKeys { wanted, are_cached }
 }
 
 /// Returns the account's thumbprint for each name that is ordered by ACME; nothing until the account is registered.
 fn challenges(declared: &Declared, store: &Store) -> BTreeMap<String, String> {
     let account = store.acme_account(declared.settings.acme.directory());
-    let Some(registration) = account.and_then(|it| it.registration.as_ref()) else {
+    let Some(registration) = account.and_then(|account| account.registration.as_ref()) else {
         return BTreeMap::new();
     };
 
@@ -168,7 +171,7 @@ fn challenges(declared: &Declared, store: &Store) -> BTreeMap<String, String> {
         .collect()
 }
 
-/// Returns the ports of a task to which the routes of its service lead.
+/// Returns the ports of a task that the routes of its service forward to.
 pub(crate) fn routed_ports(
     id: ServiceId,
     spec: &ServiceSpec,
@@ -187,10 +190,10 @@ pub(crate) fn routed_ports(
         .collect()
 }
 
-/// Why a node does not get a private key. Either may change as records arrive.
+/// Why a node is denied a private key. Either cause may disappear as records arrive.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyAccessError {
-    /// The node of this name serves no routes.
+    /// The node with this name is not an ingress node.
     #[error("node {0} is no front door")]
     NoFrontDoor(String),
     /// No site with a route has this certificate.
@@ -198,8 +201,8 @@ pub enum KeyAccessError {
     NoCertificate,
 }
 
-/// Returns a certificate if `node` may have its private key. Only front doors get keys, and only those of sites
-/// with a route in `table`. The caller has to know `node` from an authenticated connection.
+/// Returns a certificate if `node` may have its private key. Only ingress nodes get keys, and only for sites with a
+/// route in `table`. The caller must take `node` from an authenticated connection.
 pub fn authorize_key<'a>(
     store: &'a Store,
     table: &HttpTable,
@@ -210,19 +213,19 @@ pub fn authorize_key<'a>(
     if !front_doors(store).contains(&node) {
         return Err(KeyAccessError::NoFrontDoor(store.hostname_or_id(node)));
     }
-    let site = store.site(site).filter(|site| {
-        table
-            .routes
-            .binary_search_by(|(it, _)| it.host.cmp(&site.host))
-            .is_ok()
-    });
-    let certificate = site
-        .and_then(|site| site.certificate.as_ref())
-        .filter(|it| it.id == id);
-    certificate.ok_or(KeyAccessError::NoCertificate)
+
+    let site = store.site(site).ok_or(KeyAccessError::NoCertificate)?;
+    let has_route = table
+        .routes
+        .binary_search_by(|(route, _)| route.host.cmp(&site.host))
+        .is_ok();
+    match &site.certificate {
+        Some(certificate) if has_route && certificate.id == id => Ok(certificate),
+        Some(_) | None => Err(KeyAccessError::NoCertificate),
+    }
 }
 
-/// Returns each route with its service and its tasks. Their parts in an update are filled in for the node `me`.
+/// Returns each route with its service and its tasks. Their roles in an update are filled in for the node `me`.
 pub(super) fn with_upstreams<'a>(
     declared: &'a Declared,
     store: &Store,
@@ -257,21 +260,21 @@ fn upstream(
 
     for (number, slot) in store.slots(id) {
         let mut is_expected = expects_backend(slot, on_loss, store, health);
-        for task in slot
-            .tasks
-            .iter()
-            .filter(|task| task.desired == TaskState::Running)
-        {
+        for task in &slot.tasks {
+            if task.desired != TaskState::Running {
+                continue;
+            }
             let Some(node) = task.node else { continue };
             upstream.has_lost_tasks |= is_lost(health(node));
             if health(node).is_gone() {
                 continue;
             }
+
+            let Some(report) = store.report(node, task.id) else {
+                continue;
+            };
             // An unhealthy task has no address.
-            let Some((report, address)) = store
-                .report(node, task.id)
-                .and_then(|report| Some((report, report.address?)))
-            else {
+            let Some(address) = report.address else {
                 continue;
             };
 
@@ -298,7 +301,7 @@ fn upstream(
 
             upstream.healthy += 1;
             if matches!(health(node), Health::Restarting { .. }) {
-                // Its daemon waits for the tunnels to end, so new requests go elsewhere or wait.
+                // Its daemon is draining its tunnels, so new requests go elsewhere or wait.
                 is_expected = true;
             } else {
                 upstream.backends.insert(task.id, backend);
@@ -316,8 +319,8 @@ fn upstream(
     Some(upstream)
 }
 
-/// Returns the port that the route had in the previous spec, if the task does not run the present one yet. So an update
-/// can change the image and its port together.
+/// Returns the route's port in the previous spec, if the task does not run the current spec yet. This lets an update
+/// change the image and its port together.
 fn former_port(id: ServiceId, task: &SlotTask, route: &HttpRoute, store: &Store) -> Option<u16> {
     let object = store.service(id)?;
     if task.index >= object.update_index() {
@@ -336,7 +339,7 @@ fn former_port(id: ServiceId, task: &SlotTask, route: &HttpRoute, store: &Store)
             .any(|new| new.host == old.host && new.path == old.path)
     })?;
 
-    // If the update leaves the container as it is and forces no new one, the new port is meant for this task too.
+    // If the update neither changes the container nor forces a new one, the new port applies to this task too.
     let template = validate::read_template(store.template(id, task)?).ok()?;
     if template.container_spec == spec.task_template.container_spec
         && template.force_update == spec.task_template.force_update

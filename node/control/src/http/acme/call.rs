@@ -1,4 +1,4 @@
-//! The requests that the ACME machine has its shell make, and their results.
+//! The requests that the shell makes for the ACME state machine, and their results.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -7,14 +7,14 @@ use shoal_protocol::http::AcmeSettings;
 use shoal_protocol::tls::{Certificate, Order, Registration};
 use shoal_protocol::{Key, WallTime};
 
-/// An operation with all that the shell needs for it.
+/// An operation with everything that the shell needs to perform it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Call {
     /// The CA to call.
     pub settings: AcmeSettings,
-    /// The cluster's account there, if it has one.
+    /// The cluster's account at that CA, if it has one.
     pub registration: Option<Registration>,
-    /// The record that the operation is for, to which its private keys are tied.
+    /// The record that the operation is for, and to which its private keys are bound.
     pub record: Key,
     /// The host name; empty if the operation is for the account.
     pub host: String,
@@ -22,7 +22,7 @@ pub struct Call {
     pub operation: Operation,
 }
 
-/// A request to the CA. Sections are those of RFC 8555.
+/// A request to the CA. Section numbers refer to RFC 8555.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Operation {
     /// Reads the directory for its `Date` header.
@@ -31,7 +31,7 @@ pub enum Operation {
     Register,
     /// Changes the account's contact address (7.3.2).
     UpdateContact,
-    /// Fetches a made-up challenge from each address of the name. The CA takes no part.
+    /// Fetches a dummy challenge from each address of the name. The CA is not involved.
     SelfCheck,
     /// Creates a private key and an order (7.4), which replaces the certificate with this chain (RFC 9773).
     NewOrder(Option<String>),
@@ -50,7 +50,7 @@ pub enum Operation {
 /// The result of an operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
-    /// The time by the CA's clock.
+    /// The time according to the CA's clock.
     Clock(WallTime),
     /// The account, new or updated.
     Registered(Registration),
@@ -62,11 +62,11 @@ pub enum Reply {
     Pending,
     /// The order waits for [`Operation::Finalize`].
     Ready,
-    /// The CA works on the order. The value is its `Retry-After`.
+    /// The CA is processing the order. The value is its `Retry-After`.
     Processing(Option<Duration>),
     /// The order's certificate.
     Issued(Certificate),
-    /// The window in which the CA suggests to renew.
+    /// The renewal window that the CA suggests.
     RenewalWindow {
         /// Start of the window.
         start: WallTime,
@@ -79,24 +79,24 @@ pub enum Reply {
     Revoked,
 }
 
-/// Why a name does not lead to a front door.
+/// Why a name does not route to an ingress node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Unreachable {
     /// The name has no address.
     Unresolved,
-    /// This address of the name gave no answer or a wrong one.
+    /// This address of the name gave no response or a wrong one.
     Address(IpAddr, String),
-    /// This address redirects to HTTPS, as a CDN does, and gave no answer or a wrong one there.
+    /// This address redirects to HTTPS, as a CDN does, and gave no response or a wrong one there.
     Redirected(IpAddr, String),
 }
 
 /// A failed operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
-    /// The type of the CA's problem document without its namespace, such as `caa` (6.7); `None` if there was no verdict
-    /// and the same request may succeed later.
+    /// The type of the CA's problem document without its namespace, such as `caa` (6.7); `None` if there was no
+    /// verdict, so that a retry may succeed.
     pub problem: Option<String>,
-    /// The cause, for people.
+    /// A human-readable cause.
     pub detail: String,
     /// The CA's `Retry-After`.
     pub retry_after: Option<Duration>,

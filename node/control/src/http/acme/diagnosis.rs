@@ -1,4 +1,4 @@
-//! Puts the failures of orders into words that name the remedy.
+//! Turns the failures of orders into messages that name the remedy.
 
 use shoal_protocol::NodeId;
 use shoal_protocol::http::FRONT_DOOR_LABEL;
@@ -8,7 +8,7 @@ use crate::http::addresses;
 use crate::http::declared::front_doors;
 use crate::store::Store;
 
-/// Upper bound on the characters that are kept of a CA's text.
+/// Upper bound on the length of a CA's error text. The rest is cut off.
 const DETAIL_CHARS_MAX: usize = 400;
 
 pub(super) fn of_self_check(
@@ -55,7 +55,7 @@ pub(super) fn of_failure(failure: &Failure) -> String {
     let detail: String = failure
         .detail
         .chars()
-        .filter(|it| !it.is_control())
+        .filter(|char| !char.is_control())
         .take(DETAIL_CHARS_MAX)
         .collect();
     let Some(problem) = &failure.problem else {
@@ -63,6 +63,7 @@ pub(super) fn of_failure(failure: &Failure) -> String {
             "failed to reach the CA: {detail}; check the managers' network and 'shoal route config'"
         );
     };
+
     let remedy = match problem.as_str() {
         "caa" => "allow this CA in the domain's CAA record",
         "dns" => "correct the name's DNS records",

@@ -1,13 +1,13 @@
-//! Keeps requests below the rate limits of Let's Encrypt, by the times that the records have.
+//! Keeps requests below the rate limits of Let's Encrypt, based on the timestamps in the records.
 //!
-//! Each limit is a token bucket with the CA's rate. Most hold fewer tokens than the CA's, which leaves room for a request
-//! that a former holder of the lease still has under way. Source: <https://letsencrypt.org/docs/rate-limits/>.
+//! Each limit is a token bucket with the CA's rate. Most hold fewer tokens than the CA's, which leaves a margin for a
+//! request that a former lease holder still has in flight. Source: <https://letsencrypt.org/docs/rate-limits/>.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use shoal_protocol::WallTime;
-use shoal_protocol::tls::{Account, Issuer, Site};
+use shoal_protocol::tls::{Account, Certificate, Issuer, Site};
 
 use crate::http::declared::domain;
 use crate::store::Store;
@@ -20,39 +20,39 @@ pub(in crate::http) const WEEK: Duration = Duration::from_secs(7 * 86_400);
 /// Age after which an order is no longer validated.
 pub(super) const VALIDATION_TIMEOUT: Duration = HOUR;
 
-/// The end of a site's backoff that stands for a user's request, until the order is placed. To earlier versions it is a
-/// backoff that is over.
+/// Sentinel for the end of a site's backoff: a user has requested an order that is not placed yet. Earlier versions
+/// read it as an expired backoff.
 pub(in crate::http) const REQUESTED: WallTime = WallTime(1);
 
-/// Upper bound on the times in one list of a record. The oldest are dropped.
+/// Upper bound on the timestamps in one list of a record. The oldest are dropped.
 const TIMES_MAX: usize = 8;
 
 /// The CA allows 10 accounts for an address in 3 hours.
 const REGISTRATIONS: Bucket = Bucket::new(8, 18 * 60);
-/// It allows 300 orders for an account in 3 hours, and renewals beyond that.
+/// The CA allows 300 orders for an account in 3 hours, not counting renewals.
 const ORDERS: Bucket = Bucket::new(250, 36);
-/// It allows 5 failed validations for a name in an hour. The last one is kept for a user's request.
+/// The CA allows 5 failed validations for a name in an hour. The last one is reserved for a user's request.
 const FAILURES_ON_REQUEST: Bucket = Bucket::new(5, 12 * 60);
 const FAILURES: Bucket = Bucket {
     tokens: 4,
     ..FAILURES_ON_REQUEST
 };
-/// A name that fails the self-check leaves more for when it is corrected.
+/// A name that fails the self-check saves more attempts for when it is fixed.
 const FAILURES_WHILE_UNREACHABLE: Bucket = Bucket {
     tokens: 2,
     ..FAILURES
 };
-/// It allows 5 certificates for a name in a week.
+/// The CA allows 5 certificates for a name in a week.
 const CERTIFICATES_FOR_NAME: Bucket = Bucket::new(4, 34 * 3600);
-/// Renewals in the window that it suggests are exempt. This only guards against a CA that asks for one all the time.
+/// Renewals in the CA's suggested window are exempt. This only guards against a CA that constantly asks for one.
 const SUGGESTED_RENEWALS: Bucket = Bucket::new(6, 12 * 3600);
-/// It allows 50 certificates for a registered domain in a week, and renewals beyond that.
+/// The CA allows 50 certificates for a registered domain in a week, not counting renewals.
 const CERTIFICATES_FOR_DOMAIN: Bucket = Bucket::new(48, 202 * 60);
 
 #[derive(Debug, Clone, Copy)]
 struct Bucket {
     tokens: u32,
-    /// Time after which one token comes back.
+    /// Time to refill one token.
     refill: Duration,
 }
 
@@ -64,7 +64,8 @@ impl Bucket {
         }
     }
 
-    /// Shortens the refill to fit a certificate's lifetime. A CA that issues for hours expects to be asked that often.
+    /// Shortens the refill to fit a certificate's lifetime. A CA whose certificates last for hours expects requests
+    /// that often.
     fn scaled_to(self, lifetime: Duration) -> Self {
         Self {
             refill: self.refill.min(lifetime / self.tokens),
@@ -72,12 +73,12 @@ impl Bucket {
         }
     }
 
-    /// Returns when a token is there after these events, which are in ascending order.
+    /// Returns when a token is available after the events at `times`, which are in ascending order.
     fn allows_at(self, times: &[WallTime]) -> WallTime {
         self.replay(WallTime(0), times)
     }
 
-    /// Returns the same for a list that may have lost its oldest events. They are assumed to have emptied the bucket.
+    /// Like [`Self::allows_at`], for a list that may have lost its oldest events. Assumes that they emptied the bucket.
     fn allows_at_truncated(self, times: &[WallTime]) -> WallTime {
         match times {
             [oldest, rest @ ..] if times.len() >= TIMES_MAX => {
@@ -87,26 +88,26 @@ impl Bucket {
         }
     }
 
-    /// Takes a token for each event from a bucket that would be full at `full_at`. Returns when the next one is there.
+    /// Takes a token for each event from a bucket that would be full at `full_at`. Returns when the next is available.
     fn replay(self, mut full_at: WallTime, times: &[WallTime]) -> WallTime {
         for &time in times {
-            // The bucket never holds less than nothing: an event that found it empty was exempt from the limit.
+            // The bucket never goes negative: an event that found it empty was exempt from the limit.
             let full_at_if_empty = time + self.refill * self.tokens;
             full_at = (full_at.max(time) + self.refill).min(full_at_if_empty);
         }
 
-        // The first token is back this long before the last. `since` keeps the difference from going below zero.
+        // The first token is refilled this long before the last. `since` saturates at zero.
         let lead = self.refill * (self.tokens - 1);
         WallTime(0) + full_at.since(WallTime(0) + lead)
     }
 }
 
-/// Returns true if a user has asked for an order that was not placed yet.
+/// Returns true if a user has requested an order that is not placed yet.
 pub(in crate::http) fn is_requested(site: &Site) -> bool {
     site.backoff.until == REQUESTED
 }
 
-/// Returns true if the time of renewal comes from the CA's window: it is neither a user's "now" nor the default.
+/// Returns true if the renewal time comes from the CA's window: it is neither a user's "now" nor the default.
 fn is_renewal_suggested(site: &Site) -> bool {
     let Some(certificate) = &site.certificate else {
         return false;
@@ -114,7 +115,7 @@ fn is_renewal_suggested(site: &Site) -> bool {
     site.renew_at != WallTime(0) && site.renew_at != certificate.due_at()
 }
 
-/// Returns the times of the orders that led to no certificate.
+/// Returns the times of the orders that produced no certificate.
 fn failed_orders(site: &Site) -> Vec<WallTime> {
     let mut failed = site.ordered.clone();
     for issued in &site.issued {
@@ -125,7 +126,7 @@ fn failed_orders(site: &Site) -> Vec<WallTime> {
     failed
 }
 
-/// Adds an event.
+/// Appends an event, and drops the oldest beyond [`TIMES_MAX`].
 pub(super) fn record(times: &mut Vec<WallTime>, now: WallTime) {
     times.push(now);
     times.drain(..times.len().saturating_sub(TIMES_MAX));
@@ -136,7 +137,7 @@ pub(super) fn next_registration(account: &Account) -> WallTime {
     REGISTRATIONS.allows_at_truncated(&account.registered)
 }
 
-/// What all sites have used of one directory's limits.
+/// The usage of one directory's limits by all sites.
 #[derive(Debug, Default)]
 pub(in crate::http) struct Usage<'a> {
     ordered: Vec<WallTime>,
@@ -146,13 +147,14 @@ pub(in crate::http) struct Usage<'a> {
 impl<'a> Usage<'a> {
     pub(in crate::http) fn new(store: &'a Store, directory: &str) -> Self {
         let mut usage = Self::default();
-        // A company's own CA has all its names in one domain, and no such limit.
+        // A corporate CA has all its names in one domain, and no per-domain limit.
         let limits_domains = directory.contains(".letsencrypt.");
         let issuer = Issuer::Acme(directory.to_owned());
+
         for (_, site) in store.sites().filter(|(_, site)| site.issuer == issuer) {
             usage.ordered.extend(&site.ordered);
             if limits_domains {
-                // Only the first certificate of a name counts, and an open order is about to become that.
+                // Only the first certificate of a name counts, and an open order is about to become that certificate.
                 let open = site.order.as_ref().and(site.ordered.last());
                 let of_domain = usage
                     .issued_by_domain
@@ -169,7 +171,7 @@ impl<'a> Usage<'a> {
         usage
     }
 
-    /// Returns when the site may place another order, and what is limited until then.
+    /// Returns when the site may place another order, and the name of the limit that applies until then.
     pub(in crate::http) fn next_order(&self, site: &Site) -> (WallTime, &'static str) {
         let failures = if is_requested(site) {
             FAILURES_ON_REQUEST
@@ -184,7 +186,10 @@ impl<'a> Usage<'a> {
             CERTIFICATES_FOR_NAME
         };
 
-        let lifetime = site.certificate.as_ref().map_or(WEEK, |it| it.lifetime());
+        let lifetime = site
+            .certificate
+            .as_ref()
+            .map_or(WEEK, Certificate::lifetime);
         let after_failures = failures
             .scaled_to(lifetime)
             .allows_at_truncated(&failed_orders(site));

@@ -14,34 +14,34 @@ use crate::store::Store;
 
 pub(super) const MINUTE: Duration = Duration::from_secs(60);
 
-/// Bounds on the pause after the CA refused a name or the account.
+/// Bounds on the backoff after the CA refused a name or the account.
 const AFTER_REFUSAL: (Duration, Duration) = (MINUTE, DAY);
-/// Bounds on the pause after the CA gave no verdict.
+/// Bounds on the backoff after the CA gave no verdict.
 const AFTER_OUTAGE: (Duration, Duration) = (Duration::from_secs(1), MINUTE.saturating_mul(15));
 /// Added to each `Retry-After`, since the CA's clock is only known to the second.
 const CLOCK_ERROR: Duration = Duration::from_secs(2);
-/// Time for which a failing self-check holds an order back. Behind NAT the CA may reach what the cluster does not.
-const SELF_CHECK_PATIENCE: Duration = MINUTE;
-/// Time until the renewal window is read again if the CA does not say.
+/// How long a failing self-check delays an order. Behind NAT, the CA may reach an address that the cluster cannot.
+const SELF_CHECK_GRACE: Duration = MINUTE;
+/// Default interval between reads of the renewal window, if the CA specifies none.
 pub(super) const RENEWAL_INFO_INTERVAL: Duration = HOUR.saturating_mul(6);
 
-/// The longest `Retry-After` of a rate limit that may be the account's, which gains an order every 36 s.
+/// The longest `Retry-After` that may come from the account's rate limit, which refills one order every 36 s.
 const ACCOUNT_PAUSE_MAX: Duration = MINUTE.saturating_mul(2);
 
 /// What follows an operation, once the changed records are stored.
 #[derive(Debug)]
 pub(super) enum Next {
-    /// Whatever the records call for.
+    /// Decide again from the records.
     Continue,
-    /// This operation, at once.
+    /// Perform this operation immediately.
     Call(Operation),
-    /// The same after a growing pause, which is at least this long.
+    /// Repeat the operation after an exponential backoff of at least this long.
     Poll(Duration),
-    /// The same after this time, while orders go on.
+    /// Repeat the operation after this time. Orders continue meanwhile.
     AskAgain(Duration),
-    /// The same after a growing pause, which is at least this long, while orders go on (RFC 9773, 4.3.3).
+    /// Repeat it after an exponential backoff of at least this long. Orders continue meanwhile (RFC 9773, 4.3.3).
     AskAgainSoon(Duration),
-    /// As [`Next::Poll`], but the directory is read first, so that no order is spent on a CA that is down.
+    /// Like [`Next::Poll`], but read the directory first, so that no order is wasted on a CA that is down.
     Reconnect(Duration),
 }
 
@@ -51,9 +51,9 @@ pub(super) struct Transition<'a> {
     pub(super) site: Site,
     pub(super) store: &'a Store,
     pub(super) is_down: &'a dyn Fn(NodeId) -> bool,
-    /// The time by the CA's clock.
+    /// The time according to the CA's clock.
     pub(super) now: WallTime,
-    /// Number of calls in a row before this one that found nothing new.
+    /// Number of consecutive calls before this one that found nothing new.
     pub(super) polls: u32,
 }
 
@@ -97,8 +97,8 @@ impl Transition<'_> {
                 retry_after,
             } => {
                 self.schedule_renewal(start, end);
-                let pause = retry_after.unwrap_or(RENEWAL_INFO_INTERVAL);
-                return Next::AskAgain(pause.clamp(MINUTE, DAY));
+                let interval = retry_after.unwrap_or(RENEWAL_INFO_INTERVAL);
+                return Next::AskAgain(interval.clamp(MINUTE, DAY));
             }
             Reply::Revoked => self.site.revoke = None,
         }
@@ -117,7 +117,7 @@ impl Transition<'_> {
                 }
             }
             Ok(()) => {}
-            // The front doors may not have heard of the route or the account yet.
+            // The ingress nodes may not have received the route or the account yet.
             Err(_) if self.polls == 0 => return Next::Poll(Duration::ZERO),
             Err(cause) => {
                 let (_, text) = site.unreachable.get_or_insert((self.now, String::new()));
@@ -126,7 +126,7 @@ impl Transition<'_> {
         }
 
         let held_until = match &site.unreachable {
-            Some((since, _)) if !is_requested => *since + SELF_CHECK_PATIENCE,
+            Some((since, _)) if !is_requested => *since + SELF_CHECK_GRACE,
             Some(_) | None => self.now,
         };
         let (allowed_at, _) = Usage::new(self.store, &self.account.directory).next_order(site);
@@ -140,7 +140,7 @@ impl Transition<'_> {
             debug!(host = %site.host, is_requested, "ordering although the self-check fails");
         }
 
-        let replaced = site.certificate.as_ref().map(|it| it.chain.clone());
+        let replaced = site.certificate.as_ref().map(|old| old.chain.clone());
         Next::Call(Operation::NewOrder(replaced))
     }
 
@@ -173,7 +173,7 @@ impl Transition<'_> {
         Next::Call(Operation::Finalize(order.clone()))
     }
 
-    /// Chooses a time in the CA's window. The jitter is derived from the certificate's ID, so all holders choose the same.
+    /// Chooses a time in the CA's window. The jitter derives from the certificate's ID, so all lease holders agree.
     fn schedule_renewal(&mut self, start: WallTime, end: WallTime) {
         let Some(certificate) = &self.site.certificate else {
             return;
@@ -183,7 +183,7 @@ impl Transition<'_> {
             return;
         }
 
-        // Whatever the CA suggests, an eighth of the lifetime is left for failed attempts.
+        // Whatever the CA suggests, leave an eighth of the lifetime for failed attempts.
         let latest = certificate.not_before + certificate.lifetime() / 8 * 7;
         let jitter = certificate.id as u64 % (end.0 - start.0);
         self.site.renew_at = WallTime(start.0 + jitter).min(latest);
@@ -194,7 +194,7 @@ impl Transition<'_> {
         let error = diagnosis::of_failure(failure);
         let retry_after = failure
             .retry_after
-            .map(|pause| pause.min(WEEK) + CLOCK_ERROR);
+            .map(|delay| delay.min(WEEK) + CLOCK_ERROR);
         let asked = retry_after.unwrap_or_default();
 
         // A problem of `None` means that the CA gave no verdict, so the same request may succeed later.
@@ -214,7 +214,7 @@ impl Transition<'_> {
                 back_off(&mut self.account.backoff, AFTER_OUTAGE, error, self.now);
                 return Next::Reconnect(asked);
             }
-            // Only this site pauses, as the fault may lie with its name. Reading the directory shows if the CA is down.
+            // Only this site backs off, as its name may be the cause. Reading the directory shows if the CA is down.
             (_, None) => {
                 if self.order_age() >= DAY {
                     self.site.order = None;
@@ -241,7 +241,7 @@ impl Transition<'_> {
                 self.site.backoff.error =
                     format!("failed to revoke the former certificate: {error}");
             }
-            // A former holder may have moved the order on meanwhile. The next poll tells.
+            // A former holder may have advanced the order in the meantime. The next poll will show that.
             (Operation::Validate(_), Some("malformed"))
             | (Operation::Finalize(_), Some("orderNotReady")) => {
                 return Next::Poll(Duration::ZERO);
@@ -266,8 +266,8 @@ impl Transition<'_> {
         Next::Continue
     }
 
-    /// Pauses the site, and the account too if the pause is short. The CA does not say which limit it means. Those of
-    /// an account are short, and a long one of a name must not stop the renewal of others.
+    /// Pauses the site, and the account too if the pause is short. The CA does not say which limit was hit. Account
+    /// limits are short, and a long limit on one name must not block the renewal of others.
     fn obey_rate_limit(&mut self, pause: Duration, error: String) {
         let pauses_account = pause <= ACCOUNT_PAUSE_MAX;
         debug!(host = %self.site.host, ?pause, pauses_account, "pausing for the CA's rate limit");
@@ -292,10 +292,10 @@ impl Transition<'_> {
     }
 }
 
-/// Counts a failure, and begins the pause after it.
+/// Counts a failure, and starts the backoff after it.
 fn back_off(backoff: &mut Backoff, (min, max): (Duration, Duration), error: String, now: WallTime) {
-    let pause = backoff::exponential(min, max, backoff.failures);
+    let delay = backoff::exponential(min, max, backoff.failures);
     backoff.failures = backoff.failures.saturating_add(1);
-    backoff.until = now + pause;
+    backoff.until = now + delay;
     backoff.error = error;
 }

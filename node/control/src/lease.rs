@@ -3,15 +3,15 @@
 //!
 //! The algorithm is PaxosLease (Trencséni, Gazsó, Reinhardt, "PaxosLease: Diskless Paxos for Leases", arXiv 1209.4187)
 //! with one phase instead of two. A voter grants a lease under an epoch to one candidate, if the epoch is above every
-//! epoch that it granted before, and if its last grant has expired, was given back or belongs to the same node. Any two
-//! majorities share a voter, so two nodes never hold a lease at the same time. That needs clocks whose *rates* differ
-//! by less than 1%; their times may differ.
+//! epoch that it granted before, and if its last grant has expired, was released or belongs to the same node. Any two
+//! majorities share a voter, so two nodes never hold a lease at the same time. That requires clocks whose *rates*
+//! differ by less than 1%; their times may differ.
 //!
-//! A voter has a new epoch on disk before it answers, so no epoch is used twice. After a restart it treats every grant
-//! on its disk as just given.
+//! A voter persists a new epoch before it responds, so no epoch is used twice. After a restart it treats every grant on
+//! its disk as if it had just been made.
 //!
-//! Messages may be lost, delayed, repeated or reordered, but not forged: the caller passes on messages of managers
-//! only. This module does not know what is written under a lease; [`Leases::may_append`] is the fence for such writes.
+//! Messages may be lost, delayed, duplicated or reordered, but not forged: the caller only passes on messages from
+//! managers. This module does not know what is written under a lease; [`Leases::may_append`] fences such writes.
 
 mod candidate;
 mod disk_trust;
@@ -48,26 +48,26 @@ use voter::{GrantState, Vote};
 /// Duration of a voter's grant.
 pub const GRANT_DURATION: Duration = Duration::from_secs(3);
 
-/// Time for which a holder relies on a grant, counted from before it asked for it. It is 2% shorter than
+/// How long a holder relies on a grant, measured from before it sent the request. It is 2% shorter than
 /// [`GRANT_DURATION`]: 1% because the rates of two clocks may differ by that much, and 1% as a margin.
 pub const HOLD_DURATION: Duration = Duration::from_millis(2940);
 
 /// Interval at which a node renews the leases that it holds and contacts every voter.
 pub const RENEW_EVERY: Duration = Duration::from_secs(1);
 
-/// Time after which an attempt to acquire a lease is given up if the voters' disks are fast.
+/// Timeout for an attempt to acquire a lease, if the voters' disks are fast.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Upper bound on that time if their disks are slow.
+/// Upper bound on that timeout, if their disks are slow.
 const ACQUIRE_TIMEOUT_MAX: Duration = Duration::from_secs(12);
 
-/// Additional delay of each candidate compared with the one that ranks before it.
+/// Additional delay of each candidate relative to the one ranked before it.
 const RANK_DELAY: Duration = Duration::from_millis(150);
 
-/// Time for which a voter counts as reachable after an answer: two rounds and the time that an answer may take.
+/// How long a voter counts as reachable after a response: two rounds plus the latency of a response.
 const QUORUM_WINDOW: Duration = Duration::from_millis(2500);
 
-/// Remaining time of a grant below which its renewal is overdue. Voters then tell candidates when the grant ends.
+/// A grant's renewal is overdue once less than this remains. Voters then tell candidates when the grant expires.
 const OVERDUE: Duration = Duration::from_millis(1500);
 
 /// Upper bound on the requests, and on the releases, that a voter reads from one message: every lease twice. It ignores
@@ -85,9 +85,9 @@ pub struct Leases {
     candidate: Candidate,
     change: Reconfiguration,
     actions: VecDeque<Action>,
-    /// Messages of this node to itself: its voter and its candidate talk like those of two nodes.
+    /// Messages from this node to itself: its voter and its candidate communicate as if they were on two nodes.
     inbox: VecDeque<LeaseMessage>,
-    /// Handover messages. They are sent after the messages that give the leases back.
+    /// Handover messages. They are sent after the messages that release the leases.
     handovers: Vec<(NodeId, LeaseMessage)>,
     /// The time of the last event.
     now: Time,
@@ -121,14 +121,17 @@ impl Leases {
         if restarted && faults.has(Fault::ForgetGrantsOnRestart) {
             durable.grants.clear();
         }
+
         let locked = restarted && !faults.has(Fault::NoRestartWait);
-        let as_slot = |(&lease, &granted): (&LeaseId, &Granted)| {
-            (lease, GrantState::restarted(granted, locked, now))
-        };
+        let slots = durable
+            .grants
+            .iter()
+            .map(|(&lease, &granted)| (lease, GrantState::restarted(granted, locked, now)))
+            .collect();
         let mut leases = Self {
             me,
             faults,
-            slots: durable.grants.iter().map(as_slot).collect(),
+            slots,
             journal: Journal::new(durable),
             disk_trust: DiskTrust::Trusted,
             candidate: Candidate::new(now),
@@ -138,6 +141,7 @@ impl Leases {
             handovers: Vec::new(),
             now,
         };
+
         for (&lease, slot) in &leases.slots {
             leases.candidate.observe_epoch(lease, slot.epoch());
         }
@@ -149,8 +153,9 @@ impl Leases {
     /// Processes one event.
     pub fn handle_event(&mut self, event: Event, now: Time) {
         self.now = now;
-        // Expired leases end before the event is processed, so a renewal that arrives too late has no effect.
+        // Expire leases before processing the event, so that a late renewal has no effect.
         self.expire_claims(now);
+
         match event {
             Event::Tick => {}
             Event::Message { from, message } => self.on_message(from, message, now),
@@ -177,6 +182,7 @@ impl Leases {
                 self.release_all(now);
             }
         }
+
         self.run_due(now);
     }
 
@@ -187,14 +193,14 @@ impl Leases {
 
     /// Returns the time at which [`Event::Tick`] is due. It may be in the past.
     pub fn poll_timeout(&self) -> Option<Time> {
-        let asks = LeaseId::all().filter_map(|lease| self.next_request_at(lease, self.now));
-        asks.chain(self.next_claim_deadline())
+        let requests = LeaseId::all().filter_map(|lease| self.next_request_at(lease, self.now));
+        requests
+            .chain(self.next_claim_deadline())
             .chain([self.candidate.next_round])
             .min()
     }
 
-    /// Returns the epoch under which this node holds a lease, or `None` unless it is certain that it holds the lease at
-    /// `now`.
+    /// Returns the epoch under which this node holds a lease, or `None` unless it certainly holds the lease at `now`.
     pub fn held(&self, lease: LeaseId, now: Time) -> Option<u64> {
         let claim = self.candidate.claims.get(&lease)?;
         let until = claim.held_until?;
@@ -218,7 +224,7 @@ impl Leases {
             return None;
         }
 
-        // This voter's grant tells nothing if it went to another candidate than the known holder.
+        // This voter's grant says nothing about the known holder if it went to another candidate.
         let (holder, epoch) = self.holder(lease)?;
         let slot = self.slots.get(&lease)?;
         let granted = slot.granted()?;
@@ -233,12 +239,12 @@ impl Leases {
         &self.journal.state.voters
     }
 
-    /// Returns the state that belongs on disk.
+    /// Returns the state that has to be persisted.
     pub fn durable(&self) -> &Durable {
         &self.journal.state
     }
 
-    /// Returns whether a majority of the voters answered recently. Always false on a node that is neither manager nor
+    /// Returns whether a majority of the voters responded recently. Always false on a node that is neither manager nor
     /// voter, as it does not contact them.
     pub fn has_quorum(&self, now: Time) -> bool {
         self.voters().version > 0 && self.answering(now).count() >= self.voters().majority()
@@ -262,7 +268,7 @@ impl Leases {
         self.candidate.granters(lease)
     }
 
-    /// Returns the count of renewals since the last call.
+    /// Returns the renewal counters since the last call, and resets them.
     pub fn take_renewals(&mut self) -> Renewals {
         std::mem::take(&mut self.candidate.renewals)
     }
@@ -284,7 +290,7 @@ impl Leases {
         self.voters().contains(self.me) && !self.has_caught_up()
     }
 
-    /// Carries out everything that is due, including the messages of this node to itself.
+    /// Performs all work that is due, including this node's messages to itself.
     fn run_due(&mut self, now: Time) {
         self.drain_inbox(now);
 
@@ -337,7 +343,7 @@ impl Leases {
             self.send(to, message);
         }
 
-        // The first write stores the new incarnation. Only then may this node ask for leases.
+        // The first write stores the new incarnation. Only then may this node request leases.
         if !was_started && self.journal.started {
             self.candidate.next_round = now;
         }
@@ -357,7 +363,7 @@ impl Leases {
                     incarnation,
                 };
                 if voters != self.voters().version || self.is_sealed() {
-                    // Nothing can be granted under the requester's set of voters, but a lease can be given back.
+                    // Nothing can be granted under the requester's set of voters, but a lease can be released.
                     self.on_release(requester, &releases);
                     self.send_voters(from);
                 } else if self.voters().contains(self.me) {
@@ -410,7 +416,7 @@ impl Leases {
         }
     }
 
-    /// Answers a candidate. Renewals and refusals are answered at once, new grants once they are on disk.
+    /// Responds to a candidate. Renewals and refusals are sent immediately, new grants once they are on disk.
     fn on_request(&mut self, requester: Holder, round: u64, asks: &[LeaseRequest], now: Time) {
         let voters = self.voters().version;
         if !self.is_ready() {
@@ -425,8 +431,8 @@ impl Leases {
             return;
         }
 
-        let mut at_once = Vec::new();
-        let mut later = Vec::new();
+        let mut immediate = Vec::new();
+        let mut deferred = Vec::new();
         for &ask in asks
             .iter()
             .filter(|ask| ask.lease.is_valid() && ask.epoch > 0)
@@ -440,12 +446,12 @@ impl Leases {
                     }
                     // A renewal waits too, if the grant that it renews is not on disk yet.
                     if self.journal.is_saved(ask.lease) {
-                        at_once.push(Answer::Granted(ask));
+                        immediate.push(Answer::Granted(ask));
                     } else {
-                        later.push(Answer::Granted(ask));
+                        deferred.push(Answer::Granted(ask));
                     }
                 }
-                Vote::Refused { granted, remaining } => at_once.push(Answer::Refused {
+                Vote::Refused { granted, remaining } => immediate.push(Answer::Refused {
                     ask,
                     epoch: granted.epoch,
                     holder: granted.holder.node,
@@ -459,17 +465,17 @@ impl Leases {
             voters,
             round,
             ready: true,
-            answers: at_once,
+            answers: immediate,
             ending: ending.clone(),
         };
         self.send(requester.node, message);
 
-        if !later.is_empty() {
+        if !deferred.is_empty() {
             let message = LeaseMessage::Answers {
                 voters,
                 round,
                 ready: true,
-                answers: later,
+                answers: deferred,
                 ending,
             };
             self.send_durably(requester.node, message);
@@ -487,7 +493,7 @@ impl Leases {
         }
     }
 
-    /// Returns the leases that are free or whose renewal is overdue, so that candidates know when to ask for them.
+    /// Returns the leases that are free or whose renewal is overdue, so that candidates know when to request them.
     fn expiring(&self, now: Time) -> Vec<ExpiringLease> {
         let mut expiring = Vec::new();
         for lease in LeaseId::all() {

@@ -14,16 +14,16 @@ use super::{
     RANK_DELAY, RENEW_EVERY,
 };
 
-/// Number of rounds whose answers are still counted. Answers to older rounds arrive too late to matter.
+/// Number of rounds whose responses are still counted. Responses to older rounds arrive too late to matter.
 const ROUNDS_MAX: usize = 32;
 
-/// Time for which a node does not ask for a lease that it handed over to a better placed node.
+/// How long a node refrains from requesting a lease that it handed over to a better-ranked node.
 const HANDOVER_COOLDOWN: Duration = Duration::from_secs(2);
 
-/// Time for which a lease that came back after a handover is kept before it is handed over again.
+/// Minimum time between two handovers of the same lease, if it comes back to this node.
 const HANDOVER_REPEAT: Duration = Duration::from_secs(60);
 
-/// Pause before voters that are not ready are asked again.
+/// Delay before retrying voters that are not ready.
 const NOT_READY_RETRY: Duration = Duration::from_millis(200);
 
 /// Counters of the renewals of the leases that this node holds.
@@ -36,7 +36,7 @@ pub struct Renewals {
 }
 
 impl Renewals {
-    /// Counts the renewal of a lease that is held for the time `remaining`.
+    /// Counts the renewal of a lease that has `remaining` time left.
     fn record(&mut self, remaining: Duration) {
         self.asked += 1;
         // If the last renewal had been granted, more than this would be left.
@@ -46,11 +46,11 @@ impl Renewals {
     }
 }
 
-/// A lease that this node has asked for or holds.
+/// A lease that this node has requested or holds.
 #[derive(Debug)]
 pub(super) struct Claim {
     pub(super) epoch: u64,
-    /// The time at which each voter that granted the lease was last asked.
+    /// For each voter that granted the lease, when the latest request that it granted was sent.
     granted: BTreeMap<NodeId, Time>,
     refused: BTreeSet<NodeId>,
     /// The time of the first request.
@@ -60,7 +60,7 @@ pub(super) struct Claim {
 }
 
 impl Claim {
-    /// Returns the time at which the lease expires, or at which the attempt to acquire it is given up.
+    /// Returns the time at which the lease expires, or at which the attempt to acquire it times out.
     fn deadline(&self, acquire_timeout: Duration) -> Time {
         self.held_until.unwrap_or(self.since + acquire_timeout)
     }
@@ -75,7 +75,7 @@ enum ReleaseReason {
     Refused,
     /// Another manager should hold the lease.
     HandedOver,
-    /// This node leaves, or may not hold leases any more.
+    /// This node is leaving, or may no longer hold leases.
     Ineligible,
     /// The claim dates from before a recovery of the cluster or a rollback of the disk.
     Reset,
@@ -89,25 +89,25 @@ pub(super) struct Candidate {
     epochs: BTreeMap<LeaseId, u64>,
     /// The holder and epoch of each lease, from claims in the replicated state and from this node's own leases.
     pub(super) holders: BTreeMap<LeaseId, (NodeId, u64)>,
-    /// The time at which each voter may grant each lease, from the voter's last answer.
+    /// The time at which each voter may grant each lease, from the voter's last response.
     free_at: BTreeMap<NodeId, BTreeMap<LeaseId, Time>>,
-    /// The time of the last answer of each voter that is ready.
+    /// The time of the last response from each voter that is ready.
     answered: BTreeMap<NodeId, Time>,
-    /// Leases that this node does not ask for before the given time.
+    /// Leases that this node does not request before the given time.
     not_before: BTreeMap<LeaseId, Time>,
-    /// Leases that their holders gave back for this node to take.
+    /// Leases that their holders released for this node to acquire.
     invited: BTreeSet<LeaseId>,
     handed_over: BTreeMap<LeaseId, Time>,
     rounds: VecDeque<(u64, Time)>,
     round: u64,
-    /// Leases that the next message to the voters gives back.
+    /// Leases that the next message to the voters releases.
     releases: Vec<Release>,
     pub(super) renewals: Renewals,
     /// Latency of the last grant of a new epoch, which includes the voter's disk write.
     grant_latency: Duration,
     pub(super) eligible: Vec<NodeId>,
-    /// The rank of this node among the eligible ones, for each lease. Cached, because every event needs it and it costs
-    /// hashes.
+    /// The rank of this node among the eligible ones, for each lease. Cached, because every event needs it and
+    /// computing it requires hashing.
     ranks: BTreeMap<LeaseId, u32>,
     pub(super) settled: Vec<NodeId>,
     pub(super) next_round: Time,
@@ -126,16 +126,20 @@ impl Candidate {
     pub(super) fn set_eligible(&mut self, me: NodeId, mut eligible: Vec<NodeId>) {
         eligible.sort_unstable();
         eligible.dedup();
-        if eligible != self.eligible {
-            let position = |lease| u32::try_from(rank(lease, me, &eligible)).unwrap_or(u32::MAX);
-            self.ranks = LeaseId::all()
-                .map(|lease| (lease, position(lease)))
-                .collect();
-            self.eligible = eligible;
+        if eligible == self.eligible {
+            return;
         }
+
+        self.ranks = LeaseId::all()
+            .map(|lease| {
+                let position = rank(lease, me, &eligible);
+                (lease, u32::try_from(position).unwrap_or(u32::MAX))
+            })
+            .collect();
+        self.eligible = eligible;
     }
 
-    /// Returns the time for which this node leaves a free lease to the managers that rank before it.
+    /// Returns how long this node leaves a free lease to the managers that rank before it.
     fn delay(&self, lease: LeaseId) -> Duration {
         self.ranks
             .get(&lease)
@@ -147,8 +151,8 @@ impl Candidate {
         *known = epoch.max(*known);
     }
 
-    /// Forgets the answers of the previous voters. Leases that this node holds stay valid until they expire: the next
-    /// voters grant them to no other node for a full lease time.
+    /// Forgets the responses of the previous voters. Leases that this node holds stay valid until they expire: the next
+    /// voters grant them to no other node for a full lease duration.
     pub(super) fn voters_changed(&mut self, now: Time) {
         for claim in self.claims.values_mut() {
             claim.granted.clear();
@@ -160,7 +164,7 @@ impl Candidate {
         self.next_round = now;
     }
 
-    /// Forgets the last answer of a voter that grants nothing under the current set.
+    /// Forgets the last response of a voter that grants nothing under the current set.
     pub(super) fn forget_voter(&mut self, voter: NodeId) {
         self.answered.remove(&voter);
         self.free_at.remove(&voter);
@@ -172,14 +176,14 @@ impl Candidate {
         (self.grant_latency * 2).clamp(ACQUIRE_TIMEOUT, ACQUIRE_TIMEOUT_MAX)
     }
 
-    /// Returns the claim for which a request was sent; `None` if it was given up since.
+    /// Returns the claim for which a request was sent; `None` if it has since been given up.
     fn claim_for(&mut self, ask: LeaseRequest) -> Option<&mut Claim> {
         self.claims
             .get_mut(&ask.lease)
             .filter(|claim| claim.epoch == ask.epoch)
     }
 
-    /// Returns the time at which a round was sent; `None` if its answers no longer count.
+    /// Returns the time at which a round was sent; `None` if its responses no longer count.
     fn sent_at(&self, round: u64) -> Option<Time> {
         let (_, at) = self.rounds.iter().find(|(known, _)| *known == round)?;
         Some(*at)
@@ -194,7 +198,7 @@ impl Candidate {
 }
 
 impl Leases {
-    /// Returns the voters that answered recently.
+    /// Returns the voters that responded recently.
     pub fn answering(&self, now: Time) -> impl Iterator<Item = NodeId> {
         self.candidate
             .answered
@@ -217,10 +221,10 @@ impl Leases {
             && self.candidate.eligible.binary_search(&self.me).is_ok()
     }
 
-    /// Returns the time at which to ask for a lease, or `None` if this node has a claim on it or should not ask.
+    /// Returns when to request a lease, or `None` if this node has a claim on it or should not request it.
     ///
-    /// The node that ranks first asks as soon as a majority of the voters may grant the lease; each further one waits a
-    /// little longer. So the first live node wins without competition, and no node raises epochs while it cannot reach
+    /// The first-ranked node asks as soon as a majority of the voters may grant the lease; each further one waits a
+    /// little longer. So the first live node wins without contention, and no node raises epochs while it cannot reach
     /// a majority.
     pub(super) fn next_request_at(&self, lease: LeaseId, now: Time) -> Option<Time> {
         let candidate = &self.candidate;
@@ -241,7 +245,7 @@ impl Leases {
         Some(free_at.max(not_before) + candidate.delay(lease))
     }
 
-    /// Returns the time from which a majority of the voters may grant a lease; `None` if too few have named a time.
+    /// Returns the time from which a majority of the voters may grant a lease; `None` if too few have reported a time.
     fn free_on_majority_at(&self, lease: LeaseId, now: Time) -> Option<Time> {
         let mut times = Vec::new();
         for (&voter, leases) in &self.candidate.free_at {
@@ -256,7 +260,7 @@ impl Leases {
         times.get(self.voters().majority() - 1).copied()
     }
 
-    /// Returns the time at which the next lease expires or the next attempt is given up.
+    /// Returns the time at which the next lease expires or the next attempt times out.
     pub(super) fn next_claim_deadline(&self) -> Option<Time> {
         let timeout = self.candidate.acquire_timeout();
         self.candidate
@@ -266,21 +270,21 @@ impl Leases {
             .min()
     }
 
-    /// Ends leases that were not renewed, and attempts that did not get a majority in time.
+    /// Drops leases that were not renewed, and attempts that did not get a majority in time.
     pub(super) fn expire_claims(&mut self, now: Time) {
         let timeout = self.candidate.acquire_timeout();
         let claims = &self.candidate.claims;
-        let over: Vec<LeaseId> = claims
+        let expired: Vec<LeaseId> = claims
             .iter()
             .filter(|(_, claim)| claim.deadline(timeout) <= now)
             .map(|(&lease, _)| lease)
             .collect();
-        for lease in over {
+        for lease in expired {
             self.release(lease, ReleaseReason::Expired, now);
         }
     }
 
-    /// Asks for leases that are free, renews those that this node holds, and gives back those that it gave up.
+    /// Requests leases that are free, renews those that this node holds, and releases those that it gave up.
     pub(super) fn request_leases(&mut self, now: Time) {
         let is_full_round = self.candidate.next_round <= now;
         if is_full_round {
@@ -292,7 +296,7 @@ impl Leases {
             }
         }
 
-        // A free lease is asked for at once. Existing claims are repeated only in a full round.
+        // A free lease is requested immediately. Existing claims are repeated only in a full round.
         let mut asks = Vec::new();
         for lease in LeaseId::all() {
             if self.next_request_at(lease, now).is_some_and(|at| at <= now) {
@@ -308,7 +312,7 @@ impl Leases {
             }
         }
 
-        // Even an empty request is useful: its answers tell whether there is a quorum, and which leases are free.
+        // Even an empty request is useful: the responses show whether there is a quorum, and which leases are free.
         let polls_voters = is_full_round
             && self.journal.started
             && (self.may_hold() || self.voters().contains(self.me));
@@ -346,6 +350,7 @@ impl Leases {
         if candidate.rounds.len() > ROUNDS_MAX {
             candidate.rounds.pop_front();
         }
+
         let message = LeaseMessage::Request {
             voters: self.journal.state.voters.version,
             round: candidate.round,
@@ -358,7 +363,7 @@ impl Leases {
         }
     }
 
-    /// Counts a voter's answers to one round.
+    /// Counts a voter's responses to one round.
     pub(super) fn on_answers(
         &mut self,
         from: NodeId,
@@ -372,16 +377,14 @@ impl Leases {
         };
         self.candidate.answered.insert(from, now);
 
-        // This replaces the voter's earlier list, as a lease that it no longer names was granted or renewed since.
-        let mut open = BTreeMap::new();
+        // This replaces the voter's earlier list, as a lease that it no longer lists has since been granted or renewed.
+        let mut free_times = BTreeMap::new();
         for ending in ending.iter().filter(|ending| ending.lease.is_valid()) {
             self.candidate.observe_epoch(ending.lease, ending.epoch);
-            open.insert(
-                ending.lease,
-                now + Duration::from_millis(ending.remaining_ms),
-            );
+            let free_at = now + Duration::from_millis(ending.remaining_ms);
+            free_times.insert(ending.lease, free_at);
         }
-        self.candidate.free_at.insert(from, open);
+        self.candidate.free_at.insert(from, free_times);
 
         for answer in answers {
             match *answer {
@@ -428,7 +431,7 @@ impl Leases {
             self.candidate.grant_latency = now.since(claim.since);
         }
 
-        // Answers may arrive out of order, so the latest request counts.
+        // Responses may arrive out of order, so the latest request counts.
         claim.refused.remove(&from);
         let last_asked = claim.granted.entry(from).or_default();
         *last_asked = asked.max(*last_asked);
@@ -478,7 +481,7 @@ impl Leases {
         }
     }
 
-    /// Gives a claim up and returns it to the voters, so that other nodes need not wait for the grants to expire.
+    /// Gives up a claim and tells the voters, so that other nodes need not wait for the grants to expire.
     fn release(&mut self, lease: LeaseId, reason: ReleaseReason, now: Time) {
         let Some(claim) = self.candidate.claims.remove(&lease) else {
             return;
@@ -518,7 +521,7 @@ impl Leases {
         candidate.releases.clear();
     }
 
-    /// Gives all leases back, and invites for each one the node that should hold it next.
+    /// Releases all leases, and invites the preferred successor of each to acquire it.
     pub(super) fn release_all(&mut self, now: Time) {
         for lease in LeaseId::all() {
             let Some(claim) = self.candidate.claims.get(&lease) else {
@@ -545,7 +548,8 @@ impl Leases {
     }
 
     /// Hands over one shard lease to a settled node that should hold it instead, if there is one. Only one lease moves
-    /// per round, so that most work goes on. The catalog lease stays: moving it would delay writes and spread no work.
+    /// per round, so that most work continues. The catalog lease stays: moving it would delay writes without spreading
+    /// any load.
     fn hand_over_one(&mut self, now: Time) {
         let Some((lease, epoch, successor)) = self.next_handover(now) else {
             return;
@@ -565,7 +569,7 @@ impl Leases {
             .push((successor, LeaseMessage::Handover { lease, epoch }));
     }
 
-    /// Returns the first shard lease of this node that another one should hold, with its epoch and that node.
+    /// Returns the first of this node's shard leases that another node should hold, with its epoch and that node.
     fn next_handover(&self, now: Time) -> Option<(LeaseId, u64, NodeId)> {
         let candidate = &self.candidate;
         let mut contenders = candidate.settled.clone();
@@ -590,7 +594,7 @@ impl Leases {
         None
     }
 
-    /// Prepares to ask at once for a lease that its holder gave back for this node.
+    /// Prepares to immediately request a lease that its holder released for this node.
     pub(super) fn on_handover(&mut self, lease: LeaseId, epoch: u64) {
         if lease.is_valid() && self.may_hold() {
             self.candidate.observe_epoch(lease, epoch);
@@ -605,6 +609,7 @@ impl Leases {
             return;
         }
         self.candidate.observe_epoch(lease, epoch);
+
         let known = self
             .candidate
             .holders

@@ -6,7 +6,7 @@ use shoal_protocol::lease::Ballot;
 use super::Leases;
 pub use crate::stale_state::disk_trust::DiskTrust;
 
-/// Added to the incarnation after a rollback. It exceeds the number of starts that any machine can have forgotten.
+/// Added to the incarnation after a rollback. It exceeds the number of starts that any machine could have forgotten.
 const FORGOTTEN_STARTS: u64 = 1 << 20;
 
 impl Leases {
@@ -15,7 +15,7 @@ impl Leases {
         self.disk_trust
     }
 
-    /// Adopts how far this node can rely on its durable state.
+    /// Sets how far this node can rely on its durable state.
     pub(super) fn set_disk_trust(&mut self, trust: DiskTrust, now: Time) {
         self.disk_trust = trust;
         match trust {
@@ -23,10 +23,14 @@ impl Leases {
             DiskTrust::Unverified => {}
             DiskTrust::RolledBack | DiskTrust::Cloned => {
                 self.drop_claims(now);
+
                 let state = &mut self.journal.state;
-                (state.ready, state.promised, state.accepted) = (0, Ballot::default(), None);
+                state.ready = 0;
+                state.promised = Ballot::default();
+                state.accepted = None;
                 state.incarnation = state.incarnation.saturating_add(FORGOTTEN_STARTS);
                 self.journal.mark_dirty();
+
                 self.change.abandon();
             }
         }

@@ -19,9 +19,9 @@ pub enum Event {
     },
     /// The [`Action::Persist`] with this token is on disk.
     Persisted(u64),
-    /// The [`Action::Persist`] with this token failed. The next round asks for it again.
+    /// The [`Action::Persist`] with this token failed. The next round retries it.
     PersistFailed(u64),
-    /// The managers that may hold leases at present.
+    /// The managers that may currently hold leases.
     Candidates {
         /// All live managers, including this node if it is one.
         eligible: Vec<NodeId>,
@@ -48,11 +48,11 @@ pub enum Event {
     },
     /// This node has learned how far it can rely on the state on its disk.
     DiskTrust(DiskTrust),
-    /// This node is about to stop: it gives all leases back and takes no more.
+    /// This node is about to stop: it releases all leases and acquires no more.
     Leave,
 }
 
-/// An output of [`super::Leases`]. The caller carries actions out in the order in which it gets them.
+/// An output of [`super::Leases`]. The caller carries out actions in the order in which it receives them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     /// Send a message to another node. It may get lost.
@@ -69,12 +69,11 @@ pub enum Action {
         /// The complete new state.
         durable: Durable,
     },
-    /// This node now holds a lease. It first has to merge the state of the voters that [`super::Leases::granters`]
-    /// names.
+    /// This node now holds a lease. It first has to merge the state of the voters in [`super::Leases::granters`].
     Acquired {
         /// The lease that was acquired.
         lease: LeaseId,
-        /// The epoch of this term, higher than that of every term before.
+        /// The epoch of this term, higher than that of every earlier term.
         epoch: u64,
     },
     /// This node no longer holds a lease.
@@ -83,7 +82,7 @@ pub enum Action {
         lease: LeaseId,
         /// The epoch under which this node held it.
         epoch: u64,
-        /// True if the lease expired, false if this node gave it back.
+        /// True if the lease expired, false if this node released it.
         expired: bool,
     },
     /// This node learned of a newer set of voters.

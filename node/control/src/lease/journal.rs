@@ -11,13 +11,13 @@ use shoal_protocol::lease::{Ballot, LeaseId, LeaseMessage, SetVersion, VoterSet}
 
 use super::voter::Granted;
 
-/// Upper bound on the messages that wait for the disk. Further ones are dropped; their receivers ask again.
+/// Upper bound on the messages that wait for the disk. Further ones are dropped; their recipients retry.
 const WAITING_MAX: usize = 1024;
 
 /// The part of the lease and voter state that has to survive a restart.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Durable {
-    /// Number of starts of this node. A lease that was granted to an earlier start does not belong to this one.
+    /// Number of starts of this node. A lease that was granted to an earlier incarnation does not belong to this one.
     pub incarnation: u64,
     /// This voter's grant with the highest epoch for each lease.
     pub grants: BTreeMap<LeaseId, Granted>,
@@ -41,7 +41,8 @@ pub(super) struct Journal {
     has_failed: bool,
     /// The token of the write in progress, and the value of [`Durable::ready`] in it.
     writing: Option<(u64, SetVersion)>,
-    next: u64,
+    next_token: u64,
+    /// Messages that wait for a write, each with the token of that write and its recipient.
     waiting: VecDeque<(u64, NodeId, LeaseMessage)>,
     /// Leases whose grant is not on disk yet, with the token of the write that will contain it.
     unsaved: BTreeMap<LeaseId, u64>,
@@ -52,17 +53,15 @@ pub(super) struct Journal {
 impl Journal {
     pub(super) fn new(state: Durable) -> Self {
         let ready = state.ready;
-        let waiting = VecDeque::new();
-        let unsaved = BTreeMap::new();
         Self {
             state,
             ready,
             is_dirty: true,
             has_failed: false,
             writing: None,
-            next: 1,
-            waiting,
-            unsaved,
+            next_token: 1,
+            waiting: VecDeque::new(),
+            unsaved: BTreeMap::new(),
             started: false,
         }
     }
@@ -79,7 +78,7 @@ impl Journal {
             None => self.state.grants.remove(&lease),
         };
         self.is_dirty = true;
-        self.unsaved.insert(lease, self.next);
+        self.unsaved.insert(lease, self.next_token);
     }
 
     /// Returns whether the current grant of a lease is on disk.
@@ -92,14 +91,14 @@ impl Journal {
         self.ready
     }
 
-    /// Returns the message if the current state is on disk. Otherwise keeps it until then and returns `None`.
+    /// Returns the message if the current state is on disk. Otherwise queues it until then and returns `None`.
     pub(super) fn hold_until_durable(
         &mut self,
         to: NodeId,
         message: LeaseMessage,
     ) -> Option<LeaseMessage> {
         let token = match self.writing {
-            _ if self.is_dirty => self.next,
+            _ if self.is_dirty => self.next_token,
             Some((token, _)) => token,
             None => return Some(message),
         };
@@ -115,21 +114,25 @@ impl Journal {
         if !self.is_dirty || self.writing.is_some() || (self.has_failed && !is_round) {
             return None;
         }
-        let token = self.next;
-        self.next += 1;
-        (self.is_dirty, self.has_failed) = (false, false);
+
+        let token = self.next_token;
+        self.next_token += 1;
+        self.is_dirty = false;
+        self.has_failed = false;
         self.writing = Some((token, self.state.ready));
         Some((token, self.state.clone()))
     }
 
-    /// Notes that a write is on disk, and returns the messages that waited for it.
+    /// Records that a write is on disk, and returns the messages that waited for it.
     pub(super) fn written(&mut self, token: u64) -> Vec<(NodeId, LeaseMessage)> {
         let Some((_, ready)) = self.writing.take_if(|(writing, _)| *writing == token) else {
             return Vec::new();
         };
+
         self.ready = ready;
         self.started = true;
         self.unsaved.retain(|_, wanted| *wanted > token);
+
         let released = self
             .waiting
             .partition_point(|(wanted, _, _)| *wanted <= token);
@@ -139,14 +142,12 @@ impl Journal {
             .collect()
     }
 
-    /// Notes that a write failed. The next write contains the same changes and later ones.
+    /// Records that a write failed. The next write contains the same changes and any later ones.
     pub(super) fn failed(&mut self, token: u64) {
-        if self
-            .writing
-            .take_if(|(writing, _)| *writing == token)
-            .is_some()
-        {
-            (self.is_dirty, self.has_failed) = (true, true);
+        let failed = self.writing.take_if(|(writing, _)| *writing == token);
+        if failed.is_some() {
+            self.is_dirty = true;
+            self.has_failed = true;
         }
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use shoal_protocol::NodeId;
 use shoal_protocol::lease::{LeaseId, VOTERS_MAX, VoterSet};
 
-/// Returns the number of `nodes` that should hold `lease` rather than `me`.
+/// Returns the number of `nodes` that rank before `me` as the holder of `lease`.
 pub(super) fn rank(lease: LeaseId, me: NodeId, nodes: &[NodeId]) -> usize {
     let mine = (lease.weight(me), me);
     nodes
@@ -28,12 +28,11 @@ pub(super) fn preferred_holder(
 /// [`VOTERS_MAX`].
 ///
 /// A voter stays a voter while it is listed, even if it is down. Once it is in `lost`, which means that it has been
-/// down for long, a live manager replaces it, the lowest ID first. If there is no live manager to replace it, the set
-/// shrinks to the size that fits the remaining managers. So five managers survive the loss of three, one after the
-/// other. The set never shrinks below three for that reason, because a smaller set cannot lose any voter.
+/// down for a long time, a live manager replaces it, the lowest ID first. If there is no such manager, the set shrinks
+/// to the size that fits the remaining managers. So five managers survive the loss of three, one after the other.
+/// Lost voters never shrink the set below three, because a smaller set tolerates no failure.
 ///
-/// If the removal of a voter leaves the set with an even number, a manager that is down may fill the place, which costs
-/// nothing.
+/// If the removal of a voter leaves an even number, a manager that is down may fill the seat, which costs nothing.
 pub fn desired_voters(
     current: &VoterSet,
     alive: &BTreeSet<NodeId>,
@@ -59,7 +58,7 @@ pub fn desired_voters(
         .filter(|&node| !current.contains(node))
         .partition(|node| alive.contains(node));
 
-    // The places go to live voters, voters that are down, other live managers and lost voters, in this order.
+    // Seats go to live voters, voters that are down, other live managers and lost voters, in this order.
     members.sort_by_key(|node| (!alive.contains(node), *node));
     members.extend(live_others);
     members.extend(lost_voters);

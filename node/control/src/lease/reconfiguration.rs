@@ -20,23 +20,23 @@ use tracing::debug;
 use super::disk_trust::DiskTrust;
 use super::{Action, Leases};
 
-/// Time that a proposer waits for a majority before it tries again with a higher ballot.
+/// How long a proposer waits for a majority before it retries with a higher ballot.
 const BALLOT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Backoff of a proposer that was outbid. It is multiplied by the proposer's position among the managers, from 1, so
-/// that two proposers do not outbid each other for ever.
+/// that two proposers do not outbid each other forever.
 const OUTBID_BACKOFF: Duration = Duration::from_millis(300);
 
-/// Time that a sealed voter waits for the decision before it completes the proposal itself. It is multiplied by the
-/// voter's place in the set, from 1.
+/// How long a sealed voter waits for the decision before it completes the proposal itself. It is multiplied by the
+/// voter's position in the set, from 1.
 const STUCK_AFTER: Duration = Duration::from_secs(2);
 
 /// Time after which a proposal without any vote is dropped. The catalog lease's holder proposes again if the change is
 /// still wanted.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time after which a node that has not merged the replicated state asks again, then also from nodes that answered
-/// meanwhile.
+/// Time after which a node that has not merged the replicated state retries, including with nodes that have responded
+/// in the meantime.
 const CATCH_UP_REPEAT: Duration = Duration::from_secs(2);
 
 /// An attempt to replace the current voters.
@@ -60,7 +60,7 @@ enum Phase {
 }
 
 impl Phase {
-    fn has_answer_of(&self, voter: NodeId) -> bool {
+    fn has_response_from(&self, voter: NodeId) -> bool {
         match self {
             Self::Preparing(promises) => promises.contains_key(&voter),
             Self::Accepting(accepted) => accepted.contains(&voter),
@@ -72,9 +72,9 @@ impl Phase {
 #[derive(Debug, Default)]
 struct Joining {
     reports: BTreeMap<NodeId, Vec<Grant>>,
-    /// A current voter that has caught up already and so knows every grant of a majority of the previous voters.
+    /// A current voter that has already caught up, and so knows every grant of a majority of the previous voters.
     sponsor: Option<NodeId>,
-    /// True once this node has taken over the grants of the previous voters.
+    /// True once this node has adopted the grants of the previous voters.
     is_adopted: bool,
     asked_to_catch_up: Option<Time>,
 }
@@ -91,7 +91,7 @@ pub(super) struct Reconfiguration {
 }
 
 impl Reconfiguration {
-    /// Returns this node's proposal, if its present ballot is `ballot`.
+    /// Returns this node's proposal, if its current ballot is `ballot`.
     fn proposal_with(&mut self, ballot: Ballot) -> Option<&mut Proposal> {
         self.proposal
             .as_mut()
@@ -108,7 +108,7 @@ impl Reconfiguration {
 }
 
 impl Leases {
-    /// Continues a change of voters that was not finished before the restart.
+    /// Resumes a change of voters that was not finished before the restart.
     pub(super) fn resume_change(&mut self, now: Time) {
         self.change.round = self.journal.state.promised.round;
         self.change.sealed_since = self.is_sealed().then_some(now);
@@ -159,7 +159,7 @@ impl Leases {
         self.send_proposal();
     }
 
-    /// Sends the message of the current phase to every voter that has not answered it.
+    /// Sends the message of the current phase to every voter that has not responded to it.
     fn send_proposal(&mut self) {
         let Some(proposal) = &self.change.proposal else {
             return;
@@ -177,13 +177,13 @@ impl Leases {
         };
 
         let mut missing = self.voters().members.clone();
-        missing.retain(|&voter| !proposal.phase.has_answer_of(voter));
+        missing.retain(|&voter| !proposal.phase.has_response_from(voter));
         for voter in missing {
             self.send(voter, message.clone());
         }
     }
 
-    /// Repeats messages that were not answered, and completes a proposal that its proposer left unfinished.
+    /// Resends messages that got no response, and completes a proposal that its proposer left unfinished.
     pub(super) fn tick_change(&mut self, now: Time) {
         self.request_grants(now);
         let Some(proposal) = &self.change.proposal else {
@@ -222,7 +222,7 @@ impl Leases {
     }
 
     /// Returns whether this node may take part in choosing the successor of `version`. It has to know every grant under
-    /// that set, because the next voters rely on any majority of it.
+    /// that set, because the next voters rely on any majority of it. If the versions differ, sends `from` its own set.
     fn is_acceptor(&mut self, from: NodeId, version: SetVersion) -> bool {
         if version != self.voters().version {
             self.send_voters(from);
@@ -231,18 +231,18 @@ impl Leases {
         self.is_ready()
     }
 
+    /// Returns true, and tells the proposer, if this voter has promised a higher ballot.
     fn reject_if_outbid(&mut self, from: NodeId, version: SetVersion, ballot: Ballot) -> bool {
         let promised = self.journal.state.promised;
         if ballot >= promised {
             return false;
         }
-        self.send_durably(
-            from,
-            LeaseMessage::Outbid {
-                version,
-                ballot: promised,
-            },
-        );
+
+        let message = LeaseMessage::Outbid {
+            version,
+            ballot: promised,
+        };
+        self.send_durably(from, message);
         true
     }
 
@@ -250,16 +250,14 @@ impl Leases {
         if !self.is_acceptor(from, version) || self.reject_if_outbid(from, version, ballot) {
             return;
         }
+
         self.promise_ballot(ballot);
-        let accepted = self.journal.state.accepted.clone();
-        self.send_durably(
-            from,
-            LeaseMessage::Promise {
-                version,
-                ballot,
-                accepted,
-            },
-        );
+        let message = LeaseMessage::Promise {
+            version,
+            ballot,
+            accepted: self.journal.state.accepted.clone(),
+        };
+        self.send_durably(from, message);
     }
 
     pub(super) fn on_accept(
@@ -280,12 +278,14 @@ impl Leases {
         if self.reject_if_outbid(from, version, ballot) {
             return;
         }
+
         self.promise_ballot(ballot);
         let accepted = Some((ballot, next));
         if self.journal.state.accepted != accepted {
             self.journal.state.accepted = accepted;
             self.journal.mark_dirty();
         }
+
         self.change.sealed_since.get_or_insert(now);
         self.send_durably(from, LeaseMessage::Accepted { version, ballot });
     }
@@ -399,7 +399,7 @@ impl Leases {
         }
     }
 
-    /// Brings this node and the sender of `theirs` to the same set of voters.
+    /// Reconciles this node's set of voters with that of the sender of `theirs`.
     pub(super) fn on_stale_voters(&mut self, from: NodeId, theirs: VoterSet, now: Time) {
         if theirs.version < self.voters().version {
             self.send(from, LeaseMessage::Decided(self.voters().clone()));
@@ -425,7 +425,7 @@ impl Leases {
             self.reset_for_lineage(now);
         }
 
-        // Ballots choose the successor of one set, so they start again with the new one.
+        // Ballots choose the successor of one set, so they restart with the new set.
         let state = &mut self.journal.state;
         state.voters = set.clone();
         state.promised = Ballot::default();
@@ -445,6 +445,7 @@ impl Leases {
     /// Drops all grants and claims, because the cluster was recovered from one manager's state. They belong to the old
     /// lineage.
     fn reset_for_lineage(&mut self, now: Time) {
+        debug!("the voters are of a newer lineage; dropping all grants and claims");
         self.drop_claims(now);
         self.slots.clear();
         self.journal.state.grants.clear();
@@ -467,6 +468,7 @@ impl Leases {
         {
             // The sponsor may be gone, so ask all nodes again, including the sponsor. The grants adopted from it stay
             // valid.
+            debug!(sponsor = ?joining.sponsor, "timed out catching up from a voter; asking all voters again");
             *joining = Joining {
                 is_adopted: joining.is_adopted,
                 ..Joining::default()
@@ -496,28 +498,29 @@ impl Leases {
         }
     }
 
-    /// Tells a next voter what this voter granted. It answers only once it can grant nothing more under the old set,
-    /// not even after a crash.
+    /// Reports this voter's grants to one of the next voters. It responds only once it can grant nothing more under the
+    /// old set, not even after a crash.
     pub(super) fn on_grants_request(&mut self, from: NodeId, version: SetVersion, now: Time) {
         let current = self.voters().version;
         if current < version || (current == version && !self.is_sealed()) {
             self.send_voters(from);
-        } else if self.disk_trust == DiskTrust::Trusted && self.journal.ready() >= version {
-            let grants = self
-                .slots
-                .iter()
-                .filter_map(|(&lease, slot)| slot.report(lease, now))
-                .collect();
-            let is_complete = self.journal.ready() > version;
-            self.send_durably(
-                from,
-                LeaseMessage::Grants {
-                    version,
-                    is_complete,
-                    grants,
-                },
-            );
+            return;
         }
+        if self.disk_trust != DiskTrust::Trusted || self.journal.ready() < version {
+            return;
+        }
+
+        let grants = self
+            .slots
+            .iter()
+            .filter_map(|(&lease, slot)| slot.report(lease, now))
+            .collect();
+        let message = LeaseMessage::Grants {
+            version,
+            is_complete: self.journal.ready() > version,
+            grants,
+        };
+        self.send_durably(from, message);
     }
 
     pub(super) fn on_grants(
@@ -541,7 +544,7 @@ impl Leases {
         }
 
         if is_complete {
-            // Grants that the sponsor gave under the new set do not matter here: they have a majority without this
+            // Grants that the sponsor made under the new set do not matter here: they have a majority without this
             // node.
             joining.sponsor = Some(from);
             joining.asked_to_catch_up = None;
@@ -559,7 +562,7 @@ impl Leases {
         self.catch_up(now);
     }
 
-    /// Takes over what the previous voters have granted.
+    /// Adopts what the previous voters have granted.
     fn adopt_grants(&mut self, reports: &[Grant], now: Time) {
         for lease in LeaseId::all() {
             let of_lease: Vec<Grant> = reports
@@ -578,7 +581,7 @@ impl Leases {
     }
 
     /// Requests a merge of the replicated state from a majority of the previous voters, or from one voter that has
-    /// caught up already. This node's own copy counts if it was a previous voter.
+    /// already caught up. This node's own copy counts if it was a previous voter.
     fn catch_up(&mut self, now: Time) {
         let majority = self.voters().previous_majority();
         let me = self.me;
@@ -587,7 +590,7 @@ impl Leases {
             return;
         };
 
-        // The grants come first, and their reports tell which nodes can be asked for the state.
+        // The grants come first. Their reports also show which nodes can be asked for the state.
         if !joining.is_adopted || joining.reports.is_empty() {
             return;
         }
@@ -633,7 +636,7 @@ impl Leases {
     }
 }
 
-/// Returns the place of `me` in `nodes`, counted from 1; also 1 if it is missing. Timeouts are multiplied by it, so
+/// Returns the position of `me` in `nodes`, counted from 1; also 1 if it is missing. Timeouts are multiplied by it, so
 /// that nodes do not act at the same time.
 fn place_among(me: NodeId, nodes: &[NodeId]) -> u32 {
     let position = nodes.iter().position(|&node| node == me).unwrap_or(0);

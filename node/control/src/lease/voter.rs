@@ -1,7 +1,6 @@
 //! One voter's grant of one lease, and the rules by which it may grant the lease to another node.
 //!
-//! The caller has to write every new epoch to disk before it sends the answer. This module knows neither messages nor
-//! majorities.
+//! The caller has to persist every new epoch before it responds. This module knows nothing of messages or majorities.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +11,7 @@ use shoal_protocol::{NodeId, Time};
 
 use super::{GRANT_DURATION, HOLD_DURATION};
 
-/// One start of one node. A lease that was granted to an earlier start of the node does not belong to a later one.
+/// One incarnation of a node. A lease that was granted to an earlier incarnation does not belong to a later one.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
@@ -23,12 +22,12 @@ pub struct Holder {
     pub incarnation: u64,
 }
 
-/// A voter's grant of one lease with the highest epoch so far. It is on disk before the voter answers.
+/// A voter's grant of one lease with the highest epoch so far. It is on disk before the voter responds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Granted {
     /// The epoch of the grant.
     pub epoch: u64,
-    /// The holder; zero if the voter took the grant over from previous voters that disagreed.
+    /// The holder; zero if the voter adopted the grant from previous voters that disagreed.
     pub holder: Holder,
 }
 
@@ -47,7 +46,7 @@ impl Granted {
 /// A voter's decision on one request for a lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Vote {
-    /// The lease is granted. If `is_new_epoch` is true, the grant has to be on disk before the answer is sent.
+    /// The lease is granted. If `is_new_epoch` is true, the grant has to be on disk before the response is sent.
     Granted { is_new_epoch: bool },
     /// The lease is not granted, because of an earlier grant.
     Refused {
@@ -92,11 +91,11 @@ impl GrantState {
         self.until.since(now)
     }
 
-    /// Decides on one request: grants a renewal to the present holder, and a higher epoch once the last grant has
-    /// ended.
+    /// Decides on one request: grants a renewal to the current holder, and a higher epoch once the last grant has
+    /// expired.
     ///
-    /// The node that has the last grant need not wait for its end, even after a restart: it knows that it no longer
-    /// uses that grant.
+    /// The node that has the last grant need not wait for it to expire, even after a restart: it knows that it no
+    /// longer uses that grant.
     pub(super) fn vote(&mut self, requester: Holder, epoch: u64, now: Time) -> Vote {
         let wanted = Granted {
             epoch,
@@ -128,7 +127,7 @@ impl GrantState {
         Vote::Granted { is_new_epoch: true }
     }
 
-    /// Takes a grant back. Returns whether the durable state changed; no answer has to wait for that change.
+    /// Releases a grant. Returns whether the durable state changed; no response has to wait for that change.
     ///
     /// An epoch under which no node ever held the lease is forgotten. Otherwise it would block renewals by the real
     /// holder, whose epoch may be lower.
@@ -164,10 +163,10 @@ impl GrantState {
     /// Adopts the grants that a majority of the previous voters reports. None of those voters grants anything more.
     ///
     /// The last holder had grants from a majority, so at least one report names it, with time left if it still holds
-    /// the lease. The holder may go on if every report with the highest epoch, and every report with time left, names
-    /// it under that epoch. Otherwise one of the reports belongs to a failed attempt, and it is unknown which. Then no
-    /// node may go on under that epoch, and if any report has time left, the voter waits for one full lease time before
-    /// it grants the lease.
+    /// the lease. The holder may continue if every report with the highest epoch, and every report with time left,
+    /// names it under that epoch. Otherwise one of the reports belongs to a failed attempt, and it is unknown which.
+    /// Then no node may continue under that epoch, and if any report has time left, the voter waits for one full lease
+    /// duration before it grants the lease.
     pub(super) fn adopt(&mut self, reports: &[Grant], now: Time) {
         let mut known: Vec<Granted> = reports.iter().map(Granted::from_report).collect();
         known.extend(self.granted);

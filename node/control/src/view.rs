@@ -1,17 +1,17 @@
 //! The failure detector and its membership view. Silence or a broken connection makes a node suspect, and probes have
 //! to confirm the suspicion before the node counts as failed, as in SWIM.
 //!
-//! A node whose address refuses connections fails at once. So does a silent one on a steady LAN. On any other path,
-//! silence has to last for a grace period.
+//! A node whose address refuses connections fails immediately. So does a silent one on a steady LAN. On any other path,
+//! the silence has to outlast a grace period.
 //!
-//! A node that is slow itself does not trust its own observations. It measures how late its ticks are, does not count
+//! A node that is itself slow does not trust its own observations. It measures how late its ticks are, does not count
 //! the time in which it could not listen as silence of others, and declares no failures for a while (after Lifeguard:
 //! Dadgar, Phillips, Currey, "Lifeguard: Local Health Awareness for More Accurate Failure Detection", arXiv
-//! 1707.00788). If most members fall silent at once, this node's own network is probably at fault, so it waits longer
-//! before it declares them failed. A node that does not hear a majority of the voters declares no failures at all.
+//! 1707.00788). If most members fall silent together, this node's own network is probably at fault, so it waits longer
+//! before it declares them failed. A node that does not reach a majority of the voters declares no failures at all.
 //!
-//! The caller has to report every authenticated frame, and to make probes on fresh connections. The view does not know
-//! the consequences of its findings.
+//! The caller has to report every authenticated frame, and to make probes on fresh connections. The view only reports
+//! health; acting on it is up to the caller.
 
 mod event;
 mod health;
@@ -47,46 +47,44 @@ use ticks::Ticks;
 /// Ping interval on a connection where one end watches the other closely.
 pub const PING_EVERY: Duration = Duration::from_millis(500);
 
-/// Silence after which a closely watched peer becomes suspect. Its answer is then 600 ms late, which is enough for two
+/// Silence after which a closely watched peer becomes suspect. Its response is then 600 ms late, which allows for two
 /// TCP retransmissions.
 const SILENCE_MAX: Duration = Duration::from_millis(1100);
 
 /// Factor for the ping interval and the timeout of peers that are not watched closely.
 const UNWATCHED_SLOWDOWN: u32 = 10;
 
-/// Time for which a node is watched closely after one of its watchers reported it as silent. It is pinged often
-/// meanwhile, so a lying watcher causes at most one round of probes in this time.
+/// How long a node is watched closely after one of its watchers reported it as silent. It is pinged often meanwhile,
+/// so a lying watcher causes at most one round of probes in this time.
 const HINT_DURATION: Duration = Duration::from_secs(30);
 
-/// Longest time between two pings to a peer that is watched slowly. Pings carry the digest by which replicated states
-/// are compared.
+/// Longest time between two pings to a peer that is not watched closely. Pings carry the digest for anti-entropy.
 const PING_INTERVAL_MAX: Duration = Duration::from_secs(3);
 
 /// Longest ping interval of the passive end of a connection. Both ends ping, so that both know the round-trip time.
 const PASSIVE_PING_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Time within which a listed node has to be heard for the first time before it becomes suspect.
+/// Time within which a listed node has to make first contact before it becomes suspect.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Time for which a node that announced its restart may be away.
+/// How long a node that announced its restart may be away.
 pub const RESTART_MAX: Duration = Duration::from_secs(30);
 
 /// Time after a departure message in which frames that were already in flight may still arrive; they do not count as a
 /// sign of life.
 const DEPARTURE_GRACE: Duration = Duration::from_secs(1);
 
-/// Minimum time from suspicion to failure, so that a daemon that is restarted at once by its supervisor keeps its
-/// tasks.
+/// Minimum time from suspicion to failure, so that a daemon keeps its tasks if its supervisor restarts it immediately.
 const SUSPICION_MIN: Duration = Duration::from_millis(250);
 
-/// Minimum time from suspicion to failure if most members fell silent at once.
+/// Minimum time from suspicion to failure if most members fell silent together.
 const MASS_SUSPICION_MIN: Duration = Duration::from_millis(2500);
 
-/// Time within which silent members count as having fallen silent at once.
+/// Members that fall silent within this window count as having fallen silent together.
 const MASS_SUSPICION_WINDOW: Duration = Duration::from_secs(3);
 
 /// Time without a new or refuted suspicion after which an overloaded node declares failures again. Its links are stable
-/// then, so it is busy rather than starved, and it may stay busy for ever.
+/// then, so it is busy rather than starved, and it may stay busy forever.
 const STEADY_MIN: Duration = Duration::from_secs(10);
 
 /// Rate limit for rounds of probes: the burst, and the refill interval. Each round costs three connections, and an
@@ -96,29 +94,29 @@ const ROUND_RATE_LIMIT: (u32, Duration) = (64, Duration::from_secs(1));
 /// Rate limit for measurements of paths, each of which costs a connection: the burst, and the refill interval.
 const MEASUREMENT_RATE_LIMIT: (u32, Duration) = (16, Duration::from_secs(1));
 
-/// Pause after a round of probes in which other nodes reached the suspect.
+/// Delay after a round of probes in which other nodes reached the suspect.
 const ROUND_PAUSE: Duration = Duration::from_secs(1);
 
-/// Pause after a round of probes while this node may declare no failures. As soon as it may, the next round begins.
+/// Delay after a round of probes while this node may declare no failures. As soon as it may, the next round begins.
 const IDLE_PAUSE: Duration = Duration::from_secs(30);
 
 /// The state of one other node.
 #[derive(Debug, Clone)]
 struct Peer {
     health: Health,
-    /// Time at which the node was last heard; at first the time at which it was listed.
+    /// Time of the node's last sign of life; initially the time at which it was listed.
     last_seen: Time,
-    /// Time of the last ping on the present connection.
+    /// Time of the last ping on the current connection.
     last_ping: Option<Time>,
-    /// Time of the first ping since the last answer.
+    /// Time of the first ping since the last pong.
     unanswered_ping: Option<Time>,
     /// Time at which the node announced its departure; cleared when its connection ends.
     departed_at: Option<Time>,
     suspicion: Option<Suspicion>,
     /// Time until which the node is watched closely because of an [`Event::Silent`].
     hinted_until: Time,
-    /// True from [`Event::Incompatible`] to the next connection. A sign of life then does not mean that the node works
-    /// with this one.
+    /// True from [`Event::Incompatible`] until the next connection. Meanwhile, a sign of life does not mean that the
+    /// node can work with this one.
     is_incompatible: bool,
 }
 
@@ -149,7 +147,7 @@ pub struct View {
     /// The paths to members and to connected nodes.
     paths: BTreeMap<NodeId, Path>,
     measurements: TokenBucket,
-    /// The heartbeat period that a user has chosen; zero if there is none.
+    /// The heartbeat period that a user has configured; zero if there is none.
     heartbeat: Duration,
     voters: BTreeSet<NodeId>,
     topology: Topology,
@@ -225,6 +223,7 @@ impl View {
             Event::Activity => self.ticks.record_activity(now),
             Event::Tick => self.on_tick(now),
         }
+
         if !self.suspects.is_empty() {
             self.ticks.record_activity(now);
         }
@@ -241,8 +240,8 @@ impl View {
             .suspects
             .iter()
             .filter_map(|node| self.peers.get(node)?.suspicion.as_ref());
-        let next_steps = suspicions.map(|suspicion| suspicion.next_step(SUSPICION_MIN));
-        next_steps
+        suspicions
+            .map(|suspicion| suspicion.next_step(SUSPICION_MIN))
             .filter(|&at| at > self.ticks.last())
             .chain([self.ticks.due()])
             .min()
@@ -273,6 +272,7 @@ impl View {
         peer.last_seen = now;
         peer.departed_at = None;
         peer.suspicion = None;
+
         let health = if peer.is_incompatible {
             Health::Incompatible
         } else {
@@ -305,10 +305,11 @@ impl View {
         let Some(peer) = self.peers.get_mut(&node) else {
             return;
         };
+
         peer.departed_at = None;
         peer.last_ping = None;
         peer.unanswered_ping = None;
-        peer.last_seen = now; // the time without a link was no stall
+        peer.last_seen = now; // the time without a link does not count as a stall
         peer.is_incompatible = false;
         self.mark_alive(node, now);
     }
@@ -346,9 +347,11 @@ impl View {
         let Some(peer) = self.peers.get_mut(&node) else {
             return;
         };
+
         peer.departed_at = Some(now);
         peer.suspicion = None;
         self.recent_suspects.remove(&node);
+
         let health = if restarting {
             Health::Restarting {
                 until: now + RESTART_MAX,
@@ -360,7 +363,7 @@ impl View {
     }
 
     fn on_probe_result(&mut self, node: NodeId, request: u64, outcome: ProbeOutcome, now: Time) {
-        // An answer counts even if it is late. A failure counts only in its own round.
+        // A response counts even if it is late. A failure counts only in its own round.
         if outcome == ProbeOutcome::Answered {
             self.mark_alive(node, now);
             return;
@@ -410,8 +413,8 @@ impl View {
         }
     }
 
-    /// Moves all timeouts by the time in which this node was not listening. Silence of others meant nothing then, and
-    /// running probes had no chance to be answered.
+    /// Extends all timeouts by the time in which this node was not listening. The silence of others meant nothing then,
+    /// and probes in flight could not complete.
     fn discount_own_delay(&mut self, delay: Duration, now: Time) {
         for peer in self.peers.values_mut() {
             peer.last_seen = (peer.last_seen + delay).min(now);
@@ -433,7 +436,7 @@ impl View {
             Health::Alive if silence > SILENCE_MAX * slowdown => {
                 self.suspect(node, "it is silent", now)
             }
-            // An answer is late. Tick quickly from now on, so that the timeout is noticed in time.
+            // A pong is late. Tick quickly from now on, so that the timeout is noticed promptly.
             Health::Alive if is_watched && silence > PING_EVERY + TICK_EVERY => {
                 self.ticks.record_activity(now)
             }
@@ -443,7 +446,7 @@ impl View {
             Health::Restarting { until } if until <= now => {
                 self.suspect(node, "its restart takes too long", now)
             }
-            // Such a node cannot announce the restart for its upgrade, so it gets the same time as one that did.
+            // Such a node cannot announce the restart for its upgrade, so it gets as much time as one that did.
             Health::Incompatible if silence > RESTART_MAX => {
                 self.suspect(node, "it is incompatible and silent", now)
             }
@@ -457,7 +460,7 @@ impl View {
         }
     }
 
-    /// Pings a peer if it is due. A ping and its answer refresh both ends, so only one end is active: the one that
+    /// Pings a peer if it is due. A ping and its pong refresh both ends, so only one end is active: the one that
     /// watches the other more closely, else the one with the lower ID. The passive end takes over if those pings stop.
     fn ping_if_due(&mut self, node: NodeId, slowdown: u32, now: Time) {
         if !self.connected.contains(&node) {

@@ -1,4 +1,4 @@
-//! The events that the failure detector takes, and the actions that it returns.
+//! The inputs and outputs of the failure detector.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,19 +16,19 @@ pub enum ProbeOutcome {
     Answered,
     /// Nothing listens at the node's address, or another node does.
     Refused,
-    /// There was no valid answer in time.
+    /// There was no valid response in time.
     Silent,
 }
 
-/// What a new connection, for a link or a probe, has shown of the network path to a node.
+/// A measurement of the network path to a node, taken on a new connection for a link or a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PathSample {
-    /// The least round-trip time that the kernel measured. Unlike that of a ping, it does not depend on how busy the
+    /// The minimum round-trip time that the kernel measured. Unlike that of a ping, it does not depend on how busy the
     /// daemons are.
     pub round_trip: Duration,
     /// True if this node dialled.
     pub is_outbound: bool,
-    /// True if the link to the node leads through a relay.
+    /// True if the link to the node goes through a relay.
     pub is_relayed: bool,
 }
 
@@ -40,14 +40,14 @@ pub enum Event {
         /// Node that sent the frame.
         node: NodeId,
     },
-    /// Bytes that are no complete frame arrived from a node, on any stream of its link.
+    /// Bytes that are not a complete frame arrived from a node, on any stream of its link.
     DataReceived {
         /// Node that sent them.
         node: NodeId,
     },
-    /// A node answered a ping.
+    /// A node responded to a ping.
     Pong {
-        /// Node that answered.
+        /// Node that responded.
         node: NodeId,
     },
     /// A new connection has measured the path to a node.
@@ -57,24 +57,24 @@ pub enum Event {
         /// The measurement.
         sample: PathSample,
     },
-    /// The heartbeat period that a user has chosen may have changed; zero if there is none.
+    /// The heartbeat period that a user has configured may have changed; zero if there is none.
     Heartbeat(Duration),
     /// A connection to a node was opened.
     Connected {
         /// Node at the other end.
         node: NodeId,
     },
-    /// The last connection to a node has ended.
+    /// The last connection to a node was closed.
     Disconnected {
         /// Node at the other end.
         node: NodeId,
     },
-    /// A node answered, but speaks no protocol that this one knows.
+    /// A node responded, but speaks no protocol that this one knows.
     Incompatible {
-        /// Node that answered.
+        /// Node that responded.
         node: NodeId,
     },
-    /// Another node suspects a node that it watches closely. This is only a hint to check that node at once.
+    /// Another node suspects a node that it watches closely. This is only a hint to check that node immediately.
     Silent {
         /// Node that sent the hint.
         by: NodeId,
@@ -98,7 +98,7 @@ pub enum Event {
         node: NodeId,
         /// Request ID of the probe.
         request: u64,
-        /// True if the node answered, on its link or on a fresh connection.
+        /// True if the node responded, on its link or on a fresh connection.
         alive: bool,
     },
     /// A node announced that it is going away.
@@ -110,7 +110,7 @@ pub enum Event {
     },
     /// The members or their links changed. This node is among them.
     Members(Topology),
-    /// The manager that this node follows tells which members are not alive.
+    /// The manager that this node follows reports which members are not alive.
     Reported(BTreeMap<NodeId, Absence>),
     /// The list of voters, the nodes whose majority grants leases, changed.
     Voters(BTreeSet<NodeId>),
@@ -128,7 +128,7 @@ pub enum Action {
         /// Node to ping.
         node: NodeId,
     },
-    /// Dial a node on a fresh connection and report whether it answers.
+    /// Dial a node on a fresh connection and report whether it responds.
     Probe {
         /// Node to probe.
         node: NodeId,

@@ -6,13 +6,13 @@ use shoal_protocol::message::Absence;
 /// The health of a node, as seen by one other node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Health {
-    /// Listed as a member, but not heard yet.
+    /// Listed as a member, but has not made contact yet.
     Unknown,
     /// A message arrived recently.
     Alive,
     /// Silent or disconnected, but not confirmed as failed.
     Suspect,
-    /// Confirmed as failed, until it is heard again.
+    /// Confirmed as failed, until its next sign of life.
     Failed,
     /// Announced a restart. After `until` the node is judged like any other.
     Restarting {
@@ -21,7 +21,7 @@ pub enum Health {
     },
     /// Announced that it has left the cluster.
     Left,
-    /// Answers, but its version and this node's have no common protocol. It keeps its tasks and gets no new ones.
+    /// Responds, but its version shares no protocol with this node's. It keeps its tasks and gets no new ones.
     Incompatible,
 }
 

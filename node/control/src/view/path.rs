@@ -1,7 +1,7 @@
 //! Classifies the network path to one node: a steady LAN, or far, lossy, relayed or behind NAT.
 //!
-//! Only the kernel's measurement on a new connection sets the round-trip time. Pings also wait for busy daemons, so
-//! they only prompt a new measurement.
+//! Only the kernel's measurement on a new connection sets the round-trip time. Pings include the delay of busy daemons,
+//! so they only trigger a new measurement.
 
 use std::time::Duration;
 
@@ -10,36 +10,36 @@ use shoal_protocol::Time;
 use super::event::PathSample;
 use crate::backoff;
 
-/// Round-trip time from which a path is far.
+/// Minimum round-trip time of a path that counts as far.
 const FAR_MIN: Duration = Duration::from_millis(5);
 
-/// Least and greatest backoff between measurements that find nothing new.
+/// Bounds on the backoff between measurements that find nothing new.
 const MEASURE_BACKOFF: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(300));
 
 /// A path is lossy while it has recovered from this many stalls within [`STALL_WINDOW`].
 const STALLS_MIN: usize = 3;
 const STALL_WINDOW: Duration = Duration::from_secs(120);
 
-/// What the path to a node has shown so far. One that has shown nothing counts as a steady LAN.
+/// What has been observed of the path to a node. A path without observations counts as a steady LAN.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Path {
     round_trip: Option<Duration>,
-    /// True if a dial of this node has ever succeeded.
+    /// True if this node has ever dialled the other one successfully.
     was_dialled: bool,
-    /// True if the node has ever dialled this one.
+    /// True if the other node has ever dialled this one.
     has_dialled: bool,
     is_relayed: bool,
     /// Number of measurements that were started since a dial last succeeded.
     unanswered: u32,
-    /// The last two pings since the last measurement, the newest first; `None` unless they contradict it.
+    /// The last two pings since the last measurement, newest first; `None` unless they contradict it.
     contradictions: [Option<Duration>; 2],
-    /// The round-trip time of the pings that prompted the last measurement.
+    /// The round-trip time of the pings that triggered the last measurement.
     checked_ping: Duration,
     /// Number of measurements since the last one that was confirmed by a ping.
     attempts: u32,
-    /// The end of the backoff after the last of those.
+    /// The end of the backoff after the latest of those measurements.
     backoff_until: Time,
-    /// The ends of the latest stalls, the newest first.
+    /// The times at which the latest stalls ended, newest first.
     stalls: [Option<Time>; STALLS_MIN],
 }
 
@@ -59,7 +59,7 @@ impl Path {
     }
 
     /// Returns false if the node is relayed, or was alive after a dial had failed, as behind NAT. One unanswered dial
-    /// proves nothing, as it may still be under way.
+    /// proves nothing, as it may still be in progress.
     pub(super) fn is_dialable(&self) -> bool {
         self.unanswered <= 1 && !self.is_relayed
     }
@@ -84,14 +84,14 @@ impl Path {
         }
     }
 
-    pub(super) fn record_ping(&mut self, took: Duration) {
+    pub(super) fn record_ping(&mut self, elapsed: Duration) {
         let is_contradiction = match self.far_round_trip() {
-            // Load only slows pings down. So a quick ping shows that the measurement was too high, as after a wait in
-            // a full queue.
-            Some(round_trip) => took < FAR_MIN.max(round_trip * 3 / 4),
-            None => took >= FAR_MIN * 2,
+            // Load can only slow pings down. So a fast ping shows that the measurement was too high, for example
+            // because it waited in a full queue.
+            Some(round_trip) => elapsed < FAR_MIN.max(round_trip * 3 / 4),
+            None => elapsed >= FAR_MIN * 2,
         };
-        self.contradictions = [is_contradiction.then_some(took), self.contradictions[0]];
+        self.contradictions = [is_contradiction.then_some(elapsed), self.contradictions[0]];
 
         // A ping that confirms the last measurement resets the backoff.
         if !is_contradiction && self.unanswered == 0 {
@@ -100,13 +100,13 @@ impl Path {
         }
     }
 
-    /// Records that the node was heard again after its open link had been silent.
+    /// Records that traffic resumed on an open link that had been silent.
     pub(super) fn record_stall(&mut self, now: Time) {
         self.stalls.rotate_right(1);
         self.stalls[0] = Some(now);
     }
 
-    /// Returns whether the last measurement is in doubt, or left open whether the node can be dialled.
+    /// Returns whether the last measurement is in doubt, or did not show whether the node can be dialled.
     pub(super) fn is_measurement_due(&self, now: Time) -> bool {
         if self.round_trip.is_none() || self.is_relayed {
             return false;
@@ -133,7 +133,7 @@ impl Path {
         self.checked_ping = self.contradiction().unwrap_or_default();
     }
 
-    /// Returns the quicker of the last two pings, if both contradict the round-trip time.
+    /// Returns the faster of the last two pings, if both contradict the round-trip time.
     fn contradiction(&self) -> Option<Duration> {
         let [newer, older] = self.contradictions;
         Some(newer?.min(older?))

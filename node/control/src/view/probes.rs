@@ -37,13 +37,15 @@ impl View {
         self.suspect_if_silent(node, now);
     }
 
-    /// Makes a node suspect, and starts to check the suspicion. The reason is only logged.
+    /// Marks a node as suspect, and starts checking the suspicion. The reason is only logged.
     pub(super) fn suspect(&mut self, node: NodeId, reason: &str, now: Time) {
         debug!(%node, reason, "suspecting a node");
+
         self.recent_suspects
             .retain(|_, &mut at| now.since(at) <= MASS_SUSPICION_WINDOW);
         self.recent_suspects.insert(node, now);
         self.last_flap = now;
+
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.suspicion = Some(Suspicion::new(now));
         }
@@ -84,7 +86,7 @@ impl View {
         let request = self.requests;
         let helpers = self.choose_helpers(node, request);
 
-        // The round lasts as long as its slowest probe, including the way to a helper and back.
+        // The round lasts as long as its slowest probe, including the round trip to a helper.
         let timeout = self.probe_timeout(node, now);
         let mut slowest = timeout;
         for &via in &helpers {
@@ -95,6 +97,7 @@ impl View {
             return;
         };
         suspicion.begin_round(request, helpers.iter().copied(), slowest, now);
+
         self.actions.push_back(Action::Probe {
             node,
             request,
@@ -106,7 +109,7 @@ impl View {
         }
     }
 
-    /// Chooses the live nodes that probe a suspect for this one. The request's number rotates the choice.
+    /// Chooses the live nodes that probe a suspect on behalf of this one. The request ID rotates the choice.
     fn choose_helpers(&self, suspect: NodeId, request: u64) -> BTreeSet<NodeId> {
         let mut eligible = Vec::new();
         for (&node, peer) in &self.peers {
@@ -123,7 +126,7 @@ impl View {
         eligible.into_iter().take(INDIRECT_PROBES).collect()
     }
 
-    /// Takes the next step of a suspicion: waits, starts another round, or acts on the result of the present one.
+    /// Advances a suspicion: waits, starts another round, or acts on the result of the current one.
     pub(super) fn evaluate_suspect(&mut self, node: NodeId, now: Time) {
         if self.is_spoke {
             self.apply_reported_health(node, now);
@@ -204,7 +207,7 @@ impl View {
         self.set_health(node, Health::Failed);
     }
 
-    /// Returns whether a suspect is only silent, and not yet for longer than its grace period.
+    /// Returns whether a suspect is merely silent, and still within its grace period.
     fn is_in_grace(&self, node: NodeId, now: Time) -> bool {
         let Some(Peer {
             last_seen,
@@ -220,7 +223,7 @@ impl View {
             return false;
         }
 
-        // A round is judged by its start: one that began within the period may have missed the node's return.
+        // A round is judged by its start: one that began within the grace period may have missed the node's return.
         let judged_at = if suspicion.waits_out_grace {
             now
         } else {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use shoal_protocol::{NodeId, Time};
 
-use super::{Health, MASS_SUSPICION_WINDOW, Peer, STEADY_MIN, View};
+use super::{Health, MASS_SUSPICION_WINDOW, STEADY_MIN, View};
 use crate::topology::Topology;
 
 impl View {
@@ -42,7 +42,7 @@ impl View {
         std::mem::take(&mut self.refuted)
     }
 
-    /// Returns the present time between two ticks, which is longer while nothing happens.
+    /// Returns the current interval between ticks, which is longer while the node is idle.
     pub fn tick_period(&self, now: Time) -> Duration {
         self.ticks.period(now)
     }
@@ -67,24 +67,24 @@ impl View {
             .count()
     }
 
-    /// Returns whether this node currently hears a majority of the voters. One that does not may be cut off: it
+    /// Returns whether this node currently reaches a majority of the voters. One that does not may be cut off: it
     /// declares no failures, although it may hold leases for a few more seconds.
     pub fn reaches_majority(&self) -> bool {
-        let is_alive = |node: &&NodeId| **node == self.me || self.health(**node) == Health::Alive;
-        self.voters.is_empty()
-            || self.voters.iter().filter(is_alive).count() > self.voters.len() / 2
+        let alive = self
+            .voters
+            .iter()
+            .filter(|&&node| node == self.me || self.health(node) == Health::Alive);
+        self.voters.is_empty() || alive.count() > self.voters.len() / 2
     }
 
-    /// Returns the nodes that answer others but not this node.
+    /// Returns the nodes that respond to others but not to this node.
     pub fn reached_by_others(&self) -> impl Iterator<Item = NodeId> + '_ {
-        let is_reached = |peer: &Peer| {
-            peer.suspicion
-                .as_ref()
-                .is_some_and(|suspicion| suspicion.is_reached_by_others)
-        };
         self.peers
             .iter()
-            .filter(move |(_, peer)| is_reached(peer))
+            .filter(|(_, peer)| {
+                let suspicion = peer.suspicion.as_ref();
+                suspicion.is_some_and(|suspicion| suspicion.is_reached_by_others)
+            })
             .map(|(&node, _)| node)
     }
 
@@ -97,7 +97,7 @@ impl View {
                 .is_some_and(|peer| now < peer.hinted_until)
     }
 
-    /// Returns whether most members that were alive fell silent at once. In that case this node itself is probably cut
+    /// Returns whether most members that were alive fell silent together. In that case this node itself is probably cut
     /// off.
     pub(super) fn is_mass_suspicion(&self, now: Time) -> bool {
         let mut suspects: usize = 0;

@@ -1,7 +1,7 @@
 //! Failure detection on a spoke of a star, which takes the health of other nodes from a manager's reports.
 //!
 //! A spoke still suspects the nodes to which it keeps links, but probes none. Otherwise a thousand workers would dial
-//! a lost manager at once.
+//! a lost manager at the same time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::topology::Topology;
 const UNREACHED_MAX: Duration = Duration::from_secs(10);
 
 impl View {
-    /// Returns the members that are not alive, for spokes.
+    /// Returns the members that are not alive, as they are reported to spokes.
     pub fn absent(&self) -> BTreeMap<NodeId, Absence> {
         self.topology
             .members()
@@ -29,6 +29,7 @@ impl View {
         if !self.is_spoke || !self.topology.is_member(node) {
             return Health::Unknown;
         }
+
         match self.reported.get(&node) {
             None => Health::Alive,
             Some(Absence::Unknown) => Health::Unknown,
@@ -97,6 +98,7 @@ impl View {
             .iter()
             .map(|node| (*node, self.health(*node).absence()))
             .collect();
+
         self.reported = absent;
         self.emit_health_changes(before);
 
@@ -129,7 +131,7 @@ impl View {
         }
     }
 
-    /// Reports the nodes whose health is no longer what it was `before`.
+    /// Reports the nodes whose health differs from `before`.
     fn emit_health_changes(&mut self, before: Vec<(NodeId, Option<Absence>)>) {
         for (node, absence) in before {
             let health = self.health(node);

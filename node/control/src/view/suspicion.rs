@@ -11,14 +11,14 @@ use shoal_protocol::{NodeId, Time};
 /// wait.
 pub const PROBE_TIMEOUT: Duration = Duration::from_millis(600);
 
-/// Time by which a round outlasts its slowest probe. After it, a missing result of this node's own probe means that the
-/// suspect did not answer, and a missing result of a helper means nothing.
+/// Time by which a round outlasts its slowest probe. After that, a missing result of this node's own probe means that
+/// the suspect did not respond, and a missing result of a helper means nothing.
 pub(super) const ROUND_MARGIN: Duration = Duration::from_millis(50);
 
 /// Number of other nodes that are asked to probe the suspect as well.
 pub(super) const INDIRECT_PROBES: usize = 2;
 
-/// Number of own probes in a row that have to fail if no other node can confirm them.
+/// Number of consecutive direct probes that have to fail if no other node can confirm them.
 const UNCONFIRMED_ROUNDS: u32 = 2;
 
 /// The evaluation of a round of probes.
@@ -26,42 +26,42 @@ const UNCONFIRMED_ROUNDS: u32 = 2;
 pub(super) enum RoundOutcome {
     /// Some results are missing and may still arrive.
     Waiting,
-    /// The suspect answers others, but not this node.
+    /// The suspect responds to others, but not to this node.
     ReachableByOthers,
     /// The results prove nothing yet, so another round is needed.
     Inconclusive,
-    /// The suspect answers no node.
+    /// The suspect responds to no node.
     Dead,
 }
 
-/// A suspect node, with the present round of probes.
+/// A suspect node, with the current round of probes.
 #[derive(Debug, Clone)]
 pub(super) struct Suspicion {
     pub(super) since: Time,
-    /// Request ID of the present round.
+    /// Request ID of the current round.
     pub(super) request: u64,
     pub(super) round_began: Time,
-    /// Time at which the present round ends.
+    /// Time at which the current round ends.
     pub(super) deadline: Time,
-    /// Time at which the next round starts, if the present one was inconclusive and another would be too early now.
+    /// Time at which the next round starts, if the current one was inconclusive and it is too early for another.
     pub(super) next_round_at: Option<Time>,
-    /// True if the pause ends as soon as this node may declare failures.
+    /// True if the wait for the next round ends as soon as this node may declare failures.
     pub(super) is_idle: bool,
     /// True if a helper reached the suspect in the last round that ended.
     pub(super) is_reached_by_others: bool,
     /// Time at which a helper last reached the suspect.
     pub(super) reached_at: Time,
-    /// True if the suspect's address refused this node's probe of the present round.
+    /// True if the suspect's address refused this node's probe in the current round.
     pub(super) is_refused: bool,
-    /// True if the suspicion began with the end of a connection on which the node was heard until then.
+    /// True if the suspicion began when a connection closed on which the node had been responsive until then.
     pub(super) has_hung_up: bool,
     /// True if no node has reached the suspect, and the next round waits for the end of its grace period.
     pub(super) waits_out_grace: bool,
-    /// Number of rounds in which this node's own probe failed, including the present one.
+    /// Number of rounds in which this node's own probe failed, including the current one.
     failures: u32,
-    /// True if this node's own probe of the present round has failed. One that succeeds ends the suspicion.
+    /// True if this node's own probe in the current round has failed. One that succeeds ends the suspicion.
     has_direct_failed: bool,
-    /// Whether each helper's probe of the present round reached the suspect; `None` until its result arrives.
+    /// Whether each helper's probe in the current round reached the suspect; `None` until its result arrives.
     helpers: BTreeMap<NodeId, Option<bool>>,
 }
 
@@ -109,8 +109,8 @@ impl Suspicion {
         self.is_idle = true;
     }
 
-    /// Returns when the next step is due, whatever results arrive. No failure is declared before `suspicion_min` has
-    /// passed.
+    /// Returns when the next step is due, regardless of the results that arrive. No failure is declared before
+    /// `suspicion_min` has passed.
     pub(super) fn next_step(&self, suspicion_min: Duration) -> Time {
         match self.next_round_at {
             Some(at) => at,
@@ -134,8 +134,8 @@ impl Suspicion {
 
     /// Records the result of a helper's probe. Helpers that were not asked in this round are ignored.
     pub(super) fn record_indirect(&mut self, helper: NodeId, alive: bool, now: Time) {
-        if let Some(answer) = self.helpers.get_mut(&helper) {
-            *answer = Some(alive);
+        if let Some(result) = self.helpers.get_mut(&helper) {
+            *result = Some(alive);
             if alive {
                 self.reached_at = now;
             }
@@ -143,7 +143,7 @@ impl Suspicion {
     }
 
     /// Evaluates the results. A node is dead only if this node's own probe failed, no helper reached it, and at least
-    /// one helper failed to. With fewer than two helpers available, two failed own probes in a row are enough.
+    /// one helper's probe failed. With fewer than two helpers available, two consecutive direct failures are enough.
     pub(super) fn outcome(&mut self, now: Time) -> RoundOutcome {
         let is_over = self.deadline <= now;
         if is_over {

@@ -19,8 +19,8 @@ const IDLE_AFTER: Duration = Duration::from_secs(3);
 /// Delay of a tick above which this node stops trusting its own observations.
 const LATE_MAX: Duration = Duration::from_millis(150);
 
-/// After a late tick, a node distrusts its observations for the delay plus this margin, since queued answers have to be
-/// read first.
+/// After a late tick, a node distrusts its observations for the delay plus this margin, since queued responses have to
+/// be read first.
 const DISTRUST_MARGIN: Duration = Duration::from_millis(300);
 
 /// Accumulated delay of ticks above which this node stops trusting its own observations, although no single tick was
@@ -82,14 +82,16 @@ impl Ticks {
         self.due = self.due.min(now + TICK_EVERY);
     }
 
-    /// Notes a tick, and returns by how much it was late.
+    /// Records a tick, and returns how late it was.
     pub(super) fn tick(&mut self, now: Time) -> Duration {
         let delay = now.since(self.due);
         let remembered = self
             .lag
             .saturating_sub(now.since(self.last) / LAG_DECAY_DIVISOR);
         self.lag = (remembered + delay.min(LATE_MAX)).min(LAG_MAX);
-        (self.last, self.due) = (now, now + self.period(now));
+        self.last = now;
+        self.due = now + self.period(now);
+
         if delay > LATE_MAX {
             self.distrust_until = self.distrust_until.max(now + delay + DISTRUST_MARGIN);
         }
@@ -100,7 +102,7 @@ impl Ticks {
         delay
     }
 
-    /// Returns whether no tick has been very late for a while, and the next one is not either.
+    /// Returns whether no recent tick was very late, and the next one is not very late either.
     pub(super) fn are_on_time(&self, now: Time) -> bool {
         now.since(self.due) <= LATE_MAX && self.distrust_until <= now
     }

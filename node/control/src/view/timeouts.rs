@@ -1,4 +1,4 @@
-//! Adapts the failure detector's timeouts to the path to each node, and keeps the paths measured.
+//! Adapts the failure detector's timeouts to the path to each node, and keeps the measurements of the paths up to date.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use super::{Action, Health, PING_EVERY, PROBE_TIMEOUT, SILENCE_MAX, View};
 /// Number of heartbeat periods for which a node may be silent, as in Swarm.
 const HEARTBEATS_MISSED_MAX: u32 = 3;
 
-/// Time after which TCP repeats a lost SYN (RFC 6298).
+/// Time after which TCP retransmits a lost SYN (RFC 6298).
 const SYN_RETRANSMISSION: Duration = Duration::from_secs(1);
 
 /// Round trips that a probe may take: TCP, Noise, the certificates, and one to spare.
@@ -21,13 +21,13 @@ const PROBE_ROUND_TRIPS: u32 = 4;
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(2);
 
 impl View {
-    /// Returns for how long a node may be silent before unanswered probes make it fail.
+    /// Returns how long a node may be silent before unanswered probes make it fail.
     pub fn patience(&self, node: NodeId, now: Time) -> Duration {
         self.grace_period(node, now).max(SILENCE_MAX)
     }
 
-    /// Returns for how long a silent link to a node stays open. A node that cannot dial this one gives it a grace
-    /// period even on a LAN. This end has to wait as long, or it would close the link and its tunnels first.
+    /// Returns how long a silent link to a node stays open. A node that cannot dial this one gives it a grace period
+    /// even on a LAN. This end has to wait equally long, or it would close the link and its tunnels first.
     pub fn link_timeout(&self, node: NodeId, now: Time) -> Duration {
         let is_outbound_only = self.paths.get(&node).is_some_and(Path::is_outbound_only);
         if is_outbound_only && self.heartbeat.is_zero() && !self.health(node).is_gone() {
@@ -37,16 +37,16 @@ impl View {
         }
     }
 
-    /// Returns whether a node is heard on a path on which an unanswered probe proves little.
+    /// Returns whether a node was recently seen on a path on which an unanswered probe proves little.
     pub fn vouches_for(&self, node: NodeId, now: Time) -> bool {
-        let is_heard = self
+        let was_just_seen = self
             .peers
             .get(&node)
             .is_some_and(|peer| now.since(peer.last_seen) <= SILENCE_MAX);
-        is_heard && self.connected.contains(&node) && !self.is_on_steady_lan(node, now)
+        was_just_seen && self.connected.contains(&node) && !self.is_on_steady_lan(node, now)
     }
 
-    /// Returns the silence that a suspect is granted whatever the probes find, unless its address refuses.
+    /// Returns how long a suspect may be silent regardless of the probes' results, unless its address refuses them.
     pub(super) fn grace_period(&self, node: NodeId, now: Time) -> Duration {
         if !self.heartbeat.is_zero() {
             self.heartbeat * HEARTBEATS_MISSED_MAX
@@ -57,8 +57,9 @@ impl View {
         }
     }
 
-    /// Returns the time in which a live node behind NAT dials again after its connection was closed. Its address cannot
-    /// refuse, so this tells that its daemon is dead. `None` for other nodes: a relayed link also ends with its relay.
+    /// Returns the time within which a live node behind NAT redials after its connection was closed. Its address cannot
+    /// refuse connections, so this timeout is what shows that its daemon is dead. `None` for other nodes: a relayed
+    /// link also closes when its relay fails.
     pub(super) fn redial_timeout(&self, node: NodeId) -> Option<Duration> {
         let is_behind_nat = self
             .paths
@@ -98,7 +99,7 @@ impl View {
         }
     }
 
-    /// Measures a path, but only to a node that was just heard: a failed dial is then the path's fault.
+    /// Measures a path, but only to a node that was just seen, so that a failed dial can be blamed on the path.
     pub(super) fn measure_if_due(&mut self, node: NodeId, now: Time) {
         let (Some(path), Some(peer)) = (self.paths.get_mut(&node), self.peers.get(&node)) else {
             return;
@@ -107,10 +108,10 @@ impl View {
             return;
         }
 
-        let is_heard = peer.health == Health::Alive && now.since(peer.last_seen) <= PING_EVERY;
+        let was_just_seen = peer.health == Health::Alive && now.since(peer.last_seen) <= PING_EVERY;
         // In a large cluster, the handshakes would add to an overload.
         let is_affordable = self.topology.are_all_watched() || !self.ticks.show_overload();
-        if is_heard && is_affordable && self.measurements.take(now) {
+        if was_just_seen && is_affordable && self.measurements.take(now) {
             path.start_measurement(now);
             self.actions.push_back(Action::MeasurePath { node });
         }

@@ -1,33 +1,35 @@
-//! Decides which volume of a name is the data, which node keeps its standby copy, and when another one takes over.
+//! Decides which volume of a name holds the data, which node keeps its standby copy, and when to fail over.
 //!
-//! One rule holds for every client: unless a user has said so about that very data, nothing deletes its last good copy,
-//! starts its service on empty or older data, or gives it a second, unrelated writer.
+//! One rule holds for every client: unless a user has explicitly allowed it for that data, nothing deletes its last
+//! good copy, starts its service on empty or older data, or gives it a second, unrelated writer.
 //!
 //! The catalog has a [`VolumeRecord`] for each such volume, which outlives its node and its services. Nodes report what
-//! their disks have. Every decision is a function of these two and of the nodes' health. This module knows nothing of
-//! files or rounds.
+//! is on their disks. Every decision is a function of these two and of the nodes' health. This module knows nothing of
+//! files or replication cycles.
 //!
 //! | module | decides |
 //! | --- | --- |
 //! | [`users`] | which services a record binds |
 //! | [`group`] | which volumes are copied together, and which are promoted together |
 //! | [`standby_node`] | which node keeps the copies |
-//! | [`records`] | the changes of records, at the holder of the catalog lease |
-//! | [`outage`] | whether the data can be used now, and what brings them back |
+//! | [`records`] | how the holder of the catalog lease updates the records |
+//! | [`outage`] | whether the data is usable now, and how to recover it |
 //! | [`readiness`] | whether a standby could take over |
-//! | [`promotion`] | when a copy takes over, and which |
+//! | [`promotion`] | when a copy is promoted, and which one |
 //! | [`fence`] | until when a primary may write, and from when its successor |
-//! | [`probation`] | whether a promotion gives way to the volume that returns |
-//! | [`choice`] | how a volume that a user names becomes the data |
+//! | [`probation`] | whether a promotion is undone when the former volume returns |
+//! | [`choice`] | how a volume that a user selects becomes the data |
 //! | [`plan`] | what one node does with its volumes and copies |
 //! | [`placement`] | where the tasks that mount them may run |
-//! | [`health`] | what `shoal status` says |
+//! | [`health`] | what `shoal status` reports |
 
+use std::fmt::Display;
 use std::time::Duration;
 
 use shoal_protocol::docker_api::Promotion;
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::volume::{StandbyCopy, VolumeChange, VolumeCheck, VolumeRecord, VolumeReport};
+use shoal_protocol::write::WriteError;
 use shoal_protocol::{NodeId, WallTime};
 
 use self::group::Group;
@@ -49,20 +51,20 @@ pub mod records;
 mod standby_node;
 mod users;
 
-/// The primary in the record of a copy that a machine has brought from an earlier cluster.
+/// Placeholder for the primary in the record of a copy that a machine has brought from an earlier cluster.
 const EARLIER_CLUSTER: NodeId = NodeId(0);
 
 /// The description of a promotion for the user, and the changes that carry it out.
 pub type PlannedPromotion = (Promotion, Vec<VolumeChange>);
 
-/// The health of a node, as far as it matters here.
+/// The health of a node, as far as it matters for volumes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Liveness {
-    /// The node answers.
+    /// The node responds.
     Up,
-    /// The node restarts, or was not heard from yet.
+    /// The node is restarting, or has not made contact yet.
     Unknown,
-    /// The node has failed, left or been removed, or its restart takes too long. It has been away for this time.
+    /// The node has failed, left or been removed, or its restart has timed out. It has been away for this long.
     Down(Duration),
 }
 
@@ -90,7 +92,7 @@ fn report<'a>(store: &'a Store, node: NodeId, name: &str) -> Option<&'a VolumeRe
     member_status(store, node)?.standby.get(name)
 }
 
-/// Returns what a member knows about the failover of a volume.
+/// Returns what a member reports about the failover of a volume.
 fn check_on<'a>(store: &'a Store, node: NodeId, name: &str) -> Option<&'a VolumeCheck> {
     member_status(store, node)?.volume_checks.get(name)
 }
@@ -107,12 +109,18 @@ fn has_copy(store: &Store, record: &VolumeRecord) -> bool {
         .any(|node| copy_on(store, node, record).is_some())
 }
 
-/// Returns the status of a node, unless it is no member any more.
+/// Returns the status of a node, unless it is no longer a member.
 fn member_status(store: &Store, node: NodeId) -> Option<&NodeStatus> {
     if !store.is_listed(node) {
         return None;
     }
     store.node_status(node)
+}
+
+/// Returns the names of the volumes that a node has reported.
+fn volume_names(store: &Store, node: NodeId) -> impl Iterator<Item = &String> {
+    let status = store.node_status(node);
+    status.into_iter().flat_map(|status| status.volumes.keys())
 }
 
 /// Returns the names of the copies that members have brought from earlier clusters, each with its member.
@@ -125,7 +133,7 @@ pub(crate) fn inherited_copies(store: &Store) -> impl Iterator<Item = (&str, Nod
     })
 }
 
-/// Returns the first record of data of which only an inherited copy is left, so that their service waits for it.
+/// Returns the initial record for data of which only an inherited copy is left, so that its service waits for it.
 fn inherited_record(store: &Store, name: &str) -> Option<VolumeRecord> {
     if holders(store, name).next().is_some() {
         return None;
@@ -139,7 +147,8 @@ fn inherited_record(store: &Store, name: &str) -> Option<VolumeRecord> {
     })
 }
 
-/// Returns the generation and the time of a node's copies, if it has one of each volume and all are of one round.
+/// Returns the generation and the time of a node's copies, if it has one of each volume and all are from the same
+/// replication cycle.
 fn copied_at(store: &Store, node: NodeId, records: &[&VolumeRecord]) -> Option<(u64, WallTime)> {
     let first = copy_on(store, node, records.first()?)?;
     let mut taken = first.taken;
@@ -160,7 +169,10 @@ fn is_available(facts: Facts<'_>, record: &VolumeRecord) -> bool {
 
 /// Returns the change from one record to another; `None` if they are equal.
 fn change(from: Option<&VolumeRecord>, to: Option<VolumeRecord>) -> Option<VolumeChange> {
-    (from != to.as_ref()).then(|| VolumeChange {
+    if from == to.as_ref() {
+        return None;
+    }
+    Some(VolumeChange {
         from: from.cloned(),
         to,
     })
@@ -179,7 +191,7 @@ fn is_on_primary(store: &Store, record: &VolumeRecord) -> bool {
         .is_some_and(|report| report.identity == Some(record.identity))
 }
 
-/// Returns the generation of a member's volume, if that is of the recorded data.
+/// Returns the generation of a member's volume, if that volume has the record's ID.
 fn generation_on(store: &Store, node: NodeId, record: &VolumeRecord) -> Option<u64> {
     let identity = report(store, node, &record.name)?.identity?;
     (identity.id == record.identity.id).then_some(identity.generation)
@@ -190,13 +202,14 @@ fn is_being_promoted(store: &Store, record: &VolumeRecord) -> bool {
     if let Some(chosen) = &record.chosen {
         return *chosen != record.name && !is_on_primary(store, record);
     }
+
     let copy = copy_on(store, record.primary, record);
     record.promoted_from.is_some()
         && !is_on_primary(store, record)
         && copy.is_some_and(|copy| copy.identity.generation < record.identity.generation)
 }
 
-/// Returns the volume that a user chose, while the primary has it or has just given it the name of the data.
+/// Returns the volume that a user chose, while the primary has it or has just renamed it to the record's name.
 fn chosen_volume<'a>(store: &Store, record: &'a VolumeRecord) -> Option<&'a str> {
     let chosen = record.chosen.as_deref()?;
     let volumes = &store.node_status(record.primary)?.volumes;
@@ -208,12 +221,12 @@ fn move_destination(store: &Store, record: &VolumeRecord) -> Option<NodeId> {
     let status = store.node_status(record.primary)?;
     let destination = *status.volumes.get(&record.name)?;
 
-    // During the copy for a backup, a node reports itself as the destination.
+    // While it copies a volume for a backup, a node reports itself as the destination.
     destination.filter(|to| *to != record.primary)
 }
 
 /// Returns a member with a later generation than the record. Only a cluster that was recovered or restored can have
-/// forgotten one, so no other believes such a report.
+/// forgotten a generation, so other clusters ignore such a report.
 fn rival(store: &Store, record: &VolumeRecord) -> Option<NodeId> {
     store.lineage()?;
     store
@@ -221,11 +234,16 @@ fn rival(store: &Store, record: &VolumeRecord) -> Option<NodeId> {
         .find(|node| generation_on(store, *node, record) > Some(record.identity.generation))
 }
 
-/// Returns the host name of the primary, also after its removal.
+/// Returns the host name of the primary, even after its removal.
 fn primary_name(store: &Store, record: &VolumeRecord) -> String {
     if store.is_listed(record.primary) || record.hostname.is_empty() {
         store.hostname_or_id(record.primary)
     } else {
         record.hostname.clone()
     }
+}
+
+/// Returns the error for a promotion that a user requested and that is refused.
+fn promotion_refused(volume: &str, reason: impl Display) -> WriteError {
+    WriteError::Precondition(format!("failed to promote volume {volume}: {reason}"))
 }

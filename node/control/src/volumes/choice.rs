@@ -1,6 +1,6 @@
-//! Makes a volume that a user names the data: one that was set aside, or one of several with the same name.
+//! Promotes a volume that a user selects: one that was set aside, or one of several with the same name.
 //!
-//! The volume that held the data is never removed. It is set aside, or stays where it is under its name.
+//! The volume that held the data before is never removed. It is set aside, or stays where it is under its name.
 
 use std::collections::BTreeSet;
 
@@ -11,11 +11,12 @@ use shoal_protocol::{Level, NodeId, ServiceId, WallTime};
 
 use super::users::{self, User};
 use super::{
-    Facts, PlannedPromotion, copy_on, generation_on, holders, is_on_primary, primary_name, rival,
+    Facts, PlannedPromotion, copy_on, generation_on, holders, is_on_primary, primary_name,
+    promotion_refused, rival,
 };
 use crate::store::Store;
 
-/// Plans that `volume` becomes the data, together with the like volumes of its services. `node` is needed only if
+/// Plans the promotion of `volume`, together with the corresponding volumes of its services. `node` is needed only if
 /// several nodes have a volume of that name.
 pub(super) fn of_volume(
     facts: Facts<'_>,
@@ -24,27 +25,26 @@ pub(super) fn of_volume(
     now: WallTime,
 ) -> Result<PlannedPromotion, WriteError> {
     let store = facts.store;
-    let refuse = |reason: String| {
-        WriteError::Precondition(format!("failed to promote volume {volume}: {reason}"))
-    };
     store
         .level()
         .require(Level::REMEMBERED_DATA, "promoting a copy")
-        .map_err(|error| refuse(error.to_string()))?;
+        .map_err(|error| promotion_refused(volume, error))?;
+
     let node = find_holder(store, volume, node)?;
     let hostname = store.hostname_or_id(node);
     if !facts.is_up(node) {
-        return Err(refuse(format!("node {hostname} does not answer")));
+        let reason = format!("node {hostname} does not answer");
+        return Err(promotion_refused(volume, reason));
     }
 
     let name = set_aside_from(volume).unwrap_or(volume);
     if is_the_data(store, name, volume, node) {
         let reason = format!("that of node {hostname} is the data already");
-        return Err(refuse(reason));
+        return Err(promotion_refused(volume, reason));
     }
 
-    // Volumes that were set aside together have the same ending.
-    let ending = &volume[name.len()..];
+    // Volumes that were set aside together have the same suffix.
+    let suffix = &volume[name.len()..];
     let users = bound_users(store, name);
     let mounted = users
         .iter()
@@ -54,7 +54,7 @@ pub(super) fn of_volume(
 
     let mut planned = describe(store, name, node, &users);
     for name in names {
-        let chosen = format!("{name}{ending}");
+        let chosen = format!("{name}{suffix}");
         let is_there = holders(store, &chosen).any(|holder| holder == node);
         if is_there && !is_the_data(store, name, &chosen, node) {
             add(facts, &mut planned, name, chosen, node, now);
@@ -65,15 +65,15 @@ pub(super) fn of_volume(
     for record in changes.iter_mut().filter_map(|change| change.to.as_mut()) {
         let name = &record.name;
         let summary = format!(
-            "volume {name}{ending} of node {hostname} was promoted by hand to be the data of {name}; the former data are kept"
+            "volume {name}{suffix} of node {hostname} was promoted by hand to be the data of {name}; the former data are kept"
         );
         record.promoted = Some(Promoted::new(now, summary));
     }
     Ok(planned)
 }
 
-/// Plans that a service goes on with the volumes that `node` has, as `shoal service move` promises. With `leave_data`,
-/// it also gets those that the caller is about to create there. Volumes with a standby are left alone.
+/// Plans for a service to continue with the volumes that `node` has, as `shoal service move` promises. With
+/// `leave_data`, it also gets those that the caller is about to create there. Volumes with a standby are left alone.
 pub(super) fn of_service(
     facts: Facts<'_>,
     service: ServiceId,
@@ -101,7 +101,7 @@ pub(super) fn of_service(
     planned
 }
 
-/// Returns true if the volume `chosen` of `node` is the undisputed data of `name` already.
+/// Returns true if the volume `chosen` on `node` already is the undisputed data of `name`.
 fn is_the_data(store: &Store, name: &str, chosen: &str, node: NodeId) -> bool {
     let Some(record) = store.volume(name) else {
         return false;
@@ -143,7 +143,9 @@ fn describe(store: &Store, name: &str, node: NodeId, users: &[User<'_>]) -> Plan
     let record = store.volume(name);
     let promotion = Promotion {
         services: users.iter().map(|(_, spec)| spec.name.clone()).collect(),
-        from: record.map_or_else(String::new, |record| primary_name(store, record)),
+        from: record
+            .map(|record| primary_name(store, record))
+            .unwrap_or_default(),
         to: store.hostname_or_id(node),
         to_id: node.to_string(),
         ..Promotion::default()
@@ -151,7 +153,7 @@ fn describe(store: &Store, name: &str, node: NodeId, users: &[User<'_>]) -> Plan
     (promotion, Vec::new())
 }
 
-/// Adds the change by which the volume `chosen` of `node` becomes the data of `name`.
+/// Adds the change that makes the volume `chosen` on `node` the data of `name`.
 fn add(
     facts: Facts<'_>,
     (promotion, changes): &mut PlannedPromotion,
@@ -191,7 +193,7 @@ fn add(
     });
 }
 
-/// Returns a record with another primary. If that was the standby, the two change places.
+/// Returns a record with another primary. If that was the standby, the two swap roles.
 pub(super) fn with_primary(store: &Store, record: &VolumeRecord, primary: NodeId) -> VolumeRecord {
     let mut next = VolumeRecord {
         primary,
@@ -201,6 +203,7 @@ pub(super) fn with_primary(store: &Store, record: &VolumeRecord, primary: NodeId
         ..record.clone()
     };
     next.end_probation();
+
     if record.standby == Some(primary) {
         next.standby = Some(record.primary);
     }
@@ -210,17 +213,17 @@ pub(super) fn with_primary(store: &Store, record: &VolumeRecord, primary: NodeId
     next
 }
 
-/// Returns an identity that supersedes each volume and copy of the data. It skips a generation, which a move that is
-/// under way may have given to another node.
+/// Returns an identity that supersedes every volume and copy of the data. It skips a generation, which a move in
+/// progress may have given to another node.
 pub(super) fn after_all_generations(store: &Store, record: &VolumeRecord) -> Identity {
-    let on = |node: NodeId| {
-        let copy = copy_on(store, node, record).map(|copy| copy.identity.generation);
-        generation_on(store, node, record).max(copy)
-    };
-    let generations = store.listed().filter_map(on);
-    let latest = Identity {
-        generation: generations.fold(record.identity.generation, u64::max),
-        ..record.identity
-    };
+    let mut latest = record.identity;
+    for node in store.listed() {
+        if let Some(copy) = copy_on(store, node, record) {
+            latest.generation = latest.generation.max(copy.identity.generation);
+        }
+        if let Some(generation) = generation_on(store, node, record) {
+            latest.generation = latest.generation.max(generation);
+        }
+    }
     latest.next().next()
 }

@@ -1,11 +1,11 @@
 //! Keeps a volume from having two writers when its copy is promoted without an operator.
 //!
-//! The primary runs the writers only under a lease. The standby alone can renew it, and so can a majority of the
-//! voters; each grants it only to the primary that its own record names. The next primary begins once it has heard from
-//! itself and from a majority that they know of the promotion, and that their grants have run out. No grant that the
-//! former primary could rely on is then left, and it can get no new one.
+//! The primary runs the writers only under a lease. Either the standby alone or a majority of the voters can renew it;
+//! each grants it only to the primary that its own record names. The next primary starts once it has confirmation from
+//! itself and from a majority that they know of the promotion, and that their grants have expired. The former primary
+//! then has no grant left to rely on, and can get no new one.
 //!
-//! That needs clocks whose rates differ by less than 1%; their times may differ. Source: C. Gray and D. Cheriton,
+//! That requires clocks whose rates differ by less than 1%; their times may differ. Source: C. Gray and D. Cheriton,
 //! "Leases", SOSP 1989.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,15 +23,15 @@ use crate::store::Store;
 mod grantor;
 mod holder;
 
-/// Bounds on the term of a lease, which is the patience of the services. A daemon has to be able to restart within it,
-/// and an operator who promotes by hand has to wait for its end.
+/// Bounds on the term of a lease, which is the services' grace period. A daemon has to be able to restart within it,
+/// and an operator who promotes manually has to wait for it to expire.
 pub(crate) const TERM_MIN: Duration = Duration::from_secs(10);
 const TERM_MAX: Duration = Duration::from_secs(60);
 
-/// Time for which a grant outlasts its lease: 1% of [`TERM_MAX`] for the clocks, and the rest for stopping the writers.
+/// How long a grant outlasts its lease: 1% of [`TERM_MAX`] for clock drift, and the rest for stopping the writers.
 const MARGIN: Duration = Duration::from_secs(2);
 
-/// Time after the patience in which a standby has been promoted and has its lease, as a rule.
+/// Time after the grace period within which a standby is normally promoted and gets its lease.
 const FAILOVER_TIME: Duration = Duration::from_secs(10);
 
 /// Returns the terms that the record of a volume should have.
@@ -41,7 +41,7 @@ pub(super) fn terms(
     record: &VolumeRecord,
     now: WallTime,
 ) -> Option<Fence> {
-    // A primary that is away goes on with the terms that it knows, and its successor waits by them.
+    // A primary that is away keeps running under the terms that it knows, so its successor has to wait by those terms.
     if facts.store.level() < Level::CHECKED_STANDBY || !is_available(facts, record) {
         return record.fence;
     }
@@ -82,17 +82,18 @@ fn would_be_promoted(
 }
 
 /// Returns true if new voters would delay the failover from a node that has been away for this long: they do not know
-/// the grants of the earlier ones, and so wait for a whole term.
+/// the grants of their predecessors, and so wait for a whole term.
 pub(crate) fn needs_same_voters(store: &Store, node: NodeId, away_for: Duration) -> bool {
     for group in Group::promoted_together(store) {
         let records = group.records(store);
-        let (Some(record), Some(patience)) = (records.first(), group.patience()) else {
+        let (Some(record), Some(grace_period)) = (records.first(), group.patience()) else {
             continue;
         };
         let Some(fence) = record.fence else { continue };
 
         let is_affected = record.primary == node || record.promoted_from == Some(node);
-        let critical = patience.saturating_sub(fence.term + MARGIN)..patience + FAILOVER_TIME;
+        let critical =
+            grace_period.saturating_sub(fence.term + MARGIN)..grace_period + FAILOVER_TIME;
         if is_affected && critical.contains(&away_for) {
             return true;
         }
@@ -110,17 +111,22 @@ pub(crate) fn partners(store: &Store, me: NodeId) -> BTreeSet<NodeId> {
 
 /// Returns the services that would be stopped if only these nodes were left, and had no quorum.
 pub(crate) fn stopped_services(store: &Store, survivors: &BTreeSet<NodeId>) -> Vec<ServiceId> {
-    let loses_lease = |record: &VolumeRecord| {
-        survivors.contains(&record.primary)
-            && record
-                .fence
-                .is_some_and(|fence| !survivors.contains(&fence.witness))
-    };
-    let mut groups = Group::promoted_together(store);
-    groups.retain(|group| group.records(store).into_iter().any(loses_lease));
+    let mut services = Vec::new();
+    for group in Group::promoted_together(store) {
+        let records = group.records(store);
+        if records.iter().any(|record| loses_lease(record, survivors)) {
+            services.extend(group.services.iter().map(|(service, _)| *service));
+        }
+    }
+    services
+}
 
-    let users = groups.into_iter().flat_map(|group| group.services);
-    users.map(|(service, _)| service).collect()
+/// Returns true if the primary of a volume with a fence survives, but its witness does not.
+fn loses_lease(record: &VolumeRecord, survivors: &BTreeSet<NodeId>) -> bool {
+    survivors.contains(&record.primary)
+        && record
+            .fence
+            .is_some_and(|fence| !survivors.contains(&fence.witness))
 }
 
 /// What a node may do with the volumes that have a fence.
@@ -128,23 +134,23 @@ pub(crate) fn stopped_services(store: &Store, survivors: &BTreeSet<NodeId>) -> V
 /// The watchdog reads this as JSON, and outlives an upgrade of the daemon. Times are those of [`Time`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeLeases {
-    /// The leases by the name of the volume.
+    /// The leases by volume name.
     pub volumes: BTreeMap<String, Lease>,
-    /// True if no other volume has a fence. A node that has not heard from the managers cannot tell.
+    /// True if no other volume has a fence. A node cannot know that until it has had contact with the managers.
     pub is_complete: bool,
 }
 
 /// The lease of one volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Lease {
-    /// This node is the primary, and has had no answer yet. A lease of an earlier daemon still counts.
+    /// This node is the primary, and has had no response yet. A lease of an earlier daemon still counts.
     Requested {
-        /// The time at which writers stop that run without any lease.
+        /// The time at which writers that run without any lease are stopped.
         until_ms: u64,
     },
     /// This node was granted the lease.
     Granted {
-        /// The time at which it ends, or has ended.
+        /// The time at which it expires, or has expired.
         until_ms: u64,
         /// Its terms.
         fence: Fence,
@@ -154,7 +160,7 @@ pub enum Lease {
 }
 
 impl VolumeLeases {
-    /// Returns true if a lease of this node has run out.
+    /// Returns true if a lease of this node has expired.
     pub fn has_expired(&self, now: Time) -> bool {
         self.volumes.values().any(|lease| match *lease {
             Lease::Requested { until_ms } | Lease::Granted { until_ms, .. } => {
@@ -179,7 +185,7 @@ impl VolumeLeases {
 pub struct Deadlines(BTreeMap<String, Time>);
 
 impl Deadlines {
-    /// Takes the latest word of the daemon.
+    /// Applies the daemon's latest report of its leases.
     pub fn update(&mut self, leases: &VolumeLeases, now: Time) {
         self.0
             .retain(|volume, deadline| match leases.volumes.get(volume) {
@@ -206,7 +212,7 @@ impl Deadlines {
         self.0.contains_key(volume)
     }
 
-    /// Returns true if no writer of a volume may run any more.
+    /// Returns true if the writers of a volume may no longer run.
     pub fn has_passed(&self, volume: &str, now: Time) -> bool {
         self.0.get(volume).is_some_and(|deadline| *deadline <= now)
     }

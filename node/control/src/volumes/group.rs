@@ -1,5 +1,5 @@
-//! Consistency groups. Volumes that services with a standby connect are promoted together, and such groups of one stack
-//! on one node are also copied at one moment, to one standby.
+//! Consistency groups. Volumes that are connected through services with a standby are promoted together. Such groups of
+//! the same stack on the same node are also copied at the same point in time, to the same standby.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,7 +21,7 @@ pub(super) struct Group<'a> {
 }
 
 impl<'a> Group<'a> {
-    /// Returns the groups that are promoted as one.
+    /// Returns the groups that are promoted as a unit.
     pub(super) fn promoted_together(store: &'a Store) -> Vec<Self> {
         let mut groups: Vec<Self> = Vec::new();
         if store.level() < Level::STANDBY {
@@ -32,6 +32,7 @@ impl<'a> Group<'a> {
             let Some(policy) = spec.standby() else {
                 continue;
             };
+
             let own = users::volumes_of(store, (id, spec));
             let mut group = Self {
                 volumes: own.clone(),
@@ -46,7 +47,7 @@ impl<'a> Group<'a> {
         groups
     }
 
-    /// Returns the groups that are copied as one.
+    /// Returns the groups that are copied as a unit.
     pub(super) fn copied_together(store: &'a Store) -> Vec<Self> {
         let parts = Self::promoted_together(store);
         if store.level() < Level::CHECKED_STANDBY {
@@ -70,12 +71,13 @@ impl<'a> Group<'a> {
     }
 
     fn can_join(&self, other: &Self, store: &'a Store) -> bool {
-        if !self
+        let shares_stack = self
             .stacks()
-            .any(|own| other.stacks().any(|stack| stack == own))
-        {
+            .any(|own| other.stacks().any(|stack| stack == own));
+        if !shares_stack {
             return false;
         }
+
         let Some(primary) = self.primary(store) else {
             return false;
         };
@@ -87,7 +89,7 @@ impl<'a> Group<'a> {
             return false;
         }
 
-        // A common moment is not worth the second node that either group could have alone.
+        // A common point in time is not worth losing the second node that either group could have on its own.
         let own = self.other_places(store, primary);
         let theirs = other.other_places(store, primary);
         own == theirs || !own.is_disjoint(&theirs)
@@ -123,7 +125,7 @@ impl<'a> Group<'a> {
         self.services.iter().filter_map(|(_, spec)| spec.stack())
     }
 
-    /// Returns the members beside the primary that satisfy the constraints of all services.
+    /// Returns the members other than the primary that satisfy the constraints of all services.
     fn other_places(&self, store: &Store, primary: NodeId) -> BTreeSet<NodeId> {
         let mut places: BTreeSet<NodeId> = store.listed().collect();
         places.remove(&primary);
@@ -141,7 +143,7 @@ impl<'a> Group<'a> {
             .collect()
     }
 
-    /// Returns the primary that all records name.
+    /// Returns the primary, if all records name the same one.
     pub(super) fn primary(&self, store: &'a Store) -> Option<NodeId> {
         let records = self.records(store);
         let primary = records.first()?.primary;
@@ -158,18 +160,19 @@ impl<'a> Group<'a> {
             .collect()
     }
 
-    /// Returns the patience of each service that asks for a promotion after the loss of its node.
+    /// Returns the grace period of each service that asks for a promotion after the loss of its node.
     pub(super) fn patiences(&self) -> impl Iterator<Item = Duration> {
         let services = self.services.iter();
         services.filter_map(
             |(_, spec)| match OnNodeLoss::effective(&spec.labels, true) {
-                OnNodeLoss::Promote(patience) => Some(patience),
+                OnNodeLoss::Promote(grace_period) => Some(grace_period),
                 OnNodeLoss::Reschedule(_) | OnNodeLoss::Wait | OnNodeLoss::WaitForData => None,
             },
         )
     }
 
-    /// Returns the time after which the copies take over from a lost node; `None` unless all services ask for that.
+    /// Returns the grace period after which the copies take over from a lost node; `None` unless all services ask for
+    /// a promotion.
     pub(super) fn patience(&self) -> Option<Duration> {
         if self.patiences().count() < self.services.len() {
             return None;

@@ -1,5 +1,5 @@
-//! Finds data that their services cannot use, standby copies that are late or could not take over, and
-//! data that have no second copy.
+//! Finds data that its services cannot use, standby copies that are late or could not take over, and data that has no
+//! second copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,18 +11,21 @@ use shoal_protocol::{Level, NodeId, WallTime};
 
 use super::outage::outage;
 use super::readiness::Obstacle;
-use super::{Facts, Group, copy_on, holders, primary_loss, primary_name, readiness, report, users};
+use super::{
+    Facts, Group, copy_on, holders, primary_loss, primary_name, readiness, report, users,
+    volume_names,
+};
 use crate::data::usage::Usage;
 use crate::findings::{EVENT, Findings, Problem, one_line};
 use crate::store::Store;
 
-/// Upper bound on the volumes that one note names.
+/// Upper bound on the volumes that one note lists.
 const LISTED_MAX: usize = 20;
 
-/// Time for which a promotion is news.
+/// How long a promotion is reported.
 const PROMOTION_SHOWN: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Returns the state of each volume with a standby, and adds what is wrong to `findings`.
+/// Returns the state of each volume with a standby, and adds any problems to `findings`.
 pub fn check(facts: Facts<'_>, now: WallTime, findings: &mut Findings) -> Vec<StandbyStatus> {
     let store = facts.store;
     check_volumes_without_standby(facts, findings);
@@ -114,6 +117,7 @@ fn group_outage(facts: Facts<'_>, group: &Group<'_>, record: &VolumeRecord) -> O
     let Some(outage) = outage(facts, record) else {
         return unfit_primary(facts, group, record);
     };
+
     let uncopied = group.uncopied(facts.store);
     let copied = group.volumes.iter().find(|name| !uncopied.contains(name));
     match copied {
@@ -147,19 +151,21 @@ fn unfit_primary(facts: Facts<'_>, group: &Group<'_>, record: &VolumeRecord) -> 
 pub fn recent_promotions(store: &Store, now: WallTime) -> impl Iterator<Item = Problem> {
     store.volumes().filter_map(move |record| {
         let promoted = record.promoted.as_ref()?;
-        (now.since(promoted.at) < PROMOTION_SHOWN).then(|| Problem {
+        if now.since(promoted.at) >= PROMOTION_SHOWN {
+            return None;
+        }
+        Some(Problem {
             key: format!("{EVENT}promotion/{}/{}", record.name, promoted.at.0),
             message: promoted.summary.clone(),
         })
     })
 }
 
-/// Names the volumes that were set aside.
+/// Lists the volumes that were set aside.
 fn set_aside_note(store: &Store) -> Option<String> {
     let mut found = BTreeSet::new();
     for node in store.listed() {
-        let names = store.node_status(node).map(|status| status.volumes.keys());
-        for name in names.into_iter().flatten() {
+        for name in volume_names(store, node) {
             if set_aside_from(name).is_some() {
                 found.insert(format!("{name} on {}", store.hostname_or_id(node)));
             }
@@ -176,13 +182,12 @@ fn set_aside_note(store: &Store) -> Option<String> {
     ))
 }
 
-/// Names the volumes that an edit or a removal has left without a service.
+/// Lists the volumes that an edit or a removal has left without a service.
 fn left_over_note(store: &Store) -> Option<String> {
     let usage = Usage::new(store);
     let mut found = BTreeSet::new();
     for node in store.listed() {
-        let names = store.node_status(node).map(|status| status.volumes.keys());
-        for name in names.into_iter().flatten() {
+        for name in volume_names(store, node) {
             if let Some(owner) = usage.left_by(node, name) {
                 found.insert(format!(
                     "{name} on {} ({owner})",
@@ -202,7 +207,7 @@ fn left_over_note(store: &Store) -> Option<String> {
     ))
 }
 
-/// Says that services stop with their standby, if their primary would then hear no quorum either.
+/// Warns that losing the standby would stop the services, because their primary would lose the quorum with it.
 fn witness_note(facts: Facts<'_>, group: &Group<'_>) -> Option<String> {
     let record = *group.records(facts.store).first()?;
     let witness = record.fence?.witness;
@@ -229,6 +234,7 @@ fn check_volumes_without_standby(facts: Facts<'_>, findings: &mut Findings) {
         let Some(record) = store.volume(name) else {
             continue;
         };
+
         let has_standby = users.iter().any(|(_, spec)| spec.standby().is_some());
         let is_needed = users.into_iter().any(|(service, spec)| {
             spec.tasks_at_once() != Some(0) && users::binds(store, record, (service, spec))
@@ -255,17 +261,18 @@ pub fn known_volumes(facts: Facts<'_>) -> Vec<KnownVolume> {
             ..known_volume(store, &usage, record.primary, &record.name)
         });
     }
+
     for node in store.listed() {
-        let reported = store.node_status(node).map(|status| status.volumes.keys());
-        for name in reported.into_iter().flatten() {
-            if store
+        for name in volume_names(store, node) {
+            let is_primary = store
                 .volume(name)
-                .is_none_or(|record| record.primary != node)
-            {
+                .is_some_and(|record| record.primary == node);
+            if !is_primary {
                 known.push(known_volume(store, &usage, node, name));
             }
         }
     }
+
     known.sort_by(|one, other| (&one.name, &one.hostname).cmp(&(&other.name, &other.hostname)));
     known
 }
@@ -297,10 +304,15 @@ fn failure(facts: Facts<'_>, record: &VolumeRecord) -> Option<String> {
     {
         return Some(format!("node {} is down", facts.store.hostname_or_id(down)));
     }
+
     let error = &report(facts.store, node, &record.name)?.error;
-    (!error.is_empty()).then(|| format!("the last round to node {hostname} failed: {error}"))
+    if error.is_empty() {
+        return None;
+    }
+    Some(format!("the last round to node {hostname} failed: {error}"))
 }
 
+/// Describes a standby copy that is late, or that is missing because its first replication cycle failed.
 fn lateness(
     facts: Facts<'_>,
     group: &Group<'_>,
@@ -310,7 +322,7 @@ fn lateness(
 ) -> Option<String> {
     let name = &record.name;
     let failure = failure(facts, record);
-    // The first round takes as long as the volume is large, so only its failure is a problem.
+    // The duration of the first replication cycle depends on the volume's size, so only its failure is a problem.
     let Some(copy) = copy else {
         return Some(format!("volume {name} has no standby copy: {}", failure?));
     };
@@ -329,37 +341,43 @@ fn lateness(
     ))
 }
 
-/// Names the volumes that services write, and that the loss of one machine would destroy: a note for each remedy.
+/// Lists the volumes that services write to and that the loss of one machine would destroy, in one note per remedy.
 fn single_copy_notes(store: &Store) -> Vec<String> {
     if store.level() < Level::STANDBY {
         return Vec::new();
     }
-    let has_second = |name: &str| {
-        let Some(record) = store.volume(name).filter(|record| record.standby.is_some()) else {
-            return false;
-        };
-        // After a promotion the next copy is already being arranged.
-        let mut others = store.listed().filter(|node| *node != record.primary);
-        record.promoted_from.is_some() && record.standby != Some(record.primary)
-            || others.any(|node| copy_on(store, node, record).is_some())
-    };
-    let specs = store
-        .services()
-        .map(|(_, _, spec)| spec)
-        .filter(|spec| spec.shares_volumes());
+
     let mut by_remedy: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
-    for spec in specs {
+    for (_, _, spec) in store.services() {
+        if !spec.shares_volumes() {
+            continue;
+        }
         for mount in spec.common_mounts() {
-            if !mount.read_only && !has_second(&mount.source) {
+            if !mount.read_only && !has_second_copy(store, &mount.source) {
                 let remedy = table::STANDBY.advice("1m", spec);
                 by_remedy.entry(remedy).or_default().insert(&mount.source);
             }
         }
     }
+
     by_remedy
         .into_iter()
         .map(|(remedy, names)| single_copy_note(names, &remedy))
         .collect()
+}
+
+/// Returns true if a volume with a standby has a copy on another node, or is about to get one.
+fn has_second_copy(store: &Store, name: &str) -> bool {
+    let Some(record) = store.volume(name).filter(|record| record.standby.is_some()) else {
+        return false;
+    };
+
+    // After a promotion the next copy is already being set up.
+    if record.promoted_from.is_some() && record.standby != Some(record.primary) {
+        return true;
+    }
+    let mut others = store.listed().filter(|node| *node != record.primary);
+    others.any(|node| copy_on(store, node, record).is_some())
 }
 
 /// Joins at most [`LISTED_MAX`] names, and counts the others.

@@ -1,6 +1,5 @@
-//! Says why no task can start with a volume, and which command goes on.
+//! Explains why no task can start with a volume, and which command recovers from that.
 
-use shoal_protocol::NodeId;
 use shoal_protocol::volume::VolumeRecord;
 
 use super::{
@@ -39,6 +38,7 @@ pub(super) fn outage(facts: Facts<'_>, record: &VolumeRecord) -> Option<String> 
     if !is_down && let Some(reason) = transition(facts, record) {
         return Some(reason);
     }
+
     let cause = match (store.is_listed(record.primary), is_down) {
         (false, _) => "was removed, and had",
         (true, true) => "is down, and has",
@@ -55,12 +55,14 @@ fn transition(facts: Facts<'_>, record: &VolumeRecord) -> Option<String> {
     let store = facts.store;
     let name = &record.name;
     let primary = primary_name(store, record);
+
     let error = report(store, record.primary, name).map_or("", |report| &report.error);
     let error = match record.fence {
         Some(_) if error.is_empty() => "it waits until the former node has stopped writing",
         Some(_) | None => error,
     };
     let colon = if error.is_empty() { "" } else { ": " };
+
     if let Some(chosen) = chosen_volume(store, record) {
         return Some(format!(
             "node {primary} is making its volume {chosen} the data of {name}{colon}{error}"
@@ -83,24 +85,26 @@ fn remedy(facts: Facts<'_>, record: &VolumeRecord) -> String {
     let store = facts.store;
     let name = &record.name;
     let is_down = facts.is_down(record.primary);
-    let has_volume = |node: &NodeId| {
-        *node != record.primary
-            && generation_on(store, *node, record) >= Some(record.identity.generation)
-    };
-    let has_copy = |node: NodeId| {
-        !(is_down && node == record.primary) && copy_on(store, node, record).is_some()
-    };
 
-    if let Some(node) = store.listed().find(has_volume) {
+    let other_holder = store.listed().find(|&node| {
+        node != record.primary
+            && generation_on(store, node, record) >= Some(record.identity.generation)
+    });
+    if let Some(node) = other_holder {
         return format!(
             "node {} has that volume too, which counts after 'shoal node rm {}'",
             store.hostname_or_id(node),
             record.primary
         );
     }
-    if store.listed().any(has_copy) {
+
+    let has_usable_copy = store
+        .listed()
+        .any(|node| !(is_down && node == record.primary) && copy_on(store, node, record).is_some());
+    if has_usable_copy {
         return format!("'shoal volume promote {name}' goes on with the standby copy");
     }
+
     if is_down && store.is_listed(record.primary) {
         return "there is no copy: bring that node back, or use 'shoal volume restore' and then remove the node"
             .to_owned();

@@ -55,7 +55,7 @@ impl Pin {
             };
             places.push((record.name.clone(), node));
 
-            // A copy beside its volume can take over only once the tasks there have ended.
+            // A copy on the same node as its volume can take over only once the tasks there have exited.
             let may_stay: BTreeSet<NodeId> = if is_being_promoted(store, record) {
                 BTreeSet::new()
             } else {
@@ -64,7 +64,7 @@ impl Pin {
             allowed.insert(record.name.clone(), may_stay);
         }
 
-        // A service may be deployed before the copy that the founder of the cluster has brought gets its record.
+        // A service may be deployed before the copy that the cluster's first node brought along has a record.
         for name in spec.common_mounts().map(|mount| &mount.source) {
             if spec.shares_volumes()
                 && store.volume(name).is_none()
@@ -95,7 +95,7 @@ impl Pin {
     }
 }
 
-/// Returns the one node that has all these volumes; `None` if there are no volumes.
+/// Returns the single node that has all these volumes; `None` if there are no volumes.
 fn common_node(
     store: &Store,
     places: Vec<(String, Result<NodeId, String>)>,
@@ -108,10 +108,11 @@ fn common_node(
         return Ok(by_node.into_keys().next());
     }
 
-    let describe = |(node, volumes): (NodeId, Vec<String>)| {
-        format!("{} on {}", volumes.join(", "), store.hostname_or_id(node))
-    };
-    let mut places: Vec<String> = by_node.into_iter().map(describe).collect();
+    let mut places = Vec::new();
+    for (node, volumes) in by_node {
+        let node = store.hostname_or_id(node);
+        places.push(format!("{} on {node}", volumes.join(", ")));
+    }
     places.sort();
     Err(format!(
         "its volumes are on several nodes: {}; bring them together with 'shoal volume move'",
@@ -119,7 +120,7 @@ fn common_node(
     ))
 }
 
-/// Returns the primary, and the nodes to which the record may have to follow.
+/// Returns the primary, and the nodes that may become the primary when the record catches up.
 fn owners<'a>(store: &'a Store, record: &'a VolumeRecord) -> impl Iterator<Item = NodeId> + 'a {
     store
         .listed()
@@ -138,6 +139,7 @@ fn node_with_copy(facts: Facts<'_>, name: &str) -> Result<NodeId, String> {
             "waiting for a standby copy of volume {name}; a service that mounts it needs the label shoal.standby"
         ));
     };
+
     if facts.is_down(node) {
         let node = store.hostname_or_id(node);
         return Err(format!(
@@ -153,15 +155,18 @@ fn node_with_copy(facts: Facts<'_>, name: &str) -> Result<NodeId, String> {
     Ok(node)
 }
 
-/// Fails if a task on `node` would get an empty volume in the place of one without a record.
+/// Fails if a task on `node` would get an empty volume instead of an existing one that has no record.
 fn check_other_volumes(store: &Store, spec: &ServiceSpec, node: NodeId) -> Result<NodeId, String> {
-    let mounts = spec
-        .common_mounts()
-        .filter(|mount| spec.shares_volumes() && store.volume(&mount.source).is_none());
-    for name in mounts.map(|mount| &mount.source) {
-        let destination = |holder: NodeId| *store.node_status(holder)?.volumes.get(name)?;
-        let is_there =
-            holders(store, name).any(|holder| destination(holder).unwrap_or(holder) == node);
+    if !spec.shares_volumes() {
+        return Ok(node);
+    }
+
+    for name in spec.common_mounts().map(|mount| &mount.source) {
+        if store.volume(name).is_some() {
+            continue;
+        }
+        let is_there = holders(store, name)
+            .any(|holder| reported_destination(store, holder, name).unwrap_or(holder) == node);
         if !is_there && let Some(holder) = holders(store, name).next() {
             return Err(format!(
                 "it has to run on node {}, but its volume {name} is on {}; move that, or create it there",
@@ -171,4 +176,9 @@ fn check_other_volumes(store: &Store, spec: &ServiceSpec, node: NodeId) -> Resul
         }
     }
     Ok(node)
+}
+
+/// Returns the node to which `holder` reports that it is moving a volume.
+fn reported_destination(store: &Store, holder: NodeId, name: &str) -> Option<NodeId> {
+    *store.node_status(holder)?.volumes.get(name)?
 }

@@ -1,7 +1,7 @@
 //! Decides what one node does with its volumes and standby copies.
 //!
-//! No step removes a volume. A whole copy is removed only when its primary has just answered: at once if another node
-//! has a current copy, and else a day after the last service stopped asking for one.
+//! No step removes a volume. A complete copy is removed only when its primary has just responded: immediately if
+//! another node has a current copy, and otherwise a day after the last service stopped asking for one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,10 +17,10 @@ use super::{Group, copy_on, is_on_primary, users};
 use crate::data::FIRST_SLOT;
 use crate::store::Store;
 
-/// Time for which a copy is kept after the last service stopped asking for it, unless the disk needs the room.
+/// How long a copy is kept after the last service stopped asking for it, unless the disk runs out of space.
 pub const RETIRED_COPY_KEPT: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Longest time for which a node reports the destination of a volume that has left it.
+/// Upper bound on how long a node reports the destination of a volume that has left it.
 const DEPARTURE_REPORTED_MAX: Duration = Duration::from_secs(60);
 
 /// What the replicated state says about volumes.
@@ -28,21 +28,21 @@ const DEPARTURE_REPORTED_MAX: Duration = Duration::from_secs(60);
 pub struct Plan {
     /// This node.
     pub me: NodeId,
-    /// All records, by the name of the volume.
+    /// All records, by volume name.
     pub records: BTreeMap<String, VolumeRecord>,
     /// The volumes that are copied together, with their policy.
     pub groups: Vec<(BTreeSet<String>, StandbyPolicy)>,
-    /// The volumes that are promoted together. Their copies are always of one moment.
+    /// The volumes that are promoted together. Their copies are always from the same point in time.
     pub parts: Vec<BTreeSet<String>>,
     /// True if a service with a standby keeps the volumes of its image.
     pub copies_image_volumes: bool,
     /// The volumes that need an identity, so that they can get a record.
     pub unrecorded: BTreeSet<String>,
-    /// By service, the volumes that it may only use as their records say.
+    /// For each service, the volumes that it may only use as their records specify.
     pub bound: BTreeMap<ServiceId, BTreeSet<String>>,
     /// The volumes of which this node need not keep a copy.
     pub released: BTreeSet<String>,
-    /// The volumes that this node is to take over, and to which their former primary may still write.
+    /// The volumes that this node is about to take over, and to which their former primary may still write.
     pub contested: BTreeSet<String>,
     /// For each job with a schedule and each copy that it mounts, the age from which that copy is late.
     pub late_after: BTreeMap<(ServiceId, String), Duration>,
@@ -50,29 +50,29 @@ pub struct Plan {
     pub level: Level,
 }
 
-/// What a node's disk has, by the name of the volume.
+/// The contents of a node's disk, by volume name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Inventory {
     /// The volumes, each with its identity if it has one.
     pub volumes: BTreeMap<String, Option<Identity>>,
-    /// The standby copies; `None` for one whose first round has not ended.
+    /// The standby copies; `None` for one whose first replication cycle has not finished.
     pub copies: BTreeMap<String, Option<StandbyCopy>>,
-    /// The volumes and copies whose state cannot be read, each with the reason. Nothing is done with those.
+    /// The volumes and copies whose state cannot be read, each with the reason. These are left untouched.
     pub unreadable: BTreeMap<String, String>,
     /// The copies that differ from what their primary sent, each with the reason.
     pub damaged: BTreeMap<String, String>,
-    /// The copies that the machine got before it was this node.
+    /// The copies that the machine received before it became this node.
     pub inherited: BTreeSet<String>,
     /// True if the disk of the copies is nearly full.
     pub needs_room: bool,
 }
 
-/// A piece of work for a node. It may be interrupted and repeated.
+/// A unit of work for a node. It may be interrupted and repeated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
     /// Give a volume an identity.
     Identify(String),
-    /// Give a superseded volume another name, once no container uses it.
+    /// Rename a superseded volume, once no container uses it.
     SetAside(String),
     /// Turn a copy into the volume with this identity. A volume of that name is set aside first.
     Promote(String, Identity),
@@ -80,18 +80,18 @@ pub enum Step {
     Adopt {
         /// The name of the data.
         name: String,
-        /// The present name of the volume.
+        /// The current name of the volume.
         chosen: String,
         /// The identity in the record.
         identity: Identity,
     },
     /// Report whether anything was written to a volume since its promotion, which was recalled at this time.
     AnswerRecall(String, WallTime),
-    /// Remove a copy whose first round has not ended.
+    /// Remove a copy whose first replication cycle has not finished.
     RemovePartialCopy(String),
-    /// Ask the primary for the volume, and remove the copy only if it answers that it has it.
+    /// Ask the primary for the volume, and remove the copy only if the primary confirms that it has it.
     RemoveCopy(String, NodeId),
-    /// Turn a copy that no record accounts for into a volume of another name: it may be the last of its data.
+    /// Turn a copy that no record accounts for into a volume of another name: it may be the last copy of its data.
     SetCopyAside(String),
     /// Keep copies of a group up to date.
     Replicate(Replication),
@@ -104,14 +104,14 @@ pub struct Replication {
     pub primary: NodeId,
     /// The volumes, with the identity that they must have.
     pub volumes: BTreeMap<String, Identity>,
-    /// The interval and the limits of rounds.
+    /// The interval and the limits of replication cycles.
     pub policy: StandbyPolicy,
-    /// The sets of volumes that are copied on their own while a round of all fails.
+    /// The sets of volumes that are copied separately while a cycle for all of them fails.
     pub parts: Vec<BTreeSet<String>>,
 }
 
 impl Replication {
-    /// Returns the replication of some of the volumes.
+    /// Returns this replication, restricted to the volumes in `names`.
     #[must_use]
     pub fn only(&self, names: &BTreeSet<String>) -> Self {
         let mut part = self.clone();
@@ -125,7 +125,7 @@ impl Replication {
 }
 
 impl Step {
-    /// Returns the names of the volumes that the step is about.
+    /// Returns the names of the volumes that the step affects.
     pub fn volumes(&self) -> Vec<&String> {
         match self {
             Self::Identify(name)
@@ -215,17 +215,18 @@ impl Plan {
             || self.policy(name).is_some()
     }
 
-    /// Returns true if an existing service keeps its data in a volume of this name. That of any node may be the last of
-    /// them, as after a restore, or when a machine has joined again.
+    /// Returns true if an existing service keeps its data in a volume of this name. Such a volume on any node may be
+    /// the last copy, for example after a restore, or when a machine has rejoined.
     pub fn is_needed(&self, name: &str) -> bool {
         self.bound.values().any(|volumes| volumes.contains(name))
     }
 
-    /// Returns true if a volume that left this node some time ago is still to be reported as leaving. A short move may
-    /// end between two reviews of the record, and the volume would count as removed until its destination reports it.
+    /// Returns true if a volume that left this node some time ago still has to be reported as leaving. A short move may
+    /// finish between two reviews of the record, and the volume would count as removed until its destination reports
+    /// it.
     pub fn is_departure_news(&self, name: &str, ago: Duration) -> bool {
-        let is_here = |record: &VolumeRecord| record.primary == self.me;
-        ago < DEPARTURE_REPORTED_MAX && self.records.get(name).is_some_and(is_here)
+        let record = self.records.get(name);
+        ago < DEPARTURE_REPORTED_MAX && record.is_some_and(|record| record.primary == self.me)
     }
 
     /// Returns true if this node's volume with this identity is the data.
@@ -246,7 +247,7 @@ impl Plan {
             .is_some_and(|volumes| volumes.contains(name))
     }
 
-    /// Returns the reason why a job with a schedule must not run on a copy: its success would pass for a good backup.
+    /// Returns why a scheduled job must not run on a copy: its success would be mistaken for a good backup.
     pub fn refuses_backup(
         &self,
         service: ServiceId,
@@ -261,11 +262,16 @@ impl Plan {
             ));
         }
 
-        let age = now.since((*disk.copies.get(name)?)?.taken);
-        (age > late_after).then(|| {
-            let age = age_text(age.as_secs());
-            format!("the standby copy of volume {name} is late, at {age}; 'shoal status' says why")
-        })
+        let copy = (*disk.copies.get(name)?)?;
+        let age = now.since(copy.taken);
+        if age <= late_after {
+            return None;
+        }
+
+        let age = age_text(age.as_secs());
+        Some(format!(
+            "the standby copy of volume {name} is late, at {age}; 'shoal status' says why"
+        ))
     }
 
     /// Returns the time at which the promotion of a volume on this node was recalled.
@@ -277,7 +283,7 @@ impl Plan {
         record.probation()?.recalled
     }
 
-    /// Returns the steps that are due. No two of them are about the same volume.
+    /// Returns the steps that are due. No two of them affect the same volume.
     pub fn steps(&self, disk: &Inventory, now: WallTime) -> Vec<Step> {
         let on_disk = disk.volumes.keys().chain(disk.copies.keys());
         let names: BTreeSet<&String> = on_disk.chain(self.records.keys()).collect();
@@ -309,8 +315,9 @@ impl Plan {
         steps
     }
 
-    /// Returns what this node copies of a group. New volumes join the others after their first copy, which may take long
-    /// or may not fit. They get it in one round, so that they are of one moment, and one by one only if that fails.
+    /// Returns what this node copies of a group. New volumes join the others only after their first copy, which may
+    /// take long or may not fit. They are copied in one cycle, so that they are from the same point in time, and one by
+    /// one only if that fails.
     fn replications(
         &self,
         volumes: &BTreeSet<String>,
@@ -352,7 +359,7 @@ impl Plan {
             if record.primary != primary || record.standby != Some(self.me) {
                 return None;
             }
-            // The copy waits for the end of a probation: the former volume will fill it once that is set aside.
+            // Wait for the end of a probation: once the former volume is set aside, it is used to fill the copy.
             if is_on_hold(record, disk) {
                 return None;
             }
@@ -392,7 +399,7 @@ impl Plan {
             return None;
         }
 
-        // This node is to have the data and lacks them: it takes the volume that a user chose, or else its copy.
+        // This node should have the data but lacks it. Use the volume that a user chose, or else the copy.
         if record.primary == self.me {
             if let Some(chosen) = &record.chosen {
                 if !disk.volumes.contains_key(chosen) {
@@ -423,7 +430,10 @@ impl Plan {
         let record = self.records.get(name);
         let Some(copy) = *disk.copies.get(name)? else {
             let is_wanted = record.is_some_and(|record| record.standby == Some(self.me));
-            return (!is_wanted).then(|| Step::RemovePartialCopy(name.to_owned()));
+            if is_wanted {
+                return None;
+            }
+            return Some(Step::RemovePartialCopy(name.to_owned()));
         };
 
         // A copy from an earlier cluster stays as it is until the managers have given it a record.
@@ -449,7 +459,7 @@ fn precedes(earlier: Identity, later: Identity) -> bool {
 }
 
 /// Returns true if `me` need not keep a copy: the primary has the volume, and either no standby is wanted or a third
-/// node has a copy of the present generation.
+/// node has a copy of the current generation.
 fn is_released(store: &Store, record: &VolumeRecord, me: NodeId) -> bool {
     if !is_on_primary(store, record) {
         return false;
@@ -463,7 +473,7 @@ fn is_released(store: &Store, record: &VolumeRecord, me: NodeId) -> bool {
         && copy_on(store, standby, record).is_some_and(|copy| copy.identity == record.identity)
 }
 
-/// Returns true if a disk has the volume to which a promotion may yet give way.
+/// Returns true if a disk has the former volume, to which a promotion on probation may still revert.
 fn is_on_hold(record: &VolumeRecord, disk: &Inventory) -> bool {
     let own = disk.volumes.get(&record.name).copied().flatten();
     record

@@ -1,5 +1,5 @@
-//! Decides whether a primary has lost the use of its volumes, and how much a copy then lacks. The fence and the
-//! automatic promotion both ask here, so that a writer is stopped only if a copy would take over.
+//! Decides whether a primary has lost the use of its volumes, and how much data a copy then lacks. The fence and the
+//! automatic promotion share these functions, so that a writer is stopped only if a copy would take over.
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use super::{Facts, Group, Liveness};
 use crate::fitness;
 use crate::store::Store;
 
-/// Returns the fault that keeps a live primary from running the services of a group. One that leaves the volumes alone
-/// matters only once no task runs, as the node could start no other.
+/// Returns the fault that keeps a live primary from running the services of a group. A fault that does not affect the
+/// volumes matters only once no task is running, as the node could not start another.
 pub(super) fn blocking_fault<'a>(store: &'a Store, group: &Group<'_>) -> Option<&'a Impairment> {
     let primary = group.primary(store)?;
     let fault = fitness::fault(store, primary)?;
@@ -34,32 +34,33 @@ pub(super) fn lacks_task(store: &Store, group: &Group<'_>, node: NodeId) -> bool
     reports.all(|report| report.state != TaskState::Running)
 }
 
-/// Returns true if the primary of a group has been down or unfit for as long as its services wait.
+/// Returns true if the primary of a group has been down or unfit for the grace period of its services.
 pub(super) fn is_patience_over(facts: Facts<'_>, group: &Group<'_>, now: WallTime) -> bool {
     let store = facts.store;
-    let (Some(primary), Some(patience)) = (group.primary(store), group.patience()) else {
+    let (Some(primary), Some(grace_period)) = (group.primary(store), group.patience()) else {
         return false;
     };
 
     match (facts.liveness)(primary) {
-        Liveness::Down(down_for) => down_for >= patience,
+        Liveness::Down(down_for) => down_for >= grace_period,
         Liveness::Unknown => false,
         Liveness::Up => {
             let Some(fault) = blocking_fault(store, group) else {
                 return false;
             };
-            // A live primary renews its lease until the promotion, and the standby then waits for the end of that
-            // lease. This wait is a part of the patience.
+
+            // A live primary renews its lease until the promotion, and the standby then waits for that lease to
+            // expire. This wait counts towards the grace period.
             let fence = group.records(store)[0].fence;
             let lease = fence.map_or(Duration::ZERO, |fence| fence.term);
-            now.since(fault.since) + lease >= patience
+            now.since(fault.since) + lease >= grace_period
                 && !fitness::is_widespread(store, |node| !facts.is_down(node))
         }
     }
 }
 
-/// Returns true if a copy of this time lacks more than the services agreed to lose. Its age counts up to the primary's
-/// last possible write.
+/// Returns true if a copy from the time `taken` lacks more than the services agreed to lose. Its age is measured up to
+/// the primary's last possible write.
 pub(super) fn is_late(facts: Facts<'_>, group: &Group<'_>, taken: WallTime, now: WallTime) -> bool {
     let Some(primary) = group.primary(facts.store) else {
         return false;
@@ -69,7 +70,7 @@ pub(super) fn is_late(facts: Facts<'_>, group: &Group<'_>, taken: WallTime, now:
         Liveness::Up | Liveness::Unknown => Duration::ZERO,
     };
 
-    // A full disk still takes writes to blocks that a file already has.
+    // A full disk still accepts writes to blocks that a file already has.
     let failed_for = match fitness::fault(facts.store, primary) {
         Some(fault) if fault.affects_volumes && fault.kind == ImpairmentKind::DiskFailed => {
             now.since(fault.since)

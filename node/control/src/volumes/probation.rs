@@ -1,6 +1,6 @@
 //! Undoes a promotion whose task never ran, once the former volume is back with all the writes that the copy lacks.
 //!
-//! A task may start at any moment, so that takes two steps. The record first *recalls* the promotion: the new primary
+//! A task may start at any moment, so this takes two steps. The record first *recalls* the promotion: the new primary
 //! admits no more tasks, and then reports whether anything was written. Until the promotion is final or undone, the
 //! former volume is not set aside.
 
@@ -13,21 +13,21 @@ use super::{Facts, Group, change, check_on, choice, primary_loss, primary_name, 
 use crate::fitness;
 use crate::store::Store;
 
-/// Time in which the new primary has to answer a recall. After that the promotion is final.
+/// Time within which the new primary has to respond to a recall. After that the promotion is final.
 const RECALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Verdict {
     /// The former primary is away or unfit.
     Wait,
-    /// The new primary has to answer the recall of this time.
+    /// The new primary has to respond to the recall that was issued at this time.
     Recall(WallTime),
     Final,
-    /// The volumes of this node are the data again.
+    /// The volumes on this node become the data again.
     Undo(NodeId),
 }
 
-/// Returns the changes that the probation of a group's promotion asks for now.
+/// Returns the changes that are due while a group's promotion is on probation.
 pub(super) fn review(facts: Facts<'_>, group: &Group<'_>, now: WallTime) -> Vec<VolumeChange> {
     let records = group.records(facts.store);
     if records.iter().all(|record| record.probation().is_none()) {
@@ -70,6 +70,7 @@ fn judge(facts: Facts<'_>, group: &Group<'_>, records: &[&VolumeRecord], now: Wa
     {
         return Verdict::Final;
     }
+
     if !facts.is_up(former) {
         return Verdict::Wait;
     }
@@ -92,11 +93,12 @@ fn judge(facts: Facts<'_>, group: &Group<'_>, records: &[&VolumeRecord], now: Wa
     if now.since(at).max(at.since(now)) > RECALL_TIMEOUT {
         return Verdict::Final;
     }
+
     for record in records {
-        let answer = check_on(store, primary, &record.name).and_then(|check| check.recall);
-        match answer.filter(|answer| answer.at == at) {
+        let response = check_on(store, primary, &record.name).and_then(|check| check.recall);
+        match response.filter(|response| response.at == at) {
             None => return Verdict::Recall(at),
-            Some(answer) if answer.is_written => return Verdict::Final,
+            Some(response) if response.is_written => return Verdict::Final,
             Some(_) => {}
         }
     }

@@ -11,24 +11,27 @@ use super::outage::outage;
 use super::readiness::{self, Obstacle};
 use super::{
     Facts, Group, Liveness, PlannedPromotion, choice, copied_at, copy_on, has_copy,
-    is_being_promoted, is_on_primary, primary_loss, primary_name, rival,
+    is_being_promoted, is_on_primary, primary_loss, primary_name, promotion_refused, rival,
 };
 use crate::fitness;
 use crate::store::Store;
 
-/// What a user wants to go on with.
+/// Warning or reason for a refusal, if the copies of a group are from different replication cycles.
+const MISMATCH: &str = "the copies of its volumes were taken at different times";
+
+/// The data that a user wants to continue with.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Request {
     /// `shoal volume promote`: the standby copy of a volume, a volume that was set aside, or the volume of a node.
     Volume {
         /// Name of the volume.
         name: String,
-        /// The node whose volume of that name is meant, rather than a copy.
+        /// If set, promote this node's volume of that name rather than a copy.
         node: Option<NodeId>,
-        /// True to take a copy although its volume is available, it is damaged, or another volume has none yet.
+        /// True to promote a copy even if its volume is available, it is damaged, or another volume has no copy yet.
         force: bool,
     },
-    /// `shoal service move`: the volumes that a node has of those of a service.
+    /// `shoal service move`: those volumes of a service that a node has.
     Service {
         /// Identifier of the service.
         id: ServiceId,
@@ -39,7 +42,7 @@ pub enum Request {
     },
 }
 
-/// Plans what a user asks for.
+/// Plans the promotion that a user requested.
 pub fn by_request(
     facts: Facts<'_>,
     request: &Request,
@@ -81,6 +84,34 @@ enum Cause {
     Forced,
 }
 
+/// Why a copy is not promoted at a user's request. Nodes are given by their host names.
+#[derive(Debug, thiserror::Error)]
+enum Refusal {
+    /// Another node has a later generation. The text describes that outage.
+    #[error("{0}")]
+    Disputed(String),
+    #[error("node {0} is promoting its copy already")]
+    InProgress(String),
+    #[error(
+        "node {0} has it and is not down; 'shoal volume move' loses no writes, --force goes back to the copy"
+    )]
+    PrimaryUsable(String),
+    #[error(
+        "volume {0} has no copy yet; --force promotes the others, and starts with an empty {0}"
+    )]
+    Uncopied(String),
+    #[error("no node has a whole copy of {}", .0.join(" and "))]
+    NoCompleteCopy(Vec<String>),
+    #[error("node {0}, which has the copy, does not answer")]
+    StandbyUnreachable(String),
+    #[error("{MISMATCH}; --force takes them as they are")]
+    Mismatch,
+    #[error("{0}")]
+    Unfit(Obstacle),
+    #[error("{0}; --force takes it as it is")]
+    Damaged(Obstacle),
+}
+
 /// Plans the promotion of the newest copy of a volume, and of the others in its group.
 fn of_copy(
     facts: Facts<'_>,
@@ -89,9 +120,6 @@ fn of_copy(
     now: WallTime,
 ) -> Result<PlannedPromotion, WriteError> {
     let store = facts.store;
-    let refuse = |reason: String| {
-        WriteError::Precondition(format!("failed to promote volume {name}: {reason}"))
-    };
     let record = store.volume(name);
     let Some(record) = record.filter(|record| record.standby.is_some() || has_copy(store, record))
     else {
@@ -99,7 +127,20 @@ fn of_copy(
             "volume {name} has no standby copy; 'shoal volume ls' lists them"
         )));
     };
-    check_primary(facts, record, force).map_err(refuse)?;
+
+    of_record(facts, name, record, force, now).map_err(|refusal| promotion_refused(name, refusal))
+}
+
+/// Like [`of_copy`], once the volume is known to have a standby or a copy.
+fn of_record(
+    facts: Facts<'_>,
+    name: &str,
+    record: &VolumeRecord,
+    force: bool,
+    now: WallTime,
+) -> Result<PlannedPromotion, Refusal> {
+    let store = facts.store;
+    check_primary(facts, record, force)?;
 
     let mut groups = Group::promoted_together(store).into_iter();
     let group = groups.find(|group| group.volumes.contains(name));
@@ -118,9 +159,7 @@ fn of_copy(
     let mut warnings = Vec::new();
     for other in &empty {
         if !force {
-            return Err(refuse(format!(
-                "volume {other} has no copy yet; --force promotes the others, and starts with an empty {other}"
-            )));
+            return Err(Refusal::Uncopied((*other).to_owned()));
         }
         warnings.push(format!(
             "volume {other} has no copy yet, and starts empty; its files stay on node {}",
@@ -128,35 +167,18 @@ fn of_copy(
         ));
     }
 
-    let (node, taken) = newest_copies(facts, &records).map_err(refuse)?;
-    if copied_at(store, node, &records).is_none() {
-        let mismatch = "the copies of its volumes were taken at different times";
-        if !force {
-            return Err(refuse(format!(
-                "{mismatch}; --force takes them as they are"
-            )));
-        }
-        warnings.push(mismatch.to_owned());
-    }
+    let (node, taken) = newest_copies(facts, &records)?;
+    warnings.extend(check_copies(store, group.as_ref(), &records, node, force)?);
 
-    let to = store.hostname_or_id(node);
-    if group.as_ref().is_some_and(|group| !group.fits(store, node)) {
-        return Err(refuse(Obstacle::Unfit(to).to_string()));
-    }
-    match readiness::reported(store, &records, node) {
-        Some(damage @ Obstacle::Damaged { .. }) if !force => {
-            return Err(refuse(format!("{damage}; --force takes it as it is")));
-        }
-        Some(obstacle) => warnings.push(obstacle.to_string()),
-        None => {}
-    }
-
-    let users = group.map_or_else(|| choice::bound_users(store, name), |group| group.services);
+    let users = match group {
+        Some(group) => group.services,
+        None => choice::bound_users(store, name),
+    };
     let promotion = Promotion {
         volumes: records.iter().map(|record| record.name.clone()).collect(),
         services: users.iter().map(|(_, spec)| spec.name.clone()).collect(),
         from: primary_name(store, record),
-        to,
+        to: store.hostname_or_id(node),
         to_id: node.to_string(),
         copied_at: taken.to_string(),
         age_seconds: now.since(taken).as_secs(),
@@ -164,6 +186,7 @@ fn of_copy(
         warnings,
         empty: empty.into_iter().map(str::to_owned).collect(),
     };
+
     let cause = if force {
         Cause::Forced
     } else {
@@ -171,12 +194,38 @@ fn of_copy(
     };
     let successor = Successor { node, taken, cause };
     let mut changes = successor.changes(facts, &records, now);
-    changes.extend(
-        uncopied
-            .iter()
-            .map(|record| start_empty(store, record, node)),
-    );
+    for record in uncopied {
+        changes.push(start_empty(store, record, node));
+    }
     Ok((promotion, changes))
+}
+
+/// Checks that `node` can run the services on its copies of `records`. Returns warnings.
+fn check_copies(
+    store: &Store,
+    group: Option<&Group<'_>>,
+    records: &[&VolumeRecord],
+    node: NodeId,
+    force: bool,
+) -> Result<Vec<String>, Refusal> {
+    let mut warnings = Vec::new();
+    if copied_at(store, node, records).is_none() {
+        if !force {
+            return Err(Refusal::Mismatch);
+        }
+        warnings.push(MISMATCH.to_owned());
+    }
+
+    if group.is_some_and(|group| !group.fits(store, node)) {
+        return Err(Refusal::Unfit(Obstacle::Unfit(store.hostname_or_id(node))));
+    }
+
+    match readiness::reported(store, records, node) {
+        Some(damage @ Obstacle::Damaged { .. }) if !force => return Err(Refusal::Damaged(damage)),
+        Some(obstacle) => warnings.push(obstacle.to_string()),
+        None => {}
+    }
+    Ok(warnings)
 }
 
 /// Returns the change by which an empty volume, which the caller creates on `node`, supersedes one without a copy.
@@ -195,28 +244,26 @@ fn start_empty(store: &Store, record: &VolumeRecord, node: NodeId) -> VolumeChan
 }
 
 /// Fails if a volume needs no promotion, or a user has to choose between two volumes first.
-fn check_primary(facts: Facts<'_>, record: &VolumeRecord, force: bool) -> Result<(), String> {
+fn check_primary(facts: Facts<'_>, record: &VolumeRecord, force: bool) -> Result<(), Refusal> {
     let store = facts.store;
     let primary = primary_name(store, record);
     if rival(store, record).is_some()
         && let Some(reason) = outage(facts, record)
     {
-        return Err(reason);
+        return Err(Refusal::Disputed(reason));
     }
 
-    // A promotion that has run into damage ends only when a user accepts that.
+    // A promotion that has found its copy damaged finishes only when a user accepts the damage.
     let found = readiness::reported(store, &[record], record.primary);
     let is_stuck = matches!(found, Some(Obstacle::Damaged { .. }));
     if facts.is_up(record.primary) && is_being_promoted(store, record) && !is_stuck {
-        return Err(format!("node {primary} is promoting its copy already"));
+        return Err(Refusal::InProgress(primary));
     }
 
     let is_usable =
         !facts.is_down(record.primary) && fitness::fault(store, record.primary).is_none();
     if !force && is_usable && is_on_primary(store, record) {
-        return Err(format!(
-            "node {primary} has it and is not down; 'shoal volume move' loses no writes, --force goes back to the copy"
-        ));
+        return Err(Refusal::PrimaryUsable(primary));
     }
     Ok(())
 }
@@ -225,25 +272,22 @@ fn check_primary(facts: Facts<'_>, record: &VolumeRecord, force: bool) -> Result
 fn newest_copies(
     facts: Facts<'_>,
     records: &[&VolumeRecord],
-) -> Result<(NodeId, WallTime), String> {
+) -> Result<(NodeId, WallTime), Refusal> {
     let store = facts.store;
     let copies = store
         .listed()
         .filter_map(|node| Some((oldest_copy(store, node, records)?, node)));
-    let Some(((_, taken), node)) = copies.max_by_key(|(version, node)| {
-        let is_of_one_round = copied_at(store, *node, records).is_some();
-        (facts.is_up(*node), is_of_one_round, *version)
-    }) else {
-        let names: Vec<&str> = records.iter().map(|record| record.name.as_str()).collect();
-        return Err(format!(
-            "no node has a whole copy of {}",
-            names.join(" and ")
-        ));
+    let newest = copies.max_by_key(|(version, node)| {
+        let is_of_one_cycle = copied_at(store, *node, records).is_some();
+        (facts.is_up(*node), is_of_one_cycle, *version)
+    });
+    let Some(((_, taken), node)) = newest else {
+        let names = records.iter().map(|record| record.name.clone()).collect();
+        return Err(Refusal::NoCompleteCopy(names));
     };
 
     if !facts.is_up(node) {
-        let node = store.hostname_or_id(node);
-        return Err(format!("node {node}, which has the copy, does not answer"));
+        return Err(Refusal::StandbyUnreachable(store.hostname_or_id(node)));
     }
     Ok((node, taken))
 }
@@ -258,8 +302,8 @@ fn oldest_copy(store: &Store, node: NodeId, records: &[&VolumeRecord]) -> Option
     Some((generation, times.into_iter().min()?))
 }
 
-/// Plans the promotion of a group whose services all ask for one after the loss of their node, once their patience is
-/// over.
+/// Plans the promotion of a group whose services all ask for one after the loss of their node, once their grace period
+/// is over.
 pub(super) fn after_node_loss(
     facts: Facts<'_>,
     group: &Group<'_>,
@@ -303,16 +347,17 @@ pub fn forecast(facts: Facts<'_>, service: ServiceId, now: WallTime) -> Option<T
     let volume = (*group.volumes.first()?).to_owned();
     let (promotion, changes) = of_copy(facts, &volume, false, now).ok()?;
 
-    let patience = group.patience().unwrap_or_default();
+    // Ask what the automatic promotion would do at the end of the grace period.
+    let grace_period = group.patience().unwrap_or_default();
     let liveness = |node| match (facts.liveness)(node) {
-        Liveness::Down(_) => Liveness::Down(patience),
+        Liveness::Down(_) => Liveness::Down(grace_period),
         other => other,
     };
     let later = Facts {
         liveness: &liveness,
         ..facts
     };
-    let is_automatic = after_node_loss(later, group, now + patience).is_some();
+    let is_automatic = after_node_loss(later, group, now + grace_period).is_some();
 
     Some(Takeover {
         volume,
@@ -322,8 +367,8 @@ pub fn forecast(facts: Facts<'_>, service: ServiceId, now: WallTime) -> Option<T
     })
 }
 
-/// Returns a volume and those that were copied in the same round. They stand in for its group once no service asks for
-/// a standby any more.
+/// Returns a volume and those that were copied in the same replication cycle. They stand in for its group once no
+/// service asks for a standby any more.
 fn copied_with<'a>(store: &'a Store, record: &VolumeRecord) -> Vec<&'a VolumeRecord> {
     let round = last_round(store, record);
     store
@@ -332,7 +377,7 @@ fn copied_with<'a>(store: &'a Store, record: &VolumeRecord) -> Vec<&'a VolumeRec
         .collect()
 }
 
-/// Returns the round of the newest copy that any member has of a volume.
+/// Returns the replication cycle of the newest copy that any member has of a volume.
 fn last_round(store: &Store, record: &VolumeRecord) -> Option<u64> {
     let newest = store
         .listed()
@@ -361,6 +406,7 @@ impl Successor {
             if store.level() >= Level::CHECKED_STANDBY {
                 next.promoted = Some(self.describe(facts, record, now));
             }
+
             changes.push(VolumeChange {
                 from: Some(record.clone()),
                 to: Some(next),
@@ -372,7 +418,7 @@ impl Successor {
     fn describe(&self, facts: Facts<'_>, record: &VolumeRecord, now: WallTime) -> Promoted {
         let store = facts.store;
         let age = now.since(self.taken);
-        // A node that is only cut off goes on writing, at most until its lease has run out.
+        // A node that is merely cut off keeps writing, at most until its lease expires.
         let span = match (facts.liveness)(record.primary) {
             Liveness::Down(down_for) => format!(
                 "at most the last {} before it was lost, and what it wrote while it was cut off",
@@ -384,6 +430,7 @@ impl Successor {
             Cause::NodeLoss => "automatically",
             Cause::Requested | Cause::Forced => "by hand",
         };
+
         let summary = format!(
             "the copy of volume {} on node {} was promoted {how}; it lacks what {} wrote after {:.19}Z: {span}",
             record.name,

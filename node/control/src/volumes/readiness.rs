@@ -1,5 +1,5 @@
-//! Decides whether a standby could take over. The automatic promotion and `shoal status` ask the same function, so what
-//! would prevent the one is a warning of the other beforehand.
+//! Decides whether a standby could take over. The automatic promotion and `shoal status` share one function, so the
+//! status warns in advance of anything that would prevent a promotion.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,13 +13,13 @@ use crate::findings::one_line;
 use crate::fitness;
 use crate::store::Store;
 
-/// Time in which a primary has to report that it keeps the terms of a new fence.
+/// Time within which a primary has to report that it enforces the terms of a new fence.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The reason why a copy would not take over. Nodes are given by their host names.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Obstacle {
-    /// This ends by itself, or has a warning of its own.
+    /// This resolves by itself, or has its own warning.
     #[error("its standby is being set up, or does not answer")]
     Pending,
     #[error(
@@ -88,7 +88,7 @@ pub(super) fn check(
     Ok((standby, taken))
 }
 
-/// Returns what would keep a group's copies from taking over if its primary were lost now, by hand or as it asks.
+/// Returns what would prevent a manual or automatic failover of a group if its primary were lost now.
 pub(super) fn warning(facts: Facts<'_>, group: &Group<'_>, now: WallTime) -> Option<Obstacle> {
     let store = facts.store;
     let primary = group.primary(store)?;
@@ -96,7 +96,10 @@ pub(super) fn warning(facts: Facts<'_>, group: &Group<'_>, now: WallTime) -> Opt
         let standby = group.records(store)[0].standby?;
         let obstacle = on_standby(store, group, standby)?;
         // The operator who promotes can also make a drained node active.
-        return (!matches!(obstacle, Obstacle::Unfit(_))).then_some(obstacle);
+        if matches!(obstacle, Obstacle::Unfit(_)) {
+            return None;
+        }
+        return Some(obstacle);
     }
 
     match check(facts, group, now) {
@@ -109,7 +112,7 @@ pub(super) fn warning(facts: Facts<'_>, group: &Group<'_>, now: WallTime) -> Opt
     }
 }
 
-/// Returns true if a majority of the voters would be left without a node.
+/// Returns true if a majority of the voters would remain without the node `lost`.
 pub(super) fn keeps_quorum(facts: Facts<'_>, lost: NodeId) -> bool {
     facts.store.voters().is_none_or(|voters| {
         let others = voters.members.iter().filter(|voter| **voter != lost);
@@ -131,10 +134,13 @@ pub(super) fn on_standby(store: &Store, group: &Group<'_>, standby: NodeId) -> O
     if let Some(obstacle) = reported(store, &group.records(store), standby) {
         return Some(obstacle);
     }
-    (!group.fits(store, standby)).then(|| Obstacle::Unfit(store.hostname_or_id(standby)))
+    if !group.fits(store, standby) {
+        return Some(Obstacle::Unfit(store.hostname_or_id(standby)));
+    }
+    None
 }
 
-/// Returns what a node itself has found against its copies. Damage comes first.
+/// Returns the obstacle that a node itself reports for its copies. Damage takes precedence.
 pub(super) fn reported(
     store: &Store,
     records: &[&VolumeRecord],
@@ -149,11 +155,14 @@ pub(super) fn reported(
         let cause = one_line(&check.damage);
         return Some(Obstacle::Damaged { node, cause });
     }
-    let cause = one_line(&checks.find(|check| !check.obstacle.is_empty())?.obstacle);
+
+    let check = checks.find(|check| !check.obstacle.is_empty())?;
+    let cause = one_line(&check.obstacle);
     Some(Obstacle::CannotStart { node, cause })
 }
 
-/// Fails unless the primary has said that it keeps the present terms. It may have been cut off before it heard of them.
+/// Fails unless the primary has confirmed that it enforces the current terms. It may have been cut off before it
+/// received them.
 fn check_fence(
     store: &Store,
     record: &VolumeRecord,
@@ -167,8 +176,8 @@ fn check_fence(
         return Err(Obstacle::Pending);
     };
 
-    let kept = check_on(store, record.primary, &record.name).and_then(|check| check.fence);
-    if kept == Some(fence) {
+    let confirmed = check_on(store, record.primary, &record.name).and_then(|check| check.fence);
+    if confirmed == Some(fence) {
         Ok(())
     } else if now.since(fence.since) < FENCE_TIMEOUT {
         Err(Obstacle::Pending)

@@ -1,7 +1,7 @@
 //! Keeps the records of volumes up to date: registers volumes, follows their moves, chooses standby nodes, and removes
-//! the records that protect nothing any more.
+//! the records that no longer protect anything.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_protocol::lineage::Lineage;
 use shoal_protocol::volume::{VolumeChange, VolumeRecord};
@@ -15,7 +15,7 @@ use super::{
 };
 use crate::store::Store;
 
-/// The name of a volume, and what the services ask of it.
+/// The name of a volume, and what the services require of it.
 #[derive(Clone, Copy)]
 struct Subject<'a> {
     name: &'a str,
@@ -25,16 +25,10 @@ struct Subject<'a> {
     group: Option<&'a Group<'a>>,
 }
 
-/// Returns the changes that are due. Each inner list has to be written as a whole.
+/// Returns the changes that are due. Each inner list has to be written atomically.
 pub fn reconcile(facts: Facts<'_>, now: WallTime) -> Vec<Vec<VolumeChange>> {
     let store = facts.store;
     let users = users::by_volume(store);
-    let review = |name: &str, group: Option<&Group<'_>>| {
-        let users = users.get(name).map_or(&[][..], Vec::as_slice);
-        let next = next_record(facts, Subject { name, users, group }, now);
-        change(store.volume(name), next)
-    };
-
     let recorded = store.volumes().map(|record| record.name.as_str());
     let mut ungrouped: BTreeSet<&str> = recorded.chain(users.keys().copied()).collect();
     ungrouped.extend(inherited_copies(store).map(|(name, _)| name));
@@ -44,7 +38,7 @@ pub fn reconcile(facts: Facts<'_>, now: WallTime) -> Vec<Vec<VolumeChange>> {
         let mut changes = Vec::new();
         for name in &group.volumes {
             ungrouped.remove(name);
-            changes.extend(review(name, Some(&group)));
+            changes.extend(review(facts, &users, name, Some(&group), now));
         }
         if changes.is_empty() {
             changes = probation::review(facts, &group, now);
@@ -55,12 +49,13 @@ pub fn reconcile(facts: Facts<'_>, now: WallTime) -> Vec<Vec<VolumeChange>> {
         due.push(changes);
     }
 
-    // A record takes one change at a time.
-    let changing = due
+    // A record gets only one change at a time.
+    let changing: BTreeSet<String> = due
         .iter()
         .flatten()
-        .filter_map(|change| change.from.as_ref());
-    let changing: BTreeSet<String> = changing.map(|record| record.name.clone()).collect();
+        .filter_map(|change| change.from.as_ref())
+        .map(|record| record.name.clone())
+        .collect();
     for group in Group::copied_together(store) {
         if group.volumes.iter().all(|name| !changing.contains(*name)) {
             due.push(standby_node::assign(facts, &group));
@@ -68,11 +63,24 @@ pub fn reconcile(facts: Facts<'_>, now: WallTime) -> Vec<Vec<VolumeChange>> {
     }
 
     for name in ungrouped {
-        due.push(Vec::from_iter(review(name, None)));
+        due.push(Vec::from_iter(review(facts, &users, name, None, now)));
     }
 
     due.retain(|changes| !changes.is_empty());
     due
+}
+
+/// Returns the change that the record of a volume needs, if any.
+fn review(
+    facts: Facts<'_>,
+    users_by_volume: &BTreeMap<&str, Vec<User<'_>>>,
+    name: &str,
+    group: Option<&Group<'_>>,
+    now: WallTime,
+) -> Option<VolumeChange> {
+    let users = users_by_volume.get(name).map_or(&[][..], Vec::as_slice);
+    let next = next_record(facts, Subject { name, users, group }, now);
+    change(facts.store.volume(name), next)
 }
 
 /// Returns the record that a volume should have now; `None` if it needs none.
@@ -102,8 +110,8 @@ fn next_record(facts: Facts<'_>, subject: Subject<'_>, now: WallTime) -> Option<
     }
 }
 
-/// Returns the first record of a volume: for the one that its services use. If they ask for a standby and have no task,
-/// the only volume of that name gets it.
+/// Returns the initial record of a volume, for the one that its services use. If they ask for a standby and have no
+/// task, the record is for the only volume of that name.
 fn register(facts: Facts<'_>, subject: Subject<'_>) -> Option<VolumeRecord> {
     let store = facts.store;
     let name = subject.name;
@@ -123,13 +131,14 @@ fn register(facts: Facts<'_>, subject: Subject<'_>) -> Option<VolumeRecord> {
     let [primary] = candidates[..] else {
         return None;
     };
+
     let identity = report(store, primary, name)?.identity?;
     let record = refreshed(facts, subject, &VolumeRecord::new(name, identity, primary));
     (subject.group.is_some() || !record.services.is_empty()).then_some(record)
 }
 
 /// Returns the record for a later generation that a node has: after a move, or after a promotion that a recovery of
-/// the cluster forgot. If the primary was removed, the same generation counts too, as its machine may have joined again.
+/// the cluster forgot. If the primary was removed, the same generation counts too, as its machine may have rejoined.
 fn follow(store: &Store, record: &VolumeRecord) -> Option<VolumeRecord> {
     let moved = record.identity.next().generation;
     let oldest = if store.is_listed(record.primary) {
@@ -144,7 +153,7 @@ fn follow(store: &Store, record: &VolumeRecord) -> Option<VolumeRecord> {
 
     let mut latest: Option<(u64, NodeId)> = None;
     for node in store.listed() {
-        // While the primary still reports the volume, only the nodes that it sends the data to are believed.
+        // While the primary still reports the volume, only the nodes that it sends the data to are trusted.
         let is_standby = record.standby == Some(node);
         let is_receiver = is_standby || record.destination == Some(node);
         if !has_left && !is_receiver {
@@ -155,8 +164,8 @@ fn follow(store: &Store, record: &VolumeRecord) -> Option<VolumeRecord> {
         };
 
         let may_have_been_promoted = is_standby && was_recovered;
-        let is_believed = has_left || generation == moved || may_have_been_promoted;
-        if generation >= oldest && is_believed {
+        let is_trusted = has_left || generation == moved || may_have_been_promoted;
+        if generation >= oldest && is_trusted {
             latest = latest.max(Some((generation, node)));
         }
     }
@@ -168,7 +177,7 @@ fn follow(store: &Store, record: &VolumeRecord) -> Option<VolumeRecord> {
 }
 
 /// Returns the record that puts the primary's volume ahead of one that a minority promoted, once the majority has
-/// rejected that minority's recovery. Its node then sets it aside.
+/// rejected that minority's recovery. The node with the stray volume then sets it aside.
 fn overrule_stray(facts: Facts<'_>, record: &VolumeRecord) -> Option<VolumeRecord> {
     let store = facts.store;
     let is_due = store.level() >= Level::REMEMBERED_DATA
@@ -177,14 +186,18 @@ fn overrule_stray(facts: Facts<'_>, record: &VolumeRecord) -> Option<VolumeRecor
         && record.destination.is_none()
         && move_destination(store, record).is_none()
         && rival(store, record).is_some();
-    is_due.then(|| VolumeRecord {
+    if !is_due {
+        return None;
+    }
+
+    Some(VolumeRecord {
         identity: choice::after_all_generations(store, record),
         chosen: Some(record.name.clone()),
         ..record.clone()
     })
 }
 
-/// Returns the record with what the nodes and the services say now.
+/// Returns the record, updated from the current reports of the nodes and specs of the services.
 fn refreshed(facts: Facts<'_>, subject: Subject<'_>, record: &VolumeRecord) -> VolumeRecord {
     let store = facts.store;
     let mut next = record.clone();
@@ -197,6 +210,7 @@ fn refreshed(facts: Facts<'_>, subject: Subject<'_>, record: &VolumeRecord) -> V
     if let Some(hostname) = store.hostname(record.primary) {
         hostname.clone_into(&mut next.hostname);
     }
+
     let destination = move_destination(store, record);
     if destination.is_some() || is_on_primary(store, record) {
         next.destination = destination;
@@ -207,7 +221,7 @@ fn refreshed(facts: Facts<'_>, subject: Subject<'_>, record: &VolumeRecord) -> V
     next
 }
 
-/// Returns the nodes that have another volume of the record's name. One that a user creates while the data are
+/// Returns the nodes that have another volume of the record's name. One that a user creates while the data is
 /// unavailable is left out, as that is how a backup is restored. It has no task and no identity yet.
 fn namesakes(facts: Facts<'_>, subject: Subject<'_>, record: &VolumeRecord) -> BTreeSet<NodeId> {
     let store = facts.store;
@@ -218,16 +232,16 @@ fn namesakes(facts: Facts<'_>, subject: Subject<'_>, record: &VolumeRecord) -> B
     }
 
     let used = users::nodes_of(store, subject.users);
-    let has_identity =
-        |node| report(store, node, &record.name).is_some_and(|own| own.identity.is_some());
     others.retain(|node| {
-        record.namesakes.contains(node) || used.contains(node) || has_identity(*node)
+        record.namesakes.contains(node)
+            || used.contains(node)
+            || report(store, *node, &record.name).is_some_and(|own| own.identity.is_some())
     });
     others
 }
 
-/// Returns true if the data are gone, and a user has said how to go on without them. Until then the record outlives
-/// them, so that no task starts with an empty volume.
+/// Returns true if the data is gone, and a user has chosen how to continue without it. Until then the record outlives
+/// the data, so that no task starts with an empty volume.
 fn is_given_up(facts: Facts<'_>, subject: Subject<'_>, record: &VolumeRecord) -> bool {
     let store = facts.store;
     if !is_lost(facts, record) {
@@ -250,20 +264,26 @@ fn is_given_up(facts: Facts<'_>, subject: Subject<'_>, record: &VolumeRecord) ->
 /// Returns true if it is certain that no member has the volume, in any generation.
 fn is_lost(facts: Facts<'_>, record: &VolumeRecord) -> bool {
     let store = facts.store;
-    let has_reported = |node: NodeId| {
-        !store.is_listed(node) || facts.is_up(node) && store.node_status(node).is_some()
-    };
     let is_in_transit = store.is_listed(record.primary)
         && (chosen_volume(store, record).is_some() || move_destination(store, record).is_some());
-    let has_volume = |node: NodeId| generation_on(store, node, record).is_some();
-    !is_on_primary(store, record)
-        && !is_in_transit
-        && has_reported(record.primary)
-        && record.standby.is_none_or(has_reported)
-        && !store.listed().any(has_volume)
+    if is_on_primary(store, record) || is_in_transit {
+        return false;
+    }
+
+    let have_reported = is_accounted_for(facts, record.primary)
+        && record
+            .standby
+            .is_none_or(|node| is_accounted_for(facts, node));
+    let mut members = store.listed();
+    have_reported && !members.any(|node| generation_on(store, node, record).is_some())
 }
 
-/// Returns true if a user has provided a new volume, and no task could take an older one of that name for it.
+/// Returns true if a node is no longer a member, or is up and has reported its volumes.
+fn is_accounted_for(facts: Facts<'_>, node: NodeId) -> bool {
+    !facts.store.is_listed(node) || facts.is_up(node) && facts.store.node_status(node).is_some()
+}
+
+/// Returns true if a user has provided a new volume, and no task could mistake an older one of that name for it.
 fn is_replaced(facts: Facts<'_>, subject: Subject<'_>, record: &VolumeRecord) -> bool {
     let store = facts.store;
     let namesakes = namesakes(facts, subject, record);
@@ -278,8 +298,8 @@ fn is_replaced(facts: Facts<'_>, subject: Subject<'_>, record: &VolumeRecord) ->
             .any(|node| users::fit(store, &bound, *node))
 }
 
-/// Returns the next record of an available volume for which no service wants a standby. It stays while it holds the
-/// data of a service, while a copy is kept, and until no other node could return with an older generation.
+/// Returns the next record of an available volume for which no service wants a standby. The record stays while the
+/// volume holds a service's data, while a copy is kept, and while another node could return with an older generation.
 fn retire(store: &Store, mut record: VolumeRecord, now: WallTime) -> Option<VolumeRecord> {
     if record.standby.take().is_some() {
         if store.level() >= Level::REMEMBERED_DATA {
@@ -288,10 +308,15 @@ fn retire(store: &Store, mut record: VolumeRecord, now: WallTime) -> Option<Volu
         return Some(record);
     }
 
-    let has_more = |node: NodeId| {
-        copy_on(store, node, &record).is_some()
-            || node != record.primary && generation_on(store, node, &record).is_some()
-    };
-    let is_needed = !record.services.is_empty() || store.listed().any(has_more);
+    let is_needed = !record.services.is_empty()
+        || store
+            .listed()
+            .any(|node| has_duplicate(store, node, &record));
     is_needed.then_some(record)
+}
+
+/// Returns true if a node has a copy of the data, or a volume with it although it is not the primary.
+fn has_duplicate(store: &Store, node: NodeId, record: &VolumeRecord) -> bool {
+    copy_on(store, node, record).is_some()
+        || node != record.primary && generation_on(store, node, record).is_some()
 }

@@ -8,8 +8,8 @@ use shoal_protocol::volume::{VolumeChange, VolumeRecord};
 use super::{Facts, Group, Liveness, change, copy_on, is_available};
 use crate::store::Store;
 
-/// Time for which a standby that is down keeps its role. A reboot costs less than a new copy of everything.
-const STANDBY_PATIENCE: Duration = Duration::from_secs(10 * 60);
+/// How long a standby that is down keeps its role. Waiting for a reboot costs less than copying everything again.
+const STANDBY_GRACE: Duration = Duration::from_secs(10 * 60);
 
 /// Returns the changes that give a group's volumes the standby that they should have.
 pub(super) fn assign(facts: Facts<'_>, group: &Group<'_>) -> Vec<VolumeChange> {
@@ -43,7 +43,7 @@ fn choose(
     let mut standbys = records.iter().filter_map(|record| record.standby);
     let current = standbys.find(|node| *node != primary && store.is_listed(*node));
 
-    // A backup must not wait for a node that is down: the data then exist only once.
+    // A backup must not wait for a node that is down, since the data then exists only once.
     let current =
         current.filter(|node| !(facts.is_down(*node) && has_waiting_reader(store, group)));
     if let Some(node) = current {
@@ -51,17 +51,16 @@ fn choose(
             Liveness::Up | Liveness::Unknown => {
                 group.fits(store, node) && group.has_space_on(store, node)
             }
-            Liveness::Down(down_for) => {
-                has_copy(store, node, records) && down_for < STANDBY_PATIENCE
-            }
+            Liveness::Down(down_for) => has_copy(store, node, records) && down_for < STANDBY_GRACE,
         };
         if stays {
             return node;
         }
     }
 
-    let others = store.listed().filter(|node| *node != primary);
-    let best = others
+    let best = store
+        .listed()
+        .filter(|node| *node != primary)
         .filter(|node| facts.is_up(*node) && group.fits(store, *node))
         .filter(|node| group.has_space_on(store, *node))
         .min_by_key(|node| (!has_copy(store, *node, records), load(store, *node)));

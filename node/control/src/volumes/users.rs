@@ -1,4 +1,4 @@
-//! Decides for which services a volume's name means the volume of its record.
+//! Decides which services a record binds: those for which the volume's name refers to the recorded volume.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,8 +18,8 @@ const REMEMBERED_MAX: usize = 32;
 /// A service that mounts a volume.
 pub(super) type User<'a> = data::Service<'a>;
 
-/// Returns the volumes of a service that can have a record. Those of its image hold no task back, so they get one only
-/// for a standby.
+/// Returns the volumes of a service that can have a record. Image volumes never block a task, so they get a record only
+/// if the service has a standby.
 pub(super) fn volumes_of<'a>(store: &'a Store, user: User<'a>) -> BTreeSet<&'a str> {
     let (_, spec) = user;
     let mut names: BTreeSet<&str> = spec
@@ -56,7 +56,7 @@ fn writes(spec: &ServiceSpec, name: &str) -> bool {
     keeper(name).is_some() || spec.written_volumes().any(|written| written == name)
 }
 
-/// Returns true if a user has said that a service starts without its data when their node is lost.
+/// Returns true if a user has allowed a service to start without its data when the data's node is lost.
 fn accepts_loss(store: &Store, spec: &ServiceSpec) -> bool {
     let policy = OnNodeLoss::effective(&spec.labels, store.waits_for_data());
     spec.standby().is_none() && policy.timeout(true).is_some()
@@ -71,7 +71,7 @@ pub(super) fn records_of<'a>(store: &'a Store, user: User<'_>) -> Vec<&'a Volume
         .collect()
 }
 
-/// Returns true if a service may use a volume only as its record says.
+/// Returns true if a service may use a volume only as its record specifies.
 pub(super) fn binds(store: &Store, record: &VolumeRecord, user: User<'_>) -> bool {
     let (service, spec) = user;
     if !spec.shares_volumes() {
@@ -89,20 +89,21 @@ pub(super) fn binds(store: &Store, record: &VolumeRecord, user: User<'_>) -> boo
         return true;
     }
 
-    // A service that never wrote to these data may mean another volume of that name.
+    // A service that never wrote to this data may refer to another volume of that name.
     let mut homes = store.slots(service).filter_map(|(_, slot)| slot.home);
     let has_its_own = homes.any(|home| record.namesakes.contains(&home));
     let may_read_any = !writes(spec, &record.name) && !record.namesakes.is_empty();
     if is_plain && (has_its_own || may_read_any) {
         return false;
     }
+
     let mut places = [record.primary].into_iter().chain(record.promoted_from);
     spec.task_template.placement.constraints.is_empty()
         || places.any(|node| may_run_on(store, user, node))
 }
 
-/// Returns the names of the services whose data a volume holds. A name stays when its service is removed or
-/// scaled up, and goes when the service agrees to start without the volume.
+/// Returns the names of the services whose data a volume holds. A name is kept when its service is removed or scaled
+/// up, and dropped when the service agrees to start without the volume.
 pub(super) fn remembered(
     store: &Store,
     record: &VolumeRecord,
@@ -138,8 +139,9 @@ pub(super) fn fit(store: &Store, users: &[User<'_>], id: NodeId) -> bool {
     let Some(spec) = store.node_spec(id) else {
         return false;
     };
+
     let mut node = Node::new(spec, store.node_status(id));
-    node.unfit.take_if(|kind| !kind.is_fault()); // it is back after its reboot
+    node.unfit.take_if(|kind| !kind.is_fault()); // a node that shuts down is back after its reboot
     let cluster = Cluster::new([(id, node)].into());
     users.iter().all(|(service, spec)| {
         let request = Request::new(*service, &spec.task_template, &[]);

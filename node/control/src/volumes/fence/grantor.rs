@@ -1,7 +1,7 @@
 //! Grants the leases of volumes, as a voter or as a standby.
 //!
-//! Grants are not stored. A node that has started, or has begun to vote under another set, takes it that any lease was
-//! granted just before.
+//! Grants are not persisted. A node that has just started, or has begun to vote under another set, assumes that every
+//! lease was granted a moment before.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,7 @@ pub(crate) struct Grantor {
     grants: BTreeMap<String, BTreeMap<NodeId, Time>>,
     /// The last voter set under which this node voted.
     voters: SetVersion,
-    /// The time from which on `grants` is complete.
+    /// The time since which `grants` is complete.
     knows_since: Time,
 }
 
@@ -35,7 +35,7 @@ impl Grantor {
         }
     }
 
-    /// Notes the voter set under which this node votes; 0 stands for none.
+    /// Records the voter set under which this node votes; 0 stands for none.
     pub(crate) fn set_voters(&mut self, voters: SetVersion, now: Time) {
         if voters != 0 && voters != self.voters {
             self.voters = voters;
@@ -82,29 +82,28 @@ impl Grantor {
             return None;
         }
 
-        // After a crash, this node's records may be from before its own promotion.
+        // After a crash, this node's records may predate its own promotion.
         let volume = own
             .standby
             .get(&claim.volume)
             .and_then(|report| report.identity);
-        if from != self.me
-            && volume.is_some_and(|own| {
-                own.id == claim.identity.id && own.generation > claim.identity.generation
-            })
-        {
+        let is_superseded = volume.is_some_and(|own| {
+            own.id == claim.identity.id && own.generation > claim.identity.generation
+        });
+        if from != self.me && is_superseded {
             return None;
         }
 
-        let lasts = claim.fence.term + MARGIN;
+        let duration = claim.fence.term + MARGIN;
         let grants = self.grants.entry(claim.volume.clone()).or_default();
         let until = grants.entry(from).or_default();
-        *until = (now + lasts).max(*until);
+        *until = (now + duration).max(*until);
 
         // If this node never got to use the volume, the primary before it may still write.
         let has_third = grants.keys().any(|node| ![from, self.me].contains(node));
         if record.promoted_from == Some(self.me) && volume.is_none() && !has_third {
             Some(Predecessor::Stopped)
-        } else if grants.len() == 1 && now >= self.knows_since + lasts {
+        } else if grants.len() == 1 && now >= self.knows_since + duration {
             Some(Predecessor::Expired)
         } else {
             Some(Predecessor::MayWrite)

@@ -1,4 +1,4 @@
-//! Asks for the leases of the volumes of which this node is the primary, and counts the grants.
+//! Requests the leases of the volumes of which this node is the primary, and counts the grants.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use shoal_protocol::{NodeId, Time};
 use super::{Lease, VolumeLeases};
 use crate::store::Store;
 
-/// Interval between two requests. An outage has to last for the term less this to stop the writers.
+/// Interval between two requests. An outage stops the writers once it has lasted for the term minus this interval.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The leases of one node.
@@ -37,7 +37,7 @@ struct Tenure {
     renewed: Option<Time>,
 }
 
-/// One node's answer to a claim.
+/// One node's response to a claim.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Grant {
     pub(crate) requested: Time,
@@ -55,7 +55,7 @@ impl Holder {
         }
     }
 
-    /// Follows the records. `own` is this node's status.
+    /// Updates the claims from the records. `own` is this node's status.
     pub(crate) fn update(&mut self, store: &Store, own: &NodeStatus, now: Time) {
         let mut before = std::mem::take(&mut self.tenures);
         self.foreign.clear();
@@ -87,7 +87,7 @@ impl Holder {
                 }
             };
 
-            // The volume got this identity only after the wait.
+            // The volume only gets this identity after the wait for its predecessor.
             let identity = own.standby.get(name).and_then(|report| report.identity);
             if identity == Some(record.identity) {
                 tenure.predecessor = None;
@@ -101,7 +101,7 @@ impl Holder {
         (!self.tenures.is_empty()).then_some(self.next_request)
     }
 
-    /// Returns the requests that are due, by their receivers. This node is among them.
+    /// Returns the requests that are due, by recipient. This node is among the recipients.
     pub(crate) fn take_requests(
         &mut self,
         voters: &VoterSet,
@@ -175,7 +175,7 @@ impl Holder {
 }
 
 impl Tenure {
-    /// Returns the grants of those who vote under this set.
+    /// Returns the grants of the nodes that vote under this set.
     fn votes<'a>(&'a self, voters: &'a VoterSet) -> impl Iterator<Item = &'a Grant> {
         let grants = voters
             .members
@@ -184,16 +184,22 @@ impl Tenure {
         grants.filter(|grant| grant.voters == voters.version)
     }
 
+    /// Returns true if the former primary can no longer write: it has confirmed that itself, or its grants have expired
+    /// on this node and on a majority of the voters.
     fn has_stopped(&self, former: NodeId, me: NodeId, voters: &VoterSet) -> bool {
-        let says = |node: NodeId| self.grants.get(&node).map(|grant| grant.predecessor);
-        if says(former) == Some(Predecessor::Stopped) {
+        if self.reported_by(former) == Some(Predecessor::Stopped) {
             return true;
         }
 
         let expired = self
             .votes(voters)
             .filter(|grant| grant.predecessor == Predecessor::Expired);
-        says(me) == Some(Predecessor::Expired) && expired.count() >= voters.majority()
+        self.reported_by(me) == Some(Predecessor::Expired) && expired.count() >= voters.majority()
+    }
+
+    /// Returns the state of the former primary according to a node's latest grant.
+    fn reported_by(&self, node: NodeId) -> Option<Predecessor> {
+        self.grants.get(&node).map(|grant| grant.predecessor)
     }
 
     fn latest_renewal(&self, voters: &VoterSet) -> Option<Time> {

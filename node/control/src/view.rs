@@ -327,7 +327,7 @@ impl View {
             .is_some_and(|suspicion| suspicion.waits_out_grace);
         match peer.health {
             Health::Alive => {
-                self.suspect(node, "its link ended", now);
+                self.suspect(node, "its link was closed", now);
                 if let Some(suspicion) = self.suspicion_mut(node) {
                     suspicion.has_hung_up = true;
                 }
@@ -441,7 +441,7 @@ impl View {
                 self.ticks.record_activity(now)
             }
             Health::Unknown if silence > FIRST_CONTACT_TIMEOUT => {
-                self.suspect(node, "it was never heard", now)
+                self.suspect(node, "it never made contact", now)
             }
             Health::Restarting { until } if until <= now => {
                 self.suspect(node, "its restart takes too long", now)

@@ -72,7 +72,7 @@ pub fn unshared_image_volumes(store: &Store, (id, after): Service<'_>) -> Option
     }
 
     Some(format!(
-        "{}: only the first of its {replicas} replicas has the data in volume {}; the others start without them",
+        "{}: only the first of its {replicas} replicas has the data in volume {}; the others start without it",
         after.name,
         Vec::from_iter(volumes.into_keys()).join(", ")
     ))
@@ -157,7 +157,7 @@ impl Comparison<'_> {
         }
 
         Some(format!(
-            "volume {} keeps the options with which it was created, so its data stay in {}, but other nodes would \
+            "volume {} keeps the options with which it was created, so its data stays in {}, but other nodes would \
              use {wanted}; give the volume another name to change its options",
             next.source,
             self.describe(held)
@@ -179,7 +179,7 @@ impl Comparison<'_> {
             mount.storage == held.mount.storage && mount.subpath == held.mount.subpath
         }) {
             return format!(
-                "{old} moves from {path} to {}; a program that looks for its data in {path} starts without them",
+                "{old} moves from {path} to {}; a process that looks for its data in {path} starts without it",
                 moved.target
             );
         }
@@ -195,7 +195,7 @@ impl Comparison<'_> {
             }) if !self.exists(&name) => format!("gets the new volume {name}"),
             Some(new) => format!("gets {}", new.storage),
         };
-        format!("{path} {new}; its present data stay in {old}")
+        format!("{path} {new}; its current data stays in {old}")
     }
 
     /// Describes a new mount that hides a directory within the data.
@@ -228,11 +228,11 @@ impl Comparison<'_> {
         match &held.mount.storage {
             Storage::HostPath(_) if writers::has_shared_storage(&after.labels) => None,
             Storage::Volume(name) if after.shares_volumes() && !held.is_of_image => Some(format!(
-                "its constraints rule out the node with its data, which are in {old}; run 'shoal volume move {name} \
-                 NODE' to move them"
+                "its constraints exclude the node with its data, which is in {old}; run 'shoal volume move {name} \
+                 NODE' to move the data"
             )),
             Storage::Volume(_) | Storage::HostPath(_) => Some(format!(
-                "its constraints move it to another node, where it starts without its data; they stay in {old}"
+                "its constraints move it to another node, where it starts without its data; the data stays in {old}"
             )),
         }
     }

@@ -201,7 +201,7 @@ fn each_change_of_storage_names_the_data_that_stay_behind() {
             "old:/data",
             "new:/data",
             &none,
-            Some("stay in volume old on node n2"),
+            Some("stays in volume old on node n2"),
             Some("new"),
         ),
         (
@@ -423,7 +423,7 @@ fn another_device_under_the_same_name_is_reported_as_ignored() {
     let warnings = data_warnings(&world.store, (DB, &bound("/srv/b"))).concat();
     assert!(
         warnings.contains(
-            "stay in host path /srv/a on node n2, but other nodes would use host path /srv/b"
+            "stays in host path /srv/a on node n2, but other nodes would use host path /srv/b"
         ),
         "{warnings}"
     );

@@ -91,14 +91,14 @@ pub fn overridden_order(store: &Store, service: Service<'_>) -> Option<String> {
     let name = &spec.name;
     if spec.labels.contains_key(IMPLIED_ORDER) && observed.has_image_volumes {
         return Some(format!(
-            "{name} is updated stop-first and without a guard, because it keeps a volume of its image; if that holds no \
-             data, set the label {}=discard",
+            "{name} is updated stop-first and without a guard, because it keeps a volume of its image; if that volume \
+             holds no data, set the label {}=discard",
             table::IMAGE_VOLUMES.name
         ));
     }
     Some(format!(
-        "{name} is updated stop-first, not start-first, because two tasks would write to its data at once; mount them \
-         read-only, or set the label {VOLUMES}={SHARED} if the program allows several writers"
+        "{name} is updated stop-first, not start-first, because two tasks would write to its data at once; mount the \
+         data read-only, or set the label {VOLUMES}={SHARED} if the application allows several writers"
     ))
 }
 
@@ -129,7 +129,7 @@ fn more_replicas(store: &Store, (former, before): Service<'_>, after: Service<'_
         };
         warnings.push(format!(
             "{} had one writer of {}, and gets {replicas} replicas: {outcome}. Two database servers on one directory \
-             corrupt it; keep one replica unless the program allows several writers",
+             corrupt it; keep one replica unless the application allows several writers",
             spec.name, mount.storage
         ));
     }
@@ -176,7 +176,7 @@ fn second_service(store: &Store, (id, spec): Service<'_>) -> Vec<String> {
         if is_exclusive && !is_ordered && writes_now(store, (other, theirs), &mount) {
             warnings.push(format!(
                 "{} becomes a second writer of {}, beside {}. Two database servers on one directory corrupt it; mount \
-                 it read-only unless the programs allow several writers",
+                 it read-only unless the applications allow several writers",
                 spec.name, mount.storage, theirs.name
             ));
         }

@@ -233,7 +233,7 @@ fn port_problems(store: &Store) -> BTreeMap<u16, String> {
     if nodes.is_empty() {
         problems.insert(
             HTTP_PORT,
-            format!("no node is a front door; label one {FRONT_DOOR_LABEL}=true"),
+            format!("there is no ingress node; label a node {FRONT_DOOR_LABEL}=true"),
         );
     }
 

@@ -194,7 +194,7 @@ pub(crate) fn routed_ports(
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyAccessError {
     /// The node with this name is not an ingress node.
-    #[error("node {0} is no front door")]
+    #[error("node {0} is not an ingress node")]
     NoFrontDoor(String),
     /// No site with a route has this certificate.
     #[error("the certificate has not arrived yet, or was replaced")]

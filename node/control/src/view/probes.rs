@@ -158,7 +158,7 @@ impl View {
             RoundOutcome::Inconclusive => self.start_probe_round(node, now),
             RoundOutcome::ReachableByOthers => {
                 if !suspicion.is_reached_by_others {
-                    debug!(%node, "suspect answers other nodes, but not this one");
+                    debug!(%node, "suspect responds to other nodes, but not to this one");
                 }
                 suspicion.is_reached_by_others = true;
                 if may_declare {
@@ -168,7 +168,7 @@ impl View {
                 }
             }
             RoundOutcome::Dead if !may_declare => {
-                debug!(%node, "declaring no failure, as this node is overloaded or hears no majority");
+                debug!(%node, "declaring no failure, as this node is overloaded or reaches no majority");
                 suspicion.idle_until(now + IDLE_PAUSE);
             }
             // A process that is exiting may still accept the first probe. It would refuse a second one.

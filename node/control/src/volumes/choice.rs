@@ -33,13 +33,13 @@ pub(super) fn of_volume(
     let node = find_holder(store, volume, node)?;
     let hostname = store.hostname_or_id(node);
     if !facts.is_up(node) {
-        let reason = format!("node {hostname} does not answer");
+        let reason = format!("node {hostname} does not respond");
         return Err(promotion_refused(volume, reason));
     }
 
     let name = set_aside_from(volume).unwrap_or(volume);
     if is_the_data(store, name, volume, node) {
-        let reason = format!("that of node {hostname} is the data already");
+        let reason = format!("the volume on node {hostname} already holds the current data");
         return Err(promotion_refused(volume, reason));
     }
 
@@ -65,7 +65,8 @@ pub(super) fn of_volume(
     for record in changes.iter_mut().filter_map(|change| change.to.as_mut()) {
         let name = &record.name;
         let summary = format!(
-            "volume {name}{suffix} of node {hostname} was promoted by hand to be the data of {name}; the former data are kept"
+            "volume {name}{suffix} on node {hostname} was promoted manually to be the data of {name}; the former data \
+             is kept"
         );
         record.promoted = Some(Promoted::new(now, summary));
     }
@@ -122,7 +123,7 @@ fn find_holder(store: &Store, volume: &str, node: Option<NodeId>) -> Result<Node
         _ => {
             let names = Vec::from_iter(found.iter().map(|node| store.hostname_or_id(*node)));
             Err(WriteError::Precondition(format!(
-                "several nodes have a volume {volume}: {}; say which with --node",
+                "several nodes have a volume {volume}: {}; select one with --node",
                 names.join(", ")
             )))
         }

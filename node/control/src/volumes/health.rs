@@ -122,8 +122,8 @@ fn group_outage(facts: Facts<'_>, group: &Group<'_>, record: &VolumeRecord) -> O
     let copied = group.volumes.iter().find(|name| !uncopied.contains(name));
     match copied {
         Some(copied) if !uncopied.is_empty() && facts.is_down(record.primary) => Some(format!(
-            "node {} is down, and has the data of volume {}; {} has no standby copy yet, so bring that node back, or \
-             run 'shoal volume promote --force {copied}' to fail over with an empty one",
+            "node {} is down and holds volume {}; {} has no standby copy yet, so bring that node back, or run 'shoal \
+             volume promote --force {copied}' to fail over with an empty one",
             primary_name(facts.store, record),
             record.name,
             uncopied.join(" and ")
@@ -176,8 +176,8 @@ fn set_aside_note(store: &Store) -> Option<String> {
     }
 
     Some(format!(
-        "these volumes were set aside, and may have writes that the data lack: {}; 'shoal volume promote' goes back to \
-         one, 'shoal volume rm' frees its space",
+        "these volumes were set aside, and may have writes that the current data lacks: {}; run 'shoal volume promote' \
+         to revert to one, or 'shoal volume rm' to free its space",
         list(found.iter().map(String::as_str).collect())
     ))
 }
@@ -221,7 +221,7 @@ fn witness_note(facts: Facts<'_>, group: &Group<'_>) -> Option<String> {
         "bring back the manager that is down"
     };
     Some(format!(
-        "{} would be stopped if node {} were lost, which has both the standby copy and the quorum; {remedy}",
+        "{} would be stopped by the loss of node {}, which has both the standby copy and the quorum; {remedy}",
         group.service_names().join(", "),
         facts.store.hostname_or_id(witness)
     ))
@@ -309,7 +309,9 @@ fn failure(facts: Facts<'_>, record: &VolumeRecord) -> Option<String> {
     if error.is_empty() {
         return None;
     }
-    Some(format!("the last round to node {hostname} failed: {error}"))
+    Some(format!(
+        "the last replication cycle to node {hostname} failed: {error}"
+    ))
 }
 
 /// Describes a standby copy that is late, or that is missing because its first replication cycle failed.
@@ -334,7 +336,7 @@ fn lateness(
 
     let age = age_text(age.as_secs());
     let cause = failure.as_deref().unwrap_or(
-        "a round is still under way; raise the label shoal.standby or shoal.standby.max-rate",
+        "a replication cycle is still in progress; raise the label shoal.standby or shoal.standby.max-rate",
     );
     Some(format!(
         "the standby copy of volume {name} is {age} old: {cause}"
@@ -393,7 +395,7 @@ fn list(names: BTreeSet<&str>) -> String {
 fn single_copy_note(names: BTreeSet<&str>, remedy: &str) -> String {
     let names = list(names);
     format!(
-        "these volumes have no copy on a second node: {names}; that takes {remedy}, and another node that \
+        "these volumes have no copy on a second node: {names}; a copy requires {remedy}, and another node that \
          could run the service"
     )
 }

@@ -13,8 +13,8 @@ pub(super) fn outage(facts: Facts<'_>, record: &VolumeRecord) -> Option<String> 
     let name = &record.name;
     if record.primary == EARLIER_CLUSTER {
         return Some(format!(
-            "only a standby copy from an earlier cluster is left of volume {name}; 'shoal volume promote {name}' goes \
-             on with it, 'shoal volume rm {name}@standby' gives it up"
+            "only a standby copy from an earlier cluster is left of volume {name}; run 'shoal volume promote {name}' \
+             to use it, or 'shoal volume rm {name}@standby' to discard it"
         ));
     }
 
@@ -27,8 +27,8 @@ pub(super) fn outage(facts: Facts<'_>, record: &VolumeRecord) -> Option<String> 
         let node = store.hostname_or_id(node);
         return Some(format!(
             "node {node} has a later state of volume {name} than node {primary}, which the cluster forgot when it was \
-             recovered or restored; 'shoal volume promote --node {node} {name}' goes on with it, '--node {primary}' \
-             with the other"
+             recovered or restored; run 'shoal volume promote --node {node} {name}' to use it, or pass \
+             '--node {primary}' to use the other"
         ));
     }
     if !is_down && is_on_primary(store, record) {
@@ -40,12 +40,12 @@ pub(super) fn outage(facts: Facts<'_>, record: &VolumeRecord) -> Option<String> 
     }
 
     let cause = match (store.is_listed(record.primary), is_down) {
-        (false, _) => "was removed, and had",
-        (true, true) => "is down, and has",
-        (true, false) => "no longer has",
+        (false, _) => "was removed and held",
+        (true, true) => "is down and holds",
+        (true, false) => "no longer holds",
     };
     Some(format!(
-        "node {primary} {cause} the data of volume {name}; {}",
+        "node {primary} {cause} volume {name}; {}",
         remedy(facts, record)
     ))
 }
@@ -58,7 +58,7 @@ fn transition(facts: Facts<'_>, record: &VolumeRecord) -> Option<String> {
 
     let error = report(store, record.primary, name).map_or("", |report| &report.error);
     let error = match record.fence {
-        Some(_) if error.is_empty() => "it waits until the former node has stopped writing",
+        Some(_) if error.is_empty() => "waiting for the former node to stop writing",
         Some(_) | None => error,
     };
     let colon = if error.is_empty() { "" } else { ": " };
@@ -76,7 +76,7 @@ fn transition(facts: Facts<'_>, record: &VolumeRecord) -> Option<String> {
 
     let destination = record.destination.filter(|node| store.is_listed(*node))?;
     Some(format!(
-        "volume {name} was moved to node {}, which has not reported it yet; see that this node runs",
+        "volume {name} was moved to node {}, which has not reported it yet; check that this node is running",
         store.hostname_or_id(destination)
     ))
 }
@@ -92,7 +92,7 @@ fn remedy(facts: Facts<'_>, record: &VolumeRecord) -> String {
     });
     if let Some(node) = other_holder {
         return format!(
-            "node {} has that volume too, which counts after 'shoal node rm {}'",
+            "node {} has that volume too; run 'shoal node rm {}' to use it",
             store.hostname_or_id(node),
             record.primary
         );
@@ -102,7 +102,7 @@ fn remedy(facts: Facts<'_>, record: &VolumeRecord) -> String {
         .listed()
         .any(|node| !(is_down && node == record.primary) && copy_on(store, node, record).is_some());
     if has_usable_copy {
-        return format!("'shoal volume promote {name}' goes on with the standby copy");
+        return format!("run 'shoal volume promote {name}' to fail over to the standby");
     }
 
     if is_down && store.is_listed(record.primary) {
@@ -113,13 +113,13 @@ fn remedy(facts: Facts<'_>, record: &VolumeRecord) -> String {
         Some(node) => {
             let node = store.hostname_or_id(node);
             format!(
-                "there is no copy, and node {node} has another volume of that name: remove that and use 'shoal volume \
-                 restore', or go on with it by 'shoal volume promote --node {node} {name}'"
+                "there is no copy, and node {node} has another volume of that name: remove it and use 'shoal volume \
+                 restore', or run 'shoal volume promote --node {node} {name}' to use it"
             )
         }
         None => format!(
-            "there is no copy: join that machine again, use 'shoal volume restore', or begin with no data by 'shoal \
-             volume create {name}'"
+            "there is no copy: rejoin that machine, use 'shoal volume restore', or run 'shoal volume create {name}' \
+             to start with no data"
         ),
     }
 }

@@ -169,7 +169,7 @@ fn check_other_volumes(store: &Store, spec: &ServiceSpec, node: NodeId) -> Resul
             .any(|holder| reported_destination(store, holder, name).unwrap_or(holder) == node);
         if !is_there && let Some(holder) = holders(store, name).next() {
             return Err(format!(
-                "it has to run on node {}, but its volume {name} is on {}; move that, or create it there",
+                "it has to run on node {}, but its volume {name} is on {}; move the volume, or create it there",
                 store.hostname_or_id(node),
                 store.hostname_or_id(holder)
             ));

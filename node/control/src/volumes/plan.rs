@@ -270,7 +270,7 @@ impl Plan {
 
         let age = age_text(age.as_secs());
         Some(format!(
-            "the standby copy of volume {name} is late, at {age}; 'shoal status' says why"
+            "the standby copy of volume {name} is late, at {age}; run 'shoal status' to see why"
         ))
     }
 

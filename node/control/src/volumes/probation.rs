@@ -114,7 +114,8 @@ fn has_former_volume(store: &Store, node: NodeId, record: &VolumeRecord) -> bool
 
 fn undone(store: &Store, record: &VolumeRecord, former: NodeId, now: WallTime) -> VolumeRecord {
     let summary = format!(
-        "volume {} is back on node {} with all its writes: its copy was promoted on node {}, but nothing was written there",
+        "volume {} is back on node {} with all its writes: its copy was promoted on node {}, but nothing was written \
+         there",
         record.name,
         store.hostname_or_id(former),
         primary_name(store, record)

@@ -90,25 +90,26 @@ enum Refusal {
     /// Another node has a later generation. The text describes that outage.
     #[error("{0}")]
     Disputed(String),
-    #[error("node {0} is promoting its copy already")]
+    #[error("node {0} is already promoting its copy")]
     InProgress(String),
     #[error(
-        "node {0} has it and is not down; 'shoal volume move' loses no writes, --force goes back to the copy"
+        "node {0} holds it and is not down; run 'shoal volume move' to move it without losing writes, or pass --force \
+         to revert to the copy"
     )]
     PrimaryUsable(String),
     #[error(
-        "volume {0} has no copy yet; --force promotes the others, and starts with an empty {0}"
+        "volume {0} has no copy yet; pass --force to promote the others and start with an empty {0}"
     )]
     Uncopied(String),
-    #[error("no node has a whole copy of {}", .0.join(" and "))]
+    #[error("no node has a complete copy of {}", .0.join(" and "))]
     NoCompleteCopy(Vec<String>),
-    #[error("node {0}, which has the copy, does not answer")]
+    #[error("node {0}, which has the copy, does not respond")]
     StandbyUnreachable(String),
-    #[error("{MISMATCH}; --force takes them as they are")]
+    #[error("{MISMATCH}; pass --force to promote them anyway")]
     Mismatch,
     #[error("{0}")]
     Unfit(Obstacle),
-    #[error("{0}; --force takes it as it is")]
+    #[error("{0}; pass --force to promote it anyway")]
     Damaged(Obstacle),
 }
 
@@ -428,7 +429,7 @@ impl Successor {
         };
         let how = match self.cause {
             Cause::NodeLoss => "automatically",
-            Cause::Requested | Cause::Forced => "by hand",
+            Cause::Requested | Cause::Forced => "manually",
         };
 
         let summary = format!(

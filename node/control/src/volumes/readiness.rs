@@ -20,14 +20,14 @@ const FENCE_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Obstacle {
     /// This resolves by itself, or has its own warning.
-    #[error("its standby is being set up, or does not answer")]
+    #[error("its standby is being set up, or does not respond")]
     Pending,
     #[error(
         "no other node could run its services, so its copy is on its own node; add a node, or loosen the constraints"
     )]
     NoSecondNode,
     #[error(
-        "node {0} has the copy but does not take its tasks; check its health, availability and constraints"
+        "node {0} has the copy but does not accept its tasks; check its health, availability and constraints"
     )]
     Unfit(String),
     #[error(

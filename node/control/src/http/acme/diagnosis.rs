@@ -36,13 +36,14 @@ pub(super) fn of_self_check(
     let owner = addresses::owner(*address, store).map(|node| (node, store.hostname_or_id(node)));
     let finding = match owner {
         None => format!(
-            "which is no node of this cluster; correct its {record} record, or forward port 80 to a node"
+            "which is not a node of this cluster; correct its {record} record, or forward port 80 to a node"
         ),
         Some((node, name)) if is_down(node) => {
             format!("but node {name} is down; start it, or remove that {record} record")
         }
         Some((node, name)) if !front_doors(store).contains(&node) => format!(
-            "but node {name} is no front door; correct the {record} record, or label the node {FRONT_DOOR_LABEL}=true"
+            "but node {name} is not an ingress node; correct the {record} record, or label the node \
+             {FRONT_DOOR_LABEL}=true"
         ),
         Some((_, name)) => {
             format!("but port 80 of node {name} fails: {error}; open it in the firewall")

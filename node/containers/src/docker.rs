@@ -1,7 +1,7 @@
 //! Runs containers with Docker Engine.
 //!
-//! Containers are found by their labels. So several nodes can share an engine, and a restarted daemon finds the
-//! containers of its node. Missing images are pulled by the engine.
+//! Containers are identified by their labels, so several nodes can share an engine and a restarted daemon finds the
+//! containers of its node. The engine pulls missing images.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
@@ -68,17 +68,17 @@ pub const HOST_DEFAULT: &str = "unix:///var/run/docker.sock";
 /// Timeout for a query.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Timeout for waiting, stopping and loading. These end by themselves, and their callers have time limits of their own.
+/// Timeout for waiting, stopping and loading. These finish on their own, and their callers have their own timeouts.
 const LONG_REQUEST_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// Upper bound on containers that are inspected at the same time when all are listed.
+/// Maximum number of containers that are inspected concurrently while listing.
 const INSPECT_CONCURRENCY: usize = 8;
 
-/// Timeout for a removal that another client has begun, and the interval at which it is checked.
+/// Timeout and polling interval for a removal that another client has started.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Exit code of a process that was killed, for lack of memory or otherwise.
+/// Exit code of a process that was killed, for example by the OOM killer.
 const KILLED_CODE: i32 = 137;
 
 /// The configuration of a node's Docker driver.
@@ -92,10 +92,10 @@ pub struct DockerConfig {
     pub cluster: Option<ClusterId>,
     /// Host name of the node, for messages.
     pub hostname: String,
-    /// Directory in which the node keeps its block of addresses.
+    /// Directory in which the node stores its address block.
     pub data_dir: PathBuf,
-    /// The range of the addresses by which the machine reaches containers in the cluster's networks; the node takes one
-    /// /24 of it.
+    /// The address range through which the host reaches containers in the cluster's networks. The node uses one /24 of
+    /// it.
     pub container_pool: Subnet,
     /// The node's part of the cluster's networks.
     pub overlay: Overlay,
@@ -112,7 +112,7 @@ pub struct DockerDriver {
     containers: Mutex<BTreeMap<TaskId, String>>,
     /// The `/proc` directory of each running container's first process, if the engine is on this machine.
     processes: Mutex<BTreeMap<TaskId, File>>,
-    /// Locked while networks are made in the engine.
+    /// Held while networks are created in the engine.
     network_lock: tokio::sync::Mutex<()>,
     node_bridge: OnceCell<NodeBridge>,
     volume_directory: OnceLock<PathBuf>,
@@ -122,18 +122,10 @@ impl DockerDriver {
     /// Connects to an engine and negotiates the version of its API.
     pub async fn connect(config: DockerConfig) -> Result<Self, DriverError> {
         let host = config.host.as_deref().unwrap_or(HOST_DEFAULT);
-        let unreachable =
-            |error| failed(&format!("failed to reach Docker Engine at {host}"), error);
-        let docker = Docker::connect_with_host(host)
-            .map_err(unreachable)?
-            .with_timeout(REQUEST_TIMEOUT);
-        let docker = docker.negotiate_version().await.map_err(unreachable)?;
-        let version = docker
-            .version()
+        let (docker, version) = negotiate(host)
             .await
-            .map_err(unreachable)?
-            .version
-            .unwrap_or_default();
+            .map_err(|error| failed(&format!("failed to reach Docker Engine at {host}"), error))?;
+
         let version = version.split('+').next().unwrap_or_default(); // without Debian's suffix
         let long_timeout = docker.clone().with_timeout(LONG_REQUEST_TIMEOUT);
         let engine = format!("docker {version}");
@@ -156,12 +148,12 @@ impl DockerDriver {
 
     fn filters(&self, task: Option<TaskId>) -> HashMap<&'static str, Vec<String>> {
         let mut labels = vec![format!("{LABEL_NODE}={}", self.config.node)];
-        labels.extend(
-            self.config
-                .cluster
-                .map(|cluster| format!("{LABEL_CLUSTER}={cluster}")),
-        );
-        labels.extend(task.map(|task| format!("{LABEL_TASK}={task}")));
+        if let Some(cluster) = self.config.cluster {
+            labels.push(format!("{LABEL_CLUSTER}={cluster}"));
+        }
+        if let Some(task) = task {
+            labels.push(format!("{LABEL_TASK}={task}"));
+        }
         HashMap::from([("label", labels)])
     }
 
@@ -181,11 +173,9 @@ impl DockerDriver {
         if known.is_some() {
             return Ok(known);
         }
-        let id = self
-            .summaries(Some(task))
-            .await?
-            .into_iter()
-            .find_map(|summary| summary.id);
+
+        let summaries = self.summaries(Some(task)).await?;
+        let id = summaries.into_iter().find_map(|summary| summary.id);
         if let Some(id) = &id {
             self.container_ids().insert(task, id.clone());
         }
@@ -214,18 +204,67 @@ impl DockerDriver {
         inspected.map_err(|error| self.task_error(task, "failed to inspect container", error))
     }
 
+    /// Refuses a plan that this engine cannot run as specified.
+    async fn check_plan(&self, plan: &ContainerPlan) -> Result<(), DriverError> {
+        self.check_health_plan(plan)?;
+        volumes::check_options(&self.docker, plan).await?;
+
+        let version = self.docker.client_version();
+        create::check_mounts(plan, (version.major_version, version.minor_version))?;
+
+        let engine_version = self.engine.trim_start_matches("docker ");
+        if plan.is_isolated && create::breaks_internal_dns(engine_version) {
+            let reason = "resolves no names for tasks that are only in internal networks: update it to 26.1.3 or later";
+            return Err(DriverError::Refused(format!("{} {reason}", self.engine)));
+        }
+        Ok(())
+    }
+
+    /// Creates a task's container, or finds the one that an earlier call created. Returns its ID.
+    async fn create_or_find(
+        &self,
+        plan: &ContainerPlan,
+        egress: Option<&Egress>,
+    ) -> Result<String, DriverError> {
+        let error = match self.create(plan, egress).await {
+            Ok(id) => return Ok(id),
+            Err(error) => error,
+        };
+
+        match status(&error) {
+            Some(404) if !self.has_image(&plan.spec.image).await? => {
+                Err(DriverError::NoSuchImage {
+                    image: plan.spec.image.clone(),
+                    node: self.config.hostname.clone(),
+                })
+            }
+            Some(400) => Err(bad_request(message(error))),
+            // An earlier call was cancelled, but the engine completed it.
+            Some(409) => match self.find(plan.task).await? {
+                Some(id) => {
+                    tracing::debug!(task = %plan.task, "reusing the container that an earlier attempt created");
+                    Ok(id)
+                }
+                None => Err(failed("failed to create container", error)),
+            },
+            Some(_) | None => Err(failed("failed to create container", error)),
+        }
+    }
+
     async fn create(&self, plan: &ContainerPlan, egress: Option<&Egress>) -> Result<String, Error> {
         let options = CreateContainerOptionsBuilder::new()
             .name(&plan.name)
             .build();
+
         let mut plan = plan.clone();
-        // Otherwise the engine makes anonymous volumes itself.
+        // Without explicit mounts, the engine would create anonymous volumes.
         if image_volumes::are_kept(&plan) {
             let image = self.docker.inspect_image(&plan.spec.image).await?;
             let declared = image.config.and_then(|config| config.volumes);
             let kept = image_volumes::mounts(&plan, declared.into_iter().flatten());
             plan.spec.mounts.extend(kept);
         }
+
         let mut body = create::body(&plan, plan.is_isolated || egress.is_some());
         body.labels
             .get_or_insert_default()
@@ -238,11 +277,10 @@ impl DockerDriver {
         summary: ContainerSummary,
     ) -> Result<Option<FoundContainer>, DriverError> {
         let labels = summary.labels.unwrap_or_default();
-        let label = |key: &str| labels.get(key).map(String::as_str).unwrap_or_default();
         let ids = (
-            label(LABEL_TASK).parse(),
-            label(LABEL_SERVICE).parse(),
-            slot(label(LABEL_SLOT)),
+            label(&labels, LABEL_TASK).parse(),
+            label(&labels, LABEL_SERVICE).parse(),
+            slot(label(&labels, LABEL_SLOT)),
             summary.id,
         );
         let (Ok(task), Ok(service), Some(slot), Some(id)) = ids else {
@@ -250,6 +288,7 @@ impl DockerDriver {
             return Ok(None);
         };
         self.container_ids().insert(task, id.clone());
+
         let is_created = matches!(summary.state, Some(ContainerSummaryStateEnum::CREATED));
         let state = if is_created {
             FoundState::Created
@@ -259,22 +298,32 @@ impl DockerDriver {
                 Err(DriverError::NoSuchTask(_)) => return Ok(None), // removed meanwhile
                 Err(error) => return Err(error),
             };
-            let state = inspected.state.as_ref();
-            if state.and_then(|state| state.running) == Some(true) {
-                FoundState::Running(self.adopt(task, &id, &inspected).await)
-            } else {
-                FoundState::exited(exit_code(
-                    state.and_then(|state| state.exit_code).unwrap_or_default(),
-                ))
-            }
+            self.found_state(task, &id, &inspected).await
         };
+
         Ok(Some(FoundContainer {
             task,
             service,
             slot,
             state,
-            networks: networks(label(LABEL_NETWORKS)),
+            networks: networks(label(&labels, LABEL_NETWORKS)),
         }))
+    }
+
+    /// Returns the state of a container that has been started, and adopts the container if it is running.
+    async fn found_state(
+        &self,
+        task: TaskId,
+        id: &str,
+        inspected: &ContainerInspectResponse,
+    ) -> FoundState {
+        let state = inspected.state.as_ref();
+        if state.and_then(|state| state.running) == Some(true) {
+            return FoundState::Running(self.adopt(task, id, inspected).await);
+        }
+
+        let code = state.and_then(|state| state.exit_code).unwrap_or_default();
+        FoundState::exited(exit_code(code))
     }
 
     fn processes(&self) -> MutexGuard<'_, BTreeMap<TaskId, File>> {
@@ -284,29 +333,26 @@ impl DockerDriver {
     /// Connects a running container to the router, and opens its first process to detect its exit without the engine.
     async fn adopt(&self, task: TaskId, id: &str, inspected: &ContainerInspectResponse) -> Running {
         let running = running(id, inspected);
-        let process = format!("/proc/{}", running.pid);
-        match self
-            .open_in_engine(&process, OFlags::PATH | OFlags::DIRECTORY)
-            .await
-        {
+
+        let path = format!("/proc/{}", running.pid);
+        let flags = OFlags::PATH | OFlags::DIRECTORY;
+        match self.open_in_engine(&path, flags).await {
             Ok(process) => drop(self.processes().insert(task, process)),
             Err(error) => {
                 tracing::debug!(%task, %error, "failed to open the process of a container")
             }
         }
+
         self.connect_directly(task, inspected).await;
         running
     }
 
-    /// Returns the exit of a container. Adds an explanation if it ran out of memory, which the exit code does not tell.
+    /// Returns a container's exit status. Adds an explanation for an OOM kill, which the exit code does not reveal.
     async fn describe_exit(&self, task: TaskId, id: &str, code: i32, error: String) -> Exit {
         let mut exit = Exit { code, error };
         if code == KILLED_CODE && exit.error.is_empty() {
-            let state = self
-                .inspect(task, id)
-                .await
-                .ok()
-                .and_then(|inspected| inspected.state);
+            let inspected = self.inspect(task, id).await.ok();
+            let state = inspected.and_then(|inspected| inspected.state);
             if state.and_then(|state| state.oom_killed) == Some(true) {
                 exit.error = "it ran out of memory".to_owned();
             }
@@ -334,12 +380,14 @@ impl Driver for DockerDriver {
     }
 
     fn limitations(&self) -> Vec<String> {
-        let node_bridge = self.node_bridge.get();
-        Vec::from_iter(node_bridge.and_then(|it| it.network.egress_problem()))
+        let Some(bridge) = self.node_bridge.get() else {
+            return Vec::new();
+        };
+        Vec::from_iter(bridge.network.egress_problem())
     }
 
     async fn close(&self) -> Result<(), DriverError> {
-        // One failure must not leave the rest on this machine.
+        // Every step runs even if an earlier one failed, so that as little as possible is left on this machine.
         let removed = remove_all(self).await.and(self.remove_node_bridge().await);
         let disconnected = self.disconnect_standalone().await;
         let closed = self
@@ -351,20 +399,18 @@ impl Driver for DockerDriver {
                 what: "failed to remove the cluster's networks".to_owned(),
                 source: error.into(),
             });
-        removed
-            .and(disconnected)
-            .and(closed)
-            .and(self.remove_networks().await)
+        let networks_removed = self.remove_networks().await;
+
+        removed.and(disconnected).and(closed).and(networks_removed)
     }
 
     async fn check(&self) -> Result<PathBuf, DriverError> {
-        let unreachable = |error| failed("failed to reach Docker Engine", error);
-        self.docker.ping().await.map_err(unreachable)?;
+        self.docker.ping().await.map_err(engine_unreachable)?;
         if let Some(directory) = self.volume_directory.get() {
             return Ok(directory.clone());
         }
 
-        let info = self.docker.info().await.map_err(unreachable)?;
+        let info = self.docker.info().await.map_err(engine_unreachable)?;
         let directory = PathBuf::from(info.docker_root_dir.unwrap_or_default()).join("volumes");
         Ok(self.volume_directory.get_or_init(|| directory).clone())
     }
@@ -375,14 +421,10 @@ impl Driver for DockerDriver {
             .info()
             .await
             .map_err(|error| failed("failed to read the engine's resources", error))?;
-        let positive = |value: Option<i64>| {
-            value
-                .and_then(|value| u64::try_from(value).ok())
-                .unwrap_or_default()
-        };
+
         Ok(Capacity {
-            nano_cpus: positive(info.ncpu) * 1_000_000_000,
-            memory_bytes: positive(info.mem_total),
+            nano_cpus: unsigned_or_zero(info.ncpu) * 1_000_000_000,
+            memory_bytes: unsigned_or_zero(info.mem_total),
         })
     }
 
@@ -411,41 +453,20 @@ impl Driver for DockerDriver {
             if plan.attachments.is_empty() {
                 return Ok(id);
             }
+
             // A daemon that was killed may have connected the container to only some of its networks.
+            tracing::debug!(task = %plan.task, "recreating a container whose networks may be incomplete");
             self.remove(plan.task).await?;
         }
-        self.check_health_plan(plan)?;
-        volumes::check_options(&self.docker, plan).await?;
-        let version = self.docker.client_version();
-        create::check_mounts(plan, (version.major_version, version.minor_version))?;
-        if plan.is_isolated
-            && create::breaks_internal_dns(self.engine.trim_start_matches("docker "))
-        {
-            let reason = "resolves no names for tasks that are only in internal networks: update it to 26.1.3 or later";
-            return Err(DriverError::Refused(format!("{} {reason}", self.engine)));
-        }
+        self.check_plan(plan).await?;
+
         let networks = self.ensure_networks(plan).await?;
         let egress = self.allocate_egress(plan, &networks).await?;
-        let id = match self.create(plan, egress.as_ref()).await {
-            Ok(id) => id,
-            Err(error) => match status(&error) {
-                Some(404) if !self.has_image(&plan.spec.image).await? => {
-                    let image = plan.spec.image.clone();
-                    let node = self.config.hostname.clone();
-                    return Err(DriverError::NoSuchImage { image, node });
-                }
-                Some(400) => return Err(bad_request(message(error))),
-                // An earlier call was abandoned, but the engine finished it.
-                Some(409) => match self.find(plan.task).await? {
-                    Some(id) => id,
-                    None => return Err(failed("failed to create container", error)),
-                },
-                Some(_) | None => return Err(failed("failed to create container", error)),
-            },
-        };
+        let id = self.create_or_find(plan, egress.as_ref()).await?;
         self.container_ids().insert(plan.task, id.clone());
+
         if let Err(error) = self.attach(plan, &id, &networks, egress).await {
-            // Otherwise the next attempt would take the container for complete.
+            // Otherwise the next attempt would treat the container as complete.
             self.remove(plan.task).await?;
             return Err(error);
         }
@@ -459,6 +480,7 @@ impl Driver for DockerDriver {
     async fn start(&self, task: TaskId) -> Result<Running, DriverError> {
         let id = self.container(task).await?;
         await_attach::await_client(&self.long_timeout, &id, &self.inspect(task, &id).await?).await;
+
         if let Err(error) = self.docker.start_container(&id, None).await {
             return Err(match status(&error) {
                 Some(_) if error.to_string().contains(MISSING_DEVICE) => {
@@ -469,6 +491,7 @@ impl Driver for DockerDriver {
                 Some(_) | None => self.task_error(task, "failed to start container", error),
             });
         }
+
         let inspected = self.inspect(task, &id).await?;
         Ok(self.adopt(task, &id, &inspected).await)
     }
@@ -476,15 +499,15 @@ impl Driver for DockerDriver {
     async fn wait(&self, task: TaskId) -> Result<Exit, DriverError> {
         let id = self.container(task).await?;
         let mut exits = Box::pin(self.long_timeout.wait_container(&id, None));
+
         match exits.next().await {
             Some(Ok(exit)) => {
                 let error = exit
                     .error
                     .and_then(|error| error.message)
                     .unwrap_or_default();
-                Ok(self
-                    .describe_exit(task, &id, exit_code(exit.status_code), error)
-                    .await)
+                let code = exit_code(exit.status_code);
+                Ok(self.describe_exit(task, &id, code, error).await)
             }
             Some(Err(Error::DockerContainerWaitError { error, code })) => {
                 Ok(self.describe_exit(task, &id, exit_code(code), error).await)
@@ -518,7 +541,8 @@ impl Driver for DockerDriver {
 
     async fn stop(&self, task: TaskId) -> Result<(), DriverError> {
         let id = self.container(task).await?;
-        let stopped = self.long_timeout.stop_container(&id, None).await; // signal and grace are the container's own
+        // The engine uses the stop signal and grace period that the container was created with.
+        let stopped = self.long_timeout.stop_container(&id, None).await;
         stopped.map_err(|error| self.task_error(task, "failed to stop container", error))
     }
 
@@ -526,26 +550,25 @@ impl Driver for DockerDriver {
         let Some(id) = self.find(task).await? else {
             return Ok(());
         };
+
         let options = RemoveContainerOptionsBuilder::new()
             .force(true)
             .v(true)
             .build();
-        let removed = match self.docker.remove_container(&id, Some(options)).await {
-            Ok(()) => Ok(()),
-            Err(error) => match status(&error) {
-                Some(404) => Ok(()),
-                Some(409) => self.wait_for_removal(task, &id).await, // already in progress
-                Some(_) | None => Err(failed("failed to remove container", error)),
-            },
-        };
-        if removed.is_ok() {
-            self.container_ids().remove(&task);
-            self.processes().remove(&task);
-            self.node_bridge
-                .get()
-                .inspect(|node_bridge| node_bridge.release(task));
+        if let Err(error) = self.docker.remove_container(&id, Some(options)).await {
+            match status(&error) {
+                Some(404) => {}
+                Some(409) => self.wait_for_removal(task, &id).await?, // already in progress
+                Some(_) | None => return Err(failed("failed to remove container", error)),
+            }
         }
-        removed
+
+        self.container_ids().remove(&task);
+        self.processes().remove(&task);
+        if let Some(node_bridge) = self.node_bridge.get() {
+            node_bridge.release(task);
+        }
+        Ok(())
     }
 
     async fn list(&self) -> Result<Vec<FoundContainer>, DriverError> {
@@ -604,15 +627,39 @@ impl DockerDriver {
                 }
             }
         };
-        tokio::time::timeout(REMOVAL_TIMEOUT, gone)
-            .await
-            .unwrap_or_else(|elapsed| {
-                Err(DriverError::Failed {
-                    what: "failed to remove container".to_owned(),
-                    source: elapsed.into(),
-                })
-            })
+
+        match tokio::time::timeout(REMOVAL_TIMEOUT, gone).await {
+            Ok(result) => result,
+            Err(elapsed) => Err(DriverError::Failed {
+                what: "failed to remove container".to_owned(),
+                source: elapsed.into(),
+            }),
+        }
     }
+}
+
+/// Connects to the engine at `host` and negotiates the API version. Returns the client and the engine's version.
+async fn negotiate(host: &str) -> Result<(Docker, String), Error> {
+    let docker = Docker::connect_with_host(host)?.with_timeout(REQUEST_TIMEOUT);
+    let docker = docker.negotiate_version().await?;
+    let version = docker.version().await?.version.unwrap_or_default();
+    Ok((docker, version))
+}
+
+fn engine_unreachable(error: Error) -> DriverError {
+    failed("failed to reach Docker Engine", error)
+}
+
+/// Returns the value of a label, or an empty string if it is not set.
+fn label<'a>(labels: &'a HashMap<String, String>, key: &str) -> &'a str {
+    labels.get(key).map(String::as_str).unwrap_or_default()
+}
+
+/// Converts a count from the engine. A missing or negative one becomes 0.
+fn unsigned_or_zero(count: Option<i64>) -> u64 {
+    count
+        .and_then(|count| u64::try_from(count).ok())
+        .unwrap_or_default()
 }
 
 fn slot(text: &str) -> Option<SlotName> {

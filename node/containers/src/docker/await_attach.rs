@@ -1,5 +1,5 @@
-//! Delays the start of a container until its client is attached, so that the client gets every byte. The engine's log
-//! would not do: it is rotated, and replaces bytes that are not UTF-8.
+//! Delays the start of a container until its client is attached, so that the client receives all output. The engine's
+//! log is no substitute: it is rotated, and bytes that are not UTF-8 are replaced.
 
 use std::collections::HashMap;
 
@@ -9,32 +9,27 @@ use bollard::query_parameters::EventsOptionsBuilder;
 use futures::StreamExt;
 use shoal_protocol::spec::container::{AWAIT_CLIENT, AWAIT_CLIENT_MAX};
 
-/// Waits until a client has attached to a container that awaits one, for [`AWAIT_CLIENT_MAX`] at most.
+/// Waits up to [`AWAIT_CLIENT_MAX`] for a client to attach, if the container's label asks for that.
 pub(super) async fn await_client(docker: &Docker, id: &str, container: &ContainerInspectResponse) {
     let labels = container
         .config
         .as_ref()
         .and_then(|config| config.labels.as_ref());
-    if labels
-        .and_then(|labels| labels.get(AWAIT_CLIENT))
-        .is_none_or(|value| value != "true")
-    {
+    let label = labels.and_then(|labels| labels.get(AWAIT_CLIENT));
+    if label.is_none_or(|value| value != "true") {
         return;
     }
+
+    // The client may have attached already, so past events count too.
     let filters = HashMap::from([("container", vec![id]), ("event", vec!["attach"])]);
-    // The client may have been faster, so past events count too.
-    let mut events = Box::pin(
-        docker.events(Some(
-            EventsOptionsBuilder::new()
-                .since("1")
-                .filters(&filters)
-                .build(),
-        )),
-    );
-    if !matches!(
-        tokio::time::timeout(AWAIT_CLIENT_MAX, events.next()).await,
-        Ok(Some(Ok(_)))
-    ) {
+    let options = EventsOptionsBuilder::new()
+        .since("1")
+        .filters(&filters)
+        .build();
+    let mut events = Box::pin(docker.events(Some(options)));
+
+    let event = tokio::time::timeout(AWAIT_CLIENT_MAX, events.next()).await;
+    if !matches!(event, Ok(Some(Ok(_)))) {
         tracing::info!(
             container = id,
             "no client attached in time; starting the container anyway"

@@ -1,4 +1,5 @@
-//! Converts a plan to the engine's request for a container. Source: Docker Engine API v1.41, `POST /containers/create`.
+//! Converts a plan to the engine's container creation request. Source: Docker Engine API v1.41,
+//! `POST /containers/create`.
 
 use std::collections::HashMap;
 
@@ -15,55 +16,39 @@ use shoal_protocol::spec::{self, ContainerSpec, LogDriver, NodeNetwork};
 
 use crate::driver::DriverError;
 
-/// The first API version that can mount a part of a volume. Source: Docker Engine API, "Version history", v1.45.
+/// The first API version that can mount a volume subpath. Source: Docker Engine API, "Version history", v1.45.
 const SUBPATH_SINCE: (usize, usize) = (1, 45);
 
-/// Size and number of the files for a container's output; the oldest is dropped.
+/// Size and number of a container's log files; the oldest is dropped.
 const LOG_FILE_SIZE: &str = "10m";
 const LOG_FILES: &str = "3";
 
-/// Converts a plan. `leaves_bridge` is true if the container will be in the cluster's networks alone.
+/// Converts a plan. `leaves_bridge` is true if the container will be connected only to the cluster's networks.
 pub(super) fn body(plan: &ContainerPlan, leaves_bridge: bool) -> ContainerCreateBody {
-    let ports: Vec<(String, String)> = plan
-        .host_ports
-        .iter()
-        .map(|port| {
-            // Without a number the engine chooses one.
-            let published = if port.published_port == 0 {
-                String::new()
-            } else {
-                port.published_port.to_string()
-            };
-            (format!("{}/{}", port.target_port, port.protocol), published)
-        })
-        .collect();
+    let ports = host_ports(plan);
+    let hostname = match plan.network {
+        NodeNetwork::Host => non_empty(&plan.spec.hostname),
+        NodeNetwork::Bridge | NodeNetwork::None => Some(hostname_or_task_id(plan)),
+    };
+
+    // Unlike an empty string, an empty list keeps the image's command.
+    let entrypoint = if plan.spec.command == [""] {
+        Some(Vec::new())
+    } else {
+        non_empty_list(&plan.spec.command)
+    };
+
     ContainerCreateBody {
-        hostname: match plan.network {
-            NodeNetwork::Host => non_empty(&plan.spec.hostname),
-            NodeNetwork::Bridge | NodeNetwork::None => {
-                non_empty(&plan.spec.hostname).or_else(|| Some(plan.task.short()))
-            }
-        },
+        hostname,
         open_stdin: Some(plan.spec.open_stdin),
         stdin_once: Some(plan.spec.is_stdin_once()),
         user: non_empty(&plan.spec.user),
         env: Some(plan.spec.env.clone()),
         cmd: non_empty_list(&plan.spec.args),
-        // Unlike an empty word, an empty list keeps the image's command.
-        entrypoint: if plan.spec.command == [""] {
-            Some(Vec::new())
-        } else {
-            non_empty_list(&plan.spec.command)
-        },
+        entrypoint,
         image: Some(plan.spec.image.clone()),
         working_dir: non_empty(&plan.spec.dir),
-        labels: Some(
-            plan.spec
-                .labels
-                .iter()
-                .map(|(key, value)| (key.clone(), value.clone()))
-                .collect(),
-        ),
+        labels: Some(plan.spec.labels.clone().into_iter().collect()),
         tty: Some(plan.spec.tty),
         stop_signal: non_empty(&plan.spec.stop_signal),
         stop_timeout: Some(i64::try_from(grace_secs(plan)).unwrap_or(i64::MAX)),
@@ -74,46 +59,56 @@ pub(super) fn body(plan: &ContainerPlan, leaves_bridge: bool) -> ContainerCreate
     }
 }
 
+/// Returns the host-mode ports as pairs of `TARGET/PROTOCOL` and published port.
+fn host_ports(plan: &ContainerPlan) -> Vec<(String, String)> {
+    let mut ports = Vec::new();
+    for port in &plan.host_ports {
+        // The engine chooses a port if the string is empty.
+        let published = if port.published_port == 0 {
+            String::new()
+        } else {
+            port.published_port.to_string()
+        };
+        ports.push((format!("{}/{}", port.target_port, port.protocol), published));
+    }
+    ports
+}
+
+fn hostname_or_task_id(plan: &ContainerPlan) -> String {
+    non_empty(&plan.spec.hostname).unwrap_or_else(|| plan.task.short())
+}
+
 fn host_config(
     plan: &ContainerPlan,
     ports: &[(String, String)],
     leaves_bridge: bool,
 ) -> HostConfig {
-    let mut bindings: HashMap<String, Option<Vec<PortBinding>>> = HashMap::new();
-    for (target, published) in ports {
-        let binding = PortBinding {
-            host_ip: None,
-            host_port: Some(published.clone()),
-        };
-        bindings
-            .entry(target.clone())
-            .or_default()
-            .get_or_insert_default()
-            .push(binding);
-    }
     let settings = &plan.spec;
     let dns = dns(plan);
+
+    let mut mounts = Vec::new();
+    let mut tmpfs = HashMap::new();
+    for requested in &settings.mounts {
+        if let Some((target, options)) = tmpfs_with_options(requested) {
+            tmpfs.insert(target, options);
+        } else {
+            mounts.push(mount(requested));
+        }
+    }
+
+    let mut hosts = Vec::from_iter(hostname_entry(plan, leaves_bridge));
+    for entry in &settings.hosts {
+        hosts.extend(extra_hosts(entry));
+    }
+
     HostConfig {
         nano_cpus: limit(plan.limits.nano_cpus),
         memory: limit(plan.limits.memory_bytes),
         pids_limit: limit(plan.limits.pids),
         readonly_rootfs: Some(plan.spec.read_only),
-        port_bindings: Some(bindings),
-        mounts: Some(
-            settings
-                .mounts
-                .iter()
-                .filter(|mount| tmpfs_with_options(mount).is_none())
-                .map(mount)
-                .collect(),
-        ),
-        tmpfs: Some(
-            settings
-                .mounts
-                .iter()
-                .filter_map(tmpfs_with_options)
-                .collect(),
-        ),
+        port_bindings: Some(port_bindings(ports)),
+        mounts: Some(mounts),
+        tmpfs: Some(tmpfs),
         privileged: Some(settings.privileged),
         devices: (!settings.devices.is_empty())
             .then(|| settings.devices.iter().map(device).collect()),
@@ -122,12 +117,7 @@ fn host_config(
         log_config: Some(log_config(plan.log_driver.as_ref())),
         init: settings.init,
         group_add: non_empty_list(&settings.groups),
-        extra_hosts: non_empty_list(
-            &hostname_entry(plan, leaves_bridge)
-                .into_iter()
-                .chain(settings.hosts.iter().flat_map(|entry| extra_hosts(entry)))
-                .collect::<Vec<_>>(),
-        ),
+        extra_hosts: non_empty_list(&hosts),
         dns: non_empty_list(&dns.nameservers),
         dns_search: non_empty_list(&dns.search),
         dns_options: non_empty_list(&dns.options),
@@ -140,16 +130,34 @@ fn host_config(
     }
 }
 
-/// Returns the settings by which a container resolves names.
+/// Groups the published ports by their target.
+fn port_bindings(ports: &[(String, String)]) -> HashMap<String, Option<Vec<PortBinding>>> {
+    let mut bindings: HashMap<String, Option<Vec<PortBinding>>> = HashMap::new();
+    for (target, published) in ports {
+        let binding = PortBinding {
+            host_ip: None,
+            host_port: Some(published.clone()),
+        };
+        bindings
+            .entry(target.clone())
+            .or_default()
+            .get_or_insert_default()
+            .push(binding);
+    }
+    bindings
+}
+
+/// Returns a container's DNS settings.
 fn dns(plan: &ContainerPlan) -> Dns {
     let configured: &Dns = &plan.spec.dns;
     let Some(attachment) = plan.attachments.first() else {
         return configured.clone();
     };
-    let networks = plan.attachments.iter().map(|attachment| &*attachment.name);
-    // The engine asks the network's gateway for names that it does not know. The gateway asks the container's own
-    // servers.
+
+    // The engine forwards names that it does not know to the network's gateway, which forwards them to the container's
+    // own servers.
     let nameservers = vec![attachment.gateway.to_string()];
+    let networks = plan.attachments.iter().map(|attachment| &*attachment.name);
     Dns {
         nameservers,
         ..ResolvConf::from_host_upstream().prefer_services_in_docker(configured, networks)
@@ -162,6 +170,7 @@ fn security_options(spec: &ContainerSpec) -> Vec<String> {
     let has_no_label = privileges
         .selinux_context
         .is_some_and(|context| context.disable);
+
     let options = [
         (privileges.no_new_privileges, "no-new-privileges=true"),
         (has_no_label, "label=disable"),
@@ -175,17 +184,19 @@ fn security_options(spec: &ContainerSpec) -> Vec<String> {
         .collect()
 }
 
-/// Converts the settings for logging. Options without a driver's name are for the default driver.
+/// Converts the logging settings. Options without a driver name apply to the default driver.
 fn log_config(driver: Option<&LogDriver>) -> HostConfigLogConfig {
     let named = driver.filter(|driver| !driver.name.is_empty());
-    let mut options: HashMap<String, String> = HashMap::new();
+
+    let mut options = HashMap::new();
     if named.is_none() {
-        options.extend(
-            [("max-size", LOG_FILE_SIZE), ("max-file", LOG_FILES)]
-                .map(|(k, v)| (k.to_owned(), v.to_owned())),
-        );
+        options.insert("max-size".to_owned(), LOG_FILE_SIZE.to_owned());
+        options.insert("max-file".to_owned(), LOG_FILES.to_owned());
     }
-    options.extend(driver.iter().flat_map(|driver| driver.options.clone()));
+    if let Some(driver) = driver {
+        options.extend(driver.options.clone());
+    }
+
     let name = named.map_or("json-file", |driver| &driver.name);
     HostConfigLogConfig {
         typ: Some(name.to_owned()),
@@ -193,15 +204,17 @@ fn log_config(driver: Option<&LogDriver>) -> HostConfigLogConfig {
     }
 }
 
-/// Returns `NAME:ADDRESS` for the container itself, because databases announce the first address that they find for
-/// their own name. The engine adds a line for each interface after this one, in any order. With a single one that is
-/// enough, and `hostname -i` would print the address twice.
+/// Returns the `NAME:ADDRESS` hosts entry for the container itself, because databases announce the first address that
+/// their own name resolves to. After this entry the engine adds one for each interface, in any order. With a single
+/// interface the engine's entry is enough, and a second one would make `hostname -i` print the address twice.
 fn hostname_entry(plan: &ContainerPlan, leaves_bridge: bool) -> Option<String> {
-    let name = non_empty(&plan.spec.hostname).unwrap_or_else(|| plan.task.short());
-    let first = plan
-        .attachments
-        .first()
-        .filter(|_| !leaves_bridge || plan.attachments.len() > 1)?;
+    let first = plan.attachments.first()?;
+    let has_one_interface = leaves_bridge && plan.attachments.len() == 1;
+    if has_one_interface {
+        return None;
+    }
+
+    let name = hostname_or_task_id(plan);
     Some(format!("{name}:{}", first.address))
 }
 
@@ -220,7 +233,7 @@ fn device(device: &spec::DeviceMapping) -> DeviceMapping {
     }
 }
 
-/// Returns a tmpfs with further options as an entry of `HostConfig.Tmpfs`. `Mounts` has no options before API 1.46.
+/// Returns a tmpfs with extra options as an entry of `HostConfig.Tmpfs`. `Mounts` has no options before API 1.46.
 fn tmpfs_with_options(mount: &mount::Mount) -> Option<(String, String)> {
     let tmpfs = mount
         .tmpfs_options
@@ -241,22 +254,20 @@ fn ulimit(limit: &Ulimit) -> ResourcesUlimits {
     }
 }
 
-/// Refuses mounts of a part of a volume if the engine's API is too old. Such an engine would ignore that and mount the
-/// whole volume.
+/// Refuses volume subpaths if the engine's API is too old. Such an engine would ignore the subpath and mount the whole
+/// volume.
 pub(super) fn check_mounts(
     plan: &ContainerPlan,
     version: (usize, usize),
 ) -> Result<(), DriverError> {
-    let options = plan
+    let has_subpath = plan
         .spec
         .mounts
         .iter()
-        .filter_map(|mount| mount.volume_options.as_ref());
-    if version < SUBPATH_SINCE
-        && options
-            .into_iter()
-            .any(|options| !options.subpath.is_empty())
-    {
+        .filter_map(|mount| mount.volume_options.as_ref())
+        .any(|options| !options.subpath.is_empty());
+
+    if version < SUBPATH_SINCE && has_subpath {
         return Err(DriverError::Refused(
             "mounting a volume subpath needs Docker Engine 26 or later".to_owned(),
         ));
@@ -270,9 +281,12 @@ pub(super) fn breaks_internal_dns(engine: &str) -> bool {
     let mut numbers = engine
         .split(['.', '-'])
         .map(|number| number.parse().unwrap_or(0u32));
-    let mut next = || numbers.next().unwrap_or(0);
+    let major = numbers.next().unwrap_or(0);
+    let minor = numbers.next().unwrap_or(0);
+    let patch = numbers.next().unwrap_or(0);
+
     matches!(
-        (next(), next(), next()),
+        (major, minor, patch),
         (23, 0, 11..) | (25, 0, 5..) | (26, 0, _) | (26, 1, ..=2)
     )
 }
@@ -288,6 +302,7 @@ fn mount(mount: &mount::Mount) -> Mount {
         MountKind::Cluster => Some(MountType::CLUSTER),
         MountKind::Image => Some(MountType::IMAGE),
     };
+
     Mount {
         typ: kind,
         source: non_empty(&mount.source),
@@ -299,20 +314,7 @@ fn mount(mount: &mount::Mount) -> Mount {
             create_mountpoint: Some(options.create_mountpoint),
             ..MountBindOptions::default()
         }),
-        volume_options: mount
-            .volume_options
-            .as_ref()
-            .map(|options| MountVolumeOptions {
-                no_copy: Some(options.no_copy),
-                labels: Some(options.labels.clone().into_iter().collect()),
-                driver_config: options.driver_config.as_ref().map(|driver| {
-                    MountVolumeOptionsDriverConfig {
-                        name: non_empty(&driver.name),
-                        options: Some(driver.options.clone().into_iter().collect()),
-                    }
-                }),
-                subpath: non_empty(&options.subpath),
-            }),
+        volume_options: mount.volume_options.as_ref().map(volume_options),
         tmpfs_options: mount
             .tmpfs_options
             .as_ref()
@@ -322,6 +324,21 @@ fn mount(mount: &mount::Mount) -> Mount {
                 options: None,
             }),
         ..Mount::default()
+    }
+}
+
+fn volume_options(options: &mount::VolumeOptions) -> MountVolumeOptions {
+    let driver = options.driver_config.as_ref();
+    let driver_config = driver.map(|driver| MountVolumeOptionsDriverConfig {
+        name: non_empty(&driver.name),
+        options: Some(driver.options.clone().into_iter().collect()),
+    });
+
+    MountVolumeOptions {
+        no_copy: Some(options.no_copy),
+        labels: Some(options.labels.clone().into_iter().collect()),
+        driver_config,
+        subpath: non_empty(&options.subpath),
     }
 }
 
@@ -345,24 +362,25 @@ pub(super) fn name_and_tag(image: &str) -> (&str, &str) {
     }
     match image.rsplit_once(':') {
         Some((name, tag)) if !tag.contains('/') => (name, tag),
-        Some(_) | None => (image, "latest"), // a colon before a slash is that of a registry's port
+        Some(_) | None => (image, "latest"), // a colon before a slash starts a registry's port
     }
 }
 
-/// Returns the grace period in seconds, rounded up, because the engine knows no fractions.
+/// Returns the grace period in seconds, rounded up because the engine accepts only whole seconds.
 fn grace_secs(plan: &ContainerPlan) -> u64 {
     plan.stop_grace.as_secs() + u64::from(plan.stop_grace.subsec_nanos() > 0)
 }
 
-fn limit(value: u64) -> Option<i64> {
+/// Converts a number for which 0 means unset.
+pub(super) fn limit(value: u64) -> Option<i64> {
     (value > 0).then(|| i64::try_from(value).unwrap_or(i64::MAX))
 }
 
-fn non_empty(value: &str) -> Option<String> {
+pub(super) fn non_empty(value: &str) -> Option<String> {
     (!value.is_empty()).then(|| value.to_owned())
 }
 
-fn non_empty_list(values: &[String]) -> Option<Vec<String>> {
+pub(super) fn non_empty_list(values: &[String]) -> Option<Vec<String>> {
     (!values.is_empty()).then(|| values.to_vec())
 }
 

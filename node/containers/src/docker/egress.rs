@@ -1,16 +1,16 @@
 //! Egress of containers in overlay networks, through the node's router as with the embedded driver. The engine connects
 //! them only to their overlay networks, so their first interface is always in one of those.
 //!
-//! A container keeps its address on the node's bridge as a label, so a restarted daemon finds it again. The exceptions
-//! stay on the engine's own bridge: containers with ports in host mode, which the engine publishes there, and those in
-//! a bridge that an earlier version has made.
+//! A container's address on the node's bridge is stored in a label, so a restarted daemon finds it again. Two kinds of
+//! containers stay on the engine's own bridge instead: those with host-mode ports, which the engine publishes there,
+//! and those in a bridge that an earlier version created.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use bollard::models::ContainerInspectResponse;
+use bollard::models::{ContainerInspectResponse, ContainerSummary};
 use parking_lot::{Mutex, MutexGuard};
 use shoal_control::task::ContainerPlan;
 use shoal_control::task::plan::LABEL_TASK;
@@ -26,7 +26,7 @@ use crate::embedded::network::ipam::AddressPool;
 /// Label with a container's addresses on the node's bridge and in its egress network, as in `10.212.7.2=10.0.1.2`.
 const LABEL_EGRESS: &str = "shoal.task.outside";
 
-/// The node's bridge, with the addresses that containers have there.
+/// The node's bridge and the addresses that are allocated on it.
 pub(super) struct NodeBridge {
     pub(super) network: Arc<Network>,
     allocations: Mutex<Allocations>,
@@ -52,7 +52,7 @@ impl NodeBridge {
 }
 
 impl DockerDriver {
-    /// Returns the node's bridge, which is made for the first container that needs it.
+    /// Returns the node's bridge, which is created for the first container that needs it.
     pub(super) async fn node_bridge(&self) -> Result<&NodeBridge, DriverError> {
         self.node_bridge
             .get_or_try_init(|| self.open_node_bridge())
@@ -61,31 +61,24 @@ impl DockerDriver {
 
     async fn open_node_bridge(&self) -> Result<NodeBridge, DriverError> {
         let config = &self.config;
-        let network =
-            Network::open(&config.data_dir, config.node, config.container_pool, false).await;
-        let network = Arc::new(
-            network
-                .map_err(|error| io_failed("failed to create the containers' network", error))?,
-        );
+        let network = Network::open(&config.data_dir, config.node, config.container_pool, false)
+            .await
+            .map_err(|error| io_failed("failed to create the containers' network", error))?;
+        let network = Arc::new(network);
         Network::spawn_rule_repair(&network);
-        let labels = self
-            .summaries(None)
-            .await?
-            .into_iter()
-            .filter_map(|summary| summary.labels);
-        let tasks = labels.filter_map(|labels| {
-            let (outside, _) = parse_label(labels.get(LABEL_EGRESS)?)?;
-            Some((labels.get(LABEL_TASK)?.parse().ok()?, outside))
-        });
-        let tasks: BTreeMap<TaskId, Ipv4Addr> = tasks.collect();
+
+        let summaries = self.summaries(None).await?;
+        let tasks: BTreeMap<TaskId, Ipv4Addr> =
+            summaries.into_iter().filter_map(allocation).collect();
         let addresses = AddressPool::new(network.subnet(), tasks.values().copied().collect());
+
         Ok(NodeBridge {
             network,
             allocations: Mutex::new(Allocations { addresses, tasks }),
         })
     }
 
-    /// Removes the node's bridge, also if an earlier daemon has made it.
+    /// Removes the node's bridge, even if an earlier daemon process created it.
     pub(super) async fn remove_node_bridge(&self) -> Result<(), DriverError> {
         if !Network::exists(self.config.node) {
             return Ok(());
@@ -105,14 +98,18 @@ impl DockerDriver {
         let is_legacy = attachments
             .clone()
             .any(|(attachment, network)| !attachment.is_internal && !network.has_egress);
+        if is_legacy || !plan.host_ports.is_empty() {
+            return Ok(None);
+        }
+
         // The engine routes through the network whose name sorts first.
         let routed = attachments
             .filter(|(_, network)| network.has_egress)
             .min_by_key(|(_, network)| &network.name);
-        let Some((attachment, _)) = routed.filter(|_| !is_legacy && plan.host_ports.is_empty())
-        else {
+        let Some((attachment, _)) = routed else {
             return Ok(None);
         };
+
         let bridge = self.node_bridge().await?;
         let address = {
             let mut allocations = bridge.allocations();
@@ -134,9 +131,8 @@ impl DockerDriver {
         let Some((outside, inside)) = addresses(container) else {
             return Ok(None);
         };
-        Ok(Some(
-            self.node_bridge().await?.network.egress(outside, inside),
-        ))
+        let bridge = self.node_bridge().await?;
+        Ok(Some(bridge.network.egress(outside, inside)))
     }
 }
 
@@ -158,14 +154,16 @@ pub(super) fn label(egress: &Egress) -> (String, String) {
 /// Returns the addresses of a container on the node's bridge and in its egress network; `None` if it has no egress
 /// through the router.
 pub(super) fn addresses(container: &ContainerInspectResponse) -> Option<(Ipv4Addr, Ipv4Addr)> {
-    parse_label(
-        container
-            .config
-            .as_ref()?
-            .labels
-            .as_ref()?
-            .get(LABEL_EGRESS)?,
-    )
+    let labels = container.config.as_ref()?.labels.as_ref()?;
+    parse_label(labels.get(LABEL_EGRESS)?)
+}
+
+/// Returns a container's task and its address on the node's bridge, as recorded in its labels.
+fn allocation(container: ContainerSummary) -> Option<(TaskId, Ipv4Addr)> {
+    let labels = container.labels?;
+    let (outside, _) = parse_label(labels.get(LABEL_EGRESS)?)?;
+    let task = labels.get(LABEL_TASK)?.parse().ok()?;
+    Some((task, outside))
 }
 
 fn parse_label(label: &str) -> Option<(Ipv4Addr, Ipv4Addr)> {

@@ -18,8 +18,8 @@ pub fn message(error: Error) -> String {
     }
 }
 
-/// Converts the engine's refusal of a container's settings. They are wrong on every node, except for paths that other
-/// nodes may have.
+/// Converts the engine's rejection of a container's settings. They are invalid on every node, except for a missing bind
+/// source, which another node may have.
 pub fn bad_request(message: String) -> DriverError {
     if message.contains("bind source path does not exist") {
         DriverError::Refused(message)

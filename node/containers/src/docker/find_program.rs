@@ -1,4 +1,4 @@
-//! Looks for a container's program before the container is started. The engine itself only does that at the start.
+//! Checks that a container's executable exists before the container is started. The engine checks only at the start.
 
 use std::path::Path;
 
@@ -10,8 +10,8 @@ use super::{DockerDriver, status};
 use crate::driver::{DriverError, path_lookup};
 
 impl DockerDriver {
-    /// Fails if the program of a created container is at none of its candidate paths. `volumes` are not mounted yet,
-    /// and what is in them is unknown.
+    /// Fails if the executable of a created container exists at none of its candidate paths. `volumes` are not mounted
+    /// yet, so their contents are unknown.
     pub(super) async fn check_program_exists(
         &self,
         task: TaskId,
@@ -23,39 +23,38 @@ impl DockerDriver {
         let Some(program) = inspected.path.filter(|path| !path.is_empty()) else {
             return Ok(());
         };
+
         let env = config.env.unwrap_or_default();
         let search = env
             .iter()
             .find_map(|variable| variable.strip_prefix("PATH="))
             .unwrap_or(path_lookup::PATH_DEFAULT);
-        for place in
-            path_lookup::candidates(&program, &config.working_dir.unwrap_or_default(), search)
-        {
-            if volumes
+        let working_dir = config.working_dir.unwrap_or_default();
+
+        for place in path_lookup::candidates(&program, &working_dir, search) {
+            let is_in_volume = volumes
                 .iter()
-                .any(|volume| Path::new(&place).starts_with(&volume.target))
-            {
+                .any(|volume| Path::new(&place).starts_with(&volume.target));
+            if is_in_volume {
                 return Ok(());
             }
+
             let options = ContainerArchiveInfoOptionsBuilder::default()
                 .path(&place)
                 .build();
-            match self
-                .docker
-                .get_container_archive_info(&id, Some(options))
-                .await
-            {
+            let stat = self.docker.get_container_archive_info(&id, Some(options));
+            match stat.await {
                 Err(error) if status(&error) == Some(404) => {}
                 Ok(_) => return Ok(()),
                 Err(error) => {
-                    // Starting the container will report a missing program.
+                    // Starting the container will report a missing executable.
                     tracing::debug!(%task, place, %error, "failed to check whether a program exists");
                     return Ok(());
                 }
             }
         }
-        Err(DriverError::Invalid(path_lookup::not_found_message(
-            &program,
-        )))
+
+        let message = path_lookup::not_found_message(&program);
+        Err(DriverError::Invalid(message))
     }
 }

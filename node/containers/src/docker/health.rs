@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bollard::models::{ContainerInspectResponse, HealthConfig, HealthStatusEnum};
-use bollard::query_parameters::EventsOptionsBuilder;
+use bollard::query_parameters::{EventsOptions, EventsOptionsBuilder};
 use futures::StreamExt;
 use shoal_control::task::ContainerPlan;
 use shoal_control::task::health::HealthStatus;
@@ -12,13 +12,14 @@ use shoal_protocol::TaskId;
 use shoal_protocol::spec::Healthcheck;
 
 use super::DockerDriver;
+use super::create::{limit, non_empty_list};
 use crate::driver::{DriverError, HealthReport};
 
-/// Interval at which the status is polled if no event arrives. Events can be missed if the engine's machine has another
-/// clock.
+/// Interval at which the status is polled if no event arrives. Events can be missed if the clock of the engine's host
+/// differs from this one.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Seconds in the past from which events are requested, so that none is lost between reading the status and listening.
+/// How many seconds of past events are requested, so that none is lost between reading the status and subscribing.
 const OVERLAP_SECS: u64 = 2;
 
 /// The first API version with an interval for the start period. Source: Docker Engine API, version history.
@@ -32,35 +33,25 @@ impl DockerDriver {
         known: Option<HealthStatus>,
     ) -> Result<Option<HealthReport>, DriverError> {
         let id = self.container(task).await?;
+
         loop {
-            let filters = HashMap::from([
-                ("container", vec![id.clone()]),
-                ("event", vec!["health_status".to_owned()]),
-            ]);
-            let wall = SystemTime::now()
-                .duration_since(UNIX_EPOCH)
-                .unwrap_or_default()
-                .as_secs();
-            let since = wall.saturating_sub(OVERLAP_SECS).to_string();
-            let options = EventsOptionsBuilder::default()
-                .since(&since)
-                .filters(&filters)
-                .build();
+            let options = health_event_options(&id);
             let mut events = Box::pin(self.long_timeout.events(Some(options)));
+
             loop {
-                let report = report(&self.inspect(task, &id).await?);
-                if report
-                    .as_ref()
-                    .is_none_or(|report| Some(report.status) != known)
-                {
-                    return Ok(report);
+                let Some(report) = report(&self.inspect(task, &id).await?) else {
+                    return Ok(None);
+                };
+                if Some(report.status) != known {
+                    return Ok(Some(report));
                 }
+
                 match tokio::time::timeout(POLL_INTERVAL, events.next()).await {
                     Ok(Some(Ok(_))) | Err(_) => {}
                     Ok(Some(Err(error))) => {
                         return Err(self.task_error(task, "failed to watch health events", error));
                     }
-                    Ok(None) => break, // the engine ended the answer
+                    Ok(None) => break, // the engine closed the stream, so subscribe again
                 }
             }
         }
@@ -70,16 +61,14 @@ impl DockerDriver {
     pub(super) fn check_health_plan(&self, plan: &ContainerPlan) -> Result<(), DriverError> {
         let version = self.docker.client_version();
         let is_old = (version.major_version, version.minor_version) < START_INTERVAL_SINCE;
-        if is_old
-            && plan
-                .spec
-                .healthcheck
-                .as_ref()
-                .is_some_and(|check| check.start_interval > 0)
-        {
+        let healthcheck = plan.spec.healthcheck.as_ref();
+        let has_start_interval = healthcheck.is_some_and(|check| check.start_interval > 0);
+
+        if is_old && has_start_interval {
             let (major, minor) = START_INTERVAL_SINCE;
             return Err(DriverError::Refused(format!(
-                "can't set healthcheck.start_interval: it needs Docker Engine 25 (API {major}.{minor}), here is {} (API {version})",
+                "can't set healthcheck.start_interval: it needs Docker Engine 25 (API {major}.{minor}), here is {} \
+                 (API {version})",
                 self.engine
             )));
         }
@@ -87,16 +76,29 @@ impl DockerDriver {
     }
 }
 
+/// Returns the options that subscribe to a container's health events, starting [`OVERLAP_SECS`] in the past.
+fn health_event_options(id: &str) -> EventsOptions {
+    let filters = HashMap::from([("container", vec![id]), ("event", vec!["health_status"])]);
+    let now = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
+    let since = now.as_secs().saturating_sub(OVERLAP_SECS).to_string();
+
+    EventsOptionsBuilder::default()
+        .since(&since)
+        .filters(&filters)
+        .build()
+}
+
 /// Converts a health check for the engine.
 pub(super) fn config(check: &Healthcheck) -> HealthConfig {
-    let number = |value: u64| (value > 0).then(|| i64::try_from(value).unwrap_or(i64::MAX));
     HealthConfig {
-        test: Some(check.test.clone()).filter(|test| !test.is_empty()),
-        interval: number(check.interval),
-        timeout: number(check.timeout),
-        retries: number(check.retries),
-        start_period: number(check.start_period),
-        start_interval: number(check.start_interval),
+        test: non_empty_list(&check.test),
+        interval: limit(check.interval),
+        timeout: limit(check.timeout),
+        retries: limit(check.retries),
+        start_period: limit(check.start_period),
+        start_interval: limit(check.start_interval),
     }
 }
 
@@ -109,6 +111,7 @@ pub(super) fn report(inspected: &ContainerInspectResponse) -> Option<HealthRepor
         HealthStatusEnum::HEALTHY => HealthStatus::Healthy,
         HealthStatusEnum::UNHEALTHY => HealthStatus::Unhealthy,
     };
+
     let last = health.log.iter().flatten().next_back();
     Some(HealthReport {
         status,

@@ -6,6 +6,7 @@ use std::io;
 use bollard::Docker;
 use bollard::auth::DockerCredentials;
 use bollard::errors::Error;
+use bollard::models::{CreateImageInfo, ImageSummary};
 use bollard::query_parameters::{
     CreateImageOptionsBuilder, ImportImageOptionsBuilder, ListImagesOptions,
     ListImagesOptionsBuilder, RemoveImageOptions, RemoveImageOptionsBuilder,
@@ -19,10 +20,11 @@ use shoal_protocol::registry_auth::RegistryAuth;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::mpsc;
 
-use super::{create, failed, message, status};
+use super::create::{self, non_empty};
+use super::{failed, message, status, unsigned_or_zero};
 use crate::driver::{DriverError, ImageInfo, PULL_TIMEOUT, PullProgress, RemovedImage};
 
-/// Size in bytes of the chunks in which an archive is read, and upper bound on the chunks that wait for the engine.
+/// Size in bytes of the chunks in which an archive is read, and the maximum number of chunks queued for the engine.
 const CHUNK_BYTES: usize = 64 * 1024;
 const CHUNKS_MAX: usize = 4;
 
@@ -43,57 +45,70 @@ pub(super) async fn pull(
     hostname: &str,
     arrived: &PullProgress,
 ) -> Result<(), DriverError> {
-    let missing = |reason| DriverError::NotPulled {
-        image: image.to_owned(),
-        node: hostname.to_owned(),
-        reason,
-    };
     let (name, tag) = create::name_and_tag(image);
     let options = CreateImageOptionsBuilder::new()
         .from_image(name)
         .tag(tag)
         .build();
-    let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-    let registry = Reference::parse(image)
-        .map(|reference| reference.registry().to_owned())
-        .unwrap_or_default();
-    let credentials = auth
-        .filter(|auth| auth.is_for(&registry))
-        .map(|auth| DockerCredentials {
-            username: non_empty(&auth.username),
-            password: non_empty(&auth.password),
-            serveraddress: non_empty(&auth.serveraddress),
-            identitytoken: non_empty(&auth.identitytoken),
-            registrytoken: non_empty(&auth.registrytoken),
-            ..DockerCredentials::default()
-        });
-    // The engine tells the size of a layer only once that begins to arrive.
-    let mut layers: BTreeMap<String, (u64, u64)> = BTreeMap::new();
+    let credentials = credentials(image, auth);
+
+    // The engine reports the size of a layer only once its download has started.
+    let mut layers = BTreeMap::new();
     let pull = docker
         .create_image(Some(options), None, credentials)
         .try_for_each(|line| {
-            let bytes =
-                |count: Option<i64>| count.and_then(|count| count.try_into().ok()).unwrap_or(0);
-            match (line.status.as_deref(), line.id, line.progress_detail) {
-                (Some("Downloading"), Some(id), Some(step)) => {
-                    *layers.entry(id).or_default() = (bytes(step.current), bytes(step.total));
-                }
-                (Some("Download complete"), Some(id), _) => {
-                    drop(layers.entry(id).and_modify(|layer| layer.0 = layer.1))
-                }
-                _ => {}
-            }
+            record_progress(&mut layers, line);
             arrived.send_replace(sum_progress(layers.values().copied()));
             std::future::ready(Ok(()))
         });
-    match tokio::time::timeout(PULL_TIMEOUT, pull).await {
-        Ok(Ok(())) => Ok(()),
-        Ok(Err(Error::DockerStreamError { error })) => Err(missing(error)),
-        Ok(Err(error)) => Err(missing(message(error))),
-        Err(_) => Err(missing(format!(
+
+    let reason = match tokio::time::timeout(PULL_TIMEOUT, pull).await {
+        Ok(Ok(())) => return Ok(()),
+        Ok(Err(Error::DockerStreamError { error })) => error,
+        Ok(Err(error)) => message(error),
+        Err(_) => format!(
             "the engine's pull timed out after {} minutes",
             PULL_TIMEOUT.as_secs() / 60
-        ))),
+        ),
+    };
+    Err(DriverError::NotPulled {
+        image: image.to_owned(),
+        node: hostname.to_owned(),
+        reason,
+    })
+}
+
+/// Converts the user's credentials. Returns `None` unless they are for the image's registry.
+fn credentials(image: &str, auth: Option<&RegistryAuth>) -> Option<DockerCredentials> {
+    let registry = Reference::parse(image)
+        .map(|reference| reference.registry().to_owned())
+        .unwrap_or_default();
+    let auth = auth.filter(|auth| auth.is_for(&registry))?;
+
+    Some(DockerCredentials {
+        username: non_empty(&auth.username),
+        password: non_empty(&auth.password),
+        serveraddress: non_empty(&auth.serveraddress),
+        identitytoken: non_empty(&auth.identitytoken),
+        registrytoken: non_empty(&auth.registrytoken),
+        ..DockerCredentials::default()
+    })
+}
+
+/// Updates the downloaded and total bytes of the layer that a line of pull progress is about.
+fn record_progress(layers: &mut BTreeMap<String, (u64, u64)>, line: CreateImageInfo) {
+    match (line.status.as_deref(), line.id, line.progress_detail) {
+        (Some("Downloading"), Some(id), Some(detail)) => {
+            let downloaded = unsigned_or_zero(detail.current);
+            let total = unsigned_or_zero(detail.total);
+            layers.insert(id, (downloaded, total));
+        }
+        (Some("Download complete"), Some(id), _) => {
+            if let Some((downloaded, total)) = layers.get_mut(&id) {
+                *downloaded = *total;
+            }
+        }
+        _ => {}
     }
 }
 
@@ -162,11 +177,10 @@ async fn find_defect(
         .list_images(Some(options))
         .await
         .map_err(|error| failed("failed to list images", error))?;
-    let manifests = Vec::from_iter(
-        images
-            .iter()
-            .flat_map(|image| image.manifests.iter().flatten()),
-    );
+    let manifests: Vec<_> = images
+        .iter()
+        .flat_map(|image| image.manifests.iter().flatten())
+        .collect();
 
     if !manifests.is_empty() && !manifests.iter().any(|manifest| manifest.available) {
         return Ok(Some(format!(
@@ -176,7 +190,7 @@ async fn find_defect(
     Ok(None)
 }
 
-/// Reads the archive to its end, or until the receiver is gone.
+/// Forwards the archive in chunks until it ends or the receiver is dropped.
 async fn pump(
     archive: &mut (dyn AsyncRead + Send + Unpin),
     chunks: mpsc::Sender<io::Result<Bytes>>,
@@ -188,6 +202,7 @@ async fn pump(
             Ok(_) => Ok(chunk.freeze()),
             Err(error) => Err(error),
         };
+
         let is_last = chunk.is_err();
         if chunks.send(chunk).await.is_err() || is_last {
             return;
@@ -195,7 +210,7 @@ async fn pump(
     }
 }
 
-/// Returns the lines that the engine prints.
+/// Uploads the chunks of an archive to the engine, and returns its lines of output.
 async fn send(
     docker: &Docker,
     chunks: mpsc::Receiver<io::Result<Bytes>>,
@@ -205,6 +220,7 @@ async fn send(
     });
     let options = ImportImageOptionsBuilder::new().quiet(true).build();
     let mut responses = Box::pin(docker.import_image_stream(options, body, None));
+
     let mut output = Vec::new();
     while let Some(response) = responses.next().await {
         match response {
@@ -219,8 +235,7 @@ async fn send(
     Ok(output)
 }
 
-/// Returns the reference in `Loaded image: REF`, or the identifier in `Loaded image ID: sha256:…` for an image without
-/// a name.
+/// Returns the reference in `Loaded image: REF`, or the ID in `Loaded image ID: sha256:…` for an untagged image.
 fn loaded_reference(text: &str) -> Option<&str> {
     let text = text.trim();
     text.strip_prefix("Loaded image: ")
@@ -232,7 +247,13 @@ pub(super) async fn list(docker: &Docker) -> Result<Vec<ImageInfo>, DriverError>
         .list_images(None::<ListImagesOptions>)
         .await
         .map_err(|error| failed("failed to list images", error))?;
-    let images = images.into_iter().map(|image| ImageInfo {
+    Ok(images.into_iter().map(info).collect())
+}
+
+fn info(image: ImageSummary) -> ImageInfo {
+    let created_secs = u64::try_from(image.created).unwrap_or_default();
+
+    ImageInfo {
         id: image.id,
         tags: image
             .repo_tags
@@ -245,13 +266,8 @@ pub(super) async fn list(docker: &Docker) -> Result<Vec<ImageInfo>, DriverError>
             .filter(|digest| digest != "<none>@<none>")
             .collect(),
         size: u64::try_from(image.size).unwrap_or_default(),
-        created: WallTime(
-            u64::try_from(image.created)
-                .unwrap_or_default()
-                .saturating_mul(1_000_000_000),
-        ),
-    });
-    Ok(images.collect())
+        created: WallTime(created_secs.saturating_mul(1_000_000_000)),
+    }
 }
 
 pub(super) async fn remove(

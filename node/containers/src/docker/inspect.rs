@@ -19,6 +19,7 @@ pub(super) fn running(id: &str, inspected: &ContainerInspectResponse) -> Running
         .and_then(|pid| u32::try_from(pid).ok())
         .unwrap_or_default();
     let anonymous = anonymous_volumes(inspected);
+
     Running {
         container_id: id.to_owned(),
         pid,
@@ -33,7 +34,8 @@ pub(super) fn running(id: &str, inspected: &ContainerInspectResponse) -> Running
     }
 }
 
-/// Returns the volumes that no spec names. The engine knows them also if its processes are hidden from this daemon.
+/// Returns the volumes that the spec does not name. The engine reports them even if its processes are not visible to
+/// this daemon.
 fn unnamed_volumes(inspected: &ContainerInspectResponse, anonymous: &[String]) -> UnnamedVolumes {
     let mut unnamed = UnnamedVolumes::new();
     for mount in inspected.mounts.iter().flatten() {
@@ -41,6 +43,7 @@ fn unnamed_volumes(inspected: &ContainerInspectResponse, anonymous: &[String]) -
         else {
             continue;
         };
+
         if anonymous.contains(name) {
             persistent_data::add_unnamed(&mut unnamed, target, "");
         } else if keeper(name).is_some() {
@@ -50,55 +53,45 @@ fn unnamed_volumes(inspected: &ContainerInspectResponse, anonymous: &[String]) -
     unnamed
 }
 
-/// Returns the volumes that the engine has made for this container alone. The next task gets new ones on any node.
+/// Returns the volumes that the engine created for this container alone. The next task gets new ones on any node.
 fn anonymous_volumes(inspected: &ContainerInspectResponse) -> Vec<String> {
-    let requested = || {
-        inspected
-            .host_config
-            .iter()
-            .flat_map(|host| host.mounts.iter().flatten())
-    };
-    let names = inspected
-        .mounts
-        .iter()
-        .flatten()
-        .filter_map(|mount| mount.name.clone());
-    names
-        .filter(|name| !requested().any(|mount| mount.source.as_ref() == Some(name)))
+    let mounts = inspected.mounts.iter().flatten();
+    mounts
+        .filter_map(|mount| mount.name.clone())
+        .filter(|name| !is_requested(inspected, name))
         .collect()
 }
 
-/// Returns the address at which a container is reached: that on the node's bridge or the engine's default one, else its
-/// lowest IPv4 address, else its lowest global IPv6 address. For missing addresses the engine returns empty text.
+/// Reports whether the container was created with a mount that has `volume` as its source.
+fn is_requested(inspected: &ContainerInspectResponse, volume: &str) -> bool {
+    inspected
+        .host_config
+        .iter()
+        .flat_map(|host| host.mounts.iter().flatten())
+        .any(|mount| mount.source.as_deref() == Some(volume))
+}
+
+/// Returns the address at which a container is reachable. In order of preference, that is its address on the node's
+/// bridge or the engine's default bridge, its lowest IPv4 address, or its lowest global IPv6 address.
 fn address(inspected: &ContainerInspectResponse) -> Option<IpAddr> {
     if let Some((outside, _)) = egress::addresses(inspected) {
         return Some(outside.into());
     }
-    let networks = inspected
-        .network_settings
-        .as_ref()
-        .and_then(|settings| settings.networks.as_ref());
-    let addresses = |network: &EndpointSettings| {
-        let texts = [
-            network.ip_address.clone(),
-            network.global_ipv6_address.clone(),
-        ];
-        texts
-            .into_iter()
-            .flatten()
-            .filter_map(|text| text.parse().ok())
-            .collect::<Vec<IpAddr>>()
-    };
-    let bridge = networks
-        .and_then(|networks| networks.get(NodeNetwork::Bridge.name()))
-        .and_then(|bridge| addresses(bridge).into_iter().min());
-    bridge.or_else(|| {
-        networks
-            .into_iter()
-            .flatten()
-            .flat_map(|(_, network)| addresses(network))
-            .min()
-    })
+
+    let networks = inspected.network_settings.as_ref()?.networks.as_ref()?;
+    let bridge = networks.get(NodeNetwork::Bridge.name());
+    bridge
+        .and_then(lowest_address)
+        .or_else(|| networks.values().filter_map(lowest_address).min())
+}
+
+/// Returns an endpoint's lowest address. The engine reports a missing address as an empty string.
+fn lowest_address(endpoint: &EndpointSettings) -> Option<IpAddr> {
+    [&endpoint.ip_address, &endpoint.global_ipv6_address]
+        .into_iter()
+        .flatten()
+        .filter_map(|text| text.parse().ok())
+        .min()
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Keeps containers of tasks from reaching each other on the engine's own bridge, which all of them share whatever
-//! networks they are in.
+//! Prevents task containers from reaching each other on the engine's own bridge, which they all share regardless of
+//! their networks.
 //!
 //! It uses the kernel's bridge port isolation. Traffic to and from the machine still passes, so published ports and
 //! egress work. Standalone containers are not isolated, so they and tasks reach each other as usual.
@@ -8,8 +8,8 @@ use std::fs::File;
 use std::io;
 
 use futures::TryStreamExt;
-use rtnetlink::LinkBridgePort;
 use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
+use rtnetlink::{Handle, LinkBridgePort};
 
 use shoal_network::kernel::{name_of_link, namespace_id};
 use shoal_network::overlay::bridge;
@@ -19,48 +19,51 @@ use shoal_network::overlay::bridge;
 pub(super) async fn isolate(container: &File) -> io::Result<()> {
     let (connection, handle, _) = rtnetlink::new_connection()?;
     let connection = tokio::spawn(connection);
-    let isolated = async {
-        let links: Vec<LinkMessage> = handle
-            .link()
-            .get()
-            .execute()
-            .try_collect()
-            .await
-            .map_err(io::Error::other)?;
-        // Comes after the list, as the kernel gives namespaces their numbers when it lists interfaces that lead there.
-        let Some(namespace) = namespace_id(&handle, container).await? else {
-            return Ok(());
-        };
-        let is_foreign = |index: u32| {
-            let name = links
-                .iter()
-                .find(|link| link.header.index == index)
-                .and_then(name_of_link);
-            name.is_some_and(|name| !name.starts_with(bridge::NAME_PREFIX))
-        };
-        for link in links.iter().filter(|link| {
-            link.attributes
-                .contains(&LinkAttribute::LinkNetNsId(namespace))
-        }) {
-            let is_on_bridge = link
-                .attributes
-                .iter()
-                .any(|attribute| matches!(attribute, LinkAttribute::Controller(index) if is_foreign(*index)));
-            if is_on_bridge {
-                let port = LinkBridgePort::new(link.header.index)
-                    .isolated(true)
-                    .build();
-                handle
-                    .link()
-                    .set_port(port)
-                    .execute()
-                    .await
-                    .map_err(io::Error::other)?;
-            }
-        }
-        Ok(())
-    };
-    let result = isolated.await;
+
+    let result = isolate_ports(&handle, container).await;
     connection.abort();
     result
+}
+
+async fn isolate_ports(handle: &Handle, container: &File) -> io::Result<()> {
+    let links: Vec<LinkMessage> = handle
+        .link()
+        .get()
+        .execute()
+        .try_collect()
+        .await
+        .map_err(io::Error::other)?;
+
+    // This must follow the dump: the kernel assigns a namespace its ID when it lists an interface with a peer there.
+    let Some(namespace) = namespace_id(handle, container).await? else {
+        return Ok(());
+    };
+
+    let peer_in_container = LinkAttribute::LinkNetNsId(namespace);
+    for link in &links {
+        if link.attributes.contains(&peer_in_container) && is_on_foreign_bridge(link, &links) {
+            let port = LinkBridgePort::new(link.header.index)
+                .isolated(true)
+                .build();
+            handle
+                .link()
+                .set_port(port)
+                .execute()
+                .await
+                .map_err(io::Error::other)?;
+        }
+    }
+    Ok(())
+}
+
+/// Reports whether `port` is attached to a bridge that does not belong to one of the cluster's networks.
+fn is_on_foreign_bridge(port: &LinkMessage, links: &[LinkMessage]) -> bool {
+    port.attributes.iter().any(|attribute| {
+        let LinkAttribute::Controller(index) = attribute else {
+            return false;
+        };
+        let controller = links.iter().find(|link| link.header.index == *index);
+        let name = controller.and_then(name_of_link);
+        name.is_some_and(|name| !name.starts_with(bridge::NAME_PREFIX))
+    })
 }

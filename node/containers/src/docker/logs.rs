@@ -3,7 +3,6 @@
 use bollard::Docker;
 use bollard::container::LogOutput;
 use bollard::query_parameters::LogsOptionsBuilder;
-use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt};
 use shoal_protocol::WallTime;
 
@@ -19,12 +18,14 @@ pub(super) fn lines(
     if query.tail == Some(0) && !query.follow {
         return stream::empty().boxed();
     }
+
+    // The request has whole seconds only; the filter below compares the exact times.
     let since = query.since.unwrap_or_default();
-    // Fractions of a second are compared below.
     let since_secs = i32::try_from(since.0 / 1_000_000_000).unwrap_or(i32::MAX);
-    let tail = query
-        .tail
-        .map_or_else(|| "all".to_owned(), |tail| tail.to_string());
+    let tail = match query.tail {
+        Some(count) => count.to_string(),
+        None => "all".to_owned(),
+    };
     let options = LogsOptionsBuilder::new()
         .stdout(true)
         .stderr(true)
@@ -33,6 +34,7 @@ pub(super) fn lines(
         .tail(&tail)
         .follow(query.follow)
         .build();
+
     let frames = docker.logs(&id, Some(options)).boxed();
     frames
         .filter_map(move |frame| async move {
@@ -53,14 +55,16 @@ fn line(frame: LogOutput) -> Option<LogLine> {
         LogOutput::StdErr { message } => (LogStream::Stderr, message),
         LogOutput::StdIn { .. } => return None,
     };
+
     let space = message.iter().position(|byte| *byte == b' ');
     let stamp = space
         .and_then(|space| std::str::from_utf8(&message[..space]).ok())
         .and_then(WallTime::parse);
-    let (time, bytes): (_, Bytes) = match (stamp, space) {
+    let (time, bytes) = match (stamp, space) {
         (Some(time), Some(space)) => (time, message.slice(space + 1..)),
-        (None, _) | (_, None) => (Default::default(), message),
+        (None, _) | (_, None) => (WallTime::default(), message),
     };
+
     Some(LogLine {
         stream,
         time,
@@ -70,6 +74,8 @@ fn line(frame: LogOutput) -> Option<LogLine> {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+
     use super::*;
 
     #[test]

@@ -1,5 +1,5 @@
-//! The cluster's networks with Docker Engine. Each is a bridge of the engine that has no address on the machine, but a
-//! connection to the node's router. The engine does not need the daemon for it, so its containers start even while the
+//! The cluster's networks with Docker Engine. Each is an engine bridge that has no address on the host and is connected
+//! to the node's router. The engine manages the bridge without the daemon, so its containers start even while the
 //! daemon is down.
 
 use std::collections::HashMap;
@@ -9,7 +9,7 @@ use std::io;
 use bollard::errors::Error;
 use bollard::models::{
     ContainerInspectResponse, EndpointIpamConfig, EndpointSettings, Ipam, IpamConfig, Network,
-    NetworkConnectRequest, NetworkCreateRequest, NetworkDisconnectRequest,
+    NetworkConnectRequest, NetworkCreateRequest, NetworkDisconnectRequest, NetworkSettings,
 };
 use bollard::query_parameters::{ListContainersOptionsBuilder, ListNetworksOptionsBuilder};
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
@@ -36,6 +36,7 @@ impl DockerDriver {
         // One task at a time: a bridge that another task is creating would look like an old one with the same
         // addresses.
         let _attaching = self.network_lock.lock().await;
+
         let mut networks = Vec::new();
         for attachment in &plan.attachments {
             networks.push(self.ensure_network(attachment).await?);
@@ -52,23 +53,14 @@ impl DockerDriver {
         egress: Option<Egress>,
     ) -> Result<(), DriverError> {
         for (attachment, network) in plan.attachments.iter().zip(networks) {
-            let ipam = EndpointIpamConfig {
-                ipv4_address: Some(attachment.address.to_string()),
-                ipv6_address: ipv6_of(attachment)
-                    .map(|ipv6| ipv6.ipv6_of(attachment.address).to_string()),
-                ..EndpointIpamConfig::default()
-            };
-            let endpoint = EndpointSettings {
-                ipam_config: Some(ipam),
-                ..EndpointSettings::default()
-            };
             let request = NetworkConnectRequest {
                 container: container.to_owned(),
-                endpoint_config: Some(endpoint),
+                endpoint_config: Some(endpoint_settings(attachment)),
             };
             let connected = self.docker.connect_network(&network.name, request).await;
             connected.map_err(|error| failed("failed to connect container to a network", error))?;
         }
+
         if plan.is_isolated || egress.is_some() {
             let request = NetworkDisconnectRequest {
                 container: container.to_owned(),
@@ -81,6 +73,7 @@ impl DockerDriver {
             disconnected
                 .map_err(|error| failed("failed to disconnect container from the bridge", error))?;
         }
+
         let Some(egress) = egress else { return Ok(()) };
         self.config
             .overlay
@@ -91,45 +84,48 @@ impl DockerDriver {
             })
     }
 
-    /// Separates a running container from others on the engine's bridge, and connects it with the router directly. It
-    /// stays as the engine has connected it if that fails, as with an engine that is reached over TCP.
+    /// Isolates a running container from others on the engine's bridge, and connects it directly to the router. If that
+    /// fails, as it does with an engine that is reached over TCP, the container stays as the engine connected it.
     pub(super) async fn connect_directly(
         &self,
         task: TaskId,
         inspected: &ContainerInspectResponse,
     ) {
         let is_running = inspected.state.as_ref().and_then(|state| state.running) == Some(true);
-        let Some(settings) = inspected.network_settings.as_ref().filter(|_| is_running) else {
+        if !is_running {
+            return;
+        }
+        let Some(settings) = &inspected.network_settings else {
             return;
         };
-        let names = || settings.networks.iter().flat_map(HashMap::keys);
-        let is_in = |network: NodeNetwork| names().any(|name| name == network.name());
-        let Some(path) = settings
-            .sandbox_key
-            .as_ref()
-            .filter(|_| !is_in(NodeNetwork::Host))
-        else {
+        if network_names(settings).any(|name| name == NodeNetwork::Host.name()) {
+            return;
+        }
+        let Some(path) = &settings.sandbox_key else {
             return;
         };
+
         let connected = async {
             let namespace = self.open_in_engine(path, OFlags::RDONLY).await?;
             isolate(&namespace).await?;
-            if let Some(egress) = self
-                .container_egress(inspected)
-                .await
-                .map_err(io::Error::other)?
-            {
+
+            let egress = self.container_egress(inspected).await;
+            if let Some(egress) = egress.map_err(io::Error::other)? {
                 self.config.overlay.add_egress(task, egress).await?;
             }
-            let is_attached = names().any(|name| is_cluster_network(name));
-            if is_attached {
+
+            if network_names(settings).any(is_cluster_network) {
                 self.config.overlay.take_over(task, namespace).await
             } else {
                 Ok(())
             }
         };
         if let Err(error) = connected.await {
-            tracing::debug!(%task, %error, "failed to connect a container directly to the router; it stays on its bridges");
+            tracing::debug!(
+                %task,
+                %error,
+                "failed to connect a container directly to the router; it stays on its bridges"
+            );
         }
     }
 
@@ -139,20 +135,16 @@ impl DockerDriver {
         let socket = host
             .strip_prefix("unix://")
             .ok_or(io::ErrorKind::Unsupported)?;
-        let engine = UnixStream::connect(socket)
+        let engine_pid = UnixStream::connect(socket)
             .await?
             .peer_cred()?
             .pid()
             .ok_or(io::ErrorKind::NotFound)?;
-        let root = File::open(format!("/proc/{engine}/root"))?;
-        Ok(openat2(
-            root,
-            path,
-            flags | OFlags::CLOEXEC,
-            Mode::empty(),
-            ResolveFlags::IN_ROOT,
-        )?
-        .into())
+
+        let root = File::open(format!("/proc/{engine_pid}/root"))?;
+        let flags = flags | OFlags::CLOEXEC;
+        let file = openat2(root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT)?;
+        Ok(file.into())
     }
 
     /// Creates a network's bridge if it is missing, and connects it to this node's router.
@@ -163,6 +155,7 @@ impl DockerDriver {
         let network = self.select_network(attachment).await?;
         let bridge = bridge::name(attachment.network, attachment.subnet);
         self.create_network(attachment, &network, &bridge).await?;
+
         let connected = self
             .config
             .overlay
@@ -186,7 +179,8 @@ impl DockerDriver {
             name: internal,
             has_egress: false,
         };
-        // The engine prefers networks with IPv6, whatever their names are: users' own containers would lose their
+
+        // The engine prefers networks with IPv6 regardless of their names, so standalone containers would lose their
         // published ports.
         if attachment.is_internal
             || ipv6_of(attachment).is_some()
@@ -194,55 +188,99 @@ impl DockerDriver {
         {
             return Ok(internal);
         }
+
         if self.has_network(&internal.name).await? {
-            // The engine would also remove a network whose containers are created but not started.
-            let filters = HashMap::from([("network", vec![internal.name.clone()])]);
-            let options = ListContainersOptionsBuilder::new()
-                .all(true)
-                .filters(&filters)
-                .build();
-            let containers = self.docker.list_containers(Some(options)).await;
-            if !containers
-                .map_err(|error| failed("failed to list containers", error))?
-                .is_empty()
-            {
+            // The engine would not refuse to remove a network whose containers are created but not started.
+            if self.has_containers(&internal.name).await? {
                 return Ok(internal);
             }
+
+            tracing::debug!(network = %internal.name, "replacing an unused bridge that has no egress");
             let removed = self.docker.remove_network(&internal.name).await;
             removed.map_err(|error| failed("failed to replace a network's bridge", error))?;
         }
+
         Ok(EngineNetwork {
             name: routed,
             has_egress: true,
         })
     }
 
+    /// Reports whether any container, running or not, is connected to a network of the engine.
+    async fn has_containers(&self, network: &str) -> Result<bool, DriverError> {
+        let filters = HashMap::from([("network", vec![network])]);
+        let options = ListContainersOptionsBuilder::new()
+            .all(true)
+            .filters(&filters)
+            .build();
+
+        let containers = self
+            .docker
+            .list_containers(Some(options))
+            .await
+            .map_err(|error| failed("failed to list containers", error))?;
+        Ok(!containers.is_empty())
+    }
+
     async fn create_network(
         &self,
         attachment: &Attachment,
-        EngineNetwork { name, has_egress }: &EngineNetwork,
+        network: &EngineNetwork,
         bridge: &str,
     ) -> Result<(), DriverError> {
-        let block = |subnet: String, gateway: String| IpamConfig {
-            subnet: Some(subnet),
-            gateway: Some(gateway),
-            ..IpamConfig::default()
-        };
-        let ipv6 = ipv6_of(attachment).map(|ipv6| {
-            // The engine gives the gateway's address to the machine, where no container looks for it: see
+        let name = &network.name;
+        let request = self.network_request(attachment, network, bridge);
+        if self.has_network(name).await? {
+            return Ok(());
+        }
+
+        if request.enable_ipv6 == Some(true)
+            && let Err(error) = keep_router_advertisements()
+        {
+            tracing::warn!(
+                %error,
+                "failed to keep accepting router advertisements; check this machine's IPv6 default route"
+            );
+        }
+
+        let mut created = self.docker.create_network(request.clone()).await;
+        if created.is_err() && !self.has_network(name).await? {
+            // The subnet may still belong to a network that the cluster no longer has, or to a cluster that this node
+            // left while the engine was down. Remove only overlapping bridges, because the engine would not refuse to
+            // remove one whose containers are created but not started.
+            tracing::debug!(network = %name, "failed to create a bridge; removing overlapping ones and retrying");
+            let mut bridges = self.networks_with_label(LABEL_CLUSTER.to_owned()).await?;
+            bridges.retain(|bridge| overlaps(bridge, attachment.subnet));
+            self.remove_bridges(bridges).await;
+            created = self.docker.create_network(request).await;
+        }
+
+        match created {
+            Err(error) if !self.has_network(name).await? => {
+                Err(self.explain_conflict(attachment, error).await)
+            }
+            // Another task, or another node that shares this engine, may have created it first.
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Returns the request that creates `network` with `bridge` as its interface name.
+    fn network_request(
+        &self,
+        attachment: &Attachment,
+        network: &EngineNetwork,
+        bridge: &str,
+    ) -> NetworkCreateRequest {
+        let mut blocks = vec![ipam_config(attachment.subnet, attachment.gateway)];
+        let mut enable_ipv6 = None;
+        if let Some(ipv6) = ipv6_of(attachment) {
+            // The engine assigns the gateway's address to the host, where no container looks for it: see
             // `overlay::bridge`.
-            block(
-                ipv6.map_subnet(attachment.subnet).to_string(),
-                ipv6.ipv6_of(attachment.gateway).to_string(),
-            )
-        });
-        let enable_ipv6 = ipv6.as_ref().map(|_| true);
-        let blocks = [block(
-            attachment.subnet.to_string(),
-            attachment.gateway.to_string(),
-        )]
-        .into_iter()
-        .chain(ipv6);
+            let subnet = ipv6.map_subnet(attachment.subnet);
+            blocks.push(ipam_config(subnet, ipv6.ipv6_of(attachment.gateway)));
+            enable_ipv6 = Some(true);
+        }
+
         let options = [
             (
                 "com.docker.network.bridge.enable_ip_masquerade",
@@ -252,59 +290,30 @@ impl DockerDriver {
             ("com.docker.network.bridge.name", bridge.to_owned()),
             ("com.docker.network.driver.mtu", attachment.mtu.to_string()),
         ];
-        let labels = self
-            .config
-            .cluster
-            .map(|cluster| (LABEL_CLUSTER.to_owned(), cluster.to_string()));
-        let labels = labels
-            .into_iter()
-            .chain([(LABEL_NETWORK.to_owned(), attachment.network.to_string())]);
-        let request = NetworkCreateRequest {
-            name: name.clone(),
+
+        let mut labels = HashMap::new();
+        if let Some(cluster) = self.config.cluster {
+            labels.insert(LABEL_CLUSTER.to_owned(), cluster.to_string());
+        }
+        labels.insert(LABEL_NETWORK.to_owned(), attachment.network.to_string());
+
+        NetworkCreateRequest {
+            name: network.name.clone(),
             driver: Some(NodeNetwork::Bridge.name().to_owned()),
-            internal: Some(!has_egress),
+            internal: Some(!network.has_egress),
             enable_ipv6,
             ipam: Some(Ipam {
-                config: Some(blocks.collect()),
+                config: Some(blocks),
                 ..Ipam::default()
             }),
             options: Some(options.map(|(key, value)| (key.to_owned(), value)).into()),
-            labels: Some(labels.collect()),
+            labels: Some(labels),
             ..NetworkCreateRequest::default()
-        };
-        if self.has_network(name).await? {
-            return Ok(());
-        }
-        if enable_ipv6 == Some(true)
-            && let Err(error) = keep_router_advertisements()
-        {
-            tracing::warn!(%error, "failed to keep accepting router advertisements; check this machine's IPv6 default route");
-        }
-        let mut created = self.docker.create_network(request.clone()).await;
-        if created.is_err() && !self.has_network(name).await? {
-            // The addresses may be those of a network that the cluster no longer has, or of a cluster that this node
-            // has left while the engine was down. Only such networks are removed: the engine would also remove those
-            // whose containers are created but not started.
-            let bridges = self.networks_with_label(LABEL_CLUSTER.to_owned()).await?;
-            self.remove_bridges(
-                bridges
-                    .into_iter()
-                    .filter(|bridge| overlaps(bridge, attachment.subnet)),
-            )
-            .await;
-            created = self.docker.create_network(request).await;
-        }
-        match created {
-            Err(error) if !self.has_network(name).await? => {
-                Err(self.explain_conflict(attachment, error).await)
-            }
-            // Another task, or another node of this engine, may have created it first.
-            Ok(_) | Err(_) => Ok(()),
         }
     }
 
-    /// Returns why a bridge could not be created. Names the network of the engine that has its addresses, which the
-    /// engine does not.
+    /// Returns the error for a bridge that could not be created. Unlike the engine's error, it names the network whose
+    /// subnet overlaps.
     async fn explain_conflict(&self, attachment: &Attachment, error: Error) -> DriverError {
         let name = &attachment.name;
         let networks = self.docker.list_networks(None).await.unwrap_or_default();
@@ -312,10 +321,11 @@ impl DockerDriver {
             .into_iter()
             .find(|other| overlaps(other, attachment.subnet))
             .and_then(|other| other.name);
+
         match other {
             Some(other) => DriverError::Refused(format!(
-                "failed to create a bridge for the network {name}: {}; the engine's network {other} has addresses of {}: remove it with \
-                 'docker network rm {other}'",
+                "failed to create a bridge for the network {name}: {}; the engine's network {other} has addresses of \
+                 {}: remove it with 'docker network rm {other}'",
                 message(error),
                 attachment.subnet
             )),
@@ -326,7 +336,7 @@ impl DockerDriver {
         }
     }
 
-    /// Lists the cluster's bridges of the engine.
+    /// Lists the engine's bridges that belong to the cluster.
     pub(super) async fn bridges(&self) -> Result<Vec<Network>, DriverError> {
         match self.config.cluster {
             Some(cluster) => {
@@ -362,7 +372,7 @@ impl DockerDriver {
     }
 
     /// Removes bridges. Those of running containers stay, because other nodes may share the engine.
-    async fn remove_bridges(&self, bridges: impl IntoIterator<Item = Network>) {
+    async fn remove_bridges(&self, bridges: Vec<Network>) {
         for name in bridges.into_iter().filter_map(|network| network.name) {
             if let Err(error) = self.docker.remove_network(&name).await {
                 tracing::info!(name, %error, "failed to remove the Docker bridge of an overlay network");
@@ -371,23 +381,55 @@ impl DockerDriver {
     }
 }
 
-/// Makes this machine accept router advertisements even when it forwards IPv6. The engine turns on forwarding with its
-/// first network that has IPv6, and the machine would lose its default route. Source: Linux,
+/// Returns the endpoint settings that give a container its addresses in a network.
+fn endpoint_settings(attachment: &Attachment) -> EndpointSettings {
+    let ipv6_address = ipv6_of(attachment).map(|ipv6| ipv6.ipv6_of(attachment.address));
+    let ipam = EndpointIpamConfig {
+        ipv4_address: Some(attachment.address.to_string()),
+        ipv6_address: ipv6_address.map(|address| address.to_string()),
+        ..EndpointIpamConfig::default()
+    };
+
+    EndpointSettings {
+        ipam_config: Some(ipam),
+        ..EndpointSettings::default()
+    }
+}
+
+fn ipam_config(subnet: impl ToString, gateway: impl ToString) -> IpamConfig {
+    IpamConfig {
+        subnet: Some(subnet.to_string()),
+        gateway: Some(gateway.to_string()),
+        ..IpamConfig::default()
+    }
+}
+
+/// Returns the names of the networks that a container is connected to.
+fn network_names(settings: &NetworkSettings) -> impl Iterator<Item = &str> {
+    let names = settings.networks.iter().flat_map(HashMap::keys);
+    names.map(String::as_str)
+}
+
+/// Makes this machine accept router advertisements even when it forwards IPv6. The engine enables forwarding with its
+/// first IPv6 network, which would otherwise cost the machine its default route. Source: Linux,
 /// `Documentation/networking/ip-sysctl.rst`, `accept_ra`.
 fn keep_router_advertisements() -> io::Result<()> {
     const SETTINGS: &str = "/proc/sys/net/ipv6/conf";
     if fs::read_to_string(format!("{SETTINGS}/all/forwarding"))?.trim() != "0" {
-        return Ok(()); // the operator who turned on forwarding has decided on this, too
+        return Ok(()); // the operator enabled forwarding, and so has decided on `accept_ra` too
     }
+
     for entry in fs::read_dir(SETTINGS)? {
         let interface = entry?;
+        // Change only existing interfaces. Future ones may belong to containers, whose advertisements must be ignored.
+        let name = interface.file_name();
+        if name == "all" || name == "default" {
+            continue;
+        }
+
+        // The read fails if the interface has been removed in the meantime.
         let setting = interface.path().join("accept_ra");
-        // Future interfaces may be those of containers, whose advertisements must be ignored. An interface that is gone
-        // has no setting.
-        let exists = !["all", "default"]
-            .map(Into::into)
-            .contains(&interface.file_name());
-        if exists && fs::read_to_string(&setting).is_ok_and(|value| value.trim() == "1") {
+        if fs::read_to_string(&setting).is_ok_and(|value| value.trim() == "1") {
             fs::write(&setting, "2")?;
         }
     }
@@ -395,25 +437,21 @@ fn keep_router_advertisements() -> io::Result<()> {
 }
 
 fn overlaps(network: &Network, addresses: Subnet) -> bool {
-    let mut blocks = network.ipam.iter().flat_map(|ipam| &ipam.config).flatten();
-    blocks.any(|block| {
-        block
-            .subnet
-            .as_ref()
-            .and_then(|subnet| subnet.parse().ok())
-            .is_some_and(|subnet: Subnet| subnet.overlaps(addresses))
-    })
+    let blocks = network.ipam.iter().flat_map(|ipam| &ipam.config).flatten();
+    blocks
+        .filter_map(|block| block.subnet.as_ref()?.parse().ok())
+        .any(|subnet: Subnet| subnet.overlaps(addresses))
 }
 
 /// The engine's network that backs an overlay network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EngineNetwork {
     pub name: String,
-    /// True if containers have their default route there, which leads them to the node's router.
+    /// True if containers have their default route in this network, through the node's router.
     pub has_egress: bool,
 }
 
-/// A part of all names that [`engine_names`] returns.
+/// A substring of every name that [`engine_names`] returns.
 pub const NETWORK_NAME_PREFIX: &str = "shoal-";
 
 /// Prefix of the networks with egress. The engine gives a container's default route and published ports to its network
@@ -423,10 +461,8 @@ const SORT_LAST_PREFIX: &str = "zz-";
 /// Returns the two possible names of the engine's network for a subnet: with egress, and without. Nodes that share an
 /// engine share the network.
 pub fn engine_names(network: ObjectId, name: &str, subnet: Subnet) -> [String; 2] {
-    let internal = format!(
-        "{NETWORK_NAME_PREFIX}{name}-{}",
-        &kernel::digest(&format!("{network} {subnet}"))[..8]
-    );
+    let digest = kernel::digest(&format!("{network} {subnet}"));
+    let internal = format!("{NETWORK_NAME_PREFIX}{name}-{}", &digest[..8]);
     [format!("{SORT_LAST_PREFIX}{internal}"), internal]
 }
 

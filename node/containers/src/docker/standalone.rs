@@ -1,15 +1,15 @@
 //! Standalone containers of Docker Engine that are attached to overlay networks.
 //!
-//! The engine stores everything about them: a container's endpoint has its address and, as an option, the node that
-//! assigned it. So a daemon finds all of them after a restart, and nothing is left over when a container is removed,
-//! even without shoal.
+//! The engine stores all their state: a container's endpoint holds its address and, as a driver option, the node that
+//! assigned it. A restarted daemon therefore finds all of them, and nothing is left behind when a container is removed,
+//! even if shoal is not involved.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::Ipv4Addr;
 
 use async_trait::async_trait;
 use bollard::models::{
-    ContainerInspectResponse, EndpointSettings, Network, NetworkDisconnectRequest,
+    ContainerInspectResponse, ContainerSummary, EndpointSettings, Network, NetworkDisconnectRequest,
 };
 use bollard::query_parameters::{EventsOptionsBuilder, ListContainersOptionsBuilder};
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
@@ -22,24 +22,19 @@ use super::{DockerDriver, INSPECT_CONCURRENCY, failed, status};
 use crate::driver::DriverError;
 use crate::driver::standalone::StandaloneContainers;
 
-/// Length of the identifier prefix by which other containers find a container. Source: Docker.
+/// Length of the ID prefix under which other containers can resolve a container. Source: Docker.
 const SHORT_ID_CHARS: usize = 12;
 
 /// Events of the engine that can change the list of containers or their names.
 const EVENTS: [&str; 5] = ["create", "destroy", "rename", "connect", "disconnect"];
 
-/// The cluster's bridges by the engine's names, with their networks and gateways.
+/// The network ID and gateway of each of the cluster's bridges, keyed by its name in the engine.
 type Bridges = BTreeMap<String, (ObjectId, Option<Ipv4Addr>)>;
 
 #[async_trait]
 impl StandaloneContainers for DockerDriver {
     async fn standalone(&self) -> Result<BTreeMap<TaskId, Standalone>, DriverError> {
-        let bridges: Bridges = self
-            .bridges()
-            .await?
-            .into_iter()
-            .filter_map(bridge)
-            .collect();
+        let bridges = self.bridges_by_name().await?;
         let inspected = self.inspect_standalone(&bridges).await?;
         Ok(inspected
             .iter()
@@ -53,6 +48,7 @@ impl StandaloneContainers for DockerDriver {
             ("event", EVENTS.to_vec()),
         ]);
         let options = EventsOptionsBuilder::new().filters(&filters).build();
+
         let events = self.long_timeout.events(Some(options));
         events
             .take_while(|event| std::future::ready(event.is_ok()))
@@ -67,24 +63,24 @@ impl StandaloneContainers for DockerDriver {
 }
 
 impl DockerDriver {
-    /// Disconnects users' containers from the cluster's networks. The containers continue to run.
+    async fn bridges_by_name(&self) -> Result<Bridges, DriverError> {
+        let networks = self.bridges().await?;
+        Ok(networks.into_iter().filter_map(bridge).collect())
+    }
+
+    /// Disconnects standalone containers from the cluster's networks. The containers keep running.
     pub(super) async fn disconnect_standalone(&self) -> Result<(), DriverError> {
-        let bridges: Bridges = self
-            .bridges()
-            .await?
-            .into_iter()
-            .filter_map(bridge)
-            .collect();
+        let bridges = self.bridges_by_name().await?;
+
         for container in self.inspect_standalone(&bridges).await? {
-            for network in
-                endpoints(&container, &bridges, self.config.node).map(|(network, ..)| network)
-            {
+            for (network, ..) in endpoints(&container, &bridges, self.config.node) {
                 let id = container.id.clone().unwrap_or_default();
                 tracing::info!(
                     container = id,
                     network,
                     "disconnecting a container from a network because this node leaves the cluster"
                 );
+
                 let request = NetworkDisconnectRequest {
                     container: id,
                     force: Some(true),
@@ -105,6 +101,7 @@ impl DockerDriver {
         if bridges.is_empty() {
             return Ok(Vec::new()); // with an empty filter the engine would list all
         }
+
         let filters = HashMap::from([("network", bridges.keys().cloned().collect::<Vec<_>>())]);
         let options = ListContainersOptionsBuilder::new()
             .all(true)
@@ -115,24 +112,34 @@ impl DockerDriver {
             .list_containers(Some(options))
             .await
             .map_err(|error| failed("failed to list containers", error))?;
-        let is_task = |labels: &HashMap<String, String>| labels.contains_key(LABEL_TASK);
-        let listed = listed
+
+        let ids = listed
             .into_iter()
-            .filter(|summary| !summary.labels.as_ref().is_some_and(is_task));
-        let inspected: Vec<Option<ContainerInspectResponse>> =
-            stream::iter(listed.filter_map(|summary| summary.id))
-                .map(|id| async move {
-                    match self.docker.inspect_container(&id, None).await {
-                        Ok(inspected) => Ok(Some(inspected)),
-                        Err(error) if status(&error) == Some(404) => Ok(None), // removed meanwhile
-                        Err(error) => Err(failed("failed to inspect container", error)),
-                    }
-                })
-                .buffer_unordered(INSPECT_CONCURRENCY)
-                .try_collect()
-                .await?;
+            .filter(|summary| !is_task(summary))
+            .filter_map(|summary| summary.id);
+        let inspected: Vec<Option<ContainerInspectResponse>> = stream::iter(ids)
+            .map(|id| self.inspect_if_exists(id))
+            .buffer_unordered(INSPECT_CONCURRENCY)
+            .try_collect()
+            .await?;
         Ok(inspected.into_iter().flatten().collect())
     }
+
+    async fn inspect_if_exists(
+        &self,
+        id: String,
+    ) -> Result<Option<ContainerInspectResponse>, DriverError> {
+        match self.docker.inspect_container(&id, None).await {
+            Ok(inspected) => Ok(Some(inspected)),
+            Err(error) if status(&error) == Some(404) => Ok(None), // removed meanwhile
+            Err(error) => Err(failed("failed to inspect container", error)),
+        }
+    }
+}
+
+fn is_task(container: &ContainerSummary) -> bool {
+    let labels = container.labels.as_ref();
+    labels.is_some_and(|labels| labels.contains_key(LABEL_TASK))
 }
 
 fn bridge(network: Network) -> Option<(String, (ObjectId, Option<Ipv4Addr>))> {
@@ -143,31 +150,32 @@ fn bridge(network: Network) -> Option<(String, (ObjectId, Option<Ipv4Addr>))> {
     Some((network.name?, (id, gateway)))
 }
 
-/// Returns the endpoints of a container in networks of the cluster that this node has assigned.
+/// Returns all endpoints of a container, each with the name of its network.
+fn all_endpoints(
+    container: &ContainerInspectResponse,
+) -> impl Iterator<Item = (&String, &EndpointSettings)> {
+    let settings = container.network_settings.as_ref();
+    let networks = settings.and_then(|settings| settings.networks.as_ref());
+    networks.into_iter().flatten()
+}
+
+/// Returns a container's endpoints in the cluster's networks whose addresses this node assigned.
 fn endpoints<'a>(
     container: &'a ContainerInspectResponse,
     bridges: &'a Bridges,
     node: NodeId,
 ) -> impl Iterator<Item = (&'a str, ObjectId, Ipv4Addr, &'a EndpointSettings)> {
-    let networks = container
-        .network_settings
-        .as_ref()
-        .and_then(|settings| settings.networks.as_ref());
-    networks
-        .into_iter()
-        .flatten()
-        .filter_map(move |(name, endpoint)| {
-            let (id, _) = bridges.get(name)?;
-            let assigned_by = endpoint.driver_opts.as_ref()?.get(LABEL_NODE)?.parse().ok();
-            let address = endpoint
-                .ipam_config
-                .as_ref()?
-                .ipv4_address
-                .as_ref()?
-                .parse()
-                .ok()?;
-            (assigned_by == Some(node)).then_some((name.as_str(), *id, address, endpoint))
-        })
+    all_endpoints(container).filter_map(move |(name, endpoint)| {
+        let (id, _) = bridges.get(name)?;
+        let assigned_by = endpoint.driver_opts.as_ref()?.get(LABEL_NODE)?.parse().ok();
+        if assigned_by != Some(node) {
+            return None;
+        }
+
+        let ipam = endpoint.ipam_config.as_ref()?;
+        let address = ipam.ipv4_address.as_ref()?.parse().ok()?;
+        Some((name.as_str(), *id, address, endpoint))
+    })
 }
 
 fn standalone(
@@ -176,76 +184,69 @@ fn standalone(
     node: NodeId,
 ) -> Option<(TaskId, Standalone)> {
     let id = container.id.as_ref()?;
+    let short_id = id.get(..SHORT_ID_CHARS)?;
+    let task = TaskId(u128::from_str_radix(id.get(..32)?, 16).ok()?);
     let is_running = container.state.as_ref().and_then(|state| state.running) == Some(true);
     let name = container
         .name
         .as_deref()
         .unwrap_or_default()
         .trim_start_matches('/');
-    let attachment =
-        |(_, network, address, endpoint): (&str, ObjectId, Ipv4Addr, &EndpointSettings)| {
-            let mut names = vec![name.to_owned(), id.get(..SHORT_ID_CHARS)?.to_owned()];
-            for alias in endpoint.aliases.iter().flatten() {
-                if !names.contains(alias) {
-                    names.push(alias.clone());
-                }
-            }
-            Some((
-                network,
-                StandaloneEndpoint {
-                    address,
-                    names: if is_running { names } else { Vec::new() },
-                },
-            ))
+
+    let mut by_network = BTreeMap::new();
+    for (_, network, address, endpoint) in endpoints(container, bridges, node) {
+        let names = if is_running {
+            dns_names(name, short_id, endpoint)
+        } else {
+            Vec::new()
         };
-    let places: BTreeMap<_, _> = endpoints(container, bridges, node)
-        .filter_map(attachment)
-        .collect();
-    let task = TaskId(u128::from_str_radix(id.get(..32)?, 16).ok()?);
-    (!places.is_empty()).then(|| {
-        (
-            task,
-            Standalone {
-                endpoints: places,
-                servers: upstream_servers(container, bridges),
-            },
-        )
-    })
+        by_network.insert(network, StandaloneEndpoint { address, names });
+    }
+    if by_network.is_empty() {
+        return None;
+    }
+
+    let standalone = Standalone {
+        endpoints: by_network,
+        servers: upstream_servers(container, bridges),
+    };
+    Some((task, standalone))
 }
 
-/// Returns the upstream DNS servers: those that the user set, without the networks' gateways. `None` means the
-/// machine's.
+/// Returns the names that resolve to an endpoint: the container's name, its short ID and the endpoint's aliases.
+fn dns_names(name: &str, short_id: &str, endpoint: &EndpointSettings) -> Vec<String> {
+    let mut names = vec![name.to_owned(), short_id.to_owned()];
+    for alias in endpoint.aliases.iter().flatten() {
+        if !names.contains(alias) {
+            names.push(alias.clone());
+        }
+    }
+    names
+}
+
+/// Returns the upstream DNS servers that the user configured, excluding the networks' gateways. `None` means the host's
+/// servers.
 fn upstream_servers(
     container: &ContainerInspectResponse,
     bridges: &Bridges,
 ) -> Option<Vec<String>> {
-    let networks = container
-        .network_settings
-        .as_ref()
-        .and_then(|settings| settings.networks.as_ref());
-    if networks
-        .into_iter()
-        .flatten()
-        .all(|(name, _)| bridges.contains_key(name))
-    {
-        return Some(Vec::new()); // it reaches no other network
+    if all_endpoints(container).all(|(name, _)| bridges.contains_key(name)) {
+        return Some(Vec::new()); // the container is in no network outside the cluster
     }
-    let is_gateway = |server: &str| {
-        bridges
-            .values()
-            .any(|(_, gateway)| server.parse().ok() == *gateway)
-    };
-    let named = container
-        .host_config
-        .as_ref()
-        .and_then(|config| config.dns.as_ref())
-        .into_iter()
-        .flatten();
-    let named: Vec<String> = named
-        .filter(|server| !is_gateway(server))
+
+    let configured = container.host_config.as_ref()?.dns.as_ref()?;
+    let servers: Vec<String> = configured
+        .iter()
+        .filter(|server| !is_gateway(server, bridges))
         .cloned()
         .collect();
-    (!named.is_empty()).then_some(named)
+    (!servers.is_empty()).then_some(servers)
+}
+
+fn is_gateway(server: &str, bridges: &Bridges) -> bool {
+    bridges
+        .values()
+        .any(|(_, gateway)| server.parse().ok() == *gateway)
 }
 
 #[cfg(test)]

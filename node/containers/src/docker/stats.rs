@@ -16,15 +16,15 @@ pub(super) async fn sample(docker: &Docker, id: &str) -> Result<ContainerStats, 
         .one_shot(true)
         .build();
     let response = std::pin::pin!(docker.stats(id, Some(options))).next().await;
-    let no_response = || DriverError::Failed {
-        what: what.to_owned(),
-        source: "the engine sent no response".into(),
+    let Some(response) = response else {
+        return Err(DriverError::Failed {
+            what: what.to_owned(),
+            source: "the engine sent no response".into(),
+        });
     };
-    let mut stats = response
-        .ok_or_else(no_response)?
-        .map_err(|error| failed(what, error))?;
+    let mut stats = response.map_err(|error| failed(what, error))?;
 
-    // Docker Engine 28 leaves this out of a single sample.
+    // Docker Engine 28 omits the ID from a one-shot sample.
     stats.id = Some(id.to_owned());
     let stats = serde_json::to_value(stats).and_then(serde_json::from_value);
     stats.map_err(|error| DriverError::Failed {

@@ -8,6 +8,7 @@ use bollard::models::{ContainerSummary, ContainerSummaryStateEnum, Volume, Volum
 use bollard::query_parameters::{
     ListContainersOptionsBuilder, ListVolumesOptions, RemoveVolumeOptionsBuilder,
 };
+use shoal_control::task::ContainerPlan;
 use shoal_control::task::plan::LABEL_TASK;
 use shoal_protocol::WallTime;
 
@@ -18,7 +19,7 @@ use crate::driver::volumes::{
 };
 use crate::embedded::cgroup;
 
-/// Length of the names that the engine generates for volumes of a single container.
+/// Length of the names that the engine generates for anonymous volumes.
 const ANONYMOUS_NAME_CHARS: usize = 64;
 
 pub(super) struct EngineVolumes(pub(super) Docker);
@@ -31,19 +32,19 @@ impl Volumes for EngineVolumes {
             .map_err(|error| failed("failed to list volumes", error))?
             .volumes
             .unwrap_or_default();
+
         let mut volumes: Vec<VolumeInfo> = listed.into_iter().filter(is_named).map(info).collect();
         volumes.sort_by(|one, other| one.name.cmp(&other.name));
-        if sizes {
-            let count = move || volumes.into_iter().map(with_size).collect();
-            volumes =
-                tokio::task::spawn_blocking(count)
-                    .await
-                    .map_err(|error| DriverError::Failed {
-                        what: "failed to add up the sizes of volumes".to_owned(),
-                        source: error.into(),
-                    })?;
+        if !sizes {
+            return Ok(volumes);
         }
-        Ok(volumes)
+
+        tokio::task::spawn_blocking(move || volumes.into_iter().map(with_size).collect())
+            .await
+            .map_err(|error| DriverError::Failed {
+                what: "failed to add up the sizes of volumes".to_owned(),
+                source: error.into(),
+            })
     }
 
     async fn create_volume(
@@ -57,6 +58,7 @@ impl Volumes for EngineVolumes {
             driver_opts: Some(settings.options.clone().into_iter().collect()),
             ..VolumeCreateRequest::default()
         };
+
         let created = self.0.create_volume(request).await;
         created.map(info).map_err(|error| match status(&error) {
             Some(400) => DriverError::Invalid(message(error)),
@@ -66,22 +68,21 @@ impl Volumes for EngineVolumes {
 
     async fn remove_volume(&self, name: &str) -> Result<VolumeRemoval, DriverError> {
         let options = RemoveVolumeOptionsBuilder::new().build();
-        match self.0.remove_volume(name, Some(options)).await {
-            Ok(()) => Ok(VolumeRemoval::Removed),
-            Err(error) => match status(&error) {
-                Some(404) => Ok(VolumeRemoval::Missing),
-                Some(409) => {
-                    let users = self
-                        .volume_users()
-                        .await?
-                        .into_iter()
-                        .filter(|user| user.volumes.contains(name));
-                    Ok(VolumeRemoval::InUse(
-                        users.map(|user| user.container).collect(),
-                    ))
-                }
-                Some(_) | None => Err(failed("failed to remove the volume", error)),
-            },
+        let Err(error) = self.0.remove_volume(name, Some(options)).await else {
+            return Ok(VolumeRemoval::Removed);
+        };
+
+        match status(&error) {
+            Some(404) => Ok(VolumeRemoval::Missing),
+            Some(409) => {
+                let users = self.volume_users().await?;
+                let containers = users
+                    .into_iter()
+                    .filter(|user| user.volumes.contains(name))
+                    .map(|user| user.container);
+                Ok(VolumeRemoval::InUse(containers.collect()))
+            }
+            Some(_) | None => Err(failed("failed to remove the volume", error)),
         }
     }
 
@@ -114,36 +115,40 @@ impl Volumes for EngineVolumes {
         Ok(writers)
     }
 
-    // The engine's own pause has no deadline, and would need the engine for the thaw.
+    // The engine's own pause is not used: it has no deadline, and thawing would depend on the engine.
     async fn writer_cgroups(&self, volumes: &BTreeSet<String>) -> Result<Vec<String>, DriverError> {
+        let options = ListContainersOptionsBuilder::new().build();
         let containers = self
             .0
-            .list_containers(Some(ListContainersOptionsBuilder::new().build()))
-            .await;
-        let writes = |container: &ContainerSummary| {
-            use ContainerSummaryStateEnum::{PAUSED, RUNNING};
-            matches!(container.state, Some(RUNNING | PAUSED))
-                && !written_volumes(container).is_disjoint(volumes)
-        };
-        let find = |id: String| {
-            let text = || {
-                format!(
-                    "container {id} has just ended, or shoald does not see the cgroups of the engine"
-                )
-            };
-            cgroup::find_by_name(&id).ok_or_else(|| DriverError::Refused(text()))
-        };
-        let containers = containers.map_err(|error| failed("failed to list containers", error))?;
+            .list_containers(Some(options))
+            .await
+            .map_err(|error| failed("failed to list containers", error))?;
+
         containers
             .into_iter()
-            .filter(writes)
+            .filter(|container| is_writer(container, volumes))
             .filter_map(|container| container.id)
-            .map(find)
+            .map(|id| find_cgroup(&id))
             .collect()
     }
 }
 
-/// Returns true if a user has named the volume. Others are removed with their container.
+/// Reports whether a container is running or paused, and can write to one of `volumes`.
+fn is_writer(container: &ContainerSummary, volumes: &BTreeSet<String>) -> bool {
+    use ContainerSummaryStateEnum::{PAUSED, RUNNING};
+    matches!(container.state, Some(RUNNING | PAUSED))
+        && !written_volumes(container).is_disjoint(volumes)
+}
+
+fn find_cgroup(id: &str) -> Result<String, DriverError> {
+    cgroup::find_by_name(id).ok_or_else(|| {
+        DriverError::Refused(format!(
+            "container {id} has just ended, or shoald does not see the cgroups of the engine"
+        ))
+    })
+}
+
+/// Reports whether a user named the volume. Anonymous volumes are removed with their container.
 fn is_named(volume: &Volume) -> bool {
     volume.name.len() != ANONYMOUS_NAME_CHARS
         || !volume.name.bytes().all(|byte| byte.is_ascii_hexdigit())
@@ -178,6 +183,8 @@ fn written_volumes(container: &ContainerSummary) -> BTreeSet<String> {
 }
 
 fn user(container: ContainerSummary) -> VolumeUser {
+    use ContainerSummaryStateEnum::{DEAD, EXITED, REMOVING};
+
     let labels = container.labels.unwrap_or_default();
     let named = container
         .mounts
@@ -191,33 +198,26 @@ fn user(container: ContainerSummary) -> VolumeUser {
         .flatten()
         .next()
         .unwrap_or_default();
+
     VolumeUser {
         container: container.id.unwrap_or_default(),
         task: labels.get(LABEL_TASK).and_then(|task| task.parse().ok()),
         name: name.trim_start_matches('/').to_owned(),
-        has_ended: matches!(
-            container.state,
-            Some(
-                ContainerSummaryStateEnum::EXITED
-                    | ContainerSummaryStateEnum::DEAD
-                    | ContainerSummaryStateEnum::REMOVING
-            )
-        ),
+        has_ended: matches!(container.state, Some(EXITED | DEAD | REMOVING)),
         volumes,
     }
 }
 
 /// Refuses a task whose volume options differ from those of the existing volume. The engine would silently ignore them.
 pub(super) async fn check_options(
-    docker: &bollard::Docker,
-    plan: &shoal_control::task::ContainerPlan,
+    docker: &Docker,
+    plan: &ContainerPlan,
 ) -> Result<(), DriverError> {
-    for mount in plan
-        .spec
-        .mounts
-        .iter()
-        .filter(|mount| mount.is_named_volume() && !mount.needs_engine())
-    {
+    for mount in &plan.spec.mounts {
+        if !mount.is_named_volume() || mount.needs_engine() {
+            continue;
+        }
+
         let driver = mount
             .volume_options
             .as_ref()
@@ -228,19 +228,22 @@ pub(super) async fn check_options(
         else {
             continue;
         };
+
         let present = match docker.inspect_volume(&mount.source).await {
             Ok(volume) => volume.options,
-            Err(error) if super::status(&error) == Some(404) => continue,
-            Err(error) => return Err(super::failed("failed to inspect a volume", error)),
+            Err(error) if status(&error) == Some(404) => continue,
+            Err(error) => return Err(failed("failed to inspect a volume", error)),
         };
-        if present.len() != wanted.len()
-            || wanted
+
+        let has_same_options = present.len() == wanted.len()
+            && wanted
                 .iter()
-                .any(|(name, value)| present.get(name) != Some(value))
-        {
+                .all(|(name, value)| present.get(name) == Some(value));
+        if !has_same_options {
             let name = &mount.source;
             return Err(DriverError::Refused(format!(
-                "volume {name} exists with other options; give the new one another name, or remove it with 'shoal volume rm {name}'"
+                "volume {name} exists with other options; give the new one another name, or remove it with \
+                 'shoal volume rm {name}'"
             )));
         }
     }

@@ -1,7 +1,7 @@
-//! The interface between a node and what runs its containers: the [`Driver`] trait and the types that it uses.
+//! The interface between a node and its container runtime: the [`Driver`] trait and the types that it uses.
 //!
-//! A node has one driver: a Docker Engine ([`crate::docker`]), shoal's own runtime ([`crate::embedded`]) or a stand-in
-//! for tests ([`crate::fake`]). All of them pass the suite in `conformance`.
+//! A node has one driver: Docker Engine ([`crate::docker`]), shoal's own runtime ([`crate::embedded`]) or a fake for
+//! tests ([`crate::fake`]). All of them pass the test suite in `conformance`.
 
 use std::error::Error;
 use std::io;
@@ -40,11 +40,11 @@ pub mod sent_files;
 pub mod standalone;
 pub mod volumes;
 
-/// Upper bound on the text of an error, in bytes. Errors quote images, registries and engines, whose texts can be of
-/// any length.
+/// Maximum length of an error message, in bytes. Errors quote images, registries and engines, whose text can be
+/// arbitrarily long.
 const ERROR_BYTES_MAX: usize = 1024;
 
-/// A failed call of a driver. Every call may be retried.
+/// An error from a driver call. Every call may be retried.
 #[derive(Debug, thiserror::Error)]
 pub enum DriverError {
     /// The image is not on this node.
@@ -97,11 +97,11 @@ pub enum DriverError {
 pub enum ExecFailure {
     /// The program, or a path that its start needs, does not exist.
     NotFound,
-    /// Access to it was denied, or it is a directory.
+    /// Permission was denied, or the path is a directory.
     NotExecutable,
 }
 
-/// Shortens the text of an error to `ERROR_BYTES_MAX` bytes.
+/// Truncates an error message to `ERROR_BYTES_MAX` bytes.
 pub fn shortened(text: &str) -> String {
     ellipsize(text, ERROR_BYTES_MAX)
 }
@@ -180,31 +180,25 @@ fn is_full(error: &(dyn Error + 'static)) -> bool {
         })
 }
 
-/// The line that replaces output which was rotated away before a slow reader got to it.
-pub const LOG_GAP: &str = "shoal: output is missing here, as it was rotated away before it was read; raise --log-opt max-size\n";
+/// The line that replaces output that was rotated away before a slow reader reached it.
+pub const LOG_GAP: &str = "shoal: output is missing here, as it was rotated away before it was read; \
+    raise --log-opt max-size\n";
 
 /// Creates missing sources of bind mounts where the mount asks for it. Fails with Docker's message if another source is
 /// missing.
 pub fn create_bind_sources(plan: &ContainerPlan) -> Result<(), DriverError> {
-    for Mount {
-        source,
-        bind_options,
-        ..
-    } in plan
-        .spec
-        .mounts
-        .iter()
-        .filter(|mount| mount.kind == MountKind::Bind)
-    {
-        if std::fs::metadata(source).is_ok() {
+    for mount in &plan.spec.mounts {
+        let source = &mount.source;
+        if mount.kind != MountKind::Bind || std::fs::metadata(source).is_ok() {
             continue;
         }
-        if !bind_options
-            .as_ref()
-            .is_some_and(|options| options.create_mountpoint)
-        {
+
+        let options = mount.bind_options.as_ref();
+        let may_create = options.is_some_and(|options| options.create_mountpoint);
+        if !may_create {
             return Err(DriverError::Refused(missing_source_message(source)));
         }
+
         std::fs::create_dir_all(source).map_err(|error| {
             DriverError::Refused(format!(
                 "failed to create the source of a bind mount, {source}: {error}"
@@ -218,7 +212,7 @@ pub fn missing_source_message(source: &str) -> String {
     format!("invalid mount config for type \"bind\": bind source path does not exist: {source}")
 }
 
-/// The beginning of Docker's message for a device that a node lacks.
+/// The prefix of Docker's message for a device that a node lacks.
 pub const MISSING_DEVICE: &str = "error gathering device information while adding custom device";
 
 /// The exit status of a container.
@@ -241,7 +235,7 @@ pub struct HealthReport {
 /// The resources that a node offers to tasks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Capacity {
-    /// Processor time in billionths of a core.
+    /// CPU time in billionths of a core.
     pub nano_cpus: u64,
     pub memory_bytes: u64,
 }
@@ -280,7 +274,7 @@ pub struct LogLine {
 /// A selection of a task's lines of output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LogQuery {
-    /// Upper bound on the number of lines, counted from the newest; `None` means all.
+    /// Maximum number of lines, counted from the newest; `None` means all.
     pub tail: Option<usize>,
     /// Earliest time of a line; `None` means no bound.
     pub since: Option<WallTime>,
@@ -294,7 +288,7 @@ pub struct LogQuery {
 pub struct Processes {
     /// The heading of each column.
     pub titles: Vec<String>,
-    /// One row for each process, with one text for each column.
+    /// One row per process, with one string per column.
     #[serde(rename = "Processes")]
     pub rows: Vec<Vec<String>>,
 }
@@ -310,8 +304,7 @@ pub trait Driver: Send + Sync + 'static {
     /// Returns the name and version of the engine, such as `docker 20.10.24` or `embedded 0.1.0`.
     fn engine(&self) -> String;
 
-    /// Returns true if the engine opens the ports that tasks publish on their node alone. Otherwise the ingress opens
-    /// them.
+    /// Returns true if the engine opens the ports that tasks publish in host mode. Otherwise the ingress opens them.
     fn publishes_host_ports(&self) -> bool;
 
     /// Returns the containers' subnet if transparent proxying to it works. Then the ingress can connect to containers
@@ -320,22 +313,22 @@ pub trait Driver: Send + Sync + 'static {
         None
     }
 
-    /// Returns the reason if this machine keeps all containers from starting, as a text for operators.
+    /// Returns a message for operators if a problem with this machine prevents all containers from starting.
     fn host_problem(&self) -> Option<String> {
         None
     }
 
-    /// Returns a warning for each container that was set aside because its files are damaged.
+    /// Returns a warning for each container that was set aside because its files are corrupt.
     fn damage_warnings(&self) -> Vec<String> {
         Vec::new()
     }
 
-    /// Returns the part of this node's setup that has failed, and is being tried again.
+    /// Returns the part of this node's setup that has failed and is being retried.
     fn setup_failure(&self) -> Option<String> {
         None
     }
 
-    /// Returns a warning for each thing that containers cannot do because of this node's setup.
+    /// Returns a warning for each feature that containers lack because of this node's setup.
     fn limitations(&self) -> Vec<String> {
         Vec::new()
     }
@@ -351,7 +344,7 @@ pub trait Driver: Send + Sync + 'static {
     async fn has_image(&self, image: &str) -> Result<bool, DriverError>;
 
     /// Pulls an image from its registry, with the user's credentials if there are any. A failed pull leaves nothing
-    /// behind. The driver sets the time limit.
+    /// behind. The driver enforces the timeout.
     async fn pull(
         &self,
         image: &str,
@@ -359,8 +352,8 @@ pub trait Driver: Send + Sync + 'static {
         arrived: &PullProgress,
     ) -> Result<(), DriverError>;
 
-    /// Pulls an image from other nodes, if the driver can. Returns whether that worked. `pin` is a reference with a
-    /// digest, or the ID of an image, which then gets the `tag`.
+    /// Pulls an image from other nodes if the driver supports that, and reports whether it succeeded. `pin` is either a
+    /// reference with a digest or an image ID. An image that is pulled by ID is tagged with `tag`.
     async fn pull_from_peers(
         &self,
         _pin: &str,
@@ -374,20 +367,20 @@ pub trait Driver: Send + Sync + 'static {
     /// repeated call for the same task returns the same container.
     async fn prepare(&self, plan: &ContainerPlan) -> Result<String, DriverError>;
 
-    /// Checks that the program of a prepared container exists, without starting it. `volumes` are mounts that the
-    /// container will get later. Fails only if the start would fail, so a driver that cannot tell succeeds.
+    /// Checks that the executable of a prepared container exists, without starting it. `volumes` are mounts that the
+    /// container will get later. Fails only if the start would fail, so a driver that cannot check this succeeds.
     async fn find_program(&self, _task: TaskId, _volumes: &[Mount]) -> Result<(), DriverError> {
         Ok(())
     }
 
-    /// Starts a prepared container. If it runs already, returns the running container.
+    /// Starts a prepared container. If it is already running, returns the running container.
     async fn start(&self, task: TaskId) -> Result<Running, DriverError>;
 
-    /// Waits until a started container has exited. Returns at once if it has exited already.
+    /// Waits until a started container has exited. Returns immediately if it has already exited.
     async fn wait(&self, task: TaskId) -> Result<Exit, DriverError>;
 
-    /// Returns true if the sources of a container's mounts have to stay while it runs. An engine mounts them again for
-    /// each `docker cp`.
+    /// Returns true if the sources of a container's mounts must remain in place while it runs. An engine mounts them
+    /// again for each `docker cp`.
     fn needs_mount_sources(&self) -> bool {
         false
     }
@@ -398,8 +391,8 @@ pub trait Driver: Send + Sync + 'static {
     }
 
     /// Waits until the health status of a started container differs from `known`, and returns the new status. Returns
-    /// `None` at once if the container has no health check. Checks run as long as the container does, even while the
-    /// daemon is down.
+    /// `None` immediately if the container has no health check. Checks run as long as the container does, even while
+    /// the daemon is down.
     async fn health(
         &self,
         task: TaskId,
@@ -423,8 +416,8 @@ pub trait Driver: Send + Sync + 'static {
         query: LogQuery,
     ) -> Result<BoxStream<'static, Result<LogLine, DriverError>>, DriverError>;
 
-    /// Runs another program in a running container, with no more rights than the container has. Returns as soon as the
-    /// program runs. The program continues if the caller drops the result, and ends with its container.
+    /// Runs another process in a running container, with no more privileges than the container has. Returns as soon as
+    /// the process has started. It keeps running if the caller drops the result, and exits with its container.
     async fn execute(&self, task: TaskId, program: &Program) -> Result<ExecProcess, DriverError> {
         let engine = self.engine();
         let name = program.args.first();
@@ -453,12 +446,12 @@ pub trait Driver: Send + Sync + 'static {
 
     async fn images(&self) -> Result<Vec<ImageInfo>, DriverError>;
 
-    /// Removes an image by reference or identifier. Fails if a container uses it; `force` removes it also if all of
-    /// these have stopped.
+    /// Removes an image by reference or ID. Fails if a container uses it, unless `force` is set and all such containers
+    /// have stopped.
     async fn remove_image(&self, image: &str, force: bool) -> Result<RemovedImage, DriverError>;
 
     /// Removes all containers of this node and everything that the driver set up on the machine, because the node
-    /// leaves its cluster. Images stay.
+    /// is leaving its cluster. Images are kept.
     async fn close(&self) -> Result<(), DriverError>;
 
     /// Returns access to details of this driver's containers and images; `None` if an engine's own API provides them.
@@ -482,7 +475,7 @@ pub trait Driver: Send + Sync + 'static {
     }
 }
 
-/// Removes all containers that this node has for its cluster, also when one cannot be removed. Returns the first error.
+/// Removes all containers that this node has for its cluster, continuing after failures. Returns the first error.
 pub async fn remove_all(driver: &dyn Driver) -> Result<(), DriverError> {
     let mut result = Ok(());
     for found in driver.list().await? {

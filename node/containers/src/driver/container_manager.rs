@@ -1,8 +1,8 @@
 //! The interface for managing standalone containers and local networks, which `docker run` and Compose use on a node
 //! without Docker Engine.
 //!
-//! A standalone container has an identifier like a task's, by which the driver's other calls find it. No manager knows
-//! it, so its node starts it again if its policy says so.
+//! A standalone container has an ID like a task's, by which the driver's other calls find it. Managers do not know
+//! about it, so its own node restarts it according to its restart policy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -33,13 +33,13 @@ pub struct NewContainer {
     pub id: String,
     pub name: String,
     pub spec: ContainerSpec,
-    /// `Bridge` for all containers that have a network namespace with interfaces.
+    /// `Bridge` for every container that has a network namespace with interfaces.
     pub network: NodeNetwork,
     pub stop_grace: Duration,
     pub log_driver: Option<LogDriver>,
     pub limits: Limits,
     pub settings: StandaloneSettings,
-    /// Its networks; the first one has its default route.
+    /// Its networks; the first one provides the default route.
     pub endpoints: Vec<(Attachment, Endpoint)>,
 }
 
@@ -48,14 +48,14 @@ pub struct NewContainer {
 #[serde(default)]
 pub struct StandaloneSettings {
     pub restart: Restart,
-    /// True if it is removed after its exit (`--rm`).
+    /// True if the container is removed when it exits (`--rm`).
     pub removes_itself: bool,
     /// A copy of [`ContainerSpec::privileged`] for version 0.2, which reads only this field.
     pub is_privileged: bool,
     /// True if it is in the predefined network `bridge`.
     pub has_bridge: bool,
     pub ports: Vec<PortRequest>,
-    /// `Config` and `HostConfig` of its request, which clients read back.
+    /// The `Config` and `HostConfig` of the creation request, which clients read back.
     pub shown: Value,
 }
 
@@ -65,7 +65,7 @@ pub struct StandaloneSettings {
 pub enum Restart {
     #[default]
     Never,
-    /// After every exit. A container that a user has stopped starts again with the daemon.
+    /// After every exit. A container that a user has stopped is restarted when the daemon starts.
     Always,
     UnlessStopped,
     /// After an exit code other than 0, at most this many times; 0 means no limit.
@@ -80,7 +80,7 @@ pub struct PortRequest {
     pub target: u16,
     /// The node's address; `None` means all.
     pub address: Option<IpAddr>,
-    /// The range of host ports, of which it gets the first free one; 0 means an ephemeral port.
+    /// The range of host ports, of which the first free one is used; 0 means an ephemeral port.
     pub numbers: RangeInclusive<u16>,
 }
 
@@ -96,7 +96,7 @@ pub struct Endpoint {
     pub aliases: Vec<String>,
     /// The names of linked containers, by alias.
     pub links: BTreeMap<String, String>,
-    /// The number in the name of its interface.
+    /// The number in the interface's name.
     pub interface: usize,
 }
 
@@ -114,17 +114,20 @@ pub struct StandaloneRecord {
     pub anonymous: Vec<String>,
     /// True once a user has started it.
     pub was_started: bool,
-    /// True if a user has stopped it, which turns its restart policy off.
+    /// True if a user has stopped it, which disables its restart policy.
     pub is_stopped: bool,
-    /// Number of starts by its policy since a user started it.
+    /// Number of automatic restarts since a user last started it.
     pub restarts: u64,
 }
 
 impl StandaloneRecord {
-    /// Returns true if the container starts again after a run that has exited with this code.
+    /// Returns true if the container is restarted after it exits with this code.
     pub fn restarts_after(&self, code: i32) -> bool {
+        if self.is_stopped {
+            return false;
+        }
+
         match self.settings.restart {
-            _ if self.is_stopped => false,
             Restart::Never => false,
             Restart::Always | Restart::UnlessStopped => true,
             Restart::OnFailure(retries_max) => {
@@ -137,18 +140,16 @@ impl StandaloneRecord {
     pub fn published(&self) -> impl Iterator<Item = (&PortRequest, PublishedPort)> {
         let ports = self.settings.ports.iter().zip(&self.numbers);
         ports.map(|(port, number)| {
-            (
-                port,
-                PublishedPort {
-                    transport: port.transport,
-                    number: *number,
-                },
-            )
+            let published = PublishedPort {
+                transport: port.transport,
+                number: *number,
+            };
+            (port, published)
         })
     }
 }
 
-/// A network that only containers of this node are in: what Docker calls a bridge.
+/// A network that is local to this node, which Docker calls a bridge network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LocalNetwork {
     pub id: ObjectId,
@@ -213,13 +214,13 @@ pub struct LocalEvent {
     pub attributes: BTreeMap<String, String>,
 }
 
-/// Opens ports of the machine, and forwards what arrives there.
+/// Opens ports on the host and forwards their traffic.
 #[async_trait]
 pub trait HostPorts: Send + Sync {
-    /// Begins to open a port on an address, or on all. Returns false if a container or a service has it.
+    /// Starts opening a port on one address, or on all. Returns false if a container or a service already uses it.
     fn add(&self, port: PublishedPort, address: Option<IpAddr>, target: SocketAddr) -> bool;
 
-    /// Reopens the port of a container that has outlived the previous daemon, even if a service wants it by now.
+    /// Reopens the port of a container that outlived the previous daemon, even if a service has since requested it.
     fn restore(&self, port: PublishedPort, address: Option<IpAddr>, target: SocketAddr);
 
     /// Returns the result of the first attempt to open a port that was added.
@@ -237,9 +238,10 @@ pub struct DaemonHooks {
     pub ports: Box<dyn HostPorts>,
     /// Publishes an event.
     pub emit: Box<dyn Fn(LocalEvent) + Send + Sync>,
-    /// Waits until volumes may be used here, or fails with the reason. None of them moves while the result exists.
+    /// Waits until the volumes may be used on this node, or fails with the reason. None of them is moved while the
+    /// returned guard exists.
     pub admit_volumes: Box<dyn Fn(BTreeSet<String>) -> VolumeAdmission + Send + Sync>,
-    /// The node's API socket, for containers that mount an engine's.
+    /// The node's API socket, for containers that mount the Docker socket.
     pub socket: Option<PathBuf>,
 }
 
@@ -253,58 +255,58 @@ pub trait ContainerManager: Send + Sync {
     /// Creates a container, and the volumes that it names.
     async fn create(&self, new: NewContainer) -> Result<(), DriverError>;
 
-    /// Starts a container, also one that has exited. Returns false if it runs already.
+    /// Starts a container, even one that has exited. Returns false if it is already running.
     async fn start(&self, task: TaskId) -> Result<bool, DriverError>;
 
-    /// Stops a container, and turns its restart policy off. Returns false if it was not running.
+    /// Stops a container and disables its restart policy. Returns false if it was not running.
     async fn stop(&self, task: TaskId, options: &StopOptions) -> Result<bool, DriverError>;
 
-    /// Stops a container if it runs, and starts it.
+    /// Stops a container if it is running, then starts it.
     async fn restart(&self, task: TaskId, options: &StopOptions) -> Result<(), DriverError>;
 
     /// Sends a signal to a running container. SIGKILL and its stop signal count as [`ContainerManager::stop`].
     async fn kill(&self, task: TaskId, signal: &str) -> Result<(), DriverError>;
 
-    /// Removes a container, with `force` also a running one, and with `volumes` also its anonymous volumes.
+    /// Removes a container. `force` allows removing a running one, and `volumes` also removes its anonymous volumes.
     async fn remove(&self, task: TaskId, force: bool, volumes: bool) -> Result<(), DriverError>;
 
     /// Pauses or unpauses a running container.
     async fn pause(&self, task: TaskId, is_paused: bool) -> Result<(), DriverError>;
 
-    /// Changes the limits and the settings of a container, also while it runs.
+    /// Changes the limits and settings of a container, which may be running.
     async fn update(&self, task: TaskId, change: Update) -> Result<(), DriverError>;
 
     async fn rename(&self, task: TaskId, name: &str) -> Result<(), DriverError>;
 
-    /// Returns a future that waits for a condition. It sees every exit after this call.
+    /// Returns a future that waits for a condition. It observes every exit after this call.
     fn wait(
         &self,
         task: TaskId,
         condition: WaitCondition,
     ) -> Result<BoxFuture<'static, Exit>, DriverError>;
 
-    /// Attaches to a container: now if it runs, or else at its next start. The future resolves to `None` if that start
-    /// fails or the container is removed.
+    /// Attaches to a container: immediately if it is running, otherwise at its next start. The future resolves to
+    /// `None` if that start fails or the container is removed.
     async fn attach(
         &self,
         task: TaskId,
         options: AttachOptions,
     ) -> Result<BoxFuture<'static, Option<Attached>>, DriverError>;
 
-    /// Changes the networks of a container, also while it runs.
+    /// Changes the networks of a container, which may be running.
     async fn update_networks(&self, task: TaskId, change: NetworkChange)
     -> Result<(), DriverError>;
 
     fn networks(&self) -> Vec<LocalNetwork>;
 
-    /// Creates a local network. It gets no addresses of `taken`, which are those of the cluster's networks.
+    /// Creates a local network whose addresses do not overlap `taken`, the subnets of the cluster's networks.
     async fn create_network(
         &self,
         request: NetworkRequest,
         taken: Vec<Subnet>,
     ) -> Result<ObjectId, DriverError>;
 
-    /// Removes a local network. Fails while containers run in it.
+    /// Removes a local network. Fails while containers are running in it.
     async fn remove_network(&self, network: ObjectId) -> Result<(), DriverError>;
 }
 

@@ -15,13 +15,13 @@ use shoal_protocol::{TaskId, WallTime};
 use super::exec::StdioStream;
 use super::{DriverError, Exit};
 
-/// A file of a container, or a directory.
+/// The status of a file or directory in a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PathStatus {
     /// The last component of the requested path.
     pub name: String,
     pub bytes: u64,
-    /// Type and permissions, as stat(2) has them.
+    /// File type and permissions, as in stat(2).
     pub mode: u32,
     pub modified: WallTime,
     /// The fully resolved target of a symbolic link; empty for everything else.
@@ -31,13 +31,13 @@ pub struct PathStatus {
 /// Options for copying files into a container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CopyOptions {
-    /// True to refuse replacing a directory by a file, or a file by a directory.
+    /// True to refuse to replace a directory with a file, or a file with a directory.
     pub no_overwrite_dir_non_dir: bool,
-    /// True to give the files to the container's user. Otherwise the archive names their owners.
+    /// True to make the container's user the owner of the files. Otherwise the owners in the archive apply.
     pub copy_uid_gid: bool,
 }
 
-/// The streams of a container to which a client wants to be attached.
+/// The streams of a container that a client attaches to.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttachOptions {
     pub stdin: bool,
@@ -47,10 +47,10 @@ pub struct AttachOptions {
     pub from_start: bool,
 }
 
-/// The daemon's ends of the requested streams, as far as the container has them.
+/// The daemon's ends of those requested streams that the container has.
 pub struct Attached {
     pub stdin: Option<StdioStream>,
-    /// A terminal has all output here.
+    /// With a terminal, this carries all output.
     pub stdout: Option<StdioStream>,
     pub stderr: Option<StdioStream>,
     /// The master side of the container's terminal.
@@ -59,14 +59,14 @@ pub struct Attached {
     pub since: WallTime,
 }
 
-/// Access to single containers. Paths are looked up as the container does, whatever its symbolic links point to.
+/// Access to individual containers. Paths are resolved as inside the container, wherever its symbolic links point.
 #[async_trait]
 pub trait ContainerOps: Send + Sync {
-    /// Describes a path; `None` if there is nothing.
+    /// Returns the status of a path; `None` if it does not exist.
     async fn stat_path(&self, task: TaskId, path: &str) -> Result<Option<PathStatus>, DriverError>;
 
-    /// Returns a file, or a directory with everything in it, as a tar archive whose entries begin with the path's last
-    /// name.
+    /// Returns a file, or a directory with its contents, as a tar archive whose entries start with the path's last
+    /// component.
     async fn copy_out(&self, task: TaskId, path: &str) -> Result<TarStream, DriverError>;
 
     /// Unpacks a tar archive, compressed or not, in a directory of a running container.
@@ -81,10 +81,10 @@ pub trait ContainerOps: Send + Sync {
     /// Lists the files that differ from those of the container's image, each directory before its content.
     async fn changes(&self, task: TaskId) -> Result<Vec<Change>, DriverError>;
 
-    /// Returns all files of a container as a tar archive, without what is mounted there.
+    /// Returns a container's file system as a tar archive, excluding mounts.
     async fn export(&self, task: TaskId) -> Result<TarStream, DriverError>;
 
-    /// Connects to the streams of a running container's own program.
+    /// Connects to the streams of a running container's main process.
     async fn attach(&self, task: TaskId, options: AttachOptions) -> Result<Attached, DriverError>;
 
     /// Sends a signal to a running container. For SIGKILL it returns when the container has exited.
@@ -101,10 +101,11 @@ pub trait ContainerOps: Send + Sync {
         timeout: Option<Duration>,
     ) -> Result<(), DriverError>;
 
-    /// Removes a standalone container while the node is in no cluster, and so runs no watchers. With `volumes`, also
-    /// removes its anonymous volumes.
+    /// Removes a standalone container while the node is not in a cluster and therefore runs no watchers. With
+    /// `volumes`, also removes its anonymous volumes.
     async fn remove_unmanaged(&self, task: TaskId, volumes: bool) -> Result<(), DriverError>;
 
-    /// Waits until a container has exited, also if it has yet to start. With `is_removed`, until it is gone.
+    /// Waits until a container has exited, even if it has not started yet. With `is_removed`, waits until it is
+    /// removed.
     async fn wait(&self, task: TaskId, is_removed: bool) -> Result<Exit, DriverError>;
 }

@@ -1,4 +1,4 @@
-//! The types for `docker exec`: the request, the reply, and the daemon's ends of the program's streams.
+//! The types for `docker exec`: the request, the reply, and the daemon's ends of the process's streams.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -17,7 +17,7 @@ use super::ExecFailure;
 pub struct Program {
     /// Program and arguments; never empty.
     pub args: Vec<String>,
-    /// Variables as `NAME=VALUE`, in addition to the container's own. A name alone removes that variable.
+    /// Variables as `NAME=VALUE`, in addition to the container's own. A name without a value unsets that variable.
     pub env: Vec<String>,
     /// Working directory; empty means the container's.
     pub dir: String,
@@ -29,8 +29,7 @@ pub struct Program {
     pub stdout: bool,
     /// True if the client receives the standard error. Otherwise it is discarded.
     pub stderr: bool,
-    /// Initial size of the program's terminal, which then is all three of its streams; `None` means that it has no
-    /// terminal.
+    /// Initial size of the terminal, which then serves as all three streams; `None` means no terminal.
     pub terminal: Option<TerminalSize>,
 }
 
@@ -44,7 +43,7 @@ pub struct TerminalSize {
 }
 
 impl TerminalSize {
-    /// Resizes a terminal. The kernel notifies its programs by SIGWINCH.
+    /// Resizes a terminal. The kernel notifies its processes with SIGWINCH.
     pub fn apply_to(self, terminal: &impl AsFd) -> io::Result<()> {
         let size = Winsize {
             ws_row: self.rows,
@@ -56,16 +55,16 @@ impl TerminalSize {
     }
 }
 
-/// The reply of the exec helper. The daemon's ends of the program's streams come with it.
+/// The reply of the exec helper. It is sent together with the daemon's ends of the process's streams.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ExecReply {
-    /// The program runs.
+    /// The process is running.
     Started {
-        /// Process ID of the program, as the node sees it.
+        /// The process ID, as the node sees it.
         pid: u32,
     },
-    /// The program was not started.
+    /// The process was not started.
     Failed {
         /// True if the request itself is at fault.
         invalid: bool,
@@ -77,26 +76,26 @@ pub enum ExecReply {
     },
 }
 
-/// Upper bound on the size of an encoded [`ExecReply`] in bytes.
+/// Maximum size of an encoded [`ExecReply`] in bytes.
 pub const REPLY_BYTES_MAX: usize = 64 * 1024;
 
-/// A program that was started in a container.
+/// A process that was started in a container.
 pub struct ExecProcess {
     /// Its process ID, as the node sees it.
     pub pid: u32,
     /// The daemon's end of its standard input, if the client sends any.
     pub stdin: Option<StdioStream>,
-    /// The daemon's end of its standard output, if the client receives it. A terminal has all output here.
+    /// The daemon's end of its standard output, if the client receives it. With a terminal, this carries all output.
     pub stdout: Option<StdioStream>,
     /// The daemon's end of its standard error, if the client receives it. Always `None` with a terminal.
     pub stderr: Option<StdioStream>,
     /// The master side of its terminal, if it has one.
     pub terminal: Option<OwnedFd>,
-    /// Resolves to the program's exit code when it has exited: 128 + signal if a signal killed it.
+    /// Resolves to the exit code when the process exits: 128 + signal if a signal killed it.
     pub exit_code: BoxFuture<'static, i32>,
 }
 
-/// The daemon's end of a stream of a program.
+/// The daemon's end of one of a process's standard streams.
 pub struct StdioStream(AsyncFd<OwnedFd>);
 
 impl StdioStream {
@@ -108,8 +107,8 @@ impl StdioStream {
         Ok(Self(end.map_err(io::Error::from)?))
     }
 
-    /// Waits for output of the program and returns its length in bytes. Zero means that there is no more: every writer
-    /// has closed the stream, or the program has `ended` and all that it wrote was read. Processes that it left behind
+    /// Waits for output and returns its length in bytes. Zero means end of output: either every writer has closed the
+    /// stream, or the process has exited (`ended`) and everything it wrote has been read. Processes that it left behind
     /// may still write more.
     pub async fn read(&self, buffer: &mut [u8], ended: &CancellationToken) -> usize {
         let read = tokio::select! {
@@ -117,13 +116,14 @@ impl StdioStream {
             read = self.0.async_io(Interest::READABLE, |end| Ok(rustix::io::read(end, &mut *buffer)?)) => read.ok(),
             () = ended.cancelled() => None,
         };
+
         // Reading from a terminal fails once the container has closed it. The last output may still be there, so try
         // once more.
         read.or_else(|| rustix::io::read(self.0.get_ref(), buffer).ok())
             .unwrap_or(0)
     }
 
-    /// Writes all bytes, as fast as the program reads them.
+    /// Writes all bytes, as fast as the process reads them.
     pub async fn write_all(&self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
             let written = self

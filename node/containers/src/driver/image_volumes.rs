@@ -12,48 +12,52 @@ pub fn are_kept(plan: &ContainerPlan) -> bool {
     image_volumes::are_kept(&plan.context.service_labels, plan.slot)
 }
 
-/// Returns a volume for each directory that an image declares: an anonymous one, unless the container keeps them.
+/// Returns a volume mount for each directory that an image declares. The volumes are anonymous unless they are kept.
 pub fn mounts(plan: &ContainerPlan, declared: impl Iterator<Item = String>) -> Vec<Mount> {
     let owner = Owner::of(
         plan.service,
         &plan.service_name,
         &plan.context.service_labels,
     );
-    let volume = |target: String| Mount {
-        kind: MountKind::Volume,
-        source: if are_kept(plan) {
+
+    let mut mounts = Vec::new();
+    for target in uncovered(declared, &plan.spec.mounts) {
+        let source = if are_kept(plan) {
             owner.volume(&target)
         } else {
             String::new()
-        },
-        target,
-        ..Mount::default()
-    };
-    let targets = uncovered(declared, &plan.spec.mounts);
-    targets.into_iter().map(volume).collect()
+        };
+        mounts.push(Mount {
+            kind: MountKind::Volume,
+            source,
+            target,
+            ..Mount::default()
+        });
+    }
+    mounts
 }
 
 /// Returns the declared directories that need a volume.
 ///
-/// Those below a mount of the service get none. Docker hides that part of the service's volume behind an anonymous one,
-/// so its data is lost with each update. `/dev`, `/proc` and `/sys` get none either.
+/// Directories below a mount of the service get none. Docker would hide that part of the service's volume behind an
+/// anonymous one, whose data is lost with each update. `/dev`, `/proc` and `/sys` get none either.
 fn uncovered(declared: impl Iterator<Item = String>, mounts: &[Mount]) -> Vec<String> {
-    let targets = mounts
-        .iter()
-        .map(|mount| mount.target.as_str())
-        .chain(["/dev", "/proc", "/sys"]);
-    let is_covered = |path: &String| {
-        targets
-            .clone()
-            .any(|target| Path::new(path).starts_with(target))
-    };
     let mut paths: Vec<String> = declared
         .map(|path| clean_path(&path))
-        .filter(|path| !is_covered(path))
+        .filter(|path| !is_covered(Path::new(path), mounts))
         .collect();
     paths.sort_unstable();
     paths.dedup();
     paths
+}
+
+/// Reports whether `path` is at or below one of `mounts` or a kernel file system.
+fn is_covered(path: &Path, mounts: &[Mount]) -> bool {
+    mounts
+        .iter()
+        .map(|mount| mount.target.as_str())
+        .chain(["/dev", "/proc", "/sys"])
+        .any(|target| path.starts_with(target))
 }
 
 #[cfg(test)]

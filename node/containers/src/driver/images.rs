@@ -31,28 +31,28 @@ pub struct Pull {
 /// Manages the images of a node, and talks to registries.
 #[async_trait]
 pub trait Images: Send + Sync {
-    /// Removes the images that nothing needs any more, as the rules say. `wanted` are references of images that
-    /// services need. Pulls and new containers go on meanwhile.
+    /// Removes unused images according to `rules`. `wanted` are the references of images that services need. Pulls and
+    /// container creation continue in the meantime.
     async fn remove_unused(
         &self,
         wanted: BTreeSet<String>,
         rules: GcPolicy,
     ) -> Result<(), DriverError>;
 
-    /// Waits until a pull has left less free space than the rules demand, or has filled the disk.
+    /// Waits until a pull has left less free space than `rules` require, or has filled the disk.
     async fn await_low_disk_space(&self, rules: GcPolicy);
 
-    /// Begins to pull an image that a user asks for, with the user's credentials if there are any.
+    /// Starts pulling an image at a user's request, with the user's credentials if there are any.
     async fn pull(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<Pull, DriverError>;
 
-    /// Asks a registry for the tags of a repository. Takes a bounded time.
+    /// Asks a registry for the tags of a repository. Completes in bounded time.
     async fn tags(
         &self,
         name: &Reference,
         auth: Option<&RegistryAuth>,
     ) -> Result<Vec<Reference>, RegistryError>;
 
-    /// Begins to push an image, or all tags of a repository. The push ends early if the stream is dropped.
+    /// Starts pushing an image, or all tags of a repository. Dropping the stream cancels the push.
     async fn push(
         &self,
         image: &str,
@@ -63,11 +63,11 @@ pub trait Images: Send + Sync {
     async fn save(&self, images: Vec<String>) -> Result<TarStream, DriverError>;
 
     /// Returns the manifests and the configuration of the image with this digest or ID, for another node. `None` if
-    /// this node lacks them, or shares nothing.
+    /// this node does not have them or does not share images.
     async fn documents(&self, digest: &str) -> Option<Vec<String>>;
 
     /// Streams a layer to another node, in any compression, even while it is still being downloaded. `None` if this
-    /// node lacks it, or is at its limit of uploads.
+    /// node does not have it or has reached its upload limit.
     async fn layer(&self, diff_id: &str, to: NodeId) -> Option<TarStream>;
 
     /// Stores the layers of a container's image and its own changes as an image. Returns the identifier.
@@ -79,6 +79,6 @@ pub trait Images: Send + Sync {
     /// Tags an image. An image that had this tag loses it.
     async fn tag(&self, image: &str, name: &str) -> Result<(), DriverError>;
 
-    /// Checks a user's credentials at the registry that they name. Takes a bounded time.
+    /// Checks a user's credentials with the registry that they name. Completes in bounded time.
     async fn log_in(&self, auth: &RegistryAuth) -> Result<(), RegistryError>;
 }

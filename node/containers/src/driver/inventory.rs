@@ -23,18 +23,18 @@ use super::volumes::Volumes;
 /// Access to the containers and images of a node.
 #[async_trait]
 pub trait Inventory: Volumes + Images + ContainerOps {
-    /// Lists the containers, ordered by task. With `sizes` it adds up the sizes of their files, which takes longer the
-    /// more there are.
+    /// Lists the containers, ordered by task. With `sizes`, also adds up the sizes of their files, which takes longer
+    /// the more files there are.
     async fn containers(&self, sizes: bool) -> Result<Vec<ContainerInfo>, DriverError>;
 
-    /// Finds an image by reference, identifier or the beginning of an identifier.
+    /// Finds an image by reference, ID or ID prefix.
     async fn image(&self, image: &str) -> Result<ImageDetails, DriverError>;
 
     /// Lists the images with all details.
     async fn image_details(&self) -> Result<Vec<ImageDetails>, DriverError>;
 
-    /// Asks a registry which digest and platforms a reference has, with the user's credentials if there are any. Takes
-    /// a bounded time.
+    /// Asks a registry for the digest and platforms of a reference, with the user's credentials if there are any.
+    /// Completes in bounded time.
     async fn resolve(
         &self,
         image: &str,
@@ -70,7 +70,7 @@ pub struct ContainerInfo {
     pub volumes: BTreeMap<String, PathBuf>,
     pub created: WallTime,
     pub state: ContainerState,
-    /// True if it runs, but a user has paused its processes.
+    /// True if it is running, but a user has paused its processes.
     pub is_paused: bool,
     /// Results of its health checks; `None` if it has none.
     pub health: Option<ContainerHealth>,
@@ -84,14 +84,14 @@ pub struct ContainerInfo {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ContainerHealth {
     pub status: HealthStatus,
-    /// Number of consecutive failures up to now.
+    /// Current number of consecutive failures.
     pub failures: u64,
     pub totals: CheckTotals,
     /// The most recent checks, newest last.
     pub checks: Vec<CheckInfo>,
 }
 
-/// The numbers of health checks since a container started.
+/// Counts of the health checks since a container started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckTotals {
     pub all: u64,
@@ -139,11 +139,11 @@ pub enum ContainerState {
 }
 
 impl ContainerState {
-    /// The error that a supervisor records if the kernel killed processes for lack of memory. It is never reworded:
-    /// supervisors of released versions outlive an upgrade, and their records have only this text.
+    /// The error that a supervisor records after an OOM kill. It must never be reworded: supervisors of released
+    /// versions outlive an upgrade, and their records contain only this text.
     pub(crate) const OUT_OF_MEMORY: &'static str = "out of memory";
 
-    /// Returns true if a container of the embedded driver has ended after it ran out of memory.
+    /// Returns true if a container of the embedded driver exited after it ran out of memory.
     pub fn is_oom_killed(&self) -> bool {
         matches!(self, Self::Exited { error, .. } if error == Self::OUT_OF_MEMORY)
     }

@@ -31,12 +31,12 @@ use super::{
     PullProgress, RemovedImage,
 };
 
-/// Bounds in seconds: starting a container takes milliseconds, pulling a large image up to half an hour.
+/// Bucket bounds in seconds. Starting a container takes milliseconds, and pulling a large image up to half an hour.
 const BUCKETS: [f64; 10] = [
     0.001, 0.005, 0.025, 0.1, 0.5, 2.5, 10.0, 60.0, 300.0, 1800.0,
 ];
 
-/// The calls that Docker Engine measures too, each with its name there.
+/// The calls that Docker Engine also measures, each with Docker's name for it.
 const ACTIONS: [(&str, &str); 3] = [
     ("prepare", "create"),
     ("start", "start"),
@@ -56,39 +56,44 @@ struct OutcomeLabels {
 
 type Durations<L> = Family<L, Histogram, fn() -> Histogram>;
 
-/// The metrics of the calls of drivers. Clones share their counters.
+/// Metrics for driver calls. Clones share their counters.
 #[derive(Debug, Clone)]
 pub struct DriverMetrics {
     calls: Family<OutcomeLabels, Counter>,
     seconds: Durations<CallLabels>,
-    /// A part of `seconds`, under the names that Docker Engine has for it.
+    /// A subset of `seconds`, under Docker Engine's names.
     actions: Durations<[(&'static str, &'static str); 1]>,
 }
 
 impl DriverMetrics {
     /// Creates the metrics and registers them.
     pub fn register(registry: &mut Registry) -> Self {
-        let empty: fn() -> Histogram = || Histogram::new(BUCKETS);
-        let seconds = Family::new_with_constructor(empty);
-        let actions = Family::new_with_constructor(empty);
         let metrics = Self {
             calls: Family::default(),
-            seconds,
-            actions,
+            seconds: Family::new_with_constructor(histogram),
+            actions: Family::new_with_constructor(histogram),
         };
+
         let help = "Finished calls of the container driver, by call and outcome";
         registry.register("shoal_driver_calls", help, metrics.calls.clone());
+
         let help =
             "Duration of container driver calls, without those that last as long as a container";
         registry.register("shoal_driver_call_seconds", help, metrics.seconds.clone());
+
         let help = "Time to create, start and delete the containers of tasks";
         registry.register(
             "engine_daemon_container_actions_seconds",
             help,
             metrics.actions.clone(),
         );
+
         metrics
     }
+}
+
+fn histogram() -> Histogram {
+    Histogram::new(BUCKETS)
 }
 
 /// A driver whose calls are counted, timed and logged.
@@ -120,7 +125,7 @@ impl Call {
     }
 }
 
-/// A call in progress. It is counted once, even if its caller drops it before the end.
+/// A call in progress. It is counted exactly once, even if its caller cancels it.
 struct Pending<'a> {
     metrics: &'a DriverMetrics,
     call: Call,
@@ -130,11 +135,12 @@ struct Pending<'a> {
 
 impl Drop for Pending<'_> {
     fn drop(&mut self) {
-        // It is normal to stop waiting for the end or the health of a container.
+        // It is normal for a caller to stop waiting for a container's exit or health.
         let is_left = self.call.is_long_running && self.outcome == ABANDONED;
         let call = self.call.name;
         let outcome = if is_left { "left" } else { self.outcome };
         let seconds = self.started.elapsed().as_secs_f64();
+
         self.metrics
             .calls
             .get_or_create(&OutcomeLabels { call, outcome })
@@ -151,11 +157,12 @@ impl Drop for Pending<'_> {
                 .get_or_create(&[("action", action)])
                 .observe(seconds);
         }
+
         tracing::debug!(outcome, seconds, "driver call ended");
     }
 }
 
-/// Outcome of a call that its caller dropped before the end.
+/// Outcome of a call that its caller cancelled.
 const ABANDONED: &str = "abandoned";
 
 fn outcome(error: &DriverError) -> &'static str {
@@ -171,7 +178,7 @@ fn outcome(error: &DriverError) -> &'static str {
 }
 
 impl InstrumentedDriver {
-    /// Returns a driver that passes all calls on to `driver` and measures them.
+    /// Returns a driver that forwards all calls to `driver` and measures them.
     pub fn wrap(driver: Arc<dyn Driver>, metrics: DriverMetrics) -> Arc<dyn Driver> {
         Arc::new(Self { driver, metrics })
     }
@@ -189,6 +196,7 @@ impl InstrumentedDriver {
             task = task.map(field::display),
             image
         );
+
         let measured = async {
             let mut pending = Pending {
                 metrics: &self.metrics,
@@ -197,7 +205,10 @@ impl InstrumentedDriver {
                 outcome: ABANDONED,
             };
             let result = running.await;
-            pending.outcome = result.as_ref().map_or_else(outcome, |_| "ok");
+            pending.outcome = match &result {
+                Ok(_) => "ok",
+                Err(error) => outcome(error),
+            };
             result
         };
         measured.instrument(span).await

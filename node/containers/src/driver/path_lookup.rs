@@ -1,32 +1,36 @@
-//! Looks up a container's program in `PATH`, as runc does.
+//! Looks up a container's executable in `PATH`, as runc does.
 
 /// The search path of containers whose image sets none. Source: Docker Engine.
 pub const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// Returns the candidate paths of a program in search order. `directory` is the working directory, `search` the value
-/// of `PATH`.
+/// Returns the candidate paths of an executable in search order. `directory` is the working directory, and `search` is
+/// the value of `PATH`.
 pub fn candidates(name: &str, directory: &str, search: &str) -> Vec<String> {
-    let within = |path: &str| {
-        if path.starts_with('/') {
-            path.to_owned()
-        } else {
-            format!("{directory}/{path}")
-        }
-    };
-    match name.contains('/') {
-        true => vec![within(name)],
-        false => search
-            .split(':')
-            .map(|part| format!("{}/{name}", within(part)))
-            .collect(),
+    if name.contains('/') {
+        return vec![absolute(name, directory)];
+    }
+
+    search
+        .split(':')
+        .map(|part| format!("{}/{name}", absolute(part, directory)))
+        .collect()
+}
+
+/// Resolves `path` against `directory` if it is relative.
+fn absolute(path: &str, directory: &str) -> String {
+    if path.starts_with('/') {
+        path.to_owned()
+    } else {
+        format!("{directory}/{path}")
     }
 }
 
-/// Returns runc's message for a program that was not found.
+/// Returns runc's message for an executable that was not found.
 pub fn not_found_message(name: &str) -> String {
-    match name.contains('/') {
-        true => format!("exec: \"{name}\": stat {name}: no such file or directory"),
-        false => format!("exec: \"{name}\": executable file not found in $PATH"),
+    if name.contains('/') {
+        format!("exec: \"{name}\": stat {name}: no such file or directory")
+    } else {
+        format!("exec: \"{name}\": executable file not found in $PATH")
     }
 }
 

@@ -1,8 +1,8 @@
 //! Detects whether a container has persistent data on this host. If the host is lost, such a task should wait for its
 //! return.
 //!
-//! The kernel's list of mounts decides, not the container's settings: those do not tell a directory from a file or a
-//! socket, nor a local disk from storage that all machines share.
+//! This is based on the kernel's mount table rather than the container's settings, which do not distinguish a directory
+//! from a file or a socket, or a local disk from storage that all machines share.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -15,10 +15,10 @@ use shoal_protocol::value::UnnamedVolumes;
 
 use super::sent_files::COPIES_DIRECTORY;
 
-/// Filesystems on this machine's disks that the kernel lists as having no device.
+/// Local file systems that the kernel lists as `nodev`.
 const WITHOUT_DEVICE: [&str; 2] = ["overlay", "zfs"];
 
-/// Upper bounds on the unnamed volumes that a task reports, and on the length of their paths in bytes.
+/// Maximum number of unnamed volumes that a task reports, and maximum length of their paths in bytes.
 const UNNAMED_VOLUMES_MAX: usize = 32;
 const TARGET_BYTES_MAX: usize = 512;
 
@@ -34,16 +34,16 @@ pub struct Written {
 /// The storage behind a writable mount.
 #[derive(Debug, PartialEq, Eq)]
 enum Backing {
-    /// A named volume or a path of the machine.
+    /// A named volume or a host path.
     Named,
-    /// The volume with this name, which is kept for the image.
+    /// The volume with this name, which is kept for one of the image's `VOLUME` directories.
     Image(String),
-    /// A volume that ends with the container.
+    /// A volume that is removed with the container.
     Anonymous,
 }
 
 /// Returns what a container can write to on this machine's disks. `pid` is any of its processes. Volumes in a directory
-/// with a name in `ephemeral` end with the container. If the mounts cannot be read, nothing is known.
+/// that is named in `ephemeral` are removed with the container. Reports nothing if the mounts cannot be read.
 pub fn written(pid: u32, ephemeral: &[String]) -> Written {
     let (Ok(mounts), Ok(kinds)) = (
         fs::read_to_string(format!("/proc/{pid}/mountinfo")),
@@ -56,17 +56,15 @@ pub fn written(pid: u32, ephemeral: &[String]) -> Written {
     let mut keeps_data = false;
     let mut unnamed = UnnamedVolumes::new();
     for (point, backing) in writable(&mounts, &kinds, ephemeral) {
-        let volume = match backing {
+        let target = point.to_string_lossy();
+        match backing {
             Backing::Named => {
                 let inside = root.join(point.strip_prefix("/").unwrap_or(&point));
                 keeps_data |= fs::symlink_metadata(inside).is_ok_and(|status| status.is_dir());
-                continue;
             }
-            Backing::Image(name) => name,
-            Backing::Anonymous => String::new(),
-        };
-
-        add_unnamed(&mut unnamed, &point.to_string_lossy(), &volume);
+            Backing::Image(name) => add_unnamed(&mut unnamed, &target, &name),
+            Backing::Anonymous => add_unnamed(&mut unnamed, &target, ""),
+        }
     }
 
     Written {
@@ -127,7 +125,7 @@ fn backing(source: &str, ephemeral: &[String]) -> Option<Backing> {
             return Some(Backing::Image(name.to_owned()));
         }
         if ephemeral.iter().any(|other| other == name) {
-            // The container's own directory also has files such as /etc/hosts.
+            // The container's own directory also contains files such as /etc/hosts.
             return source.ends_with("/_data").then_some(Backing::Anonymous);
         }
     }
@@ -138,11 +136,10 @@ fn backing(source: &str, ephemeral: &[String]) -> Option<Backing> {
 fn unescape(text: &str) -> OsString {
     let mut parts = text.split('\\');
     let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
+
     for part in parts {
-        match part
-            .get(..3)
-            .and_then(|digits| u8::from_str_radix(digits, 8).ok())
-        {
+        let digits = part.get(..3);
+        match digits.and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
             Some(byte) => {
                 bytes.push(byte);
                 bytes.extend(&part.as_bytes()[3..]);

@@ -1,11 +1,11 @@
-//! Secrets and configs of tasks as files in memory, which drivers mount into containers.
+//! Provides the secrets and configs of tasks as in-memory files, which drivers mount into containers.
 //!
-//! A task's files are in a directory of their own in a tmpfs, from before its container is created until it has
-//! started. Then they can be removed: the container's mounts keep the content, which disappears with the container.
-//! With a Docker Engine they stay until it has exited. Nothing is ever written to a disk. The directory has a new name
-//! with each daemon, so that other users, who may write there too, cannot create it first.
+//! A task's files live in their own directory in a tmpfs from before its container is created until it has started.
+//! They can then be removed: the container's mounts keep the content, which disappears with the container. With Docker
+//! Engine they stay until the container has exited. Nothing is ever written to disk. Each daemon process uses a new
+//! directory name, so that other users, who can also write to the tmpfs, cannot create the directory first.
 //!
-//! Secrets that are parts of an archive are not mounted, but handed to [`super::sent_files`].
+//! Secrets that are parts of an archive are not mounted, but passed to [`super::sent_files`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, OpenOptions};
@@ -35,25 +35,25 @@ use super::DriverError;
 use super::sent_files::{Archives, SentFiles};
 use super::volumes::Volumes;
 
-/// Directories where a file system in memory is expected, in the order of preference. A Docker Engine has to see the
-/// same one.
+/// Directories that are expected to be on an in-memory file system, in order of preference. Docker Engine must see the
+/// same file system there.
 const TMPFS_DIRECTORIES: [&str; 2] = [RUNTIME_DIR, "/dev/shm"];
 
-/// Types of the file systems that are in memory. Source: Linux, `statfs(2)`.
+/// Magic numbers of the in-memory file systems. Source: Linux, `statfs(2)`.
 const TMPFS_MAGIC: u64 = 0x0102_1994;
 const RAMFS_MAGIC: u64 = 0x8584_58f6;
 
-/// Upper bound on tasks whose files are fetched at the same time; others wait.
+/// Maximum number of tasks whose files are fetched concurrently; others wait.
 const CONCURRENT_FETCHES_MAX: usize = 4;
 
 /// The source of the contents of secrets and configs.
 #[async_trait]
 pub trait FileSource: Send + Sync + 'static {
-    /// Returns the content of a secret or config that a task of this node uses. Takes a bounded time.
+    /// Returns the content of a secret or config that a task of this node uses. Completes in bounded time.
     async fn content(&self, task: TaskId, file: &PlannedFile) -> Result<FileContent, AccessError>;
 
-    /// Returns the user's credentials at the registry of a task's image; `None` if its service came without any. Takes
-    /// a bounded time.
+    /// Returns the user's credentials for the registry of a task's image; `None` if its service has none. Completes in
+    /// bounded time.
     async fn credentials(&self, task: TaskId) -> Result<Option<RegistryAuth>, AccessError>;
 }
 
@@ -65,8 +65,8 @@ pub struct FileContent {
     pub is_template: bool,
 }
 
-/// Contents that are known in advance, by the identifiers of secrets and configs. Content that begins with `{{` is a
-/// template. Test support that the daemon never uses.
+/// A fixed set of contents, keyed by secret or config ID. Content that starts with `{{` is a template. This is for
+/// tests; the daemon never uses it.
 #[derive(Debug, Default)]
 pub struct StaticFiles(pub BTreeMap<ObjectId, Vec<u8>>);
 
@@ -92,7 +92,7 @@ impl FileSource for StaticFiles {
 /// The reason why a task's files or credentials are not available.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
-    /// A secret, config or certificate was not handed out.
+    /// Access to a secret, config or certificate was not granted.
     #[error(transparent)]
     Withheld(#[from] AccessError),
     /// The files could not be stored in memory.
@@ -105,65 +105,69 @@ pub struct TaskFiles {
     source: Arc<dyn FileSource>,
     node: NodeId,
     fetches: Semaphore,
-    /// The node's directory in memory, once there is one. Locked while directories of tasks are created or removed.
+    /// The node's directory in memory, once it exists. Locked while task directories are created or removed.
     directory: Mutex<Option<PathBuf>>,
-    /// The node's own API socket. Tasks that mount an engine's socket get this one.
+    /// The node's own API socket. Tasks that mount Docker's socket get this one.
     socket: Option<PathBuf>,
     sent: Option<SentFiles>,
 }
 
-/// Paths at which programs expect Docker's API.
+/// Paths at which clients expect Docker's API socket.
 const ENGINE_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 
 /// Redirects mounts of Docker's socket to the node's own API socket.
 pub(crate) fn replace_docker_socket(socket: Option<&Path>, mounts: &mut [Mount]) {
     let Some(socket) = socket else { return };
-    for mount in mounts
-        .iter_mut()
-        .filter(|mount| ENGINE_SOCKETS.contains(&mount.source.as_str()))
-    {
-        mount.source = socket.to_string_lossy().into_owned();
+    for mount in mounts {
+        if ENGINE_SOCKETS.contains(&mount.source.as_str()) {
+            mount.source = socket.to_string_lossy().into_owned();
+        }
     }
 }
 
-/// Lists the directories in memory that daemons of this node, present or past, have created for their tasks.
+/// Lists the in-memory directories that this node's current or earlier daemons have created for their tasks.
 pub fn directories(node: &str) -> Vec<PathBuf> {
-    let own = rustix::process::geteuid().as_raw();
+    let own_uid = rustix::process::geteuid().as_raw();
+    let prefix = format!("shoal-{node}");
     let entries = TMPFS_DIRECTORIES
         .into_iter()
-        .filter_map(|memory| fs::read_dir(memory).ok())
+        .filter_map(|tmpfs| fs::read_dir(tmpfs).ok())
         .flatten()
         .flatten();
-    let named = entries.filter(|entry| {
-        entry
-            .file_name()
-            .to_string_lossy()
-            .starts_with(&format!("shoal-{node}"))
-    });
-    // Other users may have created entries with such names.
-    let of_node = named.filter(|entry| {
-        entry
-            .metadata()
-            .is_ok_and(|status| status.is_dir() && status.uid() == own)
-    });
-    of_node.map(|entry| entry.path()).collect()
+
+    let mut directories = Vec::new();
+    for entry in entries {
+        if !entry.file_name().to_string_lossy().starts_with(&prefix) {
+            continue;
+        }
+
+        // Other users may have created entries with such names.
+        let status = entry.metadata();
+        if status.is_ok_and(|status| status.is_dir() && status.uid() == own_uid) {
+            directories.push(entry.path());
+        }
+    }
+    directories
 }
 
-/// Removes the files that daemons of a node have made, except those of some tasks.
+/// Removes the files that a node's daemons have created, except those of the tasks in `except`.
 pub fn clear(node: NodeId, except: &BTreeSet<TaskId>) {
     let except: BTreeSet<String> = except.iter().map(TaskId::to_string).collect();
+
     for directory in directories(&node.to_string()) {
-        let tasks = fs::read_dir(&directory).into_iter().flatten().flatten();
-        for task in tasks.filter(|task| !except.contains(&*task.file_name().to_string_lossy())) {
-            discard(&task.path());
+        for task in fs::read_dir(&directory).into_iter().flatten().flatten() {
+            if !except.contains(&*task.file_name().to_string_lossy()) {
+                discard(&task.path());
+            }
         }
-        // This fails, as it should, while files are left.
+
+        // This is meant to fail while files remain.
         let _ = fs::remove_dir(directory);
     }
 }
 
 impl TaskFiles {
-    /// Creates the files of a node, of which there are none yet.
+    /// Creates an empty set of files for a node.
     pub fn new(node: NodeId, source: Arc<dyn FileSource>) -> Self {
         let fetches = Semaphore::new(CONCURRENT_FETCHES_MAX);
         Self {
@@ -198,29 +202,26 @@ impl TaskFiles {
         if plan.files.is_empty() {
             return Ok(plan);
         }
+
         let _permit = self.fetches.acquire().await; // the semaphore is never closed
         let mut contents = Vec::new();
         for file in &plan.files {
             contents.push(self.fetch(plan.task, file).await?);
         }
+
         let mounts = self.write(&plan, &expand_templates(&plan, contents)?)?;
         plan.spec.mounts.extend(mounts);
         Ok(plan)
     }
 
-    /// Fetches the user's credentials at the registry of a task's image, if there are any. They are not stored.
+    /// Fetches the user's credentials for the registry of a task's image, if there are any. They are not stored.
     pub async fn credentials(&self, task: TaskId) -> Result<Option<RegistryAuth>, FileError> {
         let _permit = self.fetches.acquire().await;
-        let text = |reason: String| format!("registry credentials: {reason}");
-        self.source.credentials(task).await.map_err(|error| {
-            FileError::Withheld(match error {
-                AccessError::NotYet(reason) => AccessError::NotYet(text(reason)),
-                AccessError::Refused(reason) => AccessError::Refused(text(reason)),
-            })
-        })
+        let credentials = self.source.credentials(task).await;
+        credentials.map_err(|error| FileError::Withheld(with_prefix("registry credentials", error)))
     }
 
-    /// Removes the files of a task, also those that an earlier daemon has made.
+    /// Removes the files of a task, including those that an earlier daemon created.
     pub fn remove(&self, task: TaskId) {
         self.remove_from_memory(task);
         if let Some(sent) = &self.sent {
@@ -228,12 +229,12 @@ impl TaskFiles {
         }
     }
 
-    /// Removes only the secrets and configs of a task, which may go on running.
+    /// Removes only the secrets and configs of a task, which may keep running.
     pub fn remove_from_memory(&self, task: TaskId) {
         let mut path = self.directory.lock();
         for directory in directories(&self.node.to_string()) {
             discard(&directory.join(task.to_string()));
-            // This fails, as it should, while there are files of other tasks.
+            // This is meant to fail while other tasks still have files there.
             if fs::remove_dir(&directory).is_ok() {
                 path.take_if(|own| *own == directory);
             }
@@ -245,10 +246,12 @@ impl TaskFiles {
         content.map_err(|error| with_file_name(file, error))
     }
 
-    /// Takes the parts of archives out of a plan's files, and unpacks those archives that its mounts name.
+    /// Removes the parts of archives from a plan's files, and unpacks the archives that its mounts refer to.
     async fn unpack_archives(&self, plan: &mut ContainerPlan) -> Result<(), FileError> {
-        let is_part = |file: &mut PlannedFile| archive_of_part(&file.path).is_some();
-        let parts: Vec<PlannedFile> = plan.files.extract_if(.., is_part).collect();
+        let parts: Vec<PlannedFile> = plan
+            .files
+            .extract_if(.., |file| archive_of_part(&file.path).is_some())
+            .collect();
         let names: BTreeSet<&str> = plan.spec.mounts.iter().filter_map(Mount::archive).collect();
         if names.is_empty() {
             return Ok(());
@@ -261,16 +264,16 @@ impl TaskFiles {
         let mut archives = Archives::new();
         for name in names {
             let mut archive = Zeroizing::new(Vec::new());
-            for part in parts
-                .iter()
-                .filter(|part| archive_of_part(&part.path) == Some(name))
-            {
-                archive.extend_from_slice(&self.fetch(plan.task, part).await?.bytes);
+            for part in &parts {
+                if archive_of_part(&part.path) == Some(name) {
+                    archive.extend_from_slice(&self.fetch(plan.task, part).await?.bytes);
+                }
             }
             if !archive.is_empty() {
                 archives.insert(name.to_owned(), Arc::new(archive));
             }
         }
+
         Ok(sent.provide(plan, &archives).await?)
     }
 
@@ -284,33 +287,40 @@ impl TaskFiles {
             Some(directory) if directory.exists() => directory,
             Some(_) | None => path.insert(create_directory(self.node)?),
         };
-        let failed = |error: io::Error| {
-            DriverError::Failed {
+
+        let directory = root.join(plan.task.to_string());
+        write_files(&directory, &plan.files, contents).map_err(|error| {
+            let error = DriverError::Failed {
                 what: format!("failed to store files in {}", root.display()),
                 source: error.into(),
-            }
-            .or_full(root)
-        };
-        let directory = root.join(plan.task.to_string());
-        remove_tree(&directory).map_err(failed)?;
-        fs::DirBuilder::new()
-            .mode(0o700)
-            .create(&directory)
-            .map_err(failed)?;
-        let mut mounts = Vec::new();
-        for (number, (file, content)) in plan.files.iter().zip(contents).enumerate() {
-            let path = directory.join(number.to_string());
-            write_file(&path, file, content).map_err(failed)?;
-            mounts.push(Mount {
-                kind: MountKind::Bind,
-                source: path.to_string_lossy().into_owned(),
-                target: file.path.clone(),
-                read_only: true,
-                ..Mount::default()
-            });
-        }
-        Ok(mounts)
+            };
+            error.or_full(root)
+        })
     }
+}
+
+/// Replaces `directory` with one that contains a task's files. Returns a read-only bind mount for each.
+fn write_files(
+    directory: &Path,
+    files: &[PlannedFile],
+    contents: &[Zeroizing<Vec<u8>>],
+) -> io::Result<Vec<Mount>> {
+    remove_tree(directory)?;
+    fs::DirBuilder::new().mode(0o700).create(directory)?;
+
+    let mut mounts = Vec::new();
+    for (number, (file, content)) in files.iter().zip(contents).enumerate() {
+        let path = directory.join(number.to_string());
+        write_file(&path, file, content)?;
+        mounts.push(Mount {
+            kind: MountKind::Bind,
+            source: path.to_string_lossy().into_owned(),
+            target: file.path.clone(),
+            read_only: true,
+            ..Mount::default()
+        });
+    }
+    Ok(mounts)
 }
 
 /// Expands the contents that are templates. As with Swarm, a template sees the other files unexpanded.
@@ -318,42 +328,50 @@ fn expand_templates(
     plan: &ContainerPlan,
     contents: Vec<FileContent>,
 ) -> Result<Vec<Zeroizing<Vec<u8>>>, AccessError> {
-    let of = |kind| {
-        let files = plan
-            .files
-            .iter()
-            .zip(&contents)
-            .filter(move |(file, _)| file.kind == kind);
-        files
-            .map(|(file, content)| (file.target.as_str(), content.bytes.as_slice()))
-            .collect::<Vec<_>>()
-    };
-    let secrets = of(Kind::Secret);
-    let configs = of(Kind::Config);
+    let secrets = contents_of_kind(plan, &contents, Kind::Secret);
+    let configs = contents_of_kind(plan, &contents, Kind::Config);
     let context = PayloadContext {
         task: &plan.context,
         env: &plan.spec.env,
         secrets: &secrets,
         configs: &configs,
     };
+
     let mut expanded = Vec::new();
     for (file, content) in plan.files.iter().zip(&contents) {
-        expanded.push(if content.is_template {
+        if content.is_template {
             let text = templates::expand_payload(&content.bytes, context)
                 .map_err(|error| with_file_name(file, AccessError::Refused(error.to_string())))?;
-            Zeroizing::new(text.into_bytes())
+            expanded.push(Zeroizing::new(text.into_bytes()));
         } else {
-            content.bytes.clone()
-        });
+            expanded.push(content.bytes.clone());
+        }
     }
     Ok(expanded)
 }
 
+/// Returns the target and the content of each of a plan's secrets, or of each of its configs.
+fn contents_of_kind<'a>(
+    plan: &'a ContainerPlan,
+    contents: &'a [FileContent],
+    kind: Kind,
+) -> Vec<(&'a str, &'a [u8])> {
+    plan.files
+        .iter()
+        .zip(contents)
+        .filter(|(file, _)| file.kind == kind)
+        .map(|(file, content)| (file.target.as_str(), content.bytes.as_slice()))
+        .collect()
+}
+
 fn with_file_name(file: &PlannedFile, error: AccessError) -> AccessError {
-    let text = |reason: String| format!("{} {}: {reason}", file.kind.name(), file.name);
+    with_prefix(&format!("{} {}", file.kind.name(), file.name), error)
+}
+
+fn with_prefix(prefix: &str, error: AccessError) -> AccessError {
     match error {
-        AccessError::NotYet(reason) => AccessError::NotYet(text(reason)),
-        AccessError::Refused(reason) => AccessError::Refused(text(reason)),
+        AccessError::NotYet(reason) => AccessError::NotYet(format!("{prefix}: {reason}")),
+        AccessError::Refused(reason) => AccessError::Refused(format!("{prefix}: {reason}")),
     }
 }
 
@@ -362,9 +380,10 @@ fn create_directory(node: NodeId) -> Result<PathBuf, DriverError> {
     let since = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
-    let mut reasons = Vec::new();
-    // If this fails, the next directory is tried.
+    // If this fails, the loop below falls back to the next directory.
     let _ = create_runtime_dir();
+
+    let mut reasons = Vec::new();
     for memory in TMPFS_DIRECTORIES.map(Path::new) {
         let is_in_memory = statfs(memory)
             .is_ok_and(|status| [TMPFS_MAGIC, RAMFS_MAGIC].contains(&(status.f_type as u64)));
@@ -372,12 +391,14 @@ fn create_directory(node: NodeId) -> Result<PathBuf, DriverError> {
             reasons.push(format!("{} is not in memory", memory.display()));
             continue;
         }
+
         let directory = memory.join(format!("shoal-{node}-{:x}", since.as_nanos()));
         match fs::DirBuilder::new().mode(0o700).create(&directory) {
             Ok(()) => return Ok(directory),
             Err(error) => reasons.push(format!("{}: {error}", directory.display())),
         }
     }
+
     Err(DriverError::Refused(format!(
         "failed to store secrets and configs in memory: {}; mount a tmpfs at {}",
         reasons.join(", "),

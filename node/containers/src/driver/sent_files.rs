@@ -1,7 +1,7 @@
 //! Provides the mounts whose files a client has sent as an archive: see [`shoal_protocol::spec::sent_files`].
 //!
-//! A task's own copies are directories on the node's disk, since the task may write to them. They are removed when it
-//! ends. Drivers see ordinary bind mounts and volumes.
+//! A task's own copies are directories on the node's disk, since the task may write to them. They are removed when the
+//! task exits. Drivers see ordinary bind mounts and volumes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
@@ -29,7 +29,7 @@ mod tests;
 /// Name of the directory with the copies of all tasks, below the node's data directory.
 pub(super) const COPIES_DIRECTORY: &str = "task-copies";
 
-/// Archives by their names.
+/// Archives by name.
 pub(super) type Archives = BTreeMap<String, Arc<Zeroizing<Vec<u8>>>>;
 
 /// The places on a node's disk into which archives are unpacked.
@@ -40,7 +40,7 @@ pub(super) struct SentFiles {
     merging: Arc<Mutex<()>>,
 }
 
-/// Removes the copies of a node's tasks, except those of some.
+/// Removes the copies of a node's tasks, except those of the tasks in `except`.
 pub fn clear(data_dir: &Path, except: &BTreeSet<TaskId>) {
     let except: BTreeSet<String> = except.iter().map(TaskId::to_string).collect();
     let tasks = fs::read_dir(data_dir.join(COPIES_DIRECTORY));
@@ -69,6 +69,7 @@ impl SentFiles {
         let task_directory = self.copies.join(plan.task.to_string());
         // Two mounts of one archive show the same files.
         let mut copies: BTreeMap<&str, PathBuf> = BTreeMap::new();
+
         for mount in &mut plan.spec.mounts {
             let Some(name) = mount.archive() else {
                 continue;
@@ -87,9 +88,13 @@ impl SentFiles {
             if !copies.contains_key(name.as_str()) {
                 let directory = task_directory.join(copies.len().to_string());
                 let archive = archive.clone();
-                let copy = move |directory: &Path| make_copy(&archive, directory);
-                copies.insert(name, unpack(mount, directory, copy).await?);
+                let source = unpack(mount, directory, move |directory| {
+                    make_copy(&archive, directory)
+                })
+                .await?;
+                copies.insert(name, source);
             }
+
             mount.kind = MountKind::Bind;
             mount.source = copies[name.as_str()].to_string_lossy().into_owned();
             mount.volume_options = None;
@@ -125,28 +130,30 @@ impl SentFiles {
     }
 }
 
-/// Does the work for a mount in a directory, on a thread that may block.
+/// Runs `work` for a mount's directory on a blocking thread.
 async fn unpack<T: Send + 'static>(
     mount: &Mount,
     directory: PathBuf,
     work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
 ) -> Result<T, DriverError> {
     let place = directory.clone();
-    let done = tokio::task::spawn_blocking(move || work(&place)).await;
-    done.unwrap_or_else(|panic| Err(io::Error::other(panic)))
-        .map_err(|error| {
-            DriverError::Failed {
-                what: format!("failed to unpack the files for {}", mount.target),
-                source: error.into(),
-            }
-            .or_full(&directory)
-        })
+    let result = tokio::task::spawn_blocking(move || work(&place))
+        .await
+        .unwrap_or_else(|panic| Err(io::Error::other(panic)));
+
+    result.map_err(|error| {
+        let error = DriverError::Failed {
+            what: format!("failed to unpack the files for {}", mount.target),
+            source: error.into(),
+        };
+        error.or_full(&directory)
+    })
 }
 
-/// Replaces a directory by one with the files of an archive. Returns the path to mount.
+/// Replaces a directory with one that contains the files of an archive. Returns the path to mount.
 fn make_copy(archive: &[u8], directory: &Path) -> io::Result<PathBuf> {
     remove_tree(directory)?;
-    // The directories above a copy keep the node's other users out of it.
+    // The mode of the directories above a copy keeps the node's other users out of it.
     DirBuilder::new()
         .recursive(true)
         .mode(0o700)

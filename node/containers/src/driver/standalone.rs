@@ -13,11 +13,11 @@ use super::DriverError;
 /// The operations of a driver on standalone containers.
 #[async_trait]
 pub trait StandaloneContainers: Send + Sync + 'static {
-    /// Lists the standalone containers that are in networks of the cluster through this node.
+    /// Lists the standalone containers that this node has connected to the cluster's networks.
     async fn standalone(&self) -> Result<BTreeMap<TaskId, Standalone>, DriverError>;
 
-    /// Signals that the result of [`Self::standalone`] may have changed. The stream ends with the connection to the
-    /// engine.
+    /// Signals that the result of [`Self::standalone`] may have changed. The stream ends when the connection to the
+    /// engine closes.
     fn changes(&self) -> BoxStream<'static, ()>;
 
     /// Prepares a network for a standalone container and returns the engine's name for it. A repeated call restores

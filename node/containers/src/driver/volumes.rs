@@ -11,10 +11,10 @@ use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 use shoal_protocol::{TaskId, WallTime};
 
-/// Label of a volume for which no user has chosen a name. Source: Docker Engine 23.
-pub const LABEL_ANONYMOUS: &str = "com.docker.volume.anonymous";
-
 use super::DriverError;
+
+/// Label that marks an anonymous volume. Source: Docker Engine 23.
+pub const LABEL_ANONYMOUS: &str = "com.docker.volume.anonymous";
 
 /// Management of a node's named volumes.
 #[async_trait]
@@ -22,7 +22,7 @@ pub trait Volumes: Send + Sync + 'static {
     /// Lists the volumes, ordered by name. With `sizes` it adds up the sizes of their files.
     async fn volumes(&self, sizes: bool) -> Result<Vec<VolumeInfo>, DriverError>;
 
-    /// Creates an empty volume and returns it. If there is one of that name, returns that unchanged.
+    /// Creates an empty volume and returns it. If a volume with that name exists, returns it unchanged.
     async fn create_volume(
         &self,
         name: &str,
@@ -35,7 +35,7 @@ pub trait Volumes: Send + Sync + 'static {
     /// Lists the containers that use named volumes, including those that have exited.
     async fn volume_users(&self) -> Result<Vec<VolumeUser>, DriverError>;
 
-    /// Lists the containers that can write to a named volume and have not ended, also those that have not started.
+    /// Lists the containers that can write to a named volume and have not exited, including those not yet started.
     async fn volume_writers(&self) -> Result<Vec<VolumeWriter>, DriverError> {
         Err(DriverError::Refused(
             "this driver's containers have no cgroups".to_owned(),
@@ -63,12 +63,12 @@ pub struct VolumeInfo {
     pub path: PathBuf,
     /// Disk usage of its files in bytes; `None` if it was not requested.
     pub bytes: Option<u64>,
-    /// Time of the latest change of a file; `None` if the volume is empty, or sizes were not requested.
+    /// Latest modification time of its files; `None` if the volume is empty or sizes were not requested.
     pub written: Option<WallTime>,
 }
 
 impl VolumeInfo {
-    /// Returns the volume with the size of its files and the time of their latest change.
+    /// Returns the volume with its disk usage and latest modification time filled in.
     pub fn measured(self) -> io::Result<Self> {
         let DiskUsage { bytes, written } = measure(&self.path)?;
         Ok(Self {
@@ -108,7 +108,7 @@ pub struct VolumeUser {
 pub struct VolumeWriter {
     /// The task of the container; `None` if a user runs it outside of the cluster.
     pub task: Option<TaskId>,
-    /// The text by which [`crate::embedded::cgroup::find_by_name`] finds its cgroup while it runs.
+    /// The name by which [`crate::embedded::cgroup::find_by_name`] finds its cgroup while it is running.
     pub cgroup_name: String,
     /// Names of those volumes.
     pub volumes: BTreeSet<String>,
@@ -117,7 +117,7 @@ pub struct VolumeWriter {
 /// The result of removing a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum VolumeRemoval {
-    /// The volume is gone with its data.
+    /// The volume and its data were removed.
     Removed,
     /// There is no volume of that name.
     Missing,
@@ -132,34 +132,28 @@ struct DiskUsage {
     written: Option<WallTime>,
 }
 
-/// Returns the disk space that a directory takes, in bytes. A file with several hard links counts once. What disappears
-/// meanwhile is skipped.
+/// Returns the disk usage of a directory in bytes. A file with several hard links counts once. Entries that disappear
+/// during the walk are skipped.
 pub fn tree_bytes(directory: &Path) -> io::Result<u64> {
     measure(directory).map(|measured| measured.bytes)
 }
 
 fn measure(directory: &Path) -> io::Result<DiskUsage> {
     const BLOCK_BYTES: u64 = 512; // the unit of `blocks` on every file system
-    let DiskUsage {
-        mut bytes,
-        mut written,
-    } = DiskUsage::default();
-    let mut shared = BTreeSet::new();
+
+    let mut usage = DiskUsage::default();
+    let mut hard_linked = BTreeSet::new();
     let mut pending: Vec<PathBuf> = vec![directory.to_owned()];
+
     while let Some(path) = pending.pop() {
         let entries = match fs::read_dir(&path) {
             Ok(entries) => entries,
-            // Directories that are nested too deep for a path are skipped, so that the others still count.
-            Err(error)
-                if matches!(
-                    error.kind(),
-                    io::ErrorKind::NotFound | io::ErrorKind::InvalidFilename
-                ) =>
-            {
-                continue;
-            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            // Skip directories that are nested too deeply for a path, so that the others still count.
+            Err(error) if error.kind() == io::ErrorKind::InvalidFilename => continue,
             Err(error) => return Err(error),
         };
+
         for entry in entries {
             let entry = entry?;
             let status = match entry.metadata() {
@@ -167,22 +161,22 @@ fn measure(directory: &Path) -> io::Result<DiskUsage> {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 Err(error) => return Err(error),
             };
-            let changed = status
-                .modified()
-                .ok()
-                .and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-            written = written.max(
-                changed.and_then(|changed| Some(WallTime(u64::try_from(changed.as_nanos()).ok()?))),
-            );
+
+            usage.written = usage.written.max(modified(&status));
             if status.is_dir() {
                 pending.push(entry.path());
-            } else if status.nlink() > 1 && !shared.insert((status.dev(), status.ino())) {
+            } else if status.nlink() > 1 && !hard_linked.insert((status.dev(), status.ino())) {
                 continue;
             }
-            bytes += status.blocks() * BLOCK_BYTES;
+            usage.bytes += status.blocks() * BLOCK_BYTES;
         }
     }
-    Ok(DiskUsage { bytes, written })
+    Ok(usage)
+}
+
+fn modified(status: &fs::Metadata) -> Option<WallTime> {
+    let since_epoch = status.modified().ok()?.duration_since(UNIX_EPOCH).ok()?;
+    u64::try_from(since_epoch.as_nanos()).ok().map(WallTime)
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! A directory that containers may change at any moment. Each operation takes one name and follows no symbolic link,
-//! so nothing outside of the directory is read or written.
+//! A directory that containers may modify concurrently. Each operation accepts a single path component and follows no
+//! symbolic links, so nothing outside the directory is read or written.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -13,11 +13,11 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-/// The name of a file until it is complete.
+/// The temporary name of a file while it is being written.
 const PARTIAL: &str = ".shoal-partial";
-/// Follows the name of what was set aside, before a number.
+/// Appended to the name of an entry that is set aside, followed by a number.
 const SET_ASIDE_SUFFIX: &str = ".shoal-old";
-/// Upper bound on the versions that are set aside for one name. One more is an error.
+/// Maximum number of versions that are set aside for one name. Exceeding it is an error.
 const SET_ASIDE_MAX: usize = 10_000;
 
 const DIRECTORY: OFlags = OFlags::RDONLY
@@ -75,7 +75,7 @@ impl Directory {
         }
     }
 
-    /// Opens a subdirectory; `None` if the name is missing or something else.
+    /// Opens a subdirectory; `None` if the name does not exist or is not a directory.
     pub(super) fn directory(&self, name: &str) -> io::Result<Option<Self>> {
         match openat(&self.0, name, DIRECTORY, Mode::empty()) {
             Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => Ok(None),
@@ -83,9 +83,9 @@ impl Directory {
         }
     }
 
-    /// Opens a regular file for reading; `None` if the name is missing or something else.
+    /// Opens a regular file for reading; `None` if the name does not exist or is not a regular file.
     pub(super) fn file(&self, name: &str) -> io::Result<Option<File>> {
-        // Opening a device or a pipe has effects, so the type is checked on a handle that opens nothing.
+        // Opening a device or a pipe has side effects, so the type is checked on an `O_PATH` handle first.
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let handle = match openat(&self.0, name, flags, Mode::empty()) {
             Err(Errno::NOENT) => return Ok(None),
@@ -94,6 +94,7 @@ impl Directory {
         if FileType::from_raw_mode(fstat(&handle)?.st_mode) != FileType::RegularFile {
             return Ok(None);
         }
+
         File::open(format!("/proc/self/fd/{}", handle.as_raw_fd())).map(Some)
     }
 
@@ -108,7 +109,7 @@ impl Directory {
         Ok(created)
     }
 
-    /// Creates or replaces a file, which appears as a whole.
+    /// Atomically creates or replaces a file.
     pub(super) fn write_file(
         &self,
         name: &str,
@@ -139,7 +140,7 @@ impl Directory {
         }
     }
 
-    /// Removes a subdirectory unless it has entries.
+    /// Removes a subdirectory if it is empty.
     pub(super) fn remove_if_empty(&self, name: &str) -> io::Result<()> {
         match unlinkat(&self.0, name, AtFlags::REMOVEDIR) {
             Err(Errno::NOENT | Errno::NOTEMPTY | Errno::NOTDIR) => Ok(()),
@@ -147,7 +148,7 @@ impl Directory {
         }
     }
 
-    /// Gives an entry a name that nothing else has, such as `NAME.shoal-old.1`.
+    /// Renames an entry to an unused name, such as `NAME.shoal-old.1`.
     pub(super) fn set_aside(&self, name: &str) -> io::Result<()> {
         for number in 1..=SET_ASIDE_MAX {
             let other = format!("{name}{SET_ASIDE_SUFFIX}.{number}");
@@ -157,12 +158,13 @@ impl Directory {
                 renamed => return Ok(renamed?),
             }
         }
+
         Err(io::Error::other(format!(
             "there are {SET_ASIDE_MAX} files {name}{SET_ASIDE_SUFFIX}.*; remove some"
         )))
     }
 
-    /// Waits until all changes in the directory's file system are on the disk.
+    /// Flushes all changes in the directory's file system to disk.
     pub(super) fn sync(&self) -> io::Result<()> {
         Ok(syncfs(&self.0)?)
     }

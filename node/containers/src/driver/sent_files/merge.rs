@@ -1,8 +1,9 @@
-//! Merges an archive into a directory that programs write to, as if the user had made the same edits there.
+//! Merges an archive into a directory that containers write to, as if the user had made the same edits there.
 //!
-//! A record in the directory lists what the last archive held. Only the differences between the two archives are
-//! applied, so what a program has changed stays until the user edits the same file. Even then it is set aside, and never
-//! overwritten or removed. The record is written last, so an interrupted merge is completed by the next one.
+//! A record in the directory lists the contents of the previous archive. Only the differences between the two archives
+//! are applied, so a file that a container has changed stays as it is until the user edits the same file. Even then it
+//! is set aside, never overwritten or removed. The record is written last, so the next merge completes an interrupted
+//! one.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -17,11 +18,11 @@ use tar::EntryType;
 
 use super::directory::{Access, Directory};
 
-/// Name of the record. It is in the volume, so that it goes wherever the volume is moved, copied or restored.
+/// File name of the record. It is stored in the volume, so it follows the volume through moves, copies and restores.
 const RECORD: &str = ".shoal-sent";
-/// Upper bound on a record, which containers can replace. A larger one counts as none.
+/// Maximum size of a record, which containers can replace. A larger one is treated as missing.
 const RECORD_BYTES_MAX: u64 = 16 << 20;
-/// Upper bound on the headers of an archive, in addition to the bound on its files.
+/// Maximum total size of an archive's headers, in addition to the limit on its files.
 const HEADER_BYTES_MAX: u64 = 64 << 20;
 /// The entry of the directory itself.
 const ROOT: &str = ".";
@@ -36,7 +37,7 @@ enum Entry {
     File {
         bytes: u64,
         sha256: String,
-        /// The permissions to read and execute. Those to write differ from checkout to checkout.
+        /// The read and execute permissions. Write permissions are left out, as they differ between checkouts.
         mode: u32,
     },
     Link {
@@ -55,7 +56,7 @@ pub(super) fn into_empty(archive: &[u8], path: &Path) -> io::Result<PathBuf> {
     }
 }
 
-/// Applies the differences between an archive and the last one to the directory of a volume.
+/// Applies the differences between an archive and the previous one to the directory of a volume.
 pub(super) fn into_volume(archive: &[u8], path: &Path) -> io::Result<()> {
     let root = Directory::open(path)?;
     let old = read_record(&root)?;
@@ -68,7 +69,7 @@ pub(super) fn into_volume(archive: &[u8], path: &Path) -> io::Result<()> {
     write_changes(archive, &root, &old, &new)?;
 
     root.sync()?;
-    // Programs that copy or back up their directory have to be able to read all of it.
+    // Processes that copy or back up their directory must be able to read all of it.
     let access = Access {
         mode: 0o644,
         ..root.access()?
@@ -81,6 +82,7 @@ fn read_record(root: &Directory) -> io::Result<Listing> {
     if let Some(file) = root.file(RECORD)? {
         file.take(RECORD_BYTES_MAX).read_to_end(&mut record)?;
     }
+
     // Without a record, every file that differs from the archive's is set aside, so nothing is lost.
     let mut listing: Listing = serde_json::from_slice(&record).unwrap_or_default();
     listing.retain(|path, _| is_inside(path));
@@ -98,6 +100,7 @@ fn list(archive: &[u8]) -> io::Result<Listing> {
         let mut item = item?;
         let path = path_of(&item)?;
         let mode = item.header().mode()?;
+
         let entry = match item.header().entry_type() {
             EntryType::Directory | EntryType::Regular if mode == MOUNT_POINT_MODE => {
                 Entry::MountPoint
@@ -108,12 +111,13 @@ fn list(archive: &[u8]) -> io::Result<Listing> {
                 sha256: sha256(&mut item)?,
                 mode: mode & 0o555,
             },
-            // A link by itself would be followed when it is mounted.
+            // A link that is sent on its own would be followed when it is mounted.
             EntryType::Symlink if path != ROOT && listing.contains_key(ROOT) => Entry::Link {
                 target: item.link_name_bytes().unwrap_or_default().into_owned(),
             },
             _ => return Err(invalid(format!("{path} is of a type that is never sent"))),
         };
+
         if listing.len() > ENTRIES_MAX || listing.insert(path, entry).is_some() {
             return Err(invalid(format!(
                 "it has a path twice, or more than {ENTRIES_MAX} entries"
@@ -123,20 +127,17 @@ fn list(archive: &[u8]) -> io::Result<Listing> {
     Ok(listing)
 }
 
-/// Removes what only the old archive has, unless a program has changed it.
+/// Removes the entries that only the old archive has, unless a container has changed them.
 fn remove_deleted(root: &Directory, old: &Listing, new: &Listing) -> io::Result<()> {
-    let is_below_mount_point = |path: &str| {
-        let mut parents = path.match_indices('/').map(|(end, _)| &path[..end]);
-        parents.any(|parent| new.get(parent) == Some(&Entry::MountPoint))
-    };
-    // In this order the entries of a directory come before it.
+    // In reverse order, the entries of a directory come before the directory itself.
     for (path, entry) in old.iter().rev() {
-        if path == ROOT || new.contains_key(path) || is_below_mount_point(path) {
+        if path == ROOT || new.contains_key(path) || is_below_mount_point(path, new) {
             continue;
         }
         let Some((parent, name)) = find_parent(root, path)? else {
             continue;
         };
+
         if *entry == Entry::Directory {
             parent.remove_if_empty(name)?;
         } else if has_content(&parent, name, entry)? {
@@ -146,9 +147,15 @@ fn remove_deleted(root: &Directory, old: &Listing, new: &Listing) -> io::Result<
     Ok(())
 }
 
+fn is_below_mount_point(path: &str, listing: &Listing) -> bool {
+    let mut parents = path.match_indices('/').map(|(end, _)| &path[..end]);
+    parents.any(|parent| listing.get(parent) == Some(&Entry::MountPoint))
+}
+
 /// Writes the entries that are new, or that differ from those of the old archive.
 fn write_changes(archive: &[u8], root: &Directory, old: &Listing, new: &Listing) -> io::Result<()> {
     let is_first = root.is_empty()?;
+
     for item in open(archive).entries()? {
         let item = item?;
         let path = path_of(&item)?;
@@ -158,57 +165,70 @@ fn write_changes(archive: &[u8], root: &Directory, old: &Listing, new: &Listing)
             gid: header.gid()?.try_into().map_err(io::Error::other)?,
             mode: header.mode()? & 0o777,
         };
+
         if path == ROOT {
             if is_first {
                 root.set_access(access)?;
             }
             continue;
         }
-        let (before, entry) = (old.get(&path), &new[&path]);
-        if before == Some(entry) {
-            continue;
-        }
 
-        let (parent, name) = provide_parent(root, &path)?;
-        match entry {
-            Entry::MountPoint if parent.status(name)?.is_some() => {}
-            Entry::MountPoint => {
-                let access = Access {
-                    mode: 0o755,
-                    ..parent.access()?
-                };
-                if header.entry_type() == EntryType::Directory {
-                    parent.create_directory(name, access)?;
-                } else {
-                    parent.write_file(name, io::empty(), access)?;
-                }
-            }
-            Entry::Directory if parent.directory(name)?.is_some() => {}
-            Entry::Directory => {
-                make_room(&parent, name, before, entry)?;
-                parent.remove_file(name)?;
-                parent.create_directory(name, access)?;
-            }
-            Entry::File { mode, .. } => {
-                let replaced = make_room(&parent, name, before, entry)?;
-                let access = match (before, replaced) {
-                    (Some(Entry::File { mode: old_mode, .. }), Some(status)) => {
-                        after_edit(&status, access, old_mode != mode)
-                    }
-                    _ => access,
-                };
-                parent.write_file(name, item, access)?;
-            }
-            Entry::Link { target } => {
-                make_room(&parent, name, before, entry)?;
-                parent.write_link(name, target, access)?;
-            }
+        let (before, entry) = (old.get(&path), &new[&path]);
+        if before != Some(entry) {
+            let (parent, name) = ensure_parent(root, &path)?;
+            write_entry(&parent, name, before, entry, access, item)?;
         }
     }
     Ok(())
 }
 
-/// Returns the access to an edited file. An edit keeps the owner and the mode, which a program may have set.
+/// Writes one entry of the new archive. `before` is the old archive's entry for the same path.
+fn write_entry(
+    parent: &Directory,
+    name: &str,
+    before: Option<&Entry>,
+    entry: &Entry,
+    access: Access,
+    item: tar::Entry<'_, impl Read>,
+) -> io::Result<()> {
+    match entry {
+        Entry::MountPoint if parent.status(name)?.is_some() => {}
+        Entry::MountPoint => {
+            let access = Access {
+                mode: 0o755,
+                ..parent.access()?
+            };
+            if item.header().entry_type() == EntryType::Directory {
+                parent.create_directory(name, access)?;
+            } else {
+                parent.write_file(name, io::empty(), access)?;
+            }
+        }
+        Entry::Directory if parent.directory(name)?.is_some() => {}
+        Entry::Directory => {
+            prepare_overwrite(parent, name, before, entry)?;
+            parent.remove_file(name)?;
+            parent.create_directory(name, access)?;
+        }
+        Entry::File { mode, .. } => {
+            let replaced = prepare_overwrite(parent, name, before, entry)?;
+            let access = match (before, replaced) {
+                (Some(Entry::File { mode: old_mode, .. }), Some(status)) => {
+                    after_edit(&status, access, old_mode != mode)
+                }
+                _ => access,
+            };
+            parent.write_file(name, item, access)?;
+        }
+        Entry::Link { target } => {
+            prepare_overwrite(parent, name, before, entry)?;
+            parent.write_link(name, target, access)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the owner and mode for an edited file. An edit keeps the current ones, which a container may have set.
 fn after_edit(replaced: &Stat, sent: Access, has_new_mode: bool) -> Access {
     let present = Access::from(replaced);
     if FileType::from_raw_mode(replaced.st_mode) != FileType::RegularFile {
@@ -223,8 +243,8 @@ fn after_edit(replaced: &Stat, sent: Access, has_new_mode: bool) -> Access {
     }
 }
 
-/// Sets aside what has a name now, unless it is empty or one of the archives has its content. Returns its status.
-fn make_room(
+/// Sets aside the entry at `name`, unless it is empty or its content is in one of the archives. Returns its status.
+fn prepare_overwrite(
     parent: &Directory,
     name: &str,
     old: Option<&Entry>,
@@ -234,18 +254,21 @@ fn make_room(
     let Some(status) = parent.status(name)? else {
         return Ok(None);
     };
+
     let is_file = FileType::from_raw_mode(status.st_mode) == FileType::RegularFile;
     let mut is_expendable = is_file && status.st_size == 0;
-    for entry in old.into_iter().chain([new]) {
-        is_expendable = is_expendable || has_content(parent, name, entry)?;
+    if let Some(old) = old {
+        is_expendable = is_expendable || has_content(parent, name, old)?;
     }
+    is_expendable = is_expendable || has_content(parent, name, new)?;
+
     if !is_expendable {
         parent.set_aside(name)?;
     }
     Ok(Some(status))
 }
 
-/// Returns true if a name is the file or link of an entry.
+/// Reports whether `name` is a file or link with the same content as `entry`.
 fn has_content(parent: &Directory, name: &str, entry: &Entry) -> io::Result<bool> {
     match entry {
         Entry::File {
@@ -259,10 +282,11 @@ fn has_content(parent: &Directory, name: &str, entry: &Entry) -> io::Result<bool
     }
 }
 
-/// Returns the directory of a path and the name in it; `None` if there is no such directory.
+/// Returns the parent directory of a path and the path's last component; `None` if there is no such directory.
 fn find_parent<'a>(root: &Directory, path: &'a str) -> io::Result<Option<(Directory, &'a str)>> {
     let mut names = path.split('/');
     let last = names.next_back().unwrap_or_default();
+
     let mut directory = root.try_clone()?;
     for name in names {
         match directory.directory(name)? {
@@ -273,10 +297,12 @@ fn find_parent<'a>(root: &Directory, path: &'a str) -> io::Result<Option<(Direct
     Ok(Some((directory, last)))
 }
 
-/// Returns the directory of a path and the name in it. A program may have removed or replaced that directory.
-fn provide_parent<'a>(root: &Directory, path: &'a str) -> io::Result<(Directory, &'a str)> {
+/// Returns the parent directory of a path and the path's last component. Recreates the directory if a container has
+/// removed or replaced it.
+fn ensure_parent<'a>(root: &Directory, path: &'a str) -> io::Result<(Directory, &'a str)> {
     let mut names = path.split('/');
     let last = names.next_back().unwrap_or_default();
+
     let mut directory = root.try_clone()?;
     for name in names {
         directory = match directory.directory(name)? {

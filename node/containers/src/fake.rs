@@ -1,25 +1,27 @@
 //! A fake driver for tests: containers are tokio tasks that interpret a tiny subset of the shell language.
 //!
-//! It passes the same suite as the real ones. The image decides how a container behaves: see [`Behaviour`]. Clones
-//! share their containers, like several clients of one engine, so a test can restart the daemon around them.
+//! It passes the same test suite as the real drivers. The image determines how a container behaves: see [`Behaviour`].
+//! Clones share their containers, like several clients of one engine, so containers survive when a test restarts the
+//! daemon.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::stream::BoxStream;
 use parking_lot::{Mutex, MutexGuard};
 use shoal_control::task::health::{HealthStatus, Policy};
 use shoal_control::task::{ContainerPlan, FoundContainer, FoundState, Running};
+use shoal_protocol::TaskId;
 use shoal_protocol::docker_api::ContainerStats;
 use shoal_protocol::registry_auth::RegistryAuth;
-use shoal_protocol::{TaskId, WallTime};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::{mpsc, watch};
 
 use self::logs::Output;
+use crate::clock::wall_now;
 use crate::driver::{
     Capacity, Driver, DriverError, Exit, HealthReport, ImageInfo, LogLine, LogQuery, PullProgress,
     RemovedImage, create_bind_sources,
@@ -31,22 +33,22 @@ mod health;
 mod logs;
 mod script;
 
-/// Upper bound on an image archive in bytes; larger ones are refused.
+/// Maximum size of an image archive in bytes; larger ones are refused.
 pub const ARCHIVE_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
-/// Upper bound on the signals that wait for a container; further ones are dropped, as the kernel does.
+/// Maximum number of pending signals per container; further ones are dropped, as the kernel does.
 const SIGNALS_MAX: usize = 8;
 
 /// Lowest process ID of a container. It is above what Linux assigns, so that it never names a real process.
 const PID_MIN: u32 = 5_000_000;
 
-/// The behaviour of a container, which its image decides.
+/// The behaviour of a container, as determined by its image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Behaviour {
-    /// `fake/missing`: there is no such image. This holds for all that do not begin with `fake/` and were not loaded,
-    /// too.
+    /// `fake/missing`: there is no such image. The same applies to any image that does not start with `fake/` and has
+    /// not been loaded.
     Missing,
-    /// `fake/far`: its pull never ends.
+    /// `fake/far`: its pull never completes.
     EndlessPull,
     /// `fake/invalid`: its settings cannot work on any node.
     Invalid,
@@ -54,7 +56,7 @@ enum Behaviour {
     Refused,
     /// `fake/broken`: the engine fails to start it.
     Broken,
-    /// `fake/exit:3`: ends by itself at once, with that exit code.
+    /// `fake/exit:3`: exits immediately with that code.
     Exit(i32),
     /// `fake/slow:100`: takes that many milliseconds to prepare.
     Slow(Duration),
@@ -104,7 +106,7 @@ struct Container {
     output: Arc<Mutex<Output>>,
     /// Result of its health checks; `None` if it has none.
     health: watch::Sender<Option<HealthReport>>,
-    /// Result that a test has set for its checks, whatever their command does.
+    /// A result that a test has forced for its checks, regardless of their command.
     forced_health: Arc<Mutex<Option<bool>>>,
 }
 
@@ -119,7 +121,7 @@ impl FakeDriver {
         }
     }
 
-    /// Returns the tasks whose containers run.
+    /// Returns the tasks whose containers are running.
     pub fn running(&self) -> BTreeSet<TaskId> {
         self.lock()
             .containers
@@ -154,6 +156,7 @@ impl FakeDriver {
                 Behaviour::Missing
             };
         };
+
         let (name, tag) = name.split_once(':').unwrap_or((name, ""));
         match name {
             "missing" => Behaviour::Missing,
@@ -170,7 +173,7 @@ impl FakeDriver {
     }
 }
 
-/// Fault injection, which releases do not have.
+/// Fault injection, which released binaries do not include.
 #[cfg(any(test, feature = "testing"))]
 impl FakeDriver {
     /// Makes the next `times` calls of a kind fail.
@@ -181,14 +184,14 @@ impl FakeDriver {
         }
     }
 
-    /// Ends a container as if its process had crashed.
+    /// Makes a container exit as if its process had crashed.
     pub fn crash(&self, task: TaskId, code: i32) {
         if let Some(container) = self.lock().containers.get(&task) {
             container.signal(Signal::Exit(code));
         }
     }
 
-    /// Makes the checks of a container succeed or fail from now on, whatever their command does.
+    /// Makes a container's health checks succeed or fail from now on, regardless of their command.
     pub fn set_health(&self, task: TaskId, is_healthy: bool) {
         if let Some(container) = self.lock().containers.get(&task) {
             *container.forced_health.lock() = Some(is_healthy);
@@ -264,30 +267,19 @@ impl Driver for FakeDriver {
             | Behaviour::Normal => {}
         }
         create_bind_sources(plan)?;
+
         let mut engine = self.lock();
         let container = engine
             .containers
             .entry(plan.task)
-            .or_insert_with(|| Container {
-                id: format!("{:064x}", plan.task.0),
-                plan: plan.clone(),
-                running: None,
-                signals: None,
-                exit: watch::Sender::new(None),
-                output: Arc::default(),
-                health: watch::Sender::new(None),
-                forced_health: Arc::default(),
-            });
+            .or_insert_with(|| Container::new(plan));
         Ok(container.id.clone())
     }
 
     async fn start(&self, task: TaskId) -> Result<Running, DriverError> {
-        let image = self
-            .lock()
-            .containers
-            .get(&task)
-            .map(|container| container.plan.spec.image.clone());
-        let behaviour = self.behaviour(&image.ok_or(DriverError::NoSuchTask(task))?);
+        let image = self.lock().container(task)?.plan.spec.image.clone();
+        let behaviour = self.behaviour(&image);
+
         let mut engine = self.lock();
         engine.started += 1;
         let count = engine.started;
@@ -295,13 +287,12 @@ impl Driver for FakeDriver {
             .containers
             .get_mut(&task)
             .ok_or(DriverError::NoSuchTask(task))?;
-        if let Some(running) = container
-            .running
-            .as_ref()
-            .filter(|_| container.is_running())
+        if let Some(running) = &container.running
+            && container.is_running()
         {
             return Ok(container.with_health(running));
         }
+
         let script = match behaviour {
             Behaviour::Refused => return Err(DriverError::Refused("told to refuse".to_owned())),
             Behaviour::Broken => return Err(failed("start", "told to fail")),
@@ -313,12 +304,12 @@ impl Driver for FakeDriver {
             | Behaviour::Slow(_)
             | Behaviour::Normal => script::from_plan(&container.plan),
         };
+
+        let address = Ipv4Addr::from_bits(0x0aff_0000 | (count & 0xffff));
         let running = Running {
             container_id: container.id.clone(),
             pid: PID_MIN + count,
-            address: Some(IpAddr::V4(Ipv4Addr::from_bits(
-                0x0aff_0000 | (count & 0xffff),
-            ))),
+            address: Some(IpAddr::V4(address)),
             started: wall_now(),
             health: None,
             keeps_data: false,
@@ -330,19 +321,17 @@ impl Driver for FakeDriver {
     async fn wait(&self, task: TaskId) -> Result<Exit, DriverError> {
         self.check_fault(FakeCall::Wait)?;
         let mut interrupted = self.interrupted.subscribe();
-        let mut exit = self
-            .lock()
-            .containers
-            .get(&task)
-            .ok_or(DriverError::NoSuchTask(task))?
-            .exit
-            .subscribe();
+        let mut exit = self.lock().container(task)?.exit.subscribe();
+
         tokio::select! {
             ended = exit.wait_for(Option::is_some) => match ended {
                 Ok(ended) => ended.clone().ok_or(DriverError::NoSuchTask(task)),
                 Err(_) => Err(DriverError::NoSuchTask(task)),
             },
-            _ = interrupted.changed() => Err(self.check_fault(FakeCall::Wait).err().unwrap_or_else(|| failed("wait", "interrupted"))),
+            _ = interrupted.changed() => {
+                self.check_fault(FakeCall::Wait)?;
+                Err(failed("wait", "interrupted"))
+            }
         }
     }
 
@@ -351,20 +340,12 @@ impl Driver for FakeDriver {
         task: TaskId,
         known: Option<HealthStatus>,
     ) -> Result<Option<HealthReport>, DriverError> {
-        let mut health = self
-            .lock()
-            .containers
-            .get(&task)
-            .ok_or(DriverError::NoSuchTask(task))?
-            .health
-            .subscribe();
-        let has_changed = |report: &Option<HealthReport>| {
-            report
-                .as_ref()
-                .is_none_or(|report| Some(report.status) != known)
-        };
+        let mut health = self.lock().container(task)?.health.subscribe();
         let report = health
-            .wait_for(has_changed)
+            .wait_for(|report| match report {
+                Some(report) => Some(report.status) != known,
+                None => true,
+            })
             .await
             .map_err(|_| DriverError::NoSuchTask(task))?;
         Ok(report.clone())
@@ -372,20 +353,18 @@ impl Driver for FakeDriver {
 
     async fn stop(&self, task: TaskId) -> Result<(), DriverError> {
         self.check_fault(FakeCall::Stop)?;
+
         let (mut exit, grace) = {
             let engine = self.lock();
-            let container = engine
-                .containers
-                .get(&task)
-                .ok_or(DriverError::NoSuchTask(task))?;
+            let container = engine.container(task)?;
             if !container.is_running() {
                 return Ok(());
             }
-            container.signal(Signal::Named(script::signal_name(
-                &container.plan.spec.stop_signal,
-            )));
+            let name = script::signal_name(&container.plan.spec.stop_signal);
+            container.signal(Signal::Named(name));
             (container.exit.subscribe(), container.plan.stop_grace)
         };
+
         if tokio::time::timeout(grace, exit.wait_for(Option::is_some))
             .await
             .is_err()
@@ -393,7 +372,7 @@ impl Driver for FakeDriver {
             if let Some(container) = self.lock().containers.get(&task) {
                 container.signal(Signal::Kill);
             }
-            // An error means that the container was removed meanwhile: it has ended, too.
+            // An error means that the container was removed in the meantime, so it has exited too.
             let _ = exit.wait_for(Option::is_some).await;
         }
         Ok(())
@@ -410,27 +389,7 @@ impl Driver for FakeDriver {
     async fn list(&self) -> Result<Vec<FoundContainer>, DriverError> {
         self.check_fault(FakeCall::List)?;
         let engine = self.lock();
-        let found = engine.containers.values().map(|container| {
-            let exit = container.exit.borrow().clone();
-            let state = match (&container.running, exit) {
-                (None, _) => FoundState::Created,
-                (Some(_), Some(exit)) => FoundState::exited(exit.code),
-                (Some(running), None) => FoundState::Running(container.with_health(running)),
-            };
-            FoundContainer {
-                task: container.plan.task,
-                service: container.plan.service,
-                slot: container.plan.slot,
-                state,
-                networks: container
-                    .plan
-                    .attachments
-                    .iter()
-                    .map(|attachment| (attachment.network, attachment.address))
-                    .collect(),
-            }
-        });
-        Ok(found.collect())
+        Ok(engine.containers.values().map(Container::found).collect())
     }
 
     async fn logs(
@@ -439,10 +398,7 @@ impl Driver for FakeDriver {
         query: LogQuery,
     ) -> Result<BoxStream<'static, Result<LogLine, DriverError>>, DriverError> {
         let engine = self.lock();
-        let container = engine
-            .containers
-            .get(&task)
-            .ok_or(DriverError::NoSuchTask(task))?;
+        let container = engine.container(task)?;
         let output = Arc::clone(&container.output);
         let exit = container.exit.subscribe();
         Ok(logs::stream(output, exit, query))
@@ -470,8 +426,10 @@ impl Driver for FakeDriver {
                 "the archive is larger than {ARCHIVE_BYTES_MAX} bytes"
             )));
         }
+
         let images = archive::list_images(&bytes)
             .map_err(|error| DriverError::Invalid(error.to_string()))?;
+
         let mut engine = self.lock();
         let mut loaded = Vec::new();
         for image in images {
@@ -499,20 +457,20 @@ impl Driver for FakeDriver {
 
     async fn remove_image(&self, image: &str, force: bool) -> Result<RemovedImage, DriverError> {
         let mut engine = self.lock();
-        let matches = |tag: &str, info: &ImageInfo| tag == image || info.id == image;
-        let Some((_, info)) = engine.images.iter().find(|(tag, info)| matches(tag, info)) else {
+        let mut matching = engine
+            .images
+            .iter()
+            .filter(|(tag, info)| *tag == image || info.id == image)
+            .peekable();
+        let Some((_, info)) = matching.peek() else {
             return Err(DriverError::NoSuchImage {
                 image: image.to_owned(),
                 node: self.hostname.clone(),
             });
         };
         let id = info.id.clone();
-        let untagged: Vec<String> = engine
-            .images
-            .iter()
-            .filter(|(tag, info)| matches(tag, info))
-            .map(|(tag, _)| tag.clone())
-            .collect();
+        let untagged: Vec<String> = matching.map(|(tag, _)| tag.clone()).collect();
+
         let mut users = engine
             .containers
             .values()
@@ -522,6 +480,7 @@ impl Driver for FakeDriver {
                 "image {image} is used by a container"
             )));
         }
+
         engine.images.retain(|tag, _| !untagged.contains(tag));
         engine.removed.insert(image.to_owned());
         let is_gone = !engine.images.values().any(|info| info.id == id);
@@ -532,14 +491,56 @@ impl Driver for FakeDriver {
     }
 }
 
+impl Engine {
+    fn container(&self, task: TaskId) -> Result<&Container, DriverError> {
+        self.containers
+            .get(&task)
+            .ok_or(DriverError::NoSuchTask(task))
+    }
+}
+
 impl Container {
+    fn new(plan: &ContainerPlan) -> Self {
+        Self {
+            id: format!("{:064x}", plan.task.0),
+            plan: plan.clone(),
+            running: None,
+            signals: None,
+            exit: watch::Sender::new(None),
+            output: Arc::default(),
+            health: watch::Sender::new(None),
+            forced_health: Arc::default(),
+        }
+    }
+
+    /// Returns the container as [`Driver::list`] reports it.
+    fn found(&self) -> FoundContainer {
+        let exit = self.exit.borrow().clone();
+        let state = match (&self.running, exit) {
+            (None, _) => FoundState::Created,
+            (Some(_), Some(exit)) => FoundState::exited(exit.code),
+            (Some(running), None) => FoundState::Running(self.with_health(running)),
+        };
+
+        let attachments = self.plan.attachments.iter();
+        FoundContainer {
+            task: self.plan.task,
+            service: self.plan.service,
+            slot: self.plan.slot,
+            state,
+            networks: attachments
+                .map(|attachment| (attachment.network, attachment.address))
+                .collect(),
+        }
+    }
+
     fn is_running(&self) -> bool {
         self.running.is_some() && self.exit.borrow().is_none()
     }
 
     fn signal(&self, signal: Signal) {
         if let Some(signals) = &self.signals {
-            // A full queue means that other signals are pending, a closed one that the container has ended.
+            // A full queue means that other signals are pending, and a closed one that the container has exited.
             let _ = signals.try_send(signal);
         }
     }
@@ -556,9 +557,11 @@ impl Container {
         let mut env = vec!["PATH=/bin".to_owned()];
         env.extend(self.plan.spec.env.iter().cloned());
         let process = Process::new(script, env, received);
+
         self.running = Some(running.clone());
         self.signals = Some(signals);
         self.exit.send_replace(None);
+
         let exit = self.exit.clone();
         let output = Arc::clone(&self.output);
         tokio::spawn(async move {
@@ -570,21 +573,12 @@ impl Container {
                 error: String::new(),
             }));
         });
+
         if let Some(policy) = Policy::resolve(self.plan.spec.healthcheck.as_ref(), None) {
             health::start(self, policy);
         }
-        self.running
-            .as_ref()
-            .map(|running| self.with_health(running))
-            .unwrap_or(running)
+        self.with_health(&running)
     }
-}
-
-fn wall_now() -> WallTime {
-    let elapsed = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default();
-    WallTime(u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX))
 }
 
 fn failed(what: &str, why: &str) -> DriverError {

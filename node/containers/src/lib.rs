@@ -1,5 +1,5 @@
-//! Runs the containers of a node: with a Docker Engine ([`docker`]) or by itself ([`embedded`]). Both are a
-//! [`driver::Driver`].
+//! Runs the containers of a node, either with Docker Engine ([`docker`]) or with shoal's own runtime ([`embedded`]).
+//! Both implement [`driver::Driver`].
 
 pub mod clock;
 #[cfg(any(test, feature = "testing"))]

@@ -1,8 +1,8 @@
 //! Keeps the output of tasks after their containers are removed, within the limits of [`shoal_control::log_retention`].
 //!
 //! The output is read through the driver, so it does not matter which one ran the task. Each log is a directory named
-//! `SERVICE.SLOT.TASK.ENDED.POSITION` with files like those of a supervisor. Nothing is synced: a power loss may cut a
-//! log short.
+//! `SERVICE.SLOT.TASK.ENDED.POSITION`, with files in the supervisor's format. Nothing is synced, so a power loss may
+//! truncate a log.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::{self, DirBuilder, File};
@@ -26,7 +26,7 @@ use crate::embedded::container::logs;
 use crate::embedded::supervisor::stdio::output::{LINE_BYTES_MAX, encode_line};
 
 const DIRECTORY: &str = "logs";
-/// Upper bound on the logs that are in memory on their way into the archive. Others wait.
+/// Maximum number of logs that are buffered in memory while they are archived. Others wait.
 const CONCURRENT_COPIES_MAX: usize = 2;
 
 /// The logs of this node's removed tasks.
@@ -59,7 +59,7 @@ impl LogArchive {
         })
     }
 
-    /// Stores the end of a task's output, unless it is stored or empty, and makes room for it.
+    /// Stores the tail of a task's output, unless it is empty or already stored, and prunes the archive to its limits.
     pub async fn add(
         self: &Arc<Self>,
         service: ServiceId,
@@ -74,10 +74,8 @@ impl LogArchive {
         let _permit = self.copies.acquire().await;
         let mut tail = Tail::default();
         while let Some(line) = lines.next().await {
-            tail.push(
-                &line.map_err(io::Error::other)?,
-                self.policy.log_bytes_max(),
-            );
+            let line = line.map_err(io::Error::other)?;
+            tail.push(&line, self.policy.log_bytes_max());
         }
         if tail.lines.is_empty() {
             return Ok(());
@@ -92,9 +90,10 @@ impl LogArchive {
             bytes: tail.bytes,
         };
         log.position = log.position_after(self.logs.lock().values());
+
         let archive = Arc::clone(self);
         spawn_blocking(move || {
-            // A log that was written in part is listed too, so that the limits cover it.
+            // A partially written log is listed too, so that the limits apply to it.
             let written = tail.write(&archive.path(&log));
             tracing::debug!(%task, bytes = log.bytes, "archived the log of a task");
             archive.logs.lock().insert(task, log);
@@ -116,7 +115,7 @@ impl LogArchive {
         logs
     }
 
-    /// Streams the lines of a log. It has none if it was removed meanwhile.
+    /// Streams the lines of a log. The stream is empty if the log has been removed in the meantime.
     pub async fn read(
         &self,
         log: &ArchivedLog,
@@ -125,7 +124,7 @@ impl LogArchive {
         logs::stream(self.path(log), query, || true).await
     }
 
-    /// Removes the logs of services that no longer exist, and those beyond the limits. Blocks.
+    /// Removes the logs of services that no longer exist, and those that exceed the limits. This call blocks.
     pub fn prune(&self, exists: impl Fn(ServiceId) -> bool) {
         let mut logs = self.logs.lock();
         let (wanted, orphans): (Vec<_>, Vec<_>) =
@@ -153,12 +152,13 @@ impl LogArchive {
     }
 }
 
-/// Returns the log that a directory holds; `None` if it is something else.
+/// Returns the log that a directory holds; `None` if it is not a log directory.
 fn describe(path: &Path) -> Option<ArchivedLog> {
     let parts: Vec<&str> = path.file_name()?.to_str()?.split('.').collect();
     let [service, slot, task, ended, position] = parts[..] else {
         return None;
     };
+
     let files = fs::read_dir(path).ok()?.flatten();
     Some(ArchivedLog {
         service: service.parse().ok()?,
@@ -195,6 +195,7 @@ impl Tail {
             .recursive(true)
             .mode(0o700)
             .create(directory)?;
+
         for (stream, name) in [
             (LogStream::Stdout, "stdout.log"),
             (LogStream::Stderr, "stderr.log"),

@@ -10,7 +10,7 @@ use shoal_protocol::WallTime;
 
 use crate::driver::ImageInfo;
 
-/// Upper bound on the archive's manifest in bytes; what exceeds it is not read.
+/// Maximum size of the archive's manifest in bytes; anything beyond it is not read.
 const JSON_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 #[derive(Deserialize)]
@@ -29,6 +29,7 @@ pub(super) fn list_images(bytes: &[u8]) -> io::Result<Vec<ImageInfo>> {
     } else {
         Box::new(bytes)
     };
+
     let mut sizes = BTreeMap::new();
     let mut manifest = None;
     read_entries(
@@ -45,26 +46,24 @@ pub(super) fn list_images(bytes: &[u8]) -> io::Result<Vec<ImageInfo>> {
             Ok(())
         },
     )?;
+
     let manifest = manifest.ok_or_else(|| io::Error::other("the archive has no manifest.json"))?;
     let entries: Vec<ManifestEntry> = serde_json::from_str(&manifest)?;
-    let images = entries.into_iter().map(|entry| {
-        let digest = entry
-            .config
-            .rsplit('/')
-            .next()
-            .unwrap_or_default()
-            .trim_end_matches(".json");
-        ImageInfo {
-            id: format!("sha256:{digest}"),
-            tags: entry.repo_tags,
-            digests: Vec::new(),
-            size: entry
-                .layers
-                .iter()
-                .filter_map(|layer| sizes.get(layer))
-                .sum(),
-            created: WallTime(0),
-        }
-    });
+    let images = entries.into_iter().map(|entry| image_info(entry, &sizes));
     Ok(images.collect())
+}
+
+/// Converts an entry of the manifest. `sizes` has the size of each file in the archive.
+fn image_info(entry: ManifestEntry, sizes: &BTreeMap<String, u64>) -> ImageInfo {
+    let config_name = entry.config.rsplit('/').next().unwrap_or_default();
+    let digest = config_name.trim_end_matches(".json");
+    let layer_sizes = entry.layers.iter().filter_map(|layer| sizes.get(layer));
+
+    ImageInfo {
+        id: format!("sha256:{digest}"),
+        tags: entry.repo_tags,
+        digests: Vec::new(),
+        size: layer_sizes.sum(),
+        created: WallTime(0),
+    }
 }

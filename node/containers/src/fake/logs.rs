@@ -9,10 +9,10 @@ use futures::stream::{self, BoxStream, StreamExt};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::wall_now;
+use crate::clock::wall_now;
 use crate::driver::{DriverError, Exit, LogLine, LogQuery, LogStream};
 
-/// Upper bound on the lines that a container keeps; older ones are dropped.
+/// Maximum number of lines that a container keeps; older ones are dropped.
 const LINES_MAX: usize = 1_000;
 
 /// Interval at which followed logs are polled.
@@ -23,6 +23,23 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) struct Output {
     lines: VecDeque<LogLine>,
     dropped: usize,
+}
+
+impl Output {
+    /// Returns the number of the first line that a query selects, and the number after the last line.
+    fn select(&self, query: LogQuery) -> (usize, usize) {
+        let since = query.since.unwrap_or_default();
+        let matching = self.lines.iter().filter(|line| line.time >= since).count();
+        let wanted = query.tail.map_or(matching, |tail| tail.min(matching));
+
+        let end = self.dropped + self.lines.len();
+        (end - wanted, end)
+    }
+
+    /// Returns the line with this number, or the oldest line if that one was dropped.
+    fn line(&self, number: usize) -> Option<LogLine> {
+        self.lines.get(number.saturating_sub(self.dropped)).cloned()
+    }
 }
 
 /// Appends a line.
@@ -45,18 +62,8 @@ pub(super) fn stream(
     exit: watch::Receiver<Option<Exit>>,
     query: LogQuery,
 ) -> BoxStream<'static, Result<LogLine, DriverError>> {
-    let since = query.since.unwrap_or_default();
-    let (first, end) = {
-        let output = output.lock();
-        let fitting = output
-            .lines
-            .iter()
-            .filter(|line| line.time >= since)
-            .count();
-        let wanted = query.tail.map_or(fitting, |tail| tail.min(fitting));
-        let end = output.dropped + output.lines.len();
-        (end - wanted, end)
-    };
+    let (first, end) = output.lock().select(query);
+
     let lines = stream::unfold(first, move |next| {
         let output = output.clone();
         let exit = exit.clone();
@@ -64,13 +71,7 @@ pub(super) fn stream(
             loop {
                 // Checked before reading, so that no line written before the exit is missed.
                 let is_last = exit.borrow().is_some();
-                let line = {
-                    let output = output.lock();
-                    output
-                        .lines
-                        .get(next.saturating_sub(output.dropped))
-                        .cloned()
-                };
+                let line = output.lock().line(next);
                 match line {
                     Some(line) if query.follow || next < end => return Some((Ok(line), next + 1)),
                     Some(_) => return None,

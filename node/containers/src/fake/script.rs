@@ -1,5 +1,5 @@
-//! The shell subset that fake containers interpret: `echo`, `env`, `sleep`, `trap` and `exit`, enough for the suite
-//! that every driver passes. Other commands fail as if they were missing.
+//! The shell subset that fake containers interpret: `echo`, `env`, `sleep`, `trap` and `exit`, which is enough for the
+//! conformance suite. Other commands fail as not found.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,9 +14,9 @@ use crate::driver::LogStream;
 pub(super) enum Signal {
     /// A signal by its name without `SIG`.
     Named(String),
-    /// Ends the process at once, like SIGKILL.
+    /// Terminates the process immediately, like SIGKILL.
     Kill,
-    /// Makes the process end by itself with this exit code.
+    /// Makes the process exit with this code.
     #[cfg(any(test, feature = "testing"))]
     Exit(i32),
 }
@@ -51,7 +51,7 @@ pub(super) fn shell_script<'a>(words: &[&'a str]) -> Option<&'a str> {
     }
 }
 
-/// Returns the name of a stop signal as `trap` knows it.
+/// Returns the name that `trap` uses for a stop signal.
 pub(super) fn signal_name(text: &str) -> String {
     match text.trim_start_matches("SIG") {
         "" | "15" => "TERM".to_owned(),
@@ -71,7 +71,7 @@ impl Process {
         }
     }
 
-    /// Runs the script to its end and returns the exit code.
+    /// Runs the script to completion and returns the exit code.
     pub(super) async fn run(mut self, mut write: impl FnMut(LogStream, String)) -> i32 {
         for command in std::mem::take(&mut self.commands) {
             if let Some(code) = self.execute(&command, &mut write).await {
@@ -81,6 +81,7 @@ impl Process {
         0
     }
 
+    /// Runs one command. Returns the exit code if the process exits.
     async fn execute(
         &mut self,
         command: &str,
@@ -89,11 +90,12 @@ impl Process {
         let (word, rest) = command.split_once(' ').unwrap_or((command, ""));
         match word {
             "sleep" => {
-                let secs = rest.split(' ').next().unwrap_or_default().parse::<f64>();
-                // The only other argument is `infinity`.
-                let length = secs.map_or(Duration::MAX, |secs| {
-                    Duration::try_from_secs_f64(secs).unwrap_or(Duration::MAX)
-                });
+                let argument = rest.split(' ').next().unwrap_or_default();
+                let length = match argument.parse() {
+                    Ok(secs) => Duration::try_from_secs_f64(secs).unwrap_or(Duration::MAX),
+                    // The only other argument is `infinity`.
+                    Err(_) => Duration::MAX,
+                };
                 self.sleep(length, write).await
             }
             "trap" => {
@@ -115,18 +117,19 @@ impl Process {
     ) -> Option<i32> {
         let end = tokio::time::sleep(length.min(Duration::from_secs(365 * 86_400)));
         tokio::pin!(end);
+
         loop {
             let signal = tokio::select! {
                 () = &mut end => return None,
                 signal = self.signals.recv() => signal,
             };
+
             match signal {
                 None | Some(Signal::Kill) => return Some(137),
                 #[cfg(any(test, feature = "testing"))]
                 Some(Signal::Exit(code)) => return Some(code),
                 Some(Signal::Named(name)) => {
-                    // Without a trap nothing happens: signals have no default actions for the first process of a
-                    // container.
+                    // Without a trap the signal is ignored, as signals have no default action for a container's PID 1.
                     let action = self.traps.get(&name).cloned().unwrap_or_default();
                     for command in split(&action) {
                         if let Some(code) = run_builtin(&command, &self.env, write) {
@@ -155,8 +158,9 @@ fn run_builtin(
             None
         }
         "env" => {
-            env.iter()
-                .for_each(|variable| write(LogStream::Stdout, variable.clone()));
+            for variable in env {
+                write(LogStream::Stdout, variable.clone());
+            }
             None
         }
         _ => {
@@ -178,6 +182,7 @@ fn split(script: &str) -> Vec<String> {
             (_, None) => {}
         }
     }
+
     commands
         .into_iter()
         .map(|command| command.trim().to_owned())

@@ -1,7 +1,7 @@
-//! Carries out the decisions of [`shoal_control::overlay::paths`]: devices, their peers, probes and signals.
+//! Applies the decisions of [`shoal_control::overlay::paths`]: devices, their peers, probes and signals.
 //!
-//! The devices are in the router and their UDP sockets in the machine's network, so both outlive the daemon. A daemon
-//! that starts reads the paths back from the kernel, and changes only what differs.
+//! The devices are in the router and their UDP sockets in the host's namespace, so both outlive the daemon. At startup
+//! the daemon reads the paths back from the kernel, and changes only what differs.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -34,19 +34,19 @@ use probe::ProbeSocket;
 use vxlan::Vxlan;
 use wireguard::WireGuard;
 
-/// Upper bound on events that wait for the router's thread, and on those handled at once. Further ones are dropped.
+/// Maximum number of events queued for the router thread, and of events handled in one batch. Further ones are dropped.
 const EVENTS_MAX: usize = 1024;
 
 /// Interval at which the devices' counters are added to the metrics.
 const COUNT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Delay before routes and peers are set again after the kernel has refused some.
+/// Delay before routes and peers are retried after the kernel has rejected some.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The daemon's settings for paths.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct PathSettings {
-    /// UDP port of WireGuard; 0 turns it off.
+    /// UDP port of WireGuard; 0 disables it.
     pub wireguard_port: u16,
     /// True if the nodes reach each other by IPv6. A VXLAN device serves one family.
     pub is_ipv6: bool,
@@ -70,7 +70,7 @@ pub(super) struct KernelPaths {
     metrics: OverlayMetrics,
     counted: Instant,
     retry: Option<Instant>,
-    /// The port on which each device was last to be opened; `None` if it is not wanted.
+    /// The port that was last requested for each device; `None` if the device is not wanted.
     ports: BTreeMap<PathKind, Option<u16>>,
     devices: BTreeMap<PathKind, OpenDevice>,
     /// Exists once there is a device.
@@ -84,9 +84,9 @@ struct OpenDevice {
     index: u32,
     /// The peers that were set last.
     peers: Vec<Peer>,
-    /// False if the kernel may have other peers than these.
+    /// False if the kernel's peers may differ from `peers`.
     is_synced: bool,
-    /// The counters that the metrics include.
+    /// The device's counters as of the last update of the metrics.
     counts: Option<[u64; 4]>,
 }
 
@@ -110,13 +110,13 @@ impl KernelPaths {
         }
     }
 
-    /// Returns a sender for what the streams of packets find.
+    /// Returns a sender for events from the packet streams.
     pub(super) fn sender(&self) -> mpsc::Sender<Event> {
         self.sender.clone()
     }
 
-    /// Opens and removes devices for a plan, and gives the router the routes to set. A device that fails costs only its
-    /// paths, and is tried again at the next resync. [`KernelPaths::flush`] has to follow.
+    /// Opens and removes devices for a plan, and gives the router the routes to set. A failed device affects only its
+    /// own paths, and is retried at the next resync. [`KernelPaths::flush`] must be called afterwards.
     pub(super) async fn prepare(
         &mut self,
         plan: &Arc<Plan>,
@@ -126,17 +126,12 @@ impl KernelPaths {
     ) {
         self.plan = plan.clone();
         self.handle(Event::Plan(plan.paths.clone()));
+
         let settings = self.shared.settings.get().copied().unwrap_or_default();
         for kind in PathKind::ALL {
-            let is_wanted = plan.paths.peers.values().any(|peer| peer.wants(kind));
-            let port = match kind {
-                PathKind::Vxlan => is_wanted.then_some(plan.paths.vxlan_port),
-                // It is silent without peers, so it may stay for the next one.
-                PathKind::WireGuard => (is_wanted || self.devices.contains_key(&kind))
-                    .then_some(settings.wireguard_port),
-            };
-            let port = port.filter(|port| *port != 0);
-            if self.ports.insert(kind, port) != Some(port) || is_resync {
+            let port = self.wanted_port(kind, settings);
+            let has_changed = self.ports.insert(kind, port) != Some(port);
+            if has_changed || is_resync {
                 let site = Site {
                     node: self.node,
                     router,
@@ -146,10 +141,25 @@ impl KernelPaths {
                 self.set_device(kind, port, &site).await;
             }
         }
+
         router.kernel_routes = self.routes();
     }
 
-    /// Waits for inputs and handles them. [`KernelPaths::flush`] has to follow. Cancel safe.
+    /// Returns the port on which a device should listen; `None` if there should be no such device.
+    fn wanted_port(&self, kind: PathKind, settings: PathSettings) -> Option<u16> {
+        let has_peer = self.plan.paths.peers.values().any(|peer| peer.wants(kind));
+        let (is_wanted, port) = match kind {
+            PathKind::Vxlan => (has_peer, self.plan.paths.vxlan_port),
+            // WireGuard is silent without peers, so an existing device is kept for the next peer.
+            PathKind::WireGuard => (
+                has_peer || self.devices.contains_key(&kind),
+                settings.wireguard_port,
+            ),
+        };
+        (is_wanted && port != 0).then_some(port)
+    }
+
+    /// Waits for events and handles them. [`KernelPaths::flush`] must be called afterwards. Cancel safe.
     pub(super) async fn wait(&mut self) {
         let due = self.started + self.decisions.poll_timeout().since(Time(0));
         let first = tokio::select! {
@@ -157,22 +167,20 @@ impl KernelPaths {
             Some(()) = async { self.probes.as_ref()?.readable().await.ok() } => None,
             () = sleep_until(self.retry.map_or(due, |retry| retry.min(due))) => None,
         };
-        let waiting = std::iter::from_fn(|| self.events.try_recv().ok()).take(EVENTS_MAX);
-        let replies = self
-            .probes
-            .iter()
-            .flat_map(|probes| probes.replies().take(EVENTS_MAX));
-        let events: Vec<Event> = first
-            .into_iter()
-            .chain(waiting)
-            .chain(replies)
-            .chain([Event::Tick])
-            .collect();
-        events.into_iter().for_each(|event| self.handle(event));
+
+        let mut events = Vec::from_iter(first);
+        events.extend(std::iter::from_fn(|| self.events.try_recv().ok()).take(EVENTS_MAX));
+        if let Some(probes) = &self.probes {
+            events.extend(probes.replies().take(EVENTS_MAX));
+        }
+        events.push(Event::Tick);
+
+        for event in events {
+            self.handle(event);
+        }
     }
 
-    /// Brings the kernel up to date with the decisions, and performs their actions. Routes change first, so packets
-    /// have left a path when its peer is removed.
+    /// Brings the kernel up to date with the decisions, and performs their actions.
     pub(super) async fn flush(&mut self, router: &mut Router, tunnel: &Tunnel, has_new_plan: bool) {
         let configs = self.decisions.configs();
         let earlier = self.shared.configs.lock().clone();
@@ -180,38 +188,53 @@ impl KernelPaths {
             || configs != earlier
             || self.retry.is_some_and(|retry| retry <= Instant::now())
         {
-            let routes = self.routes();
-            let mut result = Ok(());
-            if self.retry.is_some() || routes != router.kernel_routes {
-                router.kernel_routes = routes;
-                result = router.set_routes(&self.plan).await;
-            }
-            self.retry = result.and(self.set_peers(&configs).await).err().map(|error| {
-                tracing::warn!(%error, "failed to change the paths to other nodes; trying again");
-                Instant::now() + RETRY_DELAY
-            });
+            self.update_kernel(router, &configs).await;
             log_changes(&earlier, &configs);
             self.metrics.set_paths(&configs);
             *self.shared.configs.lock() = configs;
         }
+
         while let Some(action) = self.decisions.poll_action() {
             match action {
                 Action::Send(node, signal) => tunnel.send_signal(node, &signal),
-                Action::Probe(address, bytes) => self
-                    .probes
-                    .iter()
-                    .for_each(|probes| probes.send(address, bytes)),
+                Action::Probe(address, bytes) => {
+                    if let Some(probes) = &self.probes {
+                        probes.send(address, bytes);
+                    }
+                }
                 Action::ListConnections => self.list_connections(),
                 Action::ReplaceKey => self.replace_key().await,
             }
         }
+
         let obstacles = self.decisions.obstacles();
         if *self.shared.obstacles.borrow() != obstacles {
             self.shared.obstacles.send_replace(obstacles);
         }
+
         if self.counted.elapsed() >= COUNT_INTERVAL {
             self.count_traffic(router).await;
         }
+    }
+
+    /// Sets the routes and the peers, and schedules a retry if that fails. Routes change first, so that no packets use
+    /// a path any more when its peer is removed.
+    async fn update_kernel(&mut self, router: &mut Router, configs: &[PathConfig]) {
+        let routes = self.routes();
+        let mut routes_result = Ok(());
+        if self.retry.is_some() || routes != router.kernel_routes {
+            router.kernel_routes = routes;
+            routes_result = router.set_routes(&self.plan).await;
+        }
+        let peers_result = self.set_peers(configs).await;
+
+        self.retry = match routes_result.and(peers_result) {
+            Ok(()) => None,
+            Err(error) => {
+                tracing::warn!(%error, "failed to change the paths to other nodes; trying again");
+                Some(Instant::now() + RETRY_DELAY)
+            }
+        };
     }
 
     fn handle(&mut self, event: Event) {
@@ -219,30 +242,31 @@ impl KernelPaths {
             .handle_event(event, Time(0) + self.started.elapsed());
     }
 
+    /// Opens a device on `port`. Removes the device if there is no port or opening fails.
     async fn set_device(&mut self, kind: PathKind, port: Option<u16>, site: &Site<'_>) {
         let mut state = None;
         if let Some(port) = port {
             let Err(error) = self.open_device(kind, port, site).await else {
                 return;
             };
+
             let obstacle = match error.raw_os_error() {
                 Some(libc::EOPNOTSUPP) => Obstacle::Unsupported,
                 Some(libc::EADDRINUSE | libc::EEXIST) => Obstacle::PortInUse(port),
                 _ => Obstacle::Failed,
             };
-            if !self
-                .shared
-                .obstacles
-                .borrow()
-                .contains_key(&(kind, obstacle))
-            {
+            let key = (kind, obstacle);
+            let is_known = self.shared.obstacles.borrow().contains_key(&key);
+            if !is_known {
                 tracing::info!(%kind, port, %error, "failed to set up a device; packets take a slower path");
             }
             state = Some(Err(obstacle));
         }
+
         self.devices.remove(&kind);
         self.handle(Event::Device(kind, state));
-        // A device that this daemon does not manage would go on accepting packets from removed nodes.
+
+        // A device that this daemon does not manage would keep accepting packets from removed nodes.
         if let Err(error) = site.remove(kind).await {
             tracing::warn!(%kind, %error, "failed to remove a device");
         }
@@ -257,13 +281,10 @@ impl KernelPaths {
         if self.probes.is_none() {
             self.probes = Some(ProbeSocket::open()?);
         }
-        self.handle(Event::Device(
-            kind,
-            Some(Ok(Listener {
-                port,
-                key: device.key(),
-            })),
-        ));
+
+        let key = device.key();
+        self.handle(Event::Device(kind, Some(Ok(Listener { port, key }))));
+
         let earlier = self
             .devices
             .remove(&kind)
@@ -272,23 +293,23 @@ impl KernelPaths {
             self.adopt(kind, index, device.as_mut(), site.router)
                 .await?;
         }
+
         let (peers, counts) = earlier
             .map(|earlier| (earlier.peers, earlier.counts))
             .unwrap_or_default();
-        self.devices.insert(
-            kind,
-            OpenDevice {
-                device,
-                index,
-                peers,
-                is_synced: false,
-                counts,
-            },
-        );
+        let open = OpenDevice {
+            device,
+            index,
+            peers,
+            is_synced: false,
+            counts,
+        };
+        self.devices.insert(kind, open);
         Ok(())
     }
 
-    /// Tells the decisions of the paths that an earlier daemon has left. One is up if a route to containers uses it.
+    /// Reports the paths that an earlier daemon left in the kernel to the state machine. A path is up if a route to
+    /// containers uses it.
     async fn adopt(
         &mut self,
         kind: PathKind,
@@ -299,6 +320,7 @@ impl KernelPaths {
         let plan = self.plan.clone();
         let routes = router.routes_through(index).await?;
         let found = device.peers().await?;
+
         for node in plan.paths.peers.keys().copied() {
             let address: Block = (kind.router_address(node).into(), 32);
             let peer = found.iter().find(|peer| peer.blocks.contains(&address));
@@ -308,6 +330,7 @@ impl KernelPaths {
             let Some(endpoint) = peer.endpoint else {
                 continue;
             };
+
             let is_up = routes
                 .keys()
                 .any(|(first, _)| plan.node_of(*first) == Some(node));
@@ -326,31 +349,38 @@ impl KernelPaths {
 
     /// Returns the routes to the other routers on all paths, and to containers on the best one.
     fn routes(&self) -> BTreeMap<Block, KernelRoute> {
-        let to_routers = self
-            .decisions
-            .configs()
-            .into_iter()
-            .map(|path| ((path.router_address().into(), 32), path));
-        let to_containers = self
-            .plan
-            .remote_subnets()
-            .flat_map(|(node, subnet, network)| {
-                let best = self.decisions.best(node, network.is_encrypted);
-                blocks(subnet, network.ipv6).filter_map(move |block| Some((block, best?)))
-            });
-        let route = |(block, path): (Block, PathConfig)| {
-            let gateway = (path.kind == PathKind::Vxlan)
-                .then(|| vxlan::next_hop(path.router_address(), block.0.is_ipv6()));
-            Some((
-                block,
-                KernelRoute {
-                    interface: self.devices.get(&path.kind)?.index,
-                    gateway,
-                    mtu: path.mtu,
-                },
-            ))
+        let mut routes = BTreeMap::new();
+        for path in self.decisions.configs() {
+            let block: Block = (path.router_address().into(), 32);
+            if let Some(route) = self.route(block, &path) {
+                routes.insert(block, route);
+            }
+        }
+
+        for (node, subnet, network) in self.plan.remote_subnets() {
+            let Some(path) = self.decisions.best(node, network.is_encrypted) else {
+                continue;
+            };
+            for block in blocks(subnet, network.ipv6) {
+                if let Some(route) = self.route(block, &path) {
+                    routes.insert(block, route);
+                }
+            }
+        }
+        routes
+    }
+
+    /// Returns the route to a block on a path; `None` if the path's device is not open.
+    fn route(&self, (first, _): Block, path: &PathConfig) -> Option<KernelRoute> {
+        let gateway = match path.kind {
+            PathKind::Vxlan => Some(vxlan::next_hop(path.router_address(), first.is_ipv6())),
+            PathKind::WireGuard => None,
         };
-        to_routers.chain(to_containers).filter_map(route).collect()
+        Some(KernelRoute {
+            interface: self.devices.get(&path.kind)?.index,
+            gateway,
+            mtu: path.mtu,
+        })
     }
 
     async fn set_peers(&mut self, configs: &[PathConfig]) -> io::Result<()> {
@@ -360,6 +390,7 @@ impl KernelPaths {
             if open.is_synced && peers == open.peers {
                 continue;
             }
+
             let result = open.device.set_peers(&peers, &open.peers).await;
             open.is_synced = result.is_ok();
             match result {
@@ -374,14 +405,15 @@ impl KernelPaths {
         let plan = self.plan.clone();
         let sender = self.sender();
         let dump = conntrack::Dump::of_all();
-        // The table may be large, and this thread also answers DNS.
+
+        // The table may be large, and this thread also serves DNS.
         tokio::task::spawn_blocking(move || match dump.and_then(conntrack::Dump::sources) {
             Ok(sources) => {
                 let nodes = sources
                     .into_iter()
                     .filter_map(|address| plan.node_of(address))
                     .collect();
-                let _ = sender.try_send(Event::Connections(nodes)); // or else at the next interval
+                let _ = sender.try_send(Event::Connections(nodes)); // repeated at the next interval
             }
             Err(error) => {
                 tracing::warn!(%error, "failed to list connections; unused paths stay open")
@@ -395,14 +427,19 @@ impl KernelPaths {
         else {
             return;
         };
+
         match open.device.replace_key().await {
-            Ok(key) => self.handle(Event::Device(kind, Some(Ok(Listener { port, key })))),
+            Ok(key) => {
+                tracing::debug!("replaced the WireGuard key");
+                self.handle(Event::Device(kind, Some(Ok(Listener { port, key }))));
+            }
             Err(error) => tracing::warn!(%error, "failed to replace the WireGuard key"),
         }
     }
 
     async fn count_traffic(&mut self, router: &Router) {
         self.counted = Instant::now();
+
         for (kind, open) in &mut self.devices {
             let link = link_by_name(router.handle(), interface(*kind))
                 .await
@@ -411,6 +448,7 @@ impl KernelPaths {
             let Some(counts) = link.as_ref().and_then(device::counts) else {
                 continue;
             };
+
             let earlier = open.counts.replace(counts).unwrap_or(counts);
             let [sent_packets, sent_bytes, received_packets, received_bytes] =
                 std::array::from_fn(|counter| counts[counter].saturating_sub(earlier[counter]));
@@ -421,22 +459,26 @@ impl KernelPaths {
 }
 
 fn log_changes(earlier: &[PathConfig], current: &[PathConfig]) {
-    let up = |paths: &[PathConfig]| -> BTreeMap<_, _> {
-        paths
-            .iter()
-            .filter(|path| path.is_up)
-            .map(|path| ((path.node, path.kind), path.mtu))
-            .collect()
-    };
-    let earlier = up(earlier);
-    let current = up(current);
-    for ((node, kind), mtu) in current
+    let earlier = up_paths(earlier);
+    let current = up_paths(current);
+
+    for (&(node, kind), mtu) in &current {
+        if !earlier.contains_key(&(node, kind)) {
+            tracing::info!(%node, %kind, mtu, "path is up");
+        }
+    }
+    for &(node, kind) in earlier.keys() {
+        if !current.contains_key(&(node, kind)) {
+            tracing::info!(%node, %kind, "path is down");
+        }
+    }
+}
+
+/// Returns the MTU of each path that is up.
+fn up_paths(paths: &[PathConfig]) -> BTreeMap<(NodeId, PathKind), u16> {
+    paths
         .iter()
-        .filter(|(path, _)| !earlier.contains_key(path))
-    {
-        tracing::info!(%node, %kind, mtu, "path is up");
-    }
-    for (node, kind) in earlier.keys().filter(|path| !current.contains_key(path)) {
-        tracing::info!(%node, %kind, "path is down");
-    }
+        .filter(|path| path.is_up)
+        .map(|path| ((path.node, path.kind), path.mtu))
+        .collect()
 }

@@ -1,4 +1,4 @@
-//! What the devices of WireGuard and VXLAN have in common.
+//! The common interface of the WireGuard and VXLAN devices.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -23,13 +23,13 @@ pub(super) trait Device: Send {
     /// Returns the public key of WireGuard, or the secret of VXLAN.
     fn key(&self) -> PathKey;
 
-    /// Makes a new key and returns it.
+    /// Generates a new key and returns it.
     async fn replace_key(&mut self) -> io::Result<PathKey>;
 
     /// Reads the peers from the kernel.
     async fn peers(&mut self) -> io::Result<Vec<FoundPeer>>;
 
-    /// Sets the peers, without losing a packet of those that stay. `earlier` are those that this daemon set last.
+    /// Sets the peers without dropping packets of those that remain. `earlier` are the peers that this daemon set last.
     async fn set_peers(&mut self, wanted: &[Peer], earlier: &[Peer]) -> io::Result<()>;
 }
 
@@ -42,17 +42,21 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    /// Returns the peers for the paths of one device.
-    pub(super) fn all<'a>(plan: &Plan, paths: impl Iterator<Item = &'a PathConfig>) -> Vec<Self> {
-        let new = |path: &PathConfig| Self {
+    fn new(path: &PathConfig) -> Self {
+        Self {
             path: *path,
             blocks: [(path.router_address().into(), 32)].into(),
-        };
-        let mut peers: BTreeMap<NodeId, Self> = paths.map(|path| (path.node, new(path))).collect();
+        }
+    }
+
+    /// Returns the peers for the paths of one device.
+    pub(super) fn all<'a>(plan: &Plan, paths: impl Iterator<Item = &'a PathConfig>) -> Vec<Self> {
+        let mut peers: BTreeMap<NodeId, Self> =
+            paths.map(|path| (path.node, Self::new(path))).collect();
+
         for (node, subnet, network) in plan.remote_subnets() {
-            if let Some(peer) = peers
-                .get_mut(&node)
-                .filter(|peer| peer.path.may_carry(network.is_encrypted))
+            if let Some(peer) = peers.get_mut(&node)
+                && peer.path.may_carry(network.is_encrypted)
             {
                 peer.blocks.extend(blocks(subnet, network.ipv6));
             }
@@ -66,7 +70,7 @@ impl Peer {
 pub(super) struct FoundPeer {
     pub(super) key: PathKey,
     pub(super) endpoint: Option<SocketAddr>,
-    /// The addresses that lead to it, among them that of its router.
+    /// The addresses that are routed to it, including that of its router.
     pub(super) blocks: BTreeSet<Block>,
 }
 
@@ -80,7 +84,7 @@ impl FoundPeer {
     }
 }
 
-/// The two namespaces that a device joins.
+/// The two namespaces that a device connects.
 pub(super) struct Site<'a> {
     pub(super) node: NodeId,
     pub(super) router: &'a Router,
@@ -94,6 +98,7 @@ impl Site<'_> {
         let router = File::open("/proc/thread-self/ns/net")?;
         link.attributes
             .push(LinkAttribute::NetNsFd(router.as_raw_fd()));
+
         self.host
             .handle
             .link()
@@ -106,12 +111,10 @@ impl Site<'_> {
     /// Brings a device up, which binds its port, and returns its index.
     pub(super) async fn bring_up(&self, kind: PathKind) -> io::Result<u32> {
         let index = self.router.bring_up(interface(kind)).await?;
-        let address =
-            self.router
-                .handle()
-                .address()
-                .add(index, kind.router_address(self.node).into(), 32);
-        address.replace().execute().await.map_err(os_error)?;
+
+        let address = kind.router_address(self.node).into();
+        let request = self.router.handle().address().add(index, address, 32);
+        request.replace().execute().await.map_err(os_error)?;
         Ok(index)
     }
 
@@ -128,7 +131,7 @@ pub(in crate::overlay) async fn remove_devices(router: &Router) -> io::Result<()
     Ok(())
 }
 
-/// Returns the name of a device. It begins with that of the TUN interface, so the same packet rules apply to all paths.
+/// Returns the name of a device. It starts with the TUN interface's name, so the same rules apply to all paths.
 pub(super) fn interface(kind: PathKind) -> &'static str {
     match kind {
         PathKind::Vxlan => "tunnelvx",
@@ -151,7 +154,7 @@ pub(super) fn counts(link: &LinkMessage) -> Option<[u64; 4]> {
         })
 }
 
-/// Returns a secret from the kernel's random source, which never cuts a read of this size short (getrandom(2)).
+/// Returns a secret from the kernel's random source. A read of this size is never short (getrandom(2)).
 pub(super) fn random_secret() -> io::Result<[u8; 32]> {
     let mut secret = [0; 32];
     // SAFETY: the pointer is to a live buffer of the given length.

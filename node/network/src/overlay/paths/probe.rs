@@ -1,4 +1,4 @@
-//! Probes of paths: ICMP echo requests (RFC 792), which the other node's kernel answers without its daemon.
+//! Probes of paths: ICMP echo requests (RFC 792), to which the other node's kernel replies without its daemon.
 
 use std::fs;
 use std::io;
@@ -13,10 +13,10 @@ use tokio::net::UdpSocket;
 const ECHO_REQUEST: u8 = 8;
 const IP_HEADER_BYTES: u16 = 20;
 
-/// Size of the receive buffer, with room for replies of full size from a thousand nodes at once.
+/// Size of the receive buffer, which holds full-size replies from a thousand nodes at once.
 const BUFFER_BYTES: usize = 4 << 20;
 
-/// A ping socket (icmp(7)). The kernel fills in identifier and checksum, and passes on only this socket's replies.
+/// A ping socket (icmp(7)). The kernel fills in the identifier and checksum, and delivers only this socket's replies.
 pub(super) struct ProbeSocket(UdpSocket);
 
 impl ProbeSocket {
@@ -27,6 +27,7 @@ impl ProbeSocket {
             "/proc/sys/net/ipv4/ping_group_range",
             format!("{group} {group}"),
         )?;
+
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
         let socket = socket_with(
             AddressFamily::INET,
@@ -34,7 +35,8 @@ impl ProbeSocket {
             flags,
             Some(ipproto::ICMP),
         )?;
-        // A user namespace refuses this. Probes whose replies find no room are repeated.
+
+        // This fails in a user namespace. Probes whose replies overflow the buffer are repeated.
         let _ = sockopt::set_socket_recv_buffer_size_force(&socket, BUFFER_BYTES);
         UdpSocket::from_std(socket.into()).map(Self)
     }
@@ -43,12 +45,9 @@ impl ProbeSocket {
     pub(super) fn send(&self, to: Ipv4Addr, bytes: u16) {
         let mut request = vec![ECHO_REQUEST];
         request.resize(bytes.saturating_sub(IP_HEADER_BYTES).into(), 0);
-        if let Err(error) = sendto(
-            &self.0,
-            &request,
-            SendFlags::empty(),
-            &SocketAddr::from((to, 0)),
-        ) {
+
+        let destination = SocketAddr::from((to, 0));
+        if let Err(error) = sendto(&self.0, &request, SendFlags::empty(), &destination) {
             tracing::trace!(%to, %error, "failed to send a probe");
         }
     }
@@ -65,10 +64,8 @@ impl ProbeSocket {
             let Ok((length, SocketAddr::V4(from))) = self.0.try_recv_buf_from(&mut reply) else {
                 return None;
             };
-            Some(Event::Reply(
-                *from.ip(),
-                u16::try_from(length).ok()?.saturating_add(IP_HEADER_BYTES),
-            ))
+            let bytes = u16::try_from(length).ok()?.saturating_add(IP_HEADER_BYTES);
+            Some(Event::Reply(*from.ip(), bytes))
         })
     }
 }

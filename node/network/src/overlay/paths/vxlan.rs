@@ -1,9 +1,9 @@
 //! The VXLAN device (RFC 7348), for networks without encryption.
 //!
-//! VXLAN does not tell who sent a frame, and the outer source address proves little: every container of a node can send
-//! UDP from it. So each peer is told a secret destination MAC address of its own, and a frame is accepted only if its
-//! source IP address belongs to the peer that knows this one. None of them is the device's address, so the kernel
-//! drops such frames if the rules that accept them are gone.
+//! VXLAN does not identify the sender of a frame, and the outer source address proves little, as every container of a
+//! node can send UDP from it. So each peer gets its own secret destination MAC address, and a frame is accepted only if
+//! its source IP address belongs to the peer that knows that MAC address. None of them is the device's own address, so
+//! the kernel drops such frames if the rules that accept them are missing.
 
 use std::fmt::Write;
 use std::io;
@@ -34,12 +34,12 @@ pub(super) struct Vxlan {
     secret: PathKey,
 }
 
-/// An entry of the neighbour table, from a next hop to its MAC address, or of the forwarding database, from that to the
-/// other machine.
+/// An entry of the neighbour table, which maps a next hop to its MAC address, or of the forwarding database, which maps
+/// that MAC address to the remote machine.
 type Entry = (AddressFamily, IpAddr, [u8; 6]);
 
 impl Vxlan {
-    /// Opens the device. It is created if there is none with these settings.
+    /// Opens the device, or creates it if none exists with these settings.
     pub(super) async fn open(site: &Site<'_>, port: u16) -> io::Result<Self> {
         let name = interface(PathKind::Vxlan);
         let handle = site.router.handle().clone();
@@ -50,6 +50,7 @@ impl Vxlan {
             is_ipv6: site.is_ipv6,
             secret: PathKey([0; 32]),
         };
+
         if let Some(link) = link_by_name(&device.handle, name).await?
             && let Some(secret) = device.stored_secret(&link)
         {
@@ -59,23 +60,22 @@ impl Vxlan {
                 ..device
             });
         }
+
+        tracing::debug!(port, "creating the VXLAN device");
         site.remove(PathKind::Vxlan).await?;
-        // Its chain belonged to the removed device.
+        // The table's chain was attached to the removed device.
         nft("table netdev shoal {}\ndelete table netdev shoal\n").await?;
+
         // With a checksum, the receiver's network card and kernel can merge segments.
-        let link = LinkVxlan::new(name, VNI)
+        let mut link = LinkVxlan::new(name, VNI)
             .port(port)
             .learning(false)
             .udp_csum(true);
-        site.create(
-            if site.is_ipv6 {
-                link.local6(Ipv6Addr::UNSPECIFIED)
-            } else {
-                link
-            }
-            .build(),
-        )
-        .await?;
+        if site.is_ipv6 {
+            link = link.local6(Ipv6Addr::UNSPECIFIED);
+        }
+        site.create(link.build()).await?;
+
         device.index = kernel::link_index(&device.handle, name)
             .await?
             .ok_or(io::ErrorKind::NotFound)?;
@@ -84,7 +84,7 @@ impl Vxlan {
         Ok(device)
     }
 
-    /// Returns the start of the device's alias, which keeps the settings and the secret for the next daemon.
+    /// Returns the prefix of the device's alias, which stores the settings and the secret for the next daemon.
     fn alias_prefix(&self) -> String {
         format!("port={} ipv6={} secret=", self.port, self.is_ipv6)
     }
@@ -107,24 +107,33 @@ impl Vxlan {
             request.message_mut().header.family = family;
             let found: Vec<NeighbourMessage> =
                 request.execute().try_collect().await.map_err(os_error)?;
-            let own = found
-                .into_iter()
-                .filter(|message| message.header.ifindex == self.index);
-            entries.extend(own.filter_map(|message| Some((parse_entry(&message)?, message))));
+
+            for message in found {
+                if message.header.ifindex == self.index
+                    && let Some(entry) = parse_entry(&message)
+                {
+                    entries.push((entry, message));
+                }
+            }
         }
         Ok(entries)
     }
 
-    fn entries_for(&self, peer: &Peer) -> impl Iterator<Item = Entry> {
+    /// Returns the entries that the kernel needs to send frames to a peer.
+    fn entries_for(&self, peer: &Peer) -> Vec<Entry> {
         let mac = peer.path.key.mac();
         let router = peer.path.router_address();
         let machine = peer.path.endpoint.ip();
-        let entries = [
-            (machine.is_ipv6() == self.is_ipv6).then_some((AddressFamily::Bridge, machine, mac)),
-            Some((AddressFamily::Inet, next_hop(router, false), mac)),
-            kernel::has_ipv6().then_some((AddressFamily::Inet6, next_hop(router, true), mac)),
-        ];
-        entries.into_iter().flatten()
+
+        let mut entries = Vec::new();
+        if machine.is_ipv6() == self.is_ipv6 {
+            entries.push((AddressFamily::Bridge, machine, mac));
+        }
+        entries.push((AddressFamily::Inet, next_hop(router, false), mac));
+        if kernel::has_ipv6() {
+            entries.push((AddressFamily::Inet6, next_hop(router, true), mac));
+        }
+        entries
     }
 }
 
@@ -140,30 +149,27 @@ impl Device for Vxlan {
         let link = LinkUnspec::new_with_index(self.index)
             .append_extra_attribute(alias)
             .build();
+
         self.handle
             .link()
             .set(link)
             .execute()
             .await
             .map_err(os_error)?;
+
         self.secret = PathKey(secret);
         Ok(self.secret)
     }
 
     async fn peers(&mut self) -> io::Result<Vec<FoundPeer>> {
         let entries = self.entries().await?;
-        let of = |wanted| {
-            entries
-                .iter()
-                .map(|(entry, _)| *entry)
-                .filter(move |(family, ..)| *family == wanted)
-        };
-        let peers = of(AddressFamily::Inet).map(|(_, router, mac)| {
-            let machine = of(AddressFamily::Bridge).find(|(.., other)| *other == mac);
-            let endpoint = machine.map(|(_, address, _)| (address, self.port).into());
+
+        let peers = of_family(&entries, AddressFamily::Inet).map(|(router, mac)| {
+            let machine =
+                of_family(&entries, AddressFamily::Bridge).find(|(_, other)| *other == mac);
             FoundPeer {
                 key: PathKey::from_mac(mac),
-                endpoint,
+                endpoint: machine.map(|(address, _)| (address, self.port).into()),
                 blocks: [(router, 32)].into(),
             }
         });
@@ -172,6 +178,7 @@ impl Device for Vxlan {
 
     async fn set_peers(&mut self, wanted: &[Peer], _earlier: &[Peer]) -> io::Result<()> {
         nft(&rules(self.secret, wanted)).await?;
+
         let mut missing: Vec<Entry> = wanted
             .iter()
             .flat_map(|peer| self.entries_for(peer))
@@ -184,6 +191,7 @@ impl Device for Vxlan {
                 ignore_errno(-libc::ENOENT, neighbours.del(message).execute().await)?;
             }
         }
+
         for (family, address, mac) in missing {
             let request = if family == AddressFamily::Bridge {
                 neighbours
@@ -193,7 +201,7 @@ impl Device for Vxlan {
             } else {
                 neighbours.add(self.index, address).link_local_address(&mac)
             };
-            // An address that the kernel refuses fails its own probes, and must not cost the other peers their paths.
+            // An address that the kernel rejects only fails its own probes; the other peers must keep their paths.
             if let Err(error) = request.replace().execute().await {
                 tracing::debug!(%address, %error, "failed to add a VXLAN peer");
             }
@@ -209,6 +217,17 @@ pub(super) fn next_hop(router: Ipv4Addr, is_ipv6: bool) -> IpAddr {
     } else {
         router.into()
     }
+}
+
+/// Returns the IP address and the MAC address of each entry of one family.
+fn of_family(
+    entries: &[(Entry, NeighbourMessage)],
+    wanted: AddressFamily,
+) -> impl Iterator<Item = (IpAddr, [u8; 6])> {
+    entries
+        .iter()
+        .filter(move |((family, ..), _)| *family == wanted)
+        .map(|((_, address, mac), _)| (*address, *mac))
 }
 
 fn parse_entry(message: &NeighbourMessage) -> Option<Entry> {
@@ -229,25 +248,25 @@ fn parse_entry(message: &NeighbourMessage) -> Option<Entry> {
             _ => {}
         }
     }
-    // The kernel adds entries for multicast groups by itself.
-    Some((
-        message.header.family,
-        address.filter(|address| !address.is_multicast())?,
-        mac?,
-    ))
+
+    // The kernel adds entries for multicast groups on its own.
+    let address = address.filter(|address| !address.is_multicast())?;
+    Some((message.header.family, address, mac?))
 }
 
 /// Returns the rules that accept each peer's frames from its own addresses, and drop all others.
 ///
-/// A packet that passes during the change must still find the old rules. The kernel ensures that for the rules of a
-/// chain that stays, but not for a deleted chain or the elements of a map. So the table is flushed, and has no map.
+/// A packet that passes during the update must still see the old rules. The kernel guarantees that for the rules of a
+/// chain that remains, but not for a deleted chain or the elements of a map. So the table is flushed, and has no map.
 fn rules(secret: PathKey, peers: &[Peer]) -> String {
     let mut text =
         "table netdev shoal {}\nflush table netdev shoal\ntable netdev shoal {\n".to_owned();
     let mut senders = String::new();
+
     for (number, peer) in peers.iter().enumerate() {
         let mac = format_mac(secret.mac_for(peer.path.node));
         let _ = writeln!(senders, "ether daddr {mac} jump peer{number}");
+
         let _ = writeln!(text, "chain peer{number} {{");
         for (first, prefix) in &peer.blocks {
             let family = if first.is_ipv4() { "ip" } else { "ip6" };
@@ -258,6 +277,7 @@ fn rules(secret: PathKey, peers: &[Peer]) -> String {
         }
         text.push_str("}\n");
     }
+
     let device = interface(PathKind::Vxlan);
     let _ = writeln!(
         text,

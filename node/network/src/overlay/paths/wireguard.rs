@@ -1,10 +1,9 @@
-//! The WireGuard device. Its private key is made here and kept by the device alone, never on a disk.
+//! The WireGuard device. Its private key is generated here and stored only in the device, never on disk.
 //!
 //! A peer's allowed addresses are its node's shares, so the device drops what a node sends from any other address.
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
 
 use async_trait::async_trait;
 use rtnetlink::LinkWireguard;
@@ -23,10 +22,10 @@ use netlink::Netlink;
 use settings::{Change, Configure};
 use userspace::Userspace;
 
-/// Interval of the keepalives that hold a NAT's mapping while no daemon sends probes. Source: wg(8).
+/// Interval of the keepalives that keep a NAT mapping open while no daemon sends probes. Source: wg(8).
 const KEEPALIVE_SECONDS: u16 = 25;
 
-/// Upper bound on the blocks in one change, as a netlink attribute has less than 64 KiB.
+/// Maximum number of blocks in one change, as a netlink attribute must be smaller than 64 KiB.
 const BLOCKS_MAX: usize = 512;
 
 pub(super) struct WireGuard {
@@ -35,24 +34,30 @@ pub(super) struct WireGuard {
 }
 
 impl WireGuard {
-    /// Opens the device. It is created if there is none, unless the operator runs one in user space.
+    /// Opens the device. If there is none, uses the operator's userspace device, or else creates one.
     pub(super) async fn open(site: &Site<'_>, port: u16) -> io::Result<Self> {
         let name = interface(PathKind::WireGuard);
         let userspace = Userspace::find(site.node).await;
         if link_index(site.router.handle(), name).await?.is_none() {
             match link_index(&site.host.handle, &userspace::interface(site.node)).await? {
-                Some(index) if userspace.is_some() => site.host.move_to_router(index, name).await?,
+                Some(index) if userspace.is_some() => {
+                    tracing::debug!("moving the userspace WireGuard device into the router");
+                    site.host.move_to_router(index, name).await?;
+                }
                 Some(_) | None => site.create(LinkWireguard::new(name).build()).await?,
             }
         }
+
         let mut api: Box<dyn Configure> = match userspace {
             Some(userspace) => Box::new(userspace),
             None => Box::new(Netlink::open(name)?),
         };
+
         let found = api.get().await?;
         if found.port != port {
             api.set(Change::Port(port)).await?;
         }
+
         let public_key = match found.private_key {
             Some(key) => public_key(key),
             None => set_new_key(api.as_mut()).await?,
@@ -78,9 +83,11 @@ impl Device for WireGuard {
 
     async fn set_peers(&mut self, wanted: &[Peer], earlier: &[Peer]) -> io::Result<()> {
         let found = self.peers().await?;
+        let unused = PathKey(random_secret()?);
+
+        // A rejected change must not block the changes for other peers.
         let mut result = Ok(());
-        // A change that is refused must not hold up those for other peers.
-        for change in changes(&found, wanted, earlier, PathKey(random_secret()?)) {
+        for change in changes(&found, wanted, earlier, unused) {
             match self.api.set(change).await {
                 Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(error),
                 other => result = result.and(other),
@@ -102,8 +109,8 @@ fn public_key(private_key: [u8; 32]) -> PathKey {
 
 /// Returns the changes that turn the peers that were found into the wanted ones.
 ///
-/// Replacing a peer's list of addresses would leave it empty for a moment. So addresses that it loses are given to a
-/// peer with the key `unused`, which is then removed.
+/// Replacing a peer's list of addresses would leave it empty for a moment. Instead, the addresses that it loses are
+/// moved to a dummy peer with the key `unused`, which is then removed.
 fn changes(found: &[FoundPeer], wanted: &[Peer], earlier: &[Peer], unused: PathKey) -> Vec<Change> {
     let mut found: BTreeMap<PathKey, &FoundPeer> =
         found.iter().map(|peer| (peer.key, peer)).collect();
@@ -111,39 +118,39 @@ fn changes(found: &[FoundPeer], wanted: &[Peer], earlier: &[Peer], unused: PathK
         .iter()
         .map(|peer| (peer.path.key, peer.path))
         .collect();
+
     let mut lost = Vec::new();
     let mut updates = Vec::new();
     for Peer { path, blocks } in wanted {
         let empty = FoundPeer::new(path.key);
         let found = found.remove(&path.key).unwrap_or(&empty);
         let earlier = earlier.get(&path.key);
+
         let is_moved =
             earlier.is_some_and(|old| (old.endpoint, old.attempt) != (path.endpoint, path.attempt));
-        let endpoint: Option<SocketAddr> =
-            (is_moved || found.endpoint.is_none()).then_some(path.endpoint);
-        if endpoint.is_some() || earlier.is_none_or(|earlier| earlier.is_up != path.is_up) {
+        let needs_endpoint = is_moved || found.endpoint.is_none();
+        if needs_endpoint || earlier.is_none_or(|earlier| earlier.is_up != path.is_up) {
             // A keepalive would start the handshake before the other node has this one's key.
             let keepalive_seconds = if path.is_up { KEEPALIVE_SECONDS } else { 0 };
             updates.push(Change::Peer {
                 key: path.key,
-                endpoint,
+                endpoint: needs_endpoint.then_some(path.endpoint),
                 keepalive_seconds,
             });
         }
-        updates.extend(allow(
-            path.key,
-            &blocks
-                .difference(&found.blocks)
-                .copied()
-                .collect::<Vec<_>>(),
-        ));
+
+        let added: Vec<Block> = blocks.difference(&found.blocks).copied().collect();
+        updates.extend(allow(path.key, &added));
         lost.extend(found.blocks.difference(blocks).copied());
     }
-    let removed = found
-        .into_keys()
-        .chain((!lost.is_empty()).then_some(unused))
-        .map(Change::Remove);
-    allow(unused, &lost).chain(removed).chain(updates).collect()
+
+    let mut changes: Vec<Change> = allow(unused, &lost).collect();
+    changes.extend(found.into_keys().map(Change::Remove));
+    if !lost.is_empty() {
+        changes.push(Change::Remove(unused));
+    }
+    changes.extend(updates);
+    changes
 }
 
 fn allow(key: PathKey, blocks: &[Block]) -> impl Iterator<Item = Change> {
@@ -154,6 +161,8 @@ fn allow(key: PathKey, blocks: &[Block]) -> impl Iterator<Item = Change> {
 
 #[cfg(test)]
 mod tests {
+    use std::net::SocketAddr;
+
     use shoal_control::overlay::paths::PathConfig;
     use shoal_protocol::NodeId;
 

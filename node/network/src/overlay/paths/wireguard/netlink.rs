@@ -1,4 +1,4 @@
-//! Configures the kernel's WireGuard by generic netlink. Source: `linux/wireguard.h`.
+//! Configures the kernel's WireGuard through generic netlink. Source: `linux/wireguard.h`.
 
 use std::io;
 
@@ -39,28 +39,26 @@ impl Netlink {
         })
     }
 
-    /// Returns the attributes of all parts of the reply.
+    /// Sends a request, and returns the attributes of all parts of the reply.
     async fn request(
         &mut self,
         cmd: WireguardCmd,
         flags: u16,
         attribute: Option<Attribute>,
     ) -> io::Result<Vec<Attribute>> {
-        let attributes = [Attribute::IfName(self.interface.to_owned())]
-            .into_iter()
-            .chain(attribute)
-            .collect();
-        let mut request = NetlinkMessage::from(GenlMessage::from_payload(WireguardMessage {
-            cmd,
-            attributes,
-        }));
+        let mut attributes = vec![Attribute::IfName(self.interface.to_owned())];
+        attributes.extend(attribute);
+        let message = WireguardMessage { cmd, attributes };
+        let mut request = NetlinkMessage::from(GenlMessage::from_payload(message));
         request.header.flags = NLM_F_REQUEST | flags;
+
         let exchange = async {
             let mut parts = self
                 .handle
                 .request(request)
                 .await
                 .map_err(io::Error::other)?;
+
             let mut attributes = Vec::new();
             while let Some(part) = parts.next().await {
                 match part.map_err(io::Error::other)?.payload {
@@ -82,17 +80,20 @@ impl Netlink {
 #[async_trait(?Send)]
 impl Configure for Netlink {
     async fn get(&mut self) -> io::Result<Settings> {
-        let mut settings = Settings::default();
-        for attribute in self
+        let attributes = self
             .request(WireguardCmd::GetDevice, NLM_F_DUMP, None)
-            .await?
-        {
+            .await?;
+
+        let mut settings = Settings::default();
+        for attribute in attributes {
             match attribute {
                 Attribute::PrivateKey(key) => settings.private_key = Some(key),
                 Attribute::ListenPort(port) => settings.port = port,
-                Attribute::Peers(peers) => peers
-                    .into_iter()
-                    .for_each(|peer| add_peer(&mut settings.peers, peer)),
+                Attribute::Peers(peers) => {
+                    for peer in peers {
+                        add_peer(&mut settings.peers, peer);
+                    }
+                }
                 _ => {}
             }
         }
@@ -100,10 +101,6 @@ impl Configure for Netlink {
     }
 
     async fn set(&mut self, change: Change) -> io::Result<()> {
-        let peer = |key: PathKey, mut attributes: Vec<PeerAttribute>| {
-            attributes.insert(0, PeerAttribute::PublicKey(key.0));
-            Attribute::Peers(vec![WireguardPeer(attributes)])
-        };
         let attribute = match change {
             Change::PrivateKey(key) => Attribute::PrivateKey(key),
             Change::Port(port) => Attribute::ListenPort(port),
@@ -112,34 +109,33 @@ impl Configure for Netlink {
                 endpoint,
                 keepalive_seconds,
             } => {
-                let keepalive = PeerAttribute::PersistentKeepalive(keepalive_seconds);
-                peer(
-                    key,
-                    endpoint
-                        .map(PeerAttribute::Endpoint)
-                        .into_iter()
-                        .chain([keepalive])
-                        .collect(),
-                )
+                let mut attributes = Vec::from_iter(endpoint.map(PeerAttribute::Endpoint));
+                attributes.push(PeerAttribute::PersistentKeepalive(keepalive_seconds));
+                peer_attribute(key, attributes)
             }
-            Change::Allow(key, blocks) => peer(
-                key,
-                vec![PeerAttribute::AllowedIps(
-                    blocks.into_iter().map(allowed_ip).collect(),
-                )],
-            ),
-            Change::Remove(key) => peer(
-                key,
-                vec![PeerAttribute::Flags(WireguardPeerFlags::RemoveMe)],
-            ),
+            Change::Allow(key, blocks) => {
+                let allowed = blocks.into_iter().map(allowed_ip).collect();
+                peer_attribute(key, vec![PeerAttribute::AllowedIps(allowed)])
+            }
+            Change::Remove(key) => {
+                let remove = PeerAttribute::Flags(WireguardPeerFlags::RemoveMe);
+                peer_attribute(key, vec![remove])
+            }
         };
+
         self.request(WireguardCmd::SetDevice, NLM_F_ACK, Some(attribute))
             .await
             .map(drop)
     }
 }
 
-/// Adds a peer of a dump. One with many addresses is continued in the next part, under the same key.
+/// Returns the device attribute that applies `attributes` to the peer with this key.
+fn peer_attribute(key: PathKey, mut attributes: Vec<PeerAttribute>) -> Attribute {
+    attributes.insert(0, PeerAttribute::PublicKey(key.0));
+    Attribute::Peers(vec![WireguardPeer(attributes)])
+}
+
+/// Adds a peer from a dump. A peer with many addresses continues in the next part, under the same key.
 fn add_peer(peers: &mut Vec<FoundPeer>, WireguardPeer(attributes): WireguardPeer) {
     for attribute in attributes {
         match (attribute, peers.last_mut()) {

@@ -1,4 +1,4 @@
-//! The settings of a WireGuard device, whichever program implements it.
+//! The settings of a WireGuard device, independent of its implementation.
 
 use std::io;
 use std::net::SocketAddr;
@@ -27,18 +27,18 @@ pub(super) struct Settings {
     pub(super) peers: Vec<FoundPeer>,
 }
 
-/// One change of the settings. A peer is created when it is first named.
+/// One change of the settings. A peer is created by the first change that refers to it.
 #[cfg_attr(test, derive(Debug, PartialEq))]
 pub(super) enum Change {
     PrivateKey([u8; 32]),
     Port(u16),
-    /// Without an endpoint, the peer keeps the one that it has.
+    /// Without an endpoint, the peer keeps its current one.
     Peer {
         key: PathKey,
         endpoint: Option<SocketAddr>,
         keepalive_seconds: u16,
     },
-    /// Adds allowed addresses to a peer, and takes them from any other.
+    /// Adds allowed addresses to a peer, and removes them from any other.
     Allow(PathKey, Vec<Block>),
     Remove(PathKey),
 }

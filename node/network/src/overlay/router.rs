@@ -1,12 +1,12 @@
 //! The overlay router: reconciles the addresses, routes, veths and nftables rules in its network namespace with the
 //! plan.
 //!
-//! The router answers ARP requests for addresses on other nodes, so a container finds the whole network on its link.
-//! The gateway address and all virtual addresses belong to the router itself. It refuses packets to them that no rule
-//! sends to a task.
+//! The router uses proxy ARP for addresses on other nodes, so a container sees the whole network on its link. The
+//! gateway address and all virtual addresses belong to the router itself, which refuses packets to them unless a rule
+//! sends them to a task.
 //!
-//! With IPv6 the kernel cannot answer for whole networks. So containers send packets for their networks to
-//! the router's link-local address.
+//! With IPv6 the kernel cannot proxy whole networks, so containers send packets for their networks to the router's
+//! link-local address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -41,7 +41,7 @@ const LOOPBACK: u32 = 1;
 /// Maximum size of a packet between nodes in bytes. Networks may have an MTU up to this.
 const TUNNEL_MTU: u32 = 9216;
 
-/// First letter of the names of ports into bridges.
+/// First letter of the names of the router's ports on bridges.
 pub(super) const PORT_PREFIX: char = 'n';
 
 /// A block of IPv4 or IPv6 addresses: its first address and the length of its prefix.
@@ -78,25 +78,8 @@ impl Router {
         if namespace::enter(node)? {
             tracing::info!("created a router for the cluster's networks");
         }
-        // Reverse path filtering is set per interface.
-        for (setting, value) in [
-            ("ip_forward", "1"),
-            ("conf/all/send_redirects", "0"),
-            ("conf/default/send_redirects", "0"),
-            ("conf/all/rp_filter", "0"),
-        ] {
-            write_sysctl(&format!("/proc/sys/net/ipv4/{setting}"), value)?;
-        }
-        // IPv6 is enabled only on the loopback interface and on those for networks that have it.
-        disable_ipv6("default")?;
-        if kernel::has_ipv6() {
-            enable_ipv6("lo")?;
-            // Set for all interfaces, as hosts also send solicitations to the router directly for addresses that it
-            // answers for.
-            for setting in ["forwarding", "proxy_ndp"] {
-                write_sysctl(&format!("/proc/sys/net/ipv6/conf/all/{setting}"), "1")?;
-            }
-        }
+        configure_namespace()?;
+
         let (connection, handle, _) = rtnetlink::new_connection()?;
         let connection = tokio::spawn(connection);
         let router = Self {
@@ -110,6 +93,7 @@ impl Router {
             gone: BTreeSet::new(),
             empty_vips: BTreeSet::new(),
         };
+
         router.up(LinkUnspec::new_with_index(LOOPBACK)).await?;
         Ok(router)
     }
@@ -132,6 +116,7 @@ impl Router {
         for (setting, value) in [("rp_filter", "0"), ("accept_local", "1")] {
             write_sysctl(&format!("/proc/sys/net/ipv4/conf/{name}/{setting}"), value)?;
         }
+
         self.up(LinkUnspec::new_with_index(index).mtu(TUNNEL_MTU))
             .await?;
         Ok(index)
@@ -155,77 +140,72 @@ impl Router {
         if is_resync {
             self.repair().await;
         }
-        let mut addresses = BTreeSet::new();
-        for network in plan.networks.values() {
-            let own = std::iter::once(&network.gateway).chain(network.services.keys());
-            let own = own.flat_map(|address| blocks(Subnet::new(*address, 32), network.ipv6));
-            addresses.extend(own.map(|(address, _)| address));
+
+        self.set_addresses(LOOPBACK, own_addresses(plan)).await?;
+        if let Some(uplink) = link_index(&self.handle, egress::INTERFACE).await? {
+            let outside = self.egress.values().map(|egress| egress.outside.into());
+            self.set_addresses(uplink, outside.collect()).await?;
         }
-        self.set_addresses(LOOPBACK, addresses).await?;
-        if let Some(machine) = link_index(&self.handle, egress::INTERFACE).await? {
-            self.set_addresses(
-                machine,
-                self.egress
-                    .values()
-                    .map(|egress| egress.outside.into())
-                    .collect(),
-            )
-            .await?;
-        }
+
         self.set_routes(plan).await?;
-        self.set_rules(Rules::new(plan, self.egress.values()), is_resync)
-            .await?;
-        let gone = &plan.gone;
+        let rules = Rules::new(plan, self.egress.values());
+        self.set_rules(rules, is_resync).await?;
+
+        self.delete_stale_connections(plan).await
+    }
+
+    /// Deletes the conntrack entries of tasks that are newly gone, and of virtual addresses that are no longer empty.
+    async fn delete_stale_connections(&mut self, plan: &Plan) -> io::Result<()> {
         let empty_vips = empty_vips(plan);
-        let changed: Vec<Ipv4Addr> = gone
+        let changed: Vec<Ipv4Addr> = plan
+            .gone
             .difference(&self.gone)
             .chain(self.empty_vips.difference(&empty_vips))
             .copied()
             .collect();
+
         for (address, connections) in conntrack::tracked(&changed)? {
-            // This thread also answers DNS, and each removal blocks it.
+            // This thread also serves DNS, and each deletion blocks it.
             tokio::task::yield_now().await;
+            tracing::debug!(%address, "deleting the stale conntrack entries of an address");
             conntrack::delete(address)?;
-            let is_here = |client: IpAddr| {
-                plan.ipv4_of(client)
-                    .is_some_and(|client| plan.container(client).is_some())
-            };
-            for connection in connections
-                .iter()
-                .filter(|connection| is_here(connection.client.ip()))
-            {
-                if let Err(error) = connection.provoke_ack() {
-                    tracing::debug!(client = %connection.client, %error, "failed to tell a client that its server is gone");
+
+            for connection in &connections {
+                if is_local_container(plan, connection.client.ip())
+                    && let Err(error) = connection.provoke_ack()
+                {
+                    tracing::debug!(
+                        client = %connection.client,
+                        %error,
+                        "failed to tell a client that its server is gone"
+                    );
                 }
             }
         }
-        (self.gone, self.empty_vips) = (gone.clone(), empty_vips);
+
+        self.gone = plan.gone.clone();
+        self.empty_vips = empty_vips;
         Ok(())
     }
 
     async fn set_rules(&mut self, rules: Rules, is_resync: bool) -> io::Result<()> {
-        let change = self
-            .rules
-            .take()
-            .filter(|_| !is_resync)
-            .map(|earlier| rules.render_diff(&earlier));
-        let is_done = match change.as_deref() {
-            Some("") => true,
-            Some(change) => {
-                let changed = nft(change).await;
-                if let Err(error) = &changed {
-                    tracing::warn!(%error, "failed to update packet rules, perhaps because another program changed them; setting all of them again");
-                }
-                changed.is_ok()
-            }
-            None => false,
+        // The rules in the kernel are unknown until this function succeeds.
+        let is_updated = match self.rules.take() {
+            Some(earlier) if !is_resync => update_rules(&rules.render_diff(&earlier)).await,
+            Some(_) | None => false,
         };
-        if !is_done {
+
+        if !is_updated {
             nft(&rules.render()).await?;
             if let Err(error) = conntrack::disable_tcp_loose() {
-                tracing::warn!(%error, "failed to disable nf_conntrack_tcp_loose; after a node is lost, connections from reused client ports may be refused for 10 s");
+                tracing::warn!(
+                    %error,
+                    "failed to disable nf_conntrack_tcp_loose; after a node is lost, connections from reused client \
+                     ports may be refused for 10 s"
+                );
             }
         }
+
         self.rules = Some(rules);
         Ok(())
     }
@@ -238,6 +218,7 @@ impl Router {
             .set_link_index_filter(interface)
             .execute();
         let found: Vec<AddressMessage> = found.try_collect().await.map_err(io::Error::other)?;
+
         for message in found {
             let Some(address) = address_of(&message).filter(|address| !address.is_loopback())
             else {
@@ -252,6 +233,7 @@ impl Router {
                     .map_err(io::Error::other)?;
             }
         }
+
         for address in wanted {
             let prefix = if address.is_ipv4() { 32 } else { 128 };
             let added = self
@@ -275,7 +257,7 @@ impl Router {
             .collect()
     }
 
-    /// Returns the router's ports into bridges: interface indexes by name.
+    /// Returns the interface indexes of the router's ports on bridges, by name.
     pub(super) async fn ports(&self) -> io::Result<BTreeMap<String, u32>> {
         let links: Vec<LinkMessage> = self
             .handle
@@ -285,13 +267,71 @@ impl Router {
             .try_collect()
             .await
             .map_err(io::Error::other)?;
+
         let ports = links
             .iter()
-            .filter_map(|link| Some((name_of_link(link)?.to_owned(), link.header.index)));
-        Ok(ports
-            .filter(|(name, _)| name.starts_with(PORT_PREFIX))
-            .collect())
+            .filter_map(|link| Some((name_of_link(link)?.to_owned(), link.header.index)))
+            .filter(|(name, _)| name.starts_with(PORT_PREFIX));
+        Ok(ports.collect())
     }
+}
+
+/// Sets the sysctls of the router's namespace, which the calling thread must be in.
+fn configure_namespace() -> io::Result<()> {
+    // Reverse path filtering is set per interface.
+    for (setting, value) in [
+        ("ip_forward", "1"),
+        ("conf/all/send_redirects", "0"),
+        ("conf/default/send_redirects", "0"),
+        ("conf/all/rp_filter", "0"),
+    ] {
+        write_sysctl(&format!("/proc/sys/net/ipv4/{setting}"), value)?;
+    }
+
+    // IPv6 is enabled only on the loopback interface and on those for networks that have it.
+    disable_ipv6("default")?;
+    if kernel::has_ipv6() {
+        enable_ipv6("lo")?;
+        // These apply to all interfaces, because hosts also send unicast solicitations to the router for addresses that
+        // it proxies.
+        for setting in ["forwarding", "proxy_ndp"] {
+            write_sysctl(&format!("/proc/sys/net/ipv6/conf/all/{setting}"), "1")?;
+        }
+    }
+    Ok(())
+}
+
+/// Applies an incremental change to the rules, and reports whether it succeeded.
+async fn update_rules(diff: &str) -> bool {
+    if diff.is_empty() {
+        return true;
+    }
+
+    if let Err(error) = nft(diff).await {
+        tracing::warn!(
+            %error,
+            "failed to update packet rules, perhaps because another program changed them; setting all of them again"
+        );
+        return false;
+    }
+    true
+}
+
+/// Returns the router's own addresses: the gateway and the virtual addresses of each network.
+fn own_addresses(plan: &Plan) -> BTreeSet<IpAddr> {
+    let mut addresses = BTreeSet::new();
+    for network in plan.networks.values() {
+        for address in std::iter::once(&network.gateway).chain(network.services.keys()) {
+            let blocks = blocks(Subnet::new(*address, 32), network.ipv6);
+            addresses.extend(blocks.map(|(first, _)| first));
+        }
+    }
+    addresses
+}
+
+fn is_local_container(plan: &Plan, address: IpAddr) -> bool {
+    plan.ipv4_of(address)
+        .is_some_and(|address| plan.container(address).is_some())
 }
 
 /// Returns the virtual addresses that have no tasks.
@@ -332,7 +372,7 @@ async fn index(handle: &Handle, name: &str) -> io::Result<u32> {
 }
 
 /// Brings up an interface to containers and returns its index. Containers may only send from their own addresses. The
-/// router answers for the whole network on this link, without delay.
+/// router responds to address resolution for the whole network on this link, without delay.
 pub(super) async fn set_up_link(
     handle: &Handle,
     name: &str,
@@ -349,6 +389,7 @@ pub(super) async fn set_up_link(
     ] {
         write_sysctl(&format!("/proc/sys/net/ipv4/{kind}/{name}/{key}"), value)?;
     }
+
     handle
         .link()
         .set(LinkUnspec::new_with_name(name).up().build())
@@ -358,7 +399,7 @@ pub(super) async fn set_up_link(
     index(handle, name).await
 }
 
-/// Returns a block of a network and, if the network has IPv6, the IPv6 block that belongs to it.
+/// Returns a block of a network and, if the network has IPv6, the corresponding IPv6 block.
 pub(super) fn blocks(subnet: Subnet, ipv6: Option<Ipv6Subnet>) -> impl Iterator<Item = Block> {
     let ipv6 = ipv6
         .map(|ipv6| ipv6.map_subnet(subnet))

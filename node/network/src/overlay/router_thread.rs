@@ -27,7 +27,7 @@ use super::{namespace, reachability};
 /// Debounce delay after a change of the plan.
 const DEBOUNCE: Duration = Duration::from_millis(10);
 
-/// Interval at which everything is set up again, in case another program changed it.
+/// Interval of the full resync, which reverts changes that other processes have made.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Error text for a bridge of a network that is not in the plan.
@@ -77,12 +77,12 @@ pub(super) enum Request {
     },
     /// Receives packets from another node.
     Receive { from: NodeId, stream: Incoming },
-    /// Checks which tasks answer.
+    /// Checks which tasks are reachable.
     Reach {
         service: Option<String>,
         reply: oneshot::Sender<io::Result<Vec<TaskReachability>>>,
     },
-    /// Ends the thread, and leaves the router as it is.
+    /// Stops the thread, and leaves the router as it is.
     Stop {
         reply: oneshot::Sender<io::Result<()>>,
     },
@@ -100,7 +100,7 @@ pub(super) struct AttachmentChange {
     pub(super) egress: Option<Egress>,
 }
 
-/// Starts the thread. It ends with [`Request::Stop`], or with the last sender of plans or requests.
+/// Starts the thread. It exits on [`Request::Stop`], or when the last sender of plans or of requests is dropped.
 pub(super) fn spawn(
     node: NodeId,
     plans: watch::Receiver<Arc<Plan>>,
@@ -110,8 +110,6 @@ pub(super) fn spawn(
     packet_runtime: Handle,
     metrics: OverlayMetrics,
 ) -> io::Result<()> {
-    let on_bridges = BTreeMap::new();
-    let host = Handle::current();
     let worker = Worker {
         node,
         plans,
@@ -119,21 +117,23 @@ pub(super) fn spawn(
         links,
         paths,
         metrics,
-        on_bridges,
-        host,
+        on_bridges: BTreeMap::new(),
+        host: Handle::current(),
         packet_runtime,
         open: None,
         next_resync: None,
         stopper: None,
     };
+
     let runtime = runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
+
     thread::Builder::new()
         .name("overlay".to_owned())
         .spawn(move || {
             let stopper = runtime.block_on(worker.run());
-            drop(runtime); // its tasks have the sockets of the DNS servers
+            drop(runtime); // its tasks own the sockets of the DNS servers
             if let Some(reply) = stopper {
                 let _ = reply.send(Ok(()));
             }
@@ -149,10 +149,10 @@ struct Worker {
     links: LinksCell,
     paths: Arc<SharedPaths>,
     metrics: OverlayMetrics,
-    /// Running containers of Docker Engine with their network namespaces, until there is a plan by which they can be
-    /// taken over.
+    /// Running Docker Engine containers and their network namespaces, waiting for a plan so that they can be taken
+    /// over.
     on_bridges: BTreeMap<TaskId, File>,
-    /// Runtime whose threads are in the machine's own network namespace.
+    /// Runtime whose threads are in the host's network namespace.
     host: Handle,
     /// Runtime that carries packets.
     packet_runtime: Handle,
@@ -164,7 +164,7 @@ struct Worker {
     stopper: Option<oneshot::Sender<io::Result<()>>>,
 }
 
-/// The parts that exist once a container needs them.
+/// The parts that are created when a container first needs them.
 struct DataPlane {
     host: HostNamespace,
     router: Router,
@@ -189,11 +189,30 @@ impl DataPlane {
         }
         self.router.apply(plan, is_resync).await
     }
+
+    /// Takes over a Docker Engine container from its bridges. `namespace` is its network namespace.
+    async fn take_over(&mut self, task: TaskId, namespace: File, plan: &Plan) {
+        // Several engine versions (23.0.11, 25.0.5 and later, 26.0 and 26.1.0 to 26.1.2) forward no DNS queries for
+        // containers without external connectivity. Source: moby, commit 77a47dba3b.
+        if plan.servers.get(&task).is_some_and(Vec::is_empty)
+            && let Err(error) = self.dns.start_in_container(task, &namespace).await
+        {
+            tracing::warn!(
+                %task,
+                %error,
+                "failed to start the DNS server of a container; it may be unable to resolve service names"
+            );
+        }
+
+        self.router
+            .take_over(task, namespace, plan, &self.host)
+            .await;
+    }
 }
 
 /// The reason why the data plane needs attention.
 enum Wakeup {
-    /// The machine's packet rules have changed.
+    /// The host's nftables rules have changed.
     Rules,
     Paths,
 }
@@ -203,6 +222,7 @@ async fn wakeup(open: &mut Option<DataPlane>) -> (&mut DataPlane, Wakeup) {
     let Some(open) = open else {
         return std::future::pending().await;
     };
+
     let wakeup = tokio::select! {
         () = open.host.changes.changed() => Wakeup::Rules,
         () = open.paths.wait() => Wakeup::Paths,
@@ -221,7 +241,9 @@ impl Worker {
                     tokio::time::sleep(DEBOUNCE).await;
                     self.reconcile_or_log().await;
                 }
-                () = sleep_until(self.next_resync.unwrap_or_else(Instant::now)), if self.next_resync.is_some() => self.reconcile_or_log().await,
+                () = sleep_until(self.next_resync.unwrap_or_else(Instant::now)), if self.next_resync.is_some() => {
+                    self.reconcile_or_log().await;
+                }
                 (open, wakeup) = wakeup(&mut self.open) => match wakeup {
                     Wakeup::Paths => open.paths.flush(&mut open.router, &open.tunnel, false).await,
                     Wakeup::Rules => {
@@ -245,11 +267,26 @@ impl Worker {
         }
     }
 
-    /// Changes the router to match the newest plan. After a failure everything is set up again soon.
+    /// Reports whether reconciliation has started, which happens with the first plan.
+    fn has_plan(&self) -> bool {
+        self.next_resync.is_some()
+    }
+
+    /// Reconciles, unless there is no plan yet and the previous daemon's setup must stay untouched.
+    async fn reconcile_if_planned(&mut self) -> io::Result<()> {
+        if self.has_plan() {
+            self.reconcile().await
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Reconciles the router with the latest plan. After a failure, the next full resync is brought forward.
     async fn reconcile(&mut self) -> io::Result<()> {
         let now = Instant::now();
         let due = self.next_resync.filter(|due| *due > now);
         let result = self.apply_plan(due.is_none()).await;
+
         // Frequent plan changes must not postpone the resync.
         let due = due.unwrap_or(now + RESYNC_INTERVAL);
         self.next_resync = Some(if result.is_err() {
@@ -262,43 +299,38 @@ impl Worker {
 
     async fn apply_plan(&mut self, is_resync: bool) -> io::Result<()> {
         let plan = self.plans.borrow_and_update().clone();
-        // A router that an earlier daemon left is changed as well.
+        // A router that an earlier daemon left behind is reconciled too.
         if self.open.is_none() && plan.networks.is_empty() && !namespace::exists(self.node) {
             self.on_bridges.clear();
             return Ok(());
         }
+
         let node = self.node;
         self.open().await?;
         let Some(open) = &mut self.open else {
             return Ok(());
         };
+
         open.dns.apply(&plan);
         open.paths
             .prepare(&plan, &mut open.router, &open.host, is_resync)
             .await;
         let applied = open.apply_to_router(node, &plan, is_resync).await;
-        // A removed node is shut out even if something else has failed.
+        // A removed node must lose access even if something else has failed.
         open.paths.flush(&mut open.router, &open.tunnel, true).await;
         applied?;
         open.dns.start_on_gateways(&plan)?;
-        for (task, namespace) in self
+
+        let attached = self
             .on_bridges
-            .extract_if(.., |task, _| plan.is_attached(*task))
-        {
-            // Several engine versions (23.0.11, 25.0.5 and later, 26.0 and 26.1.0 to 26.1.2) forward no DNS queries for
-            // containers without external connectivity. Source: moby, commit 77a47dba3b.
-            if plan.servers.get(&task).is_some_and(Vec::is_empty)
-                && let Err(error) = open.dns.start_in_container(task, &namespace).await
-            {
-                tracing::warn!(%task, %error, "failed to start the DNS server of a container; it may be unable to resolve service names");
-            }
-            open.router
-                .take_over(task, namespace, &plan, &open.host)
-                .await;
+            .extract_if(.., |task, _| plan.is_attached(*task));
+        for (task, namespace) in attached {
+            open.take_over(task, namespace, &plan).await;
         }
         if is_resync {
-            self.on_bridges.clear(); // the others have ended
+            self.on_bridges.clear(); // the remaining containers have exited
         }
+
         open.host.apply(&open.router, node, &plan, is_resync).await
     }
 
@@ -306,6 +338,7 @@ impl Worker {
         if self.open.is_none() {
             let host = HostNamespace::new(self.host.clone()).await?;
             let mut router = Router::open(self.node).await?;
+
             let paths = KernelPaths::new(self.node, self.paths.clone(), self.metrics.clone());
             let streams = Streams::new(
                 self.packet_runtime.clone(),
@@ -316,6 +349,7 @@ impl Worker {
             );
             let tunnel = Tunnel::start(Arc::new(streams))?;
             router.bring_up_tunnel().await?;
+
             let dns = DnsServers::new(self.plans.clone(), self.host.clone());
             self.open = Some(DataPlane {
                 host,
@@ -325,6 +359,7 @@ impl Worker {
                 dns,
             });
         }
+
         self.open
             .as_mut()
             .ok_or_else(|| io::ErrorKind::NotFound.into())
@@ -374,11 +409,7 @@ impl Worker {
                 reply,
             } => {
                 self.on_bridges.insert(task, namespace);
-                let _ = reply.send(if self.next_resync.is_some() {
-                    self.reconcile().await
-                } else {
-                    Ok(())
-                });
+                let _ = reply.send(self.reconcile_if_planned().await);
             }
             // Without a router there is no container on this node that could receive the packets.
             Request::Receive { from, stream } => {
@@ -386,21 +417,28 @@ impl Worker {
                     open.tunnel.receive(from, stream);
                 }
             }
-            Request::Reach { service, mut reply } => {
-                let neighbours = self.plans.borrow().neighbours(service.as_deref());
-                // Runs beside other requests. The sockets belong to the namespace of this thread.
-                tokio::spawn(async move {
-                    tokio::select! {
-                        found = reachability::probe_all(neighbours) => drop(reply.send(Ok(found))),
-                        () = reply.closed() => {}
-                    }
-                });
-            }
+            Request::Reach { service, reply } => self.check_reachability(service.as_deref(), reply),
             Request::Stop { reply } => self.stopper = Some(reply),
             Request::Close { reply } => {
                 let _ = reply.send(self.close().await);
             }
         }
+    }
+
+    /// Probes tasks concurrently with other requests. The probes run on this thread, so that their sockets belong to
+    /// the router's namespace.
+    fn check_reachability(
+        &self,
+        service: Option<&str>,
+        mut reply: oneshot::Sender<io::Result<Vec<TaskReachability>>>,
+    ) {
+        let neighbours = self.plans.borrow().neighbours(service);
+        tokio::spawn(async move {
+            tokio::select! {
+                found = reachability::probe_all(neighbours) => drop(reply.send(Ok(found))),
+                () = reply.closed() => {}
+            }
+        });
     }
 
     async fn connect(&mut self, task: TaskId, container: Container) -> io::Result<()> {
@@ -414,20 +452,18 @@ impl Worker {
 
     async fn add_egress(&mut self, task: TaskId, egress: Egress) -> io::Result<()> {
         let node = self.node;
-        let has_plan = self.next_resync.is_some();
+        let has_plan = self.has_plan();
         let open = self.open().await?;
+
         // All containers share one interface to the host, so a starting daemon sets it up only once.
         if has_plan || open.router.egress.is_empty() {
             open.host
                 .connect_egress(&open.router, node, &egress)
                 .await?;
         }
+
         open.router.egress.insert(task, egress);
-        if has_plan {
-            self.reconcile().await
-        } else {
-            Ok(())
-        }
+        self.reconcile_if_planned().await
     }
 
     async fn adopt(&mut self, task: TaskId, container: Container) -> io::Result<()> {
@@ -440,21 +476,19 @@ impl Worker {
         started
     }
 
-    async fn rewire(
-        &mut self,
-        task: TaskId,
-        AttachmentChange {
+    async fn rewire(&mut self, task: TaskId, change: AttachmentChange) -> io::Result<()> {
+        let AttachmentChange {
             container,
             detached,
             egress,
-        }: AttachmentChange,
-    ) -> io::Result<()> {
+        } = change;
+
         self.open().await?.router.egress.remove(&task);
         match egress {
             Some(egress) => self.add_egress(task, egress).await?,
-            None if self.next_resync.is_some() => self.reconcile().await?,
-            None => {}
+            None => self.reconcile_if_planned().await?,
         }
+
         let open = self.open().await?;
         if detached.is_none() && !open.dns.has_server(task) {
             open.dns
@@ -470,11 +504,7 @@ impl Worker {
         };
         open.dns.stop(task);
         open.router.release(task);
-        if self.next_resync.is_some() {
-            self.reconcile().await
-        } else {
-            Ok(())
-        }
+        self.reconcile_if_planned().await
     }
 
     async fn bridge(&mut self, attachment: &Attachment, bridge: &str) -> io::Result<()> {
@@ -484,6 +514,7 @@ impl Worker {
             .networks
             .get(&attachment.network)
             .ok_or_else(|| io::Error::other(NETWORK_UNUSED))?;
+
         let open = self.open().await?;
         open.host
             .connect(&open.router, node, network, bridge)
@@ -493,6 +524,7 @@ impl Worker {
 
     async fn close(&mut self) -> io::Result<()> {
         self.next_resync = None;
+
         if namespace::exists(self.node) {
             let host = match self.open.take() {
                 Some(open) => {
@@ -503,10 +535,12 @@ impl Worker {
                 }
                 None => HostNamespace::new(self.host.clone()).await?,
             };
+
             if let Err(error) = host.close(self.node).await {
                 tracing::debug!(%error, "found no packet rules for bridges to remove");
             }
         }
+
         namespace::remove(self.node)
     }
 }

@@ -1,4 +1,4 @@
-//! The router's routes to other nodes. A change of path replaces a route in one step, so no packet finds none.
+//! The router's routes to other nodes. A change of path replaces a route atomically, so packets always have a route.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,7 +18,7 @@ use crate::kernel::{ESRCH, ignore_errno};
 /// Number of the kernel's main routing table.
 const MAIN_TABLE: u8 = 254;
 
-/// Metric of the routes that refuse packets, so that they come last. IPv6 routes have 1024 by default.
+/// Metric of the unreachable routes, which gives them the lowest priority. IPv6 routes have 1024 by default.
 const UNREACHABLE_METRIC: u32 = 2000;
 
 /// A route through a WireGuard or VXLAN device.
@@ -26,14 +26,14 @@ const UNREACHABLE_METRIC: u32 = 2000;
 pub(in crate::overlay) struct KernelRoute {
     pub(in crate::overlay) interface: u32,
     pub(in crate::overlay) gateway: Option<IpAddr>,
-    /// The path's MTU, which containers with a larger one learn by ICMP. No other route of the router has one.
+    /// The path's MTU. Containers with a larger MTU learn it through ICMP. No other route of the router has an MTU.
     pub(in crate::overlay) mtu: u16,
 }
 
 /// The target of a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RouteTarget {
-    /// An interface: the TUN device, or one that leads to containers.
+    /// An interface: the TUN device, or one that connects to containers.
     Link(u32),
     Kernel(KernelRoute),
     /// Refused as unreachable.
@@ -46,17 +46,15 @@ impl Router {
         &self,
         interface: u32,
     ) -> io::Result<BTreeMap<Block, KernelRoute>> {
-        let routes =
-            self.routes()
-                .await?
-                .into_iter()
-                .filter_map(|(block, target, _)| match target {
-                    RouteTarget::Kernel(route) => {
-                        (route.interface == interface).then_some((block, route))
-                    }
-                    RouteTarget::Link(_) | RouteTarget::Unreachable => None,
-                });
-        Ok(routes.collect())
+        let mut routes = BTreeMap::new();
+        for (block, target, _) in self.routes().await? {
+            if let RouteTarget::Kernel(route) = target
+                && route.interface == interface
+            {
+                routes.insert(block, route);
+            }
+        }
+        Ok(routes)
     }
 
     /// Adds a route for a block of addresses to an interface.
@@ -68,37 +66,24 @@ impl Router {
         self.add_route(block, RouteTarget::Link(interface)).await
     }
 
-    /// Sets the kernel routes, and leads the other nodes' remaining shares to the stream.
+    /// Sets the kernel routes, and routes the other nodes' remaining shares to the stream.
     pub(in crate::overlay) async fn set_routes(&self, plan: &Plan) -> io::Result<()> {
-        let networks = plan
-            .networks
-            .values()
-            .flat_map(|network| blocks(network.subnet, network.ipv6));
-        let mut wanted: BTreeMap<_, _> = networks
-            .map(|block| (block, RouteTarget::Unreachable))
-            .collect();
-        let remote = plan
-            .remote_subnets()
-            .flat_map(|(_, subnet, network)| blocks(subnet, network.ipv6));
-        wanted.extend(remote.map(|block| (block, RouteTarget::Link(self.tunnel))));
-        wanted.extend(
-            self.kernel_routes
-                .iter()
-                .map(|(block, route)| (*block, RouteTarget::Kernel(*route))),
-        );
+        let mut wanted = self.wanted_routes(plan);
+
         for (block, found, message) in self.routes().await? {
             match wanted.get(&block) {
                 Some(target) if *target == found => drop(wanted.remove(&block)),
-                // They have the same metric, so the new one replaces it.
+                // Both routes have the same metric, so the new one replaces the old one.
                 Some(target) if ![*target, found].contains(&RouteTarget::Unreachable) => {}
                 Some(_) | None => {
                     ignore_errno(ESRCH, self.handle.route().del(message).execute().await)?
                 }
             }
         }
+
         for (block, target) in wanted {
             match self.add_route(block, target).await {
-                // Another program has removed the device, which the next resync repairs.
+                // Another process has removed the device, which the next resync repairs.
                 Err(error) if matches!(target, RouteTarget::Kernel(_)) => {
                     tracing::debug!(?block, %error, "failed to add a route; using the stream");
                     self.route_to(block, self.tunnel).await?;
@@ -109,10 +94,32 @@ impl Router {
         Ok(())
     }
 
+    /// Returns the target that each block should have. Later targets override earlier ones for the same block.
+    fn wanted_routes(&self, plan: &Plan) -> BTreeMap<Block, RouteTarget> {
+        let mut wanted = BTreeMap::new();
+        for network in plan.networks.values() {
+            for block in blocks(network.subnet, network.ipv6) {
+                wanted.insert(block, RouteTarget::Unreachable);
+            }
+        }
+
+        for (_, subnet, network) in plan.remote_subnets() {
+            for block in blocks(subnet, network.ipv6) {
+                wanted.insert(block, RouteTarget::Link(self.tunnel));
+            }
+        }
+
+        for (block, route) in &self.kernel_routes {
+            wanted.insert(*block, RouteTarget::Kernel(*route));
+        }
+        wanted
+    }
+
     async fn add_route(&self, (first, prefix): Block, target: RouteTarget) -> io::Result<()> {
         let route = RouteMessageBuilder::<IpAddr>::new()
             .destination_prefix(first, prefix)
             .map_err(io::Error::other)?;
+
         let route = match target {
             RouteTarget::Link(interface) => {
                 route.output_interface(interface).scope(RouteScope::Link)
@@ -129,13 +136,12 @@ impl Router {
                     Some(gateway) => route.gateway(gateway).map_err(io::Error::other)?.onlink(),
                     None => route.scope(RouteScope::Link),
                 };
-                route
-                    .get_mut()
-                    .attributes
-                    .push(RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu.into())]));
+                let metrics = RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu.into())]);
+                route.get_mut().attributes.push(metrics);
                 route.output_interface(interface)
             }
         };
+
         self.handle
             .route()
             .add(route.build())
@@ -145,7 +151,7 @@ impl Router {
             .map_err(io::Error::other)
     }
 
-    /// Reads the routes that [`Router::set_routes`] manages. Those to containers vanish with their interfaces instead.
+    /// Reads the routes that [`Router::set_routes`] manages. Routes to containers are removed with their interfaces.
     async fn routes(&self) -> io::Result<Vec<(Block, RouteTarget, RouteMessage)>> {
         let found = self
             .handle
@@ -153,35 +159,37 @@ impl Router {
             .get(RouteMessageBuilder::<IpAddr>::new().build())
             .execute();
         let found: Vec<RouteMessage> = found.try_collect().await.map_err(io::Error::other)?;
-        let parsed = found
-            .into_iter()
-            .filter_map(|message| parse(&message).map(|(block, to)| (block, to, message)));
-        Ok(parsed
-            .filter(|(_, to, _)| !matches!(to, RouteTarget::Link(other) if *other != self.tunnel))
-            .collect())
+
+        let mut routes = Vec::new();
+        for message in found {
+            let Some((block, target)) = parse(&message) else {
+                continue;
+            };
+            let is_to_containers = matches!(target, RouteTarget::Link(link) if link != self.tunnel);
+            if !is_to_containers {
+                routes.push((block, target, message));
+            }
+        }
+        Ok(routes)
     }
 }
 
 fn parse(message: &RouteMessage) -> Option<(Block, RouteTarget)> {
     let header = &message.header;
-    // A dump also has the exceptions that the kernel caches for path MTUs.
+    // A dump also contains the exceptions that the kernel caches for path MTUs.
     let is_cached = header.flags.contains(RouteFlags::Cloned);
     if header.protocol == RouteProtocol::Kernel || header.table != MAIN_TABLE || is_cached {
         return None;
     }
-    let ip = |address: &RouteAddress| match address {
-        RouteAddress::Inet(address) => Some(IpAddr::V4(*address)),
-        RouteAddress::Inet6(address) => Some(IpAddr::V6(*address)),
-        _ => None,
-    };
+
     let mut first = None;
     let mut interface = None;
     let mut gateway = None;
     let mut mtu = None;
     for attribute in &message.attributes {
         match attribute {
-            RouteAttribute::Destination(address) => first = ip(address),
-            RouteAttribute::Gateway(address) => gateway = ip(address),
+            RouteAttribute::Destination(address) => first = ip_address(address),
+            RouteAttribute::Gateway(address) => gateway = ip_address(address),
             RouteAttribute::Oif(index) => interface = Some(*index),
             RouteAttribute::Metrics(metrics) => {
                 mtu = metrics.iter().find_map(|metric| match metric {
@@ -192,14 +200,25 @@ fn parse(message: &RouteMessage) -> Option<(Block, RouteTarget)> {
             _ => {}
         }
     }
-    let target = match mtu {
-        _ if header.kind == RouteType::Unreachable => RouteTarget::Unreachable,
-        Some(mtu) => RouteTarget::Kernel(KernelRoute {
+
+    let target = if header.kind == RouteType::Unreachable {
+        RouteTarget::Unreachable
+    } else if let Some(mtu) = mtu {
+        RouteTarget::Kernel(KernelRoute {
             interface: interface?,
             gateway,
             mtu,
-        }),
-        None => RouteTarget::Link(interface?),
+        })
+    } else {
+        RouteTarget::Link(interface?)
     };
     Some(((first?, header.destination_prefix_length), target))
+}
+
+fn ip_address(address: &RouteAddress) -> Option<IpAddr> {
+    match address {
+        RouteAddress::Inet(address) => Some(IpAddr::V4(*address)),
+        RouteAddress::Inet6(address) => Some(IpAddr::V6(*address)),
+        _ => None,
+    }
 }

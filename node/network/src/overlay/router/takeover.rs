@@ -16,9 +16,9 @@ use crate::overlay::bridge::HostNamespace;
 use crate::overlay::namespace;
 
 impl Router {
-    /// Takes over a container of Docker Engine from the bridges to which the engine has connected it. On a bridge each
-    /// packet passes the rules of the machine's firewall, and twice if it is for a container of the same node. From
-    /// then on the container is repaired like those of the embedded driver.
+    /// Takes over a Docker Engine container from the bridges to which the engine connected it. On a bridge, each packet
+    /// traverses the host's firewall rules, twice if it is for a container on the same node. After the takeover, the
+    /// container is repaired like those of the embedded driver.
     pub(in crate::overlay) async fn take_over(
         &mut self,
         task: TaskId,
@@ -29,36 +29,49 @@ impl Router {
         let mut attachments = Vec::new();
         for attachment in plan.attachments_of(task) {
             let name = link_name(task, &attachment);
-            let failed = |error: io::Error| {
-                tracing::warn!(%task, network = attachment.name, %error, "failed to connect a container with the router directly");
-            };
             let interface = match self.move_port(&name, &namespace, &attachment, host).await {
                 Ok(Some(interface)) => {
-                    self.set_up(task, &attachment).await.unwrap_or_else(failed);
-                    let has_default_route = self.has_default_route(task, &attachment);
-                    let switched = namespace::run_in(&namespace, || {
-                        switch_to_router(&interface, &attachment, has_default_route)
-                    });
-                    switched.unwrap_or_else(failed);
+                    self.configure_moved(task, &namespace, &interface, &attachment)
+                        .await;
                     interface
                 }
                 // The veth was removed, or the container has exited. The next repair recreates it under this unused
                 // name.
                 Ok(None) => name,
                 Err(error) => {
-                    failed(error);
+                    warn_not_connected(task, &attachment, &error);
                     continue;
                 }
             };
             attachments.push((interface, attachment));
         }
-        self.adopt(
-            task,
-            Container {
-                namespace,
-                attachments,
-            },
-        );
+
+        let container = Container {
+            namespace,
+            attachments,
+        };
+        self.adopt(task, container);
+    }
+
+    /// Configures both ends of a veth that was moved into the router. Failures are only logged.
+    async fn configure_moved(
+        &self,
+        task: TaskId,
+        namespace: &File,
+        interface: &str,
+        attachment: &Attachment,
+    ) {
+        if let Err(error) = self.set_up(task, attachment).await {
+            warn_not_connected(task, attachment, &error);
+        }
+
+        let has_default_route = self.has_default_route(task, attachment);
+        let switched = namespace::run_in(namespace, || {
+            switch_to_router(interface, attachment, has_default_route)
+        });
+        if let Err(error) = switched {
+            warn_not_connected(task, attachment, &error);
+        }
     }
 
     /// Moves a container's port from a network's bridge to the router. Returns the name of the interface in the
@@ -77,13 +90,19 @@ impl Router {
                 host.move_to_router(port.index, name).await?;
                 Some(port.inner)
             }
-            // An earlier daemon has moved it.
+            // An earlier daemon may have moved it already.
             None => veth_peer_by_name(&self.handle, name).await?,
         };
-        inner
-            .map(|inner| namespace::run_in(namespace, || interface_name(inner)))
-            .transpose()
+        let Some(inner) = inner else {
+            return Ok(None);
+        };
+
+        namespace::run_in(namespace, || interface_name(inner)).map(Some)
     }
+}
+
+fn warn_not_connected(task: TaskId, attachment: &Attachment, error: &io::Error) {
+    tracing::warn!(%task, network = attachment.name, %error, "failed to connect a container with the router directly");
 }
 
 /// Returns the name of an interface in the calling thread's namespace.

@@ -27,11 +27,12 @@ impl Router {
                 .await?;
             self.set_up(task, attachment).await?;
         }
+
         self.adopt(task, container);
         Ok(())
     }
 
-    /// Takes over a container that is connected already.
+    /// Takes over a container that is already connected.
     pub(in crate::overlay) fn adopt(&mut self, task: TaskId, container: Container) {
         self.containers.insert(task, container);
     }
@@ -46,6 +47,7 @@ impl Router {
         if let Some(attachment) = detached {
             delete_link(&self.handle, &link_name(task, &attachment)).await?;
         }
+
         for (interface, attachment) in &container.attachments {
             self.repair_link(task, &container, interface, attachment)
                 .await?;
@@ -55,6 +57,7 @@ impl Router {
                 })?;
             }
         }
+
         self.adopt(task, container);
         Ok(())
     }
@@ -62,31 +65,26 @@ impl Router {
     /// Removes the interfaces in networks that an overlapping network shadows. Otherwise the containers of both would
     /// reach each other.
     pub(super) async fn detach_shadowed(&mut self, plan: &Plan) -> io::Result<()> {
-        let is_shadowed = |attachment: &Attachment| {
-            !plan.networks.contains_key(&attachment.network)
-                && plan
-                    .networks
-                    .values()
-                    .any(|other| other.subnet.overlaps(attachment.subnet))
-        };
         for (task, container) in &mut self.containers {
-            for (_, attachment) in container
-                .attachments
-                .iter()
-                .filter(|(_, attachment)| is_shadowed(attachment))
-            {
+            for (_, attachment) in &container.attachments {
+                if !is_shadowed(attachment, plan) {
+                    continue;
+                }
+
+                tracing::debug!(%task, network = attachment.name, "detaching a container from a shadowed network");
                 delete_link(&self.handle, &link_name(*task, attachment)).await?;
                 self.egress
                     .retain(|other, egress| other != task || egress.inside != attachment.address);
             }
+
             container
                 .attachments
-                .retain(|(_, attachment)| !is_shadowed(attachment));
+                .retain(|(_, attachment)| !is_shadowed(attachment, plan));
         }
         Ok(())
     }
 
-    /// Forgets a container that has exited. Its interfaces vanish with its namespace.
+    /// Forgets a container that has exited. Its interfaces are removed with its namespace.
     pub(in crate::overlay) fn release(&mut self, task: TaskId) {
         self.containers.remove(&task);
         self.egress.remove(&task);
@@ -106,7 +104,7 @@ impl Router {
         }
     }
 
-    /// Sets up an interface to a container again, and replaces it if another program has removed it.
+    /// Reconfigures an interface to a container, and recreates it if another process has removed it.
     async fn repair_link(
         &self,
         task: TaskId,
@@ -116,17 +114,21 @@ impl Router {
     ) -> io::Result<()> {
         let name = link_name(task, attachment);
         if link_index(&self.handle, &name).await?.is_none() {
+            tracing::debug!(%task, network = attachment.name, "creating a missing interface of a container");
             self.add_link(task, container, interface, attachment)
                 .await?;
+
             let has_default_route = self.has_default_route(task, attachment);
             let configured = namespace::run_in(&container.namespace, || {
                 reconfigure(interface, attachment, has_default_route)
             });
             if configured.is_err() {
-                delete_link(&self.handle, &name).await?; // or the next attempt would consider it configured
+                // Otherwise the next attempt would treat the interface as configured.
+                delete_link(&self.handle, &name).await?;
                 return configured;
             }
         }
+
         self.set_up(task, attachment).await
     }
 
@@ -148,13 +150,14 @@ impl Router {
         let mtu = u32::from(attachment.mtu);
         let peer = LinkUnspec::new_with_name(interface)
             .address(vec![0x02, 0x42, a, b, c, d])
-            .mtu(mtu);
-        let peer = peer.setns_by_fd(container.namespace.as_raw_fd()).build();
-        let pair = LinkVeth::new(&link_name(task, attachment), interface);
-        let pair = pair
+            .mtu(mtu)
+            .setns_by_fd(container.namespace.as_raw_fd())
+            .build();
+        let pair = LinkVeth::new(&link_name(task, attachment), interface)
             .set_info_data(InfoData::Veth(InfoVeth::Peer(peer)))
             .mtu(mtu)
             .build();
+
         self.handle
             .link()
             .add(pair)
@@ -165,13 +168,11 @@ impl Router {
 
     /// Sets up the router's interface to a container.
     pub(super) async fn set_up(&self, task: TaskId, attachment: &Attachment) -> io::Result<()> {
-        let index = set_up_link(
-            &self.handle,
-            &link_name(task, attachment),
-            ipv6_of(attachment),
-        )
-        .await?;
-        if ipv6_of(attachment).is_some() {
+        let name = link_name(task, attachment);
+        let ipv6 = ipv6_of(attachment);
+        let index = set_up_link(&self.handle, &name, ipv6).await?;
+
+        if ipv6.is_some() {
             let added = self
                 .handle
                 .address()
@@ -181,18 +182,26 @@ impl Router {
                 .await;
             added.map_err(io::Error::other)?;
         }
-        for block in blocks(Subnet::new(attachment.address, 32), ipv6_of(attachment)) {
+
+        for block in blocks(Subnet::new(attachment.address, 32), ipv6) {
             self.route_to(block, index).await?;
         }
         Ok(())
     }
 }
 
-/// Returns the name of the router's interface to a task. It is a digest, as names have at most 15 characters and no
-/// identifier fits.
+/// Reports whether an attachment's network is missing from the plan, and another network there overlaps it.
+fn is_shadowed(attachment: &Attachment, plan: &Plan) -> bool {
+    !plan.networks.contains_key(&attachment.network)
+        && plan
+            .networks
+            .values()
+            .any(|other| other.subnet.overlaps(attachment.subnet))
+}
+
+/// Returns the name of the router's interface to a task. It is a digest, because names have at most 15 characters,
+/// which is too short for an ID.
 pub(super) fn link_name(task: TaskId, attachment: &Attachment) -> String {
-    format!(
-        "c{}",
-        &kernel::digest(&format!("{task} {}", attachment.network))[..12]
-    )
+    let digest = kernel::digest(&format!("{task} {}", attachment.network));
+    format!("c{}", &digest[..12])
 }

@@ -1,6 +1,6 @@
 //! Overlay networks on this node: see docs/design/networks.md.
 //!
-//! All of them meet in the node's *router*, a network namespace of its own, so the machine's own network has no
+//! All of them are connected through the node's *router*, a separate network namespace, so the host's network has no
 //! addresses, routes or rules for them. The router is created when the first container needs it, and outlives the
 //! daemon. One thread of the daemon runs in that namespace, since sockets and interfaces belong to the namespace in
 //! which they are opened.
@@ -52,18 +52,18 @@ use router_thread::{AttachmentChange, NETWORK_UNUSED, Request};
 pub use crate::interfaces::ipv6_of;
 use crate::kernel;
 
-/// Upper bound on requests that wait for the router's thread. Callers wait while there are more.
+/// Capacity of the router thread's request queue. Callers wait while it is full.
 const REQUESTS_MAX: usize = 64;
 
 /// Timeout for a request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Time that a container waits until this node has a plan for its networks, which takes at most two seconds after a
+/// How long a container waits for this node to have a plan for its networks. That takes at most two seconds after a
 /// start.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A handle on this node's overlay networks. Clones share the thread, which ends with the last of them and leaves the
-/// router in place.
+/// A handle to this node's overlay networks. Clones share the router thread, which exits when the last of them is
+/// dropped and leaves the router in place.
 #[derive(Clone)]
 pub struct Overlay {
     parts: Arc<Mutex<PlanParts>>,
@@ -91,6 +91,7 @@ impl Overlay {
         let (requests, requested) = mpsc::channel(REQUESTS_MAX);
         let links = LinksCell::default();
         let paths = Arc::<SharedPaths>::default();
+
         router_thread::spawn(
             node,
             planned,
@@ -100,6 +101,7 @@ impl Overlay {
             packet_runtime,
             metrics,
         )?;
+
         Ok(Self {
             parts: Arc::default(),
             plans,
@@ -124,22 +126,25 @@ impl Overlay {
     pub fn packet_path(&self, node: NodeId) -> String {
         let plan = self.plans.borrow().clone();
         let paths = self.paths.configs.lock();
-        let shares = plan
-            .remote_shares
-            .iter()
-            .filter(|(_, owner)| **owner == node);
-        let labels = shares
-            .filter_map(|(share, _)| plan.network_of(share.first))
-            .map(|network| {
-                let best = paths.iter().find(|path| {
-                    path.node == node && path.is_up && path.may_carry(network.is_encrypted)
-                });
-                best.map_or("stream", |path| path.kind.label())
+
+        let mut labels = BTreeSet::new();
+        for (share, owner) in &plan.remote_shares {
+            if *owner != node {
+                continue;
+            }
+            let Some(network) = plan.network_of(share.first) else {
+                continue;
+            };
+
+            let best = paths.iter().find(|path| {
+                path.node == node && path.is_up && path.may_carry(network.is_encrypted)
             });
-        Vec::from_iter(labels.collect::<BTreeSet<_>>()).join(", ")
+            labels.insert(best.map_or("stream", |path| path.kind.label()));
+        }
+        Vec::from_iter(labels).join(", ")
     }
 
-    /// Watches what keeps this node from using faster paths.
+    /// Watches the obstacles that prevent this node from using faster paths.
     pub fn path_obstacles(&self) -> watch::Receiver<Obstacles> {
         self.paths.obstacles.subscribe()
     }
@@ -153,12 +158,12 @@ impl Overlay {
         });
     }
 
-    /// Changes the router to match the plan for the cluster's networks. Returns at once.
+    /// Reconciles the router with the plan for the cluster's networks. Returns immediately.
     pub fn apply(&self, plan: Plan) {
         self.change(|parts| parts.cluster = Some(Arc::new(without_unsupported_ipv6(plan))));
     }
 
-    /// Changes the router to match the plan for this node's local networks. Returns at once.
+    /// Reconciles the router with the plan for this node's local networks. Returns immediately.
     pub fn apply_local(&self, plan: Plan) {
         self.change(|parts| parts.local = without_unsupported_ipv6(plan));
     }
@@ -197,6 +202,7 @@ impl Overlay {
         if attachments.is_empty() {
             return Ok(());
         }
+
         let container = self.wait_for_addresses(task, pid, attachments).await?;
         self.call_router(|reply| Request::Connect {
             task,
@@ -241,13 +247,11 @@ impl Overlay {
         pid: u32,
         attachments: Vec<(String, Attachment)>,
     ) -> io::Result<Container> {
-        let has_addresses = |plan: &Arc<Plan>| {
-            attachments
-                .iter()
-                .all(|(_, attachment)| plan.container(attachment.address) == Some(task))
-        };
-        self.wait_for_plan(has_addresses, "the container has no address there any more")
-            .await?;
+        self.wait_for_plan(
+            |plan| has_addresses(plan, task, &attachments),
+            "the container has no address there any more",
+        )
+        .await?;
         Container::new(pid, attachments)
     }
 
@@ -261,8 +265,7 @@ impl Overlay {
         .await
     }
 
-    /// Connects the router to a bridge on this machine, through which a network's containers of Docker Engine are
-    /// connected.
+    /// Connects the router to the host bridge to which Docker Engine attaches a network's containers.
     pub async fn connect_bridge(&self, attachment: &Attachment, bridge: &str) -> io::Result<()> {
         self.wait_for_plan(
             |plan| plan.networks.contains_key(&attachment.network),
@@ -287,9 +290,9 @@ impl Overlay {
         }
     }
 
-    /// Connects a running container of Docker Engine with the router directly, instead of through the bridges of its
-    /// networks. `namespace` is its network namespace. If there is no plan yet, this returns at once, and the container
-    /// follows with the first plan.
+    /// Connects a running Docker Engine container directly to the router, instead of through the bridges of its
+    /// networks. `namespace` is its network namespace. If there is no plan yet, this returns immediately, and the
+    /// container is taken over with the first plan.
     pub async fn take_over(&self, task: TaskId, namespace: File) -> io::Result<()> {
         self.call_router(|reply| Request::TakeOver {
             task,
@@ -324,40 +327,48 @@ impl Overlay {
         self.call_router(|reply| Request::Close { reply }).await
     }
 
-    /// Waits until the plan satisfies `fits`. The caller waits, so that the router thread can serve other containers
-    /// meanwhile.
+    /// Waits until the plan satisfies `condition`. The wait happens in the caller, so that the router thread can serve
+    /// other containers in the meantime.
     async fn wait_for_plan(
         &self,
-        fits: impl FnMut(&Arc<Plan>) -> bool,
-        otherwise: &str,
+        condition: impl FnMut(&Arc<Plan>) -> bool,
+        timeout_message: &str,
     ) -> io::Result<()> {
         let mut plans = self.plans.subscribe();
-        let planned = timeout(PLAN_TIMEOUT, plans.wait_for(fits)).await;
-        planned
-            .map_err(|_| io::Error::other(otherwise))?
-            .map(drop)
-            .map_err(io::Error::other)
+        match timeout(PLAN_TIMEOUT, plans.wait_for(condition)).await {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(closed)) => Err(io::Error::other(closed)),
+            Err(_) => Err(io::Error::other(timeout_message)),
+        }
     }
 
     async fn call_router<T>(
         &self,
         request: impl FnOnce(oneshot::Sender<io::Result<T>>) -> Request,
     ) -> io::Result<T> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let call = async {
             self.requests
                 .send(request(reply))
                 .await
                 .map_err(|_| io::ErrorKind::BrokenPipe)?;
-            answer.await.map_err(io::Error::other)?
+            response.await.map_err(io::Error::other)?
         };
+
         timeout(REQUEST_TIMEOUT, call)
             .await
             .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 }
 
-/// Takes IPv6 out of a plan if the kernel has none.
+/// Reports whether the plan assigns all addresses in `attachments` to `task`.
+fn has_addresses(plan: &Plan, task: TaskId, attachments: &[(String, Attachment)]) -> bool {
+    attachments
+        .iter()
+        .all(|(_, attachment)| plan.container(attachment.address) == Some(task))
+}
+
+/// Removes IPv6 from a plan if the kernel does not support it.
 fn without_unsupported_ipv6(mut plan: Plan) -> Plan {
     if !kernel::has_ipv6() && plan.networks.values().any(|network| network.ipv6.is_some()) {
         static WARNED: Once = Once::new();
@@ -366,9 +377,10 @@ fn without_unsupported_ipv6(mut plan: Plan) -> Plan {
                 "this machine's kernel has no IPv6: containers here get only IPv4 addresses in networks with both"
             )
         });
-        plan.networks
-            .values_mut()
-            .for_each(|network| network.ipv6 = None);
+
+        for network in plan.networks.values_mut() {
+            network.ipv6 = None;
+        }
     }
     plan
 }

@@ -35,10 +35,8 @@ pub const NAME_PREFIX: &str = "shn";
 
 /// Returns the name of the bridge for a network. Nodes that use the same engine share the bridge.
 pub fn name(network: ObjectId, subnet: Subnet) -> String {
-    format!(
-        "{NAME_PREFIX}{}",
-        &kernel::digest(&format!("{network} {subnet}"))[..10]
-    )
+    let digest = kernel::digest(&format!("{network} {subnet}"));
+    format!("{NAME_PREFIX}{}", &digest[..10])
 }
 
 /// Returns the names of the veth pair between a node's router and a bridge: the router's end, then the host's.
@@ -47,12 +45,17 @@ fn veth_names(node: NodeId, bridge: &str) -> (String, String) {
     (format!("{PORT_PREFIX}{digest}"), format!("shu{digest}"))
 }
 
+/// Returns the name of the router's port on a network's bridge.
+fn port_name(node: NodeId, network: ObjectId, subnet: Subnet) -> String {
+    veth_names(node, &name(network, subnet)).0
+}
+
 /// The host's network namespace, for use from the router thread.
 pub(super) struct HostNamespace {
     namespace: File,
     pub(super) handle: Handle,
     connection: JoinHandle<()>,
-    /// Runtime whose threads are in the machine's own network namespace.
+    /// Runtime whose threads are in the host's network namespace.
     pub(super) runtime: runtime::Handle,
     rules: String,
     pub(super) changes: NetlinkMonitor,
@@ -66,15 +69,15 @@ impl Drop for HostNamespace {
 
 /// The port of a container on a bridge.
 pub(super) struct ContainerPort {
-    /// Index of the interface on the machine.
+    /// Index of the interface on the host.
     pub(super) index: u32,
     /// Index of its other end in the container.
     pub(super) inner: u32,
 }
 
 impl HostNamespace {
-    /// Opens the machine's network namespace from a thread of `runtime`, since the calling one may be in the router's
-    /// already.
+    /// Opens the host's network namespace. This uses a thread of `runtime`, since the calling thread may already be in
+    /// the router's namespace.
     pub(super) async fn new(runtime: runtime::Handle) -> io::Result<Self> {
         let opened = runtime.spawn(async {
             let namespace = File::open("/proc/thread-self/ns/net")?;
@@ -87,6 +90,7 @@ impl HostNamespace {
             ))
         });
         let (namespace, handle, connection, changes) = opened.await.map_err(io::Error::other)??;
+
         Ok(Self {
             namespace,
             handle,
@@ -97,11 +101,12 @@ impl HostNamespace {
         })
     }
 
-    /// Sets the rules for bridges again if another program has removed them.
+    /// Restores the bridge rules if another process has removed them.
     pub(super) async fn restore_rules(&self, node: NodeId) -> io::Result<()> {
         if self.rules.is_empty() {
             return Ok(());
         }
+
         let listed = self
             .run_nft(nftables::list_bridge_rules(node))
             .await
@@ -109,6 +114,7 @@ impl HostNamespace {
         if listed.contains("ether daddr set") || !self.rules.contains("ether daddr set") {
             return Ok(());
         }
+
         tracing::warn!(
             "another program has removed the packet rules for bridges; setting them again"
         );
@@ -129,6 +135,7 @@ impl HostNamespace {
                 "{bridge} is not on this machine: does the engine run elsewhere?"
             ))
         })?;
+
         let (inner, outer) = veth_names(node, bridge);
         if link_index(router.handle(), &inner).await?.is_none()
             || link_index(&self.handle, &outer).await?.is_none()
@@ -136,11 +143,13 @@ impl HostNamespace {
             self.add_veth(router, node, network.mtu, &inner, &outer)
                 .await?;
         }
+
         let index = set_up_link(router.handle(), &inner, network.ipv6).await?;
         for block in blocks(network.subnet, network.ipv6) {
             router.route_to(block, index).await?;
         }
-        // An engine that was restarted may have created its bridge again, so the port is attached each time.
+
+        // A restarted engine may have recreated its bridge, so the port is attached every time.
         let attached = LinkUnspec::new_with_name(&outer)
             .controller(controller)
             .up()
@@ -164,17 +173,18 @@ impl HostNamespace {
     ) -> io::Result<()> {
         // One end without the other belongs to an earlier router.
         delete_link(&self.handle, outer).await?;
+
         let mtu = u32::from(mtu);
         let peer = LinkUnspec::new_with_name(outer)
             .mtu(mtu)
             .setns_by_fd(self.namespace.as_raw_fd())
             .build();
-        let message =
-            LinkVeth::new(inner, outer).set_info_data(InfoData::Veth(InfoVeth::Peer(peer)));
-        let message = message
+        let message = LinkVeth::new(inner, outer)
+            .set_info_data(InfoData::Veth(InfoVeth::Peer(peer)))
             .mtu(mtu)
             .address(nftables::router_mac(node).to_vec())
             .build();
+
         router
             .handle()
             .link()
@@ -190,11 +200,11 @@ impl HostNamespace {
         container: &File,
         attachment: &Attachment,
     ) -> io::Result<Option<ContainerPort>> {
-        let Some(bridge) =
-            link_index(&self.handle, &name(attachment.network, attachment.subnet)).await?
-        else {
+        let bridge_name = name(attachment.network, attachment.subnet);
+        let Some(bridge) = link_index(&self.handle, &bridge_name).await? else {
             return Ok(None);
         };
+
         let links: Vec<LinkMessage> = self
             .handle
             .link()
@@ -207,19 +217,17 @@ impl HostNamespace {
         let Some(namespace) = namespace_id(&self.handle, container).await? else {
             return Ok(None);
         };
-        let is_port = |link: &&LinkMessage| {
-            link.attributes.contains(&LinkAttribute::Controller(bridge))
-                && link
-                    .attributes
-                    .contains(&LinkAttribute::LinkNetNsId(namespace))
+
+        let on_bridge = LinkAttribute::Controller(bridge);
+        let peer_in_container = LinkAttribute::LinkNetNsId(namespace);
+        let Some(port) = links.iter().find(|link| {
+            link.attributes.contains(&on_bridge) && link.attributes.contains(&peer_in_container)
+        }) else {
+            return Ok(None);
         };
-        let port = links.iter().find(is_port);
-        Ok(port.and_then(|port| {
-            Some(ContainerPort {
-                index: port.header.index,
-                inner: veth_peer(port)?,
-            })
-        }))
+
+        let index = port.header.index;
+        Ok(veth_peer(port).map(|inner| ContainerPort { index, inner }))
     }
 
     /// Moves an interface into the calling thread's namespace, and renames it.
@@ -246,29 +254,28 @@ impl HostNamespace {
         plan: &Plan,
         is_resync: bool,
     ) -> io::Result<()> {
-        let networks = || {
-            plan.networks
-                .iter()
-                .map(|(id, network)| (name(*id, network.subnet), network))
-        };
-        for (bridge, network) in networks().filter(|_| is_resync) {
-            if link_index(&self.handle, &bridge).await?.is_some()
-                && let Err(error) = self.connect(router, node, network, &bridge).await
-            {
-                tracing::warn!(network = network.name, %error, "failed to repair the connection to a bridge");
-            }
+        if is_resync {
+            self.repair_connections(router, node, plan).await?;
         }
+
         let ports = router.ports().await?;
         if ports.is_empty() && self.rules.is_empty() {
             return Ok(()); // there is no engine, or its containers were never in a network
         }
-        let wanted: BTreeSet<String> = networks()
-            .map(|(bridge, _)| veth_names(node, &bridge).0)
+
+        let wanted: BTreeSet<String> = plan
+            .networks
+            .iter()
+            .map(|(id, network)| port_name(node, *id, network.subnet))
             .collect();
         for port in ports.keys().filter(|port| !wanted.contains(*port)) {
+            tracing::debug!(%port, "removing the router's port on an unused bridge");
             delete_link(router.handle(), port).await?;
         }
-        set_ndp_proxies(router, ndp_proxies(node, plan, &ports, &router.connected())).await?;
+
+        let proxies = ndp_proxies(node, plan, &ports, &router.connected());
+        set_ndp_proxies(router, proxies).await?;
+
         let rules = nftables::bridge_rules(node, plan);
         if is_resync || rules != self.rules {
             self.rules.clear();
@@ -278,14 +285,30 @@ impl HostNamespace {
         Ok(())
     }
 
-    /// Removes the rules and the router's interface to the machine, which the kernel would remove only some time after
-    /// the router.
+    /// Reconnects the router to each network's bridge that exists. A failed connection is only logged.
+    async fn repair_connections(
+        &self,
+        router: &Router,
+        node: NodeId,
+        plan: &Plan,
+    ) -> io::Result<()> {
+        for (id, network) in &plan.networks {
+            let bridge = name(*id, network.subnet);
+            if link_index(&self.handle, &bridge).await?.is_some()
+                && let Err(error) = self.connect(router, node, network, &bridge).await
+            {
+                tracing::warn!(network = network.name, %error, "failed to repair the connection to a bridge");
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the rules and the router's interface to the host. The kernel would remove that interface only some time
+    /// after the router.
     pub(super) async fn close(&self, node: NodeId) -> io::Result<()> {
         let rules = self.run_nft(nftables::delete_bridge_rules(node)).await;
-        delete_link(&self.handle, &egress_interface(node))
-            .await
-            .and(rules)
-            .map(drop)
+        delete_link(&self.handle, &egress_interface(node)).await?;
+        rules.map(drop)
     }
 
     async fn run_nft(&self, rules: String) -> io::Result<String> {
@@ -296,13 +319,13 @@ impl HostNamespace {
     }
 }
 
-/// Returns the name of the machine's interface to a node's router.
+/// Returns the name of the host's interface to a node's router.
 pub(super) fn egress_interface(node: NodeId) -> String {
     format!("shm{}", &kernel::digest(&node.to_string())[..12])
 }
 
-/// Returns the IPv6 addresses for which the router answers, each with the index of the port: virtual addresses, and
-/// those of tasks that are `connected` with the router directly, on other nodes, or gone.
+/// Returns the IPv6 addresses that the router proxies, each with the index of the port. These are the virtual addresses
+/// and those of tasks that are `connected` directly to the router, are on other nodes, or are gone.
 fn ndp_proxies(
     node: NodeId,
     plan: &Plan,
@@ -312,25 +335,24 @@ fn ndp_proxies(
     let mut proxies = BTreeSet::new();
     for (id, network) in &plan.networks {
         let Some(ipv6) = network.ipv6 else { continue };
-        let Some(index) = ports.get(&veth_names(node, &name(*id, network.subnet)).0) else {
+        let Some(index) = ports.get(&port_name(node, *id, network.subnet)) else {
             continue;
         };
-        let here = network.local_containers.keys(); // also those that are not among the tasks yet
+
+        let local = network.local_containers.keys(); // includes those that are not among the tasks yet
         let addresses = network
             .services
             .keys()
             .chain(network.tasks.keys())
-            .chain(here)
+            .chain(local)
             .chain(&plan.gone);
-        let is_elsewhere = |address: &&Ipv4Addr| {
-            network.subnet.contains(**address)
-                && (!network.local_containers.contains_key(address) || connected.contains(address))
-        };
-        proxies.extend(
-            addresses
-                .filter(is_elsewhere)
-                .map(|address| (*index, ipv6.ipv6_of(*address).into())),
-        );
+        for address in addresses {
+            let is_on_bridge =
+                network.local_containers.contains_key(address) && !connected.contains(address);
+            if network.subnet.contains(*address) && !is_on_bridge {
+                proxies.insert((*index, ipv6.ipv6_of(*address).into()));
+            }
+        }
     }
     proxies
 }
@@ -339,6 +361,7 @@ async fn set_ndp_proxies(router: &Router, mut wanted: BTreeSet<(u32, IpAddr)>) -
     if !kernel::has_ipv6() {
         return Ok(());
     }
+
     let neighbours = router.handle().neighbours();
     let found = neighbours
         .get()
@@ -346,17 +369,12 @@ async fn set_ndp_proxies(router: &Router, mut wanted: BTreeSet<(u32, IpAddr)>) -
         .set_family(IpVersion::V6)
         .execute();
     let found: Vec<NeighbourMessage> = found.try_collect().await.map_err(io::Error::other)?;
+
     for message in found {
-        let address = message
-            .attributes
-            .iter()
-            .find_map(|attribute| match attribute {
-                NeighbourAttribute::Destination(NeighbourAddress::Inet6(address)) => {
-                    Some(IpAddr::V6(*address))
-                }
-                _ => None,
-            });
-        if address.is_some_and(|address| !wanted.remove(&(message.header.ifindex, address))) {
+        let Some(address) = ipv6_destination(&message) else {
+            continue;
+        };
+        if !wanted.remove(&(message.header.ifindex, address)) {
             neighbours
                 .del(message)
                 .execute()
@@ -364,6 +382,7 @@ async fn set_ndp_proxies(router: &Router, mut wanted: BTreeSet<(u32, IpAddr)>) -
                 .map_err(io::Error::other)?;
         }
     }
+
     for (index, address) in wanted {
         let added = neighbours
             .add(index, address)
@@ -373,6 +392,18 @@ async fn set_ndp_proxies(router: &Router, mut wanted: BTreeSet<(u32, IpAddr)>) -
         added.map_err(io::Error::other)?;
     }
     Ok(())
+}
+
+fn ipv6_destination(message: &NeighbourMessage) -> Option<IpAddr> {
+    message
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            NeighbourAttribute::Destination(NeighbourAddress::Inet6(address)) => {
+                Some(IpAddr::V6(*address))
+            }
+            _ => None,
+        })
 }
 
 #[cfg(test)]

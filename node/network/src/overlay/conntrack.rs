@@ -1,14 +1,14 @@
-//! Deletes stale conntrack entries, by which the kernel would keep sending packets to a removed task or to the router
+//! Deletes stale conntrack entries, which would make the kernel keep sending packets to a removed task or to the router
 //! itself.
 //!
-//! A UDP client with a fixed source port would otherwise stick to the old task for ever. Once the entry is deleted, its
+//! A UDP client with a fixed source port would otherwise stick to the old task forever. Once the entry is deleted, its
 //! next datagram is balanced again. Source: Linux, `net/netfilter/nf_conntrack_netlink.c`, where deletions and dumps
 //! without a tuple are filtered by mark.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 
 use rustix::net::netlink::{NETFILTER, SocketAddrNetlink};
@@ -19,8 +19,8 @@ use rustix::net::{
 use super::nftables::mark;
 use crate::kernel::parse_address;
 
-/// Message types for deleting and for listing tracked connections. Source: `linux/netfilter/nfnetlink_conntrack.h`, as
-/// for the attributes.
+/// Message types for deleting and for listing tracked connections. Source for these and the attributes:
+/// `linux/netfilter/nfnetlink_conntrack.h`.
 const IPCTNL_MSG_CT_DELETE: u16 = 0x0102;
 const IPCTNL_MSG_CT_GET: u16 = 0x0101;
 const CTA_MARK: u16 = 8;
@@ -30,6 +30,15 @@ const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_TUPLE_IP: u16 = 1;
 const CTA_TUPLE_PROTO: u16 = 2;
+/// Attributes within `CTA_TUPLE_IP`.
+const CTA_IP_V4_SRC: u16 = 1;
+const CTA_IP_V4_DST: u16 = 2;
+const CTA_IP_V6_SRC: u16 = 3;
+const CTA_IP_V6_DST: u16 = 4;
+/// Attributes within `CTA_TUPLE_PROTO`.
+const CTA_PROTO_NUM: u16 = 1;
+const CTA_PROTO_SRC_PORT: u16 = 2;
+const CTA_PROTO_DST_PORT: u16 = 3;
 /// Nested attributes that hold the TCP state.
 const CTA_PROTOINFO: u16 = 4;
 const CTA_PROTOINFO_TCP: u16 = 1;
@@ -54,7 +63,7 @@ const LENGTH: u16 = 36;
 const HEADER: usize = 16;
 const HEADERS: usize = 20;
 
-/// Size of the buffer for a list in bytes. The kernel fills it with whole messages. Source: Linux,
+/// Size of the buffer for a dump in bytes. The kernel fills it with whole messages. Source: Linux,
 /// `Documentation/userspace-api/netlink/intro.rst`.
 const LIST_BYTES: usize = 1 << 15;
 
@@ -104,9 +113,10 @@ pub(super) fn delete(address: Ipv4Addr) -> io::Result<()> {
         IPCTNL_MSG_CT_DELETE,
         REQUEST_ACK,
     )?;
-    let mut answer = [0; 1024];
-    let (length, _) = recv(&socket, &mut answer, RecvFlags::empty())?;
-    match error_of(&answer[..length]) {
+
+    let mut response = [0; 1024];
+    let (length, _) = recv(&socket, &mut response, RecvFlags::empty())?;
+    match error_of(&response[..length]) {
         Some(0) => Ok(()),
         // There was no such connection.
         Some(error) if error == -libc::ENOENT => Ok(()),
@@ -115,18 +125,21 @@ pub(super) fn delete(address: Ipv4Addr) -> io::Result<()> {
     }
 }
 
-/// Returns those of the addresses that have conntrack entries, each with its open TCP connections. It uses one dump for
-/// all, because each request scans the whole table, which takes 10 ms even if that is empty.
+/// Returns the addresses that have conntrack entries, each with its open TCP connections. It uses a single dump,
+/// because each request scans the whole table, which takes 10 ms even if the table is empty.
 pub(super) fn tracked(addresses: &[Ipv4Addr]) -> io::Result<BTreeMap<Ipv4Addr, Vec<Connection>>> {
     let mut found: BTreeMap<Ipv4Addr, Vec<Connection>> = BTreeMap::new();
     if addresses.is_empty() {
         return Ok(found);
     }
+
     let marked: BTreeMap<u32, Ipv4Addr> = addresses
         .iter()
         .map(|address| (mark(*address), *address))
         .collect();
-    Dump::start(MarkFilter::covering(addresses))?.read(|attributes| {
+
+    let dump = Dump::start(MarkFilter::covering(addresses))?;
+    dump.read(|attributes| {
         if let Some(address) = mark_of(attributes).and_then(|mark| marked.get(&mark)) {
             found
                 .entry(*address)
@@ -137,7 +150,7 @@ pub(super) fn tracked(addresses: &[Ipv4Addr]) -> io::Result<BTreeMap<Ipv4Addr, V
     Ok(found)
 }
 
-/// A list of entries that was requested in this thread's namespace. Any thread may read it.
+/// A dump of entries that was requested in this thread's namespace. Any thread may read it.
 pub(super) struct Dump(OwnedFd);
 
 impl Dump {
@@ -150,15 +163,9 @@ impl Dump {
     pub(super) fn sources(self) -> io::Result<BTreeSet<IpAddr>> {
         let mut sources = BTreeSet::new();
         self.read(|attributes| {
-            let source = |direction| {
-                let addresses = attribute(attribute(attributes, direction)?, CTA_TUPLE_IP)?;
-                parse_address(attribute(addresses, 1).or_else(|| attribute(addresses, 3))?)
-            };
-            sources.extend(
-                [CTA_TUPLE_ORIG, CTA_TUPLE_REPLY]
-                    .into_iter()
-                    .filter_map(source),
-            );
+            for direction in [CTA_TUPLE_ORIG, CTA_TUPLE_REPLY] {
+                sources.extend(attribute(attributes, direction).and_then(source_address));
+            }
         })?;
         Ok(sources)
     }
@@ -172,20 +179,19 @@ impl Dump {
         let mut buffer = vec![0; LIST_BYTES];
         loop {
             let (length, _) = recv(&self.0, &mut buffer, RecvFlags::empty())?;
+
             let mut rest = &buffer[..length];
-            while let Some(size) = rest
-                .first_chunk()
-                .map(|size| u32::from_ne_bytes(*size) as usize)
-            {
+            while let Some(size) = rest.first_chunk() {
+                let size = u32::from_ne_bytes(*size) as usize;
                 let Some(message) = rest.get(..size.max(HEADER)) else {
                     break;
                 };
+
                 match u16::from_ne_bytes([message[4], message[5]]) {
                     NLMSG_DONE => return Ok(()),
                     NLMSG_ERROR => {
-                        return Err(io::Error::from_raw_os_error(
-                            -error_of(message).unwrap_or(-libc::EPROTO),
-                        ));
+                        let code = error_of(message).unwrap_or(-libc::EPROTO);
+                        return Err(io::Error::from_raw_os_error(-code));
                     }
                     _ => each(message.get(HEADERS..).unwrap_or_default()),
                 }
@@ -202,6 +208,7 @@ fn send_request(marks: MarkFilter, kind: u16, flags: u16) -> io::Result<OwnedFd>
         SocketFlags::CLOEXEC,
         Some(NETFILTER),
     )?;
+
     sendto(
         &socket,
         &request(marks, kind, flags),
@@ -216,6 +223,7 @@ fn request(marks: MarkFilter, kind: u16, flags: u16) -> Vec<u8> {
     bytes.extend([kind, flags].map(u16::to_ne_bytes).concat());
     // Sequence number, port ID, and a header that names no address family.
     bytes.extend([0; 12]);
+
     for (attribute, value) in [(CTA_MARK, marks.value), (CTA_MARK_MASK, marks.mask)] {
         bytes.extend([8, attribute].map(u16::to_ne_bytes).concat());
         bytes.extend(value.to_be_bytes());
@@ -237,33 +245,49 @@ fn mark_of(attributes: &[u8]) -> Option<u32> {
         .map(|mark| u32::from_be_bytes(*mark))
 }
 
-/// Reads the attributes of a tracked connection; `None` if it is not of TCP, or closed.
+/// Parses the attributes of a tracked connection; `None` if it is not TCP or is closed.
 fn parse_connection(attributes: &[u8]) -> Option<Connection> {
-    let state = *attribute(
-        attribute(attribute(attributes, CTA_PROTOINFO)?, CTA_PROTOINFO_TCP)?,
-        CTA_PROTOINFO_TCP_STATE,
-    )?
-    .first()?;
+    let tcp_info = attribute(attribute(attributes, CTA_PROTOINFO)?, CTA_PROTOINFO_TCP)?;
+    let state = *attribute(tcp_info, CTA_PROTOINFO_TCP_STATE)?.first()?;
     let original = attribute(attributes, CTA_TUPLE_ORIG)?;
-    let addresses = attribute(original, CTA_TUPLE_IP)?;
-    let ports = attribute(original, CTA_TUPLE_PROTO)?;
-    let address = |ipv4, ipv6| {
-        parse_address(attribute(addresses, ipv4).or_else(|| attribute(addresses, ipv6))?)
-    };
-    let port = |number| {
-        attribute(ports, number)?
-            .first_chunk()
-            .map(|port| u16::from_be_bytes(*port))
-    };
-    let is_tcp = attribute(ports, 1)?.first() == Some(&TCP);
-    let client = SocketAddr::new(address(1, 3)?, port(2)?);
-    let server = SocketAddr::new(address(2, 4)?, port(3)?);
-    (is_tcp && state < LAST_ACK).then_some(Connection { client, server })
+    let protocol = attribute(original, CTA_TUPLE_PROTO)?;
+    let is_tcp = attribute(protocol, CTA_PROTO_NUM)?.first() == Some(&TCP);
+    if !is_tcp || state >= LAST_ACK {
+        return None;
+    }
+
+    let client_port = port(protocol, CTA_PROTO_SRC_PORT)?;
+    let server_port = port(protocol, CTA_PROTO_DST_PORT)?;
+    Some(Connection {
+        client: SocketAddr::new(source_address(original)?, client_port),
+        server: SocketAddr::new(destination_address(original)?, server_port),
+    })
+}
+
+fn source_address(tuple: &[u8]) -> Option<IpAddr> {
+    tuple_address(tuple, CTA_IP_V4_SRC, CTA_IP_V6_SRC)
+}
+
+fn destination_address(tuple: &[u8]) -> Option<IpAddr> {
+    tuple_address(tuple, CTA_IP_V4_DST, CTA_IP_V6_DST)
+}
+
+/// Returns the address in a tuple's `ipv4` attribute, or else in its `ipv6` attribute.
+fn tuple_address(tuple: &[u8], ipv4: u16, ipv6: u16) -> Option<IpAddr> {
+    let addresses = attribute(tuple, CTA_TUPLE_IP)?;
+    let bytes = attribute(addresses, ipv4).or_else(|| attribute(addresses, ipv6))?;
+    parse_address(bytes)
+}
+
+fn port(protocol: &[u8], kind: u16) -> Option<u16> {
+    attribute(protocol, kind)?
+        .first_chunk()
+        .map(|port| u16::from_be_bytes(*port))
 }
 
 /// Returns the value of an attribute in a list.
 fn attribute(mut list: &[u8], wanted: u16) -> Option<&[u8]> {
-    const KIND: u16 = 0x3fff; // the other bits say how it is encoded
+    const KIND: u16 = 0x3fff; // the other bits are encoding flags
     loop {
         let [a, b, c, d, ..] = list else { return None };
         let size = usize::from(u16::from_ne_bytes([*a, *b]));
@@ -277,14 +301,18 @@ fn attribute(mut list: &[u8], wanted: u16) -> Option<&[u8]> {
 }
 
 impl Connection {
-    /// Provokes an ACK from the client, which the router answers with a reset. A client that only reads would otherwise
-    /// never notice that its server is gone. It is sent out-of-window segments from the server's address, which it must
-    /// acknowledge. Source: RFC 9293, 3.10.7.4, "first, check sequence number".
+    /// Provokes an ACK from the client, to which the router responds with a reset. A client that only reads would
+    /// otherwise never notice that its server is gone. This sends it out-of-window segments from the server's address,
+    /// which it must acknowledge. Source: RFC 9293, 3.10.7.4, "first, check sequence number".
     pub(super) fn provoke_ack(&self) -> io::Result<()> {
-        // At least one of the two is outside the client's window.
+        let family = match self.client {
+            SocketAddr::V4(_) => AddressFamily::INET,
+            SocketAddr::V6(_) => AddressFamily::INET6,
+        };
+
+        // At least one of the two sequence numbers is outside the client's window.
         for sequence in [0, 1 << 31] {
             let packet = self.segment(sequence);
-            let family = if self.client.is_ipv4() { INET } else { INET6 };
             let socket = socket_with(
                 family,
                 SocketType::RAW,
@@ -306,24 +334,18 @@ impl Connection {
         const ACK: u8 = 0x10;
         const LENGTH: u8 = 20;
         const HOPS: u8 = 64;
-        let octets = |address| match address {
-            IpAddr::V4(address) => Ipv4Addr::octets(&address).to_vec(),
-            IpAddr::V6(address) => Ipv6Addr::octets(&address).to_vec(),
-        };
+
         let addresses = [octets(self.server.ip()), octets(self.client.ip())].concat();
         let mut segment = [self.server.port(), self.client.port()]
             .map(u16::to_be_bytes)
             .concat();
         segment.extend(sequence.to_be_bytes());
         segment.extend([0, 0, 0, 0, LENGTH << 2, ACK, 0, 0, 0, 0, 0, 0]);
-        let summed = [&addresses[..], &[0, TCP, 0, LENGTH], &segment].concat();
-        let sum: u32 = summed
-            .chunks_exact(2)
-            .map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]])))
-            .sum();
-        let folded = (sum & 0xffff) + (sum >> 16);
-        let folded = (folded & 0xffff) + (folded >> 16);
-        segment[16..18].copy_from_slice(&(!(folded as u16)).to_be_bytes());
+
+        let pseudo_header = [&addresses[..], &[0, TCP, 0, LENGTH]].concat();
+        let checksum = internet_checksum(&[&pseudo_header[..], &segment].concat());
+        segment[16..18].copy_from_slice(&checksum.to_be_bytes());
+
         // The kernel fills in the checksum of an IPv4 header.
         let header = match self.client {
             SocketAddr::V4(_) => vec![0x45, 0, 0, 20 + LENGTH, 0, 0, 0x40, 0, HOPS, TCP, 0, 0],
@@ -333,8 +355,23 @@ impl Connection {
     }
 }
 
-const INET: AddressFamily = AddressFamily::INET;
-const INET6: AddressFamily = AddressFamily::INET6;
+fn octets(address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(address) => address.octets().to_vec(),
+        IpAddr::V6(address) => address.octets().to_vec(),
+    }
+}
+
+/// Returns the one's complement checksum of an even number of bytes.
+fn internet_checksum(bytes: &[u8]) -> u16 {
+    let sum: u32 = bytes
+        .chunks_exact(2)
+        .map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]])))
+        .sum();
+    let folded = (sum & 0xffff) + (sum >> 16);
+    let folded = (folded & 0xffff) + (folded >> 16);
+    !(folded as u16)
+}
 
 #[cfg(test)]
 mod tests {

@@ -1,9 +1,9 @@
 //! The DNS server for containers (RFC 1035).
 //!
-//! With the embedded driver a container asks 127.0.0.11, as with Docker. The socket is in the container's own network
-//! namespace, so the asking task is known. Docker Engine itself listens at that address and forwards unknown names to
-//! the network's gateway; there the source address identifies the task. Names that are in none of the container's
-//! networks are forwarded to the machine's DNS servers or to those of the service.
+//! With the embedded driver, a container queries 127.0.0.11, as with Docker. The socket is in the container's own
+//! network namespace, which identifies the task. Docker Engine listens at that address itself and forwards unknown
+//! names to the network's gateway, where the source address identifies the task. Queries for names outside the
+//! container's networks are forwarded to the host's DNS servers or to those of the service.
 //!
 //! Containers outside the cluster's networks also get a server if the host's DNS servers are reachable only from the
 //! host.
@@ -15,7 +15,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use hickory_proto::op::{Edns, Message, MessageType, ResponseCode};
+use hickory_proto::op::{Edns, Message, MessageType, Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, AAAA, PTR};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use rand::seq::SliceRandom;
@@ -35,6 +35,7 @@ use sockets::Sockets;
 
 use super::namespace;
 use crate::port_socket::{PortSocket, Received};
+use crate::resolv_conf::NameServer;
 use crate::systemd::Kept;
 
 /// Address of the DNS server in containers. Source: Docker.
@@ -43,13 +44,13 @@ pub const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 /// Port of the DNS server.
 const PORT: u16 = 53;
 
-/// Time to live of an answer in seconds. Short, as the tasks behind a name change.
+/// TTL of records in seconds. It is short because the tasks behind a name change.
 const TTL: u32 = 1;
 
-/// Maximum number of a container's queries that are forwarded at the same time. More are answered with a failure.
+/// Maximum number of a container's queries that are forwarded concurrently. Further ones get SERVFAIL.
 const FORWARDS_MAX: usize = 128;
 
-/// Maximum number of concurrent TCP connections of a container. More wait.
+/// Maximum number of concurrent TCP connections of a container. Further ones wait.
 const CONNECTIONS_MAX: usize = 16;
 
 /// Timeout for a whole TCP connection.
@@ -61,7 +62,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// All DNS servers of this node. They stop when this is dropped.
 pub(super) struct DnsServers {
     plans: watch::Receiver<Arc<Plan>>,
-    /// Runtime whose threads are in the machine's own network namespace.
+    /// Runtime whose threads are in the host's network namespace.
     host: Handle,
     /// The servers in containers' network namespaces.
     containers: BTreeMap<TaskId, DnsServerHandle>,
@@ -99,7 +100,9 @@ pub struct DnsServerHandle {
 
 impl Drop for DnsServerHandle {
     fn drop(&mut self) {
-        self.tasks.iter().for_each(JoinHandle::abort);
+        for task in &self.tasks {
+            task.abort();
+        }
     }
 }
 
@@ -121,14 +124,15 @@ impl DnsServers {
         }
     }
 
-    /// Stops the servers in namespaces of containers that are gone. A namespace ends only when its last socket is
-    /// closed.
+    /// Stops the servers of containers and networks that are gone. A namespace is destroyed only when its last socket
+    /// is closed.
     pub(super) fn apply(&mut self, plan: &Plan) {
         self.containers.retain(|task, _| {
             plan.networks
                 .values()
                 .any(|network| network.local_containers.values().any(|here| here == task))
         });
+
         self.gateways.retain(|gateway, _| {
             plan.networks
                 .values()
@@ -150,8 +154,8 @@ impl DnsServers {
     pub(super) fn start_on_gateways(&mut self, plan: &Plan) -> io::Result<()> {
         for gateway in plan.networks.values().map(|network| network.gateway) {
             if !self.gateways.contains_key(&gateway) {
-                let server =
-                    self.serve(Sockets::open(gateway, PORT)?, gateway, Client::BySource)?;
+                let sockets = Sockets::open(gateway, PORT)?;
+                let server = self.serve(sockets, gateway, Client::BySource)?;
                 self.gateways.insert(gateway, server);
             }
         }
@@ -164,13 +168,16 @@ impl DnsServers {
         task: TaskId,
         namespace: &File,
     ) -> io::Result<()> {
-        let takes_port = self.plans.borrow().may_downgrade;
-        let bind_directly = || namespace::run_in(namespace, || Sockets::open(RESOLVER, PORT));
-        let sockets = match takes_port.then(bind_directly) {
-            Some(Ok(sockets)) => sockets,
-            // Port 53 is bound directly only while a downgrade is possible and the container does not use the port.
-            Some(Err(_)) | None => Sockets::open_in_container(namespace).await?,
+        // Port 53 is bound directly only while a downgrade is possible and the container does not use the port.
+        let may_downgrade = self.plans.borrow().may_downgrade;
+        let sockets = if may_downgrade
+            && let Ok(sockets) = namespace::run_in(namespace, || Sockets::open(RESOLVER, PORT))
+        {
+            sockets
+        } else {
+            Sockets::open_in_container(namespace).await?
         };
+
         let server = self.serve(sockets, RESOLVER, Client::Task(task))?;
         self.containers.insert(task, server);
         Ok(())
@@ -190,6 +197,7 @@ impl DnsServers {
             forwards: Semaphore::new(FORWARDS_MAX),
             connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
         });
+
         let udp = PortSocket::from_bound(sockets.udp)?;
         let tcp = TcpListener::from_std(sockets.tcp)?;
         Ok(DnsServerHandle {
@@ -206,19 +214,21 @@ impl Server {
     async fn serve_udp(self: Arc<Self>, socket: PortSocket) {
         let socket = Arc::new(socket);
         let mut buffer = vec![0; usize::from(u16::MAX)];
+
         loop {
             let Ok(Received { bytes, client, .. }) = socket.receive(&mut buffer).await else {
                 sleep(RETRY_DELAY).await;
                 continue;
             };
+
             let server = self.clone();
             let socket = socket.clone();
-            let question = buffer[..bytes].to_vec();
+            let request = buffer[..bytes].to_vec();
             tokio::spawn(async move {
-                if let Some(answer) = server.answer(question, client.ip(), false).await {
+                if let Some(response) = server.respond(request, client.ip(), false).await {
                     // The source is given explicitly: while the loopback interface is down, the kernel may not accept
                     // the socket's own address.
-                    let _ = socket.send(&answer, client, Some(server.address.into()));
+                    let _ = socket.send(&response, client, Some(server.address.into()));
                 }
             });
         }
@@ -230,13 +240,11 @@ impl Server {
                 sleep(RETRY_DELAY).await;
                 continue;
             };
+
             let server = self.clone();
             tokio::spawn(async move {
-                let _ = timeout(
-                    CONNECTION_TIMEOUT,
-                    server.serve_connection(stream, from.ip()),
-                )
-                .await;
+                let connection = server.serve_connection(stream, from.ip());
+                let _ = timeout(CONNECTION_TIMEOUT, connection).await;
                 drop(permit);
             });
         }
@@ -244,21 +252,21 @@ impl Server {
 
     async fn serve_connection(&self, mut stream: TcpStream, from: IpAddr) -> io::Result<()> {
         loop {
-            let mut question = vec![0; usize::from(stream.read_u16().await?)];
-            stream.read_exact(&mut question).await?;
-            let Some(answer) = self.answer(question, from, true).await else {
+            let mut request = vec![0; usize::from(stream.read_u16().await?)];
+            stream.read_exact(&mut request).await?;
+            let Some(response) = self.respond(request, from, true).await else {
                 return Ok(());
             };
-            stream
-                .write_u16(u16::try_from(answer.len()).map_err(io::Error::other)?)
-                .await?;
-            stream.write_all(&answer).await?;
+
+            let length = u16::try_from(response.len()).map_err(io::Error::other)?;
+            stream.write_u16(length).await?;
+            stream.write_all(&response).await?;
         }
     }
 
-    /// Returns the answer to a query. Returns `None` for anything else, and if the asking task is not known (yet): the
-    /// client will ask again.
-    async fn answer(&self, question: Vec<u8>, from: IpAddr, is_tcp: bool) -> Option<Vec<u8>> {
+    /// Returns the response to a query. Returns `None` if the message is not a query, or if the client's task is not
+    /// known yet, in which case the client will retry.
+    async fn respond(&self, request: Vec<u8>, from: IpAddr, is_tcp: bool) -> Option<Vec<u8>> {
         let plan = self.plans.borrow().clone();
         let task = match (self.client, from) {
             (Client::Unattached, _) => None,
@@ -269,110 +277,133 @@ impl Server {
         if task.is_some_and(|task| !plan.is_attached(task)) {
             return None;
         }
-        let message = Message::from_vec(&question)
-            .ok()
-            .filter(|message| message.metadata.message_type == MessageType::Query)?;
-        if let Some(answer) = task.and_then(|task| resolve_locally(&message, &plan, task)) {
-            return encode(
-                answer,
-                if is_tcp {
-                    u16::MAX
-                } else {
-                    message.max_payload()
-                },
-            );
+
+        let message = Message::from_vec(&request).ok()?;
+        if message.metadata.message_type != MessageType::Query {
+            return None;
         }
-        let servers = task.and_then(|task| plan.servers.get(&task)).map_or_else(
-            upstream::host_servers,
-            |servers| {
-                servers
-                    .iter()
-                    .filter_map(|server| server.parse().ok())
-                    .collect()
-            },
-        );
-        let forwarded = match self.forwards.try_acquire() {
-            Ok(_permit) if !servers.is_empty() => self
-                .host
-                .spawn(upstream::forward(question, servers, is_tcp))
-                .await
-                .ok()
-                .flatten(),
-            Ok(_) | Err(_) => None,
-        };
+
+        if let Some(response) = task.and_then(|task| resolve_locally(&message, &plan, task)) {
+            let bytes_max = if is_tcp {
+                u16::MAX
+            } else {
+                message.max_payload()
+            };
+            return encode(response, bytes_max);
+        }
+
+        let servers = upstream_servers(&plan, task);
+        let forwarded = self.forward(request, servers, is_tcp).await;
         forwarded.or_else(|| servfail(&message).to_vec().ok())
+    }
+
+    /// Forwards a query from the host's network namespace. Returns `None` if there are no servers, too many queries are
+    /// in flight, or no server responds.
+    async fn forward(
+        &self,
+        request: Vec<u8>,
+        servers: Vec<NameServer>,
+        is_tcp: bool,
+    ) -> Option<Vec<u8>> {
+        let _permit = self.forwards.try_acquire().ok()?;
+        if servers.is_empty() {
+            return None;
+        }
+
+        let forwarding = self.host.spawn(upstream::forward(request, servers, is_tcp));
+        forwarding.await.ok().flatten()
     }
 }
 
-/// Answers a query from the data of a container's networks; `None` if they do not know the name.
-fn resolve_locally(question: &Message, plan: &Plan, client: TaskId) -> Option<Message> {
-    let query = question
-        .queries
-        .first()
-        .filter(|query| query.query_class == DNSClass::IN)?;
-    let mut records = Vec::new();
-    if query.query_type == RecordType::PTR {
-        let name = plan.reverse_lookup(client, query.name.parse_arpa_name().ok()?.addr())??;
-        records.push(RData::PTR(PTR(Name::from_ascii(format!("{name}.")).ok()?)));
-    } else {
-        let Lookup::Addresses(mut addresses) = plan.resolve(client, &query.name.to_ascii()) else {
-            return None;
-        };
-        addresses.shuffle(&mut rand::rng());
-        match query.query_type {
-            RecordType::A => {
-                records.extend(addresses.into_iter().map(|address| RData::A(A(address))))
-            }
-            RecordType::AAAA => {
-                records.extend(
-                    plan.to_ipv6(&addresses)
-                        .into_iter()
-                        .map(|address| RData::AAAA(AAAA(address))),
-                );
-            }
-            _ => {} // the name exists, but has no records of this type
-        }
+/// Returns the DNS servers that are configured for a task, or else the host's.
+fn upstream_servers(plan: &Plan, task: Option<TaskId>) -> Vec<NameServer> {
+    let Some(configured) = task.and_then(|task| plan.servers.get(&task)) else {
+        return upstream::host_servers();
+    };
+    configured
+        .iter()
+        .filter_map(|server| server.parse().ok())
+        .collect()
+}
+
+/// Resolves a query in a container's networks; `None` if they do not know the name.
+fn resolve_locally(request: &Message, plan: &Plan, client: TaskId) -> Option<Message> {
+    let query = request.queries.first()?;
+    if query.query_class != DNSClass::IN {
+        return None;
     }
-    let mut answer = response(question, ResponseCode::NoError);
-    answer.add_answers(
-        records
+
+    let records = lookup(query, plan, client)?
+        .into_iter()
+        .map(|data| Record::from_rdata(query.name.clone(), TTL, data));
+
+    let mut response = empty_response(request, ResponseCode::NoError);
+    response.add_answers(records);
+    Some(response)
+}
+
+/// Returns the data of the records that match a query; `None` if the client's networks do not know the name.
+fn lookup(query: &Query, plan: &Plan, client: TaskId) -> Option<Vec<RData>> {
+    if query.query_type == RecordType::PTR {
+        let address = query.name.parse_arpa_name().ok()?.addr();
+        let name = plan.reverse_lookup(client, address)??;
+        let name = Name::from_ascii(format!("{name}.")).ok()?;
+        return Some(vec![RData::PTR(PTR(name))]);
+    }
+
+    let Lookup::Addresses(mut addresses) = plan.resolve(client, &query.name.to_ascii()) else {
+        return None;
+    };
+    addresses.shuffle(&mut rand::rng());
+
+    let records = match query.query_type {
+        RecordType::A => addresses
             .into_iter()
-            .map(|data| Record::from_rdata(query.name.clone(), TTL, data)),
-    );
-    Some(answer)
+            .map(|address| RData::A(A(address)))
+            .collect(),
+        RecordType::AAAA => plan
+            .to_ipv6(&addresses)
+            .into_iter()
+            .map(|address| RData::AAAA(AAAA(address)))
+            .collect(),
+        _ => Vec::new(), // the name exists, but has no records of this type
+    };
+    Some(records)
 }
 
 /// Encodes a response. Records that do not fit are dropped and the truncation flag is set, so that the client can retry
 /// over TCP.
-fn encode(mut answer: Message, bytes_max: u16) -> Option<Vec<u8>> {
+fn encode(mut response: Message, bytes_max: u16) -> Option<Vec<u8>> {
     loop {
-        let bytes = answer.to_vec().ok()?;
-        if bytes.len() <= usize::from(bytes_max) || answer.answers.is_empty() {
+        let bytes = response.to_vec().ok()?;
+        if bytes.len() <= usize::from(bytes_max) || response.answers.is_empty() {
             return Some(bytes);
         }
-        answer.metadata.truncation = true;
-        answer
-            .answers
-            .truncate(answer.answers.len() * usize::from(bytes_max) / bytes.len());
+
+        let fitting = response.answers.len() * usize::from(bytes_max) / bytes.len();
+        response.answers.truncate(fitting);
+        response.metadata.truncation = true;
     }
 }
 
-fn response(question: &Message, code: ResponseCode) -> Message {
-    let mut answer = Message::response(question.metadata.id, question.metadata.op_code);
-    answer.metadata.recursion_desired = question.metadata.recursion_desired;
-    answer.metadata.recursion_available = true;
-    answer.metadata.response_code = code;
-    answer.add_queries(question.queries.iter().cloned());
+/// Returns a response to `request` that has no answer records yet.
+fn empty_response(request: &Message, code: ResponseCode) -> Message {
+    let mut response = Message::response(request.metadata.id, request.metadata.op_code);
+    response.metadata.recursion_desired = request.metadata.recursion_desired;
+    response.metadata.recursion_available = true;
+    response.metadata.response_code = code;
+    response.add_queries(request.queries.iter().cloned());
+
     // A query with an OPT record gets one in return. Source: RFC 6891, 6.1.1.
-    answer.edns = question
+    response.edns = request
         .edns
         .as_ref()
         .map(|edns| Edns::new().set_max_payload(edns.max_payload()).clone());
-    answer
+    response
 }
 
-fn servfail(question: &Message) -> Message {
-    response(question, ResponseCode::ServFail)
+fn servfail(request: &Message) -> Message {
+    empty_response(request, ResponseCode::ServFail)
 }
 
 #[cfg(test)]
@@ -423,7 +454,7 @@ mod tests {
     #[test]
     fn responses_are_truncated_to_the_clients_payload_size() {
         let mut asked = question("tasks.web.", RecordType::A);
-        let mut all = response(&asked, ResponseCode::NoError);
+        let mut all = empty_response(&asked, ResponseCode::NoError);
         assert!(all.edns.is_none());
         let address = |last| RData::A(A(Ipv4Addr::new(10, 0, 1, last)));
         all.add_answers(
@@ -441,7 +472,7 @@ mod tests {
             assert_eq!(got.metadata.truncation, got.answers.len() < 100);
         }
         asked.set_edns(Edns::new().set_max_payload(1232).clone());
-        let edns = response(&asked, ResponseCode::ServFail)
+        let edns = empty_response(&asked, ResponseCode::ServFail)
             .edns
             .map(|edns| edns.max_payload());
         assert_eq!(

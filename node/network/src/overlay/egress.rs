@@ -5,13 +5,13 @@
 //! owns that address and translates it to the container's. Packets that leave the container's network get a firewall
 //! mark that routes them to the host, because external addresses may overlap other overlay networks.
 //!
-//! The routing rule for that mark costs each packet about 4 % of its time in the kernel.
+//! The routing rule for that mark accounts for about 4 % of each packet's time in the kernel.
 
 use std::net::Ipv4Addr;
 
 mod uplink;
 
-/// The router's interface to the machine.
+/// The router's interface to the host.
 pub(super) const INTERFACE: &str = "machine";
 
 /// The firewall mark of egress packets, and the number of their routing table. Both are private to the router's
@@ -23,7 +23,7 @@ pub(super) const EGRESS_MARK: u32 = 1;
 pub struct Egress {
     /// Name of the node's bridge.
     pub bridge: String,
-    /// Address of the machine on the bridge.
+    /// Address of the host on the bridge.
     pub gateway: Ipv4Addr,
     /// Address of the container on the bridge.
     pub outside: Ipv4Addr,

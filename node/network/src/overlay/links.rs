@@ -20,9 +20,9 @@ pub trait Links: Send + Sync + 'static {
     /// Opens a stream to a node, which has to pass it to [`super::Overlay::receive`].
     async fn open(&self, node: NodeId) -> io::Result<Outgoing>;
 
-    /// Returns the addresses at which UDP may reach a linked node, the likeliest first.
+    /// Returns the addresses at which a linked node may be reachable by UDP, most likely first.
     fn addresses(&self, node: NodeId) -> Vec<IpAddr>;
 }
 
-/// [`Links`], empty until the daemon has them.
+/// The [`Links`]; empty until the daemon provides them.
 pub(super) type LinksCell = Arc<OnceLock<Box<dyn Links>>>;

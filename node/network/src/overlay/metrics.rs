@@ -29,7 +29,7 @@ struct PathLabels {
 pub struct OverlayMetrics {
     pub(super) sent: Traffic,
     pub(super) received: Traffic,
-    /// Packets for a node that has too many waiting packets already.
+    /// Packets for a node whose queue is full.
     pub(super) congested: Counter,
     /// Packets for a node that cannot be reached.
     pub(super) unreachable: Counter,
@@ -46,7 +46,19 @@ pub(super) struct Traffic {
 }
 
 impl Traffic {
-    /// Counts one packet. The kernel may hand over several segments of a TCP connection as one packet.
+    fn new(
+        packets: &Family<DirectionLabels, Counter>,
+        bytes: &Family<DirectionLabels, Counter>,
+        direction: &'static str,
+    ) -> Self {
+        let labels = DirectionLabels { direction };
+        Self {
+            packets: packets.get_or_create_owned(&labels),
+            bytes: bytes.get_or_create_owned(&labels),
+        }
+    }
+
+    /// Counts one packet. The kernel may pass several segments of a TCP connection as one packet.
     pub(super) fn count(&self, bytes: usize) {
         self.add(1, bytes as u64);
     }
@@ -63,30 +75,26 @@ impl OverlayMetrics {
         let packets = Family::<DirectionLabels, Counter>::default();
         let bytes = Family::<DirectionLabels, Counter>::default();
         let dropped = Family::<ReasonLabels, Counter>::default();
-        let traffic = |direction| {
-            let labels = DirectionLabels { direction };
-            Traffic {
-                packets: packets.get_or_create_owned(&labels),
-                bytes: bytes.get_or_create_owned(&labels),
-            }
-        };
-        let lost = |reason| dropped.get_or_create_owned(&ReasonLabels { reason });
         let metrics = Self {
-            sent: traffic("sent"),
-            received: traffic("received"),
-            congested: lost("congested"),
-            unreachable: lost("unreachable"),
-            forged: lost("forged"),
+            sent: Traffic::new(&packets, &bytes, "sent"),
+            received: Traffic::new(&packets, &bytes, "received"),
+            congested: drop_counter(&dropped, "congested"),
+            unreachable: drop_counter(&dropped, "unreachable"),
+            forged: drop_counter(&dropped, "forged"),
             paths: Family::default(),
         };
+
         let help = "Packets that containers on this node exchanged with containers on other nodes";
         registry.register("shoal_overlay_packets", help, packets);
         registry.register("shoal_overlay_bytes", "Bytes of these packets", bytes);
+
         let help =
             "Packets between containers on different nodes that this node dropped, by reason";
         registry.register("shoal_overlay_dropped_packets", help, dropped);
+
         let help = "Paths to other nodes on which the kernel carries packets, by kind and state";
         registry.register("shoal_overlay_paths", help, metrics.paths.clone());
+
         metrics.set_paths(&[]);
         metrics
     }
@@ -98,13 +106,16 @@ impl OverlayMetrics {
                     .iter()
                     .filter(|path| path.kind == kind && path.is_up == is_up)
                     .count();
-                self.paths
-                    .get_or_create(&PathLabels {
-                        kind: kind.label(),
-                        state,
-                    })
-                    .set(count as i64);
+                let labels = PathLabels {
+                    kind: kind.label(),
+                    state,
+                };
+                self.paths.get_or_create(&labels).set(count as i64);
             }
         }
     }
+}
+
+fn drop_counter(dropped: &Family<ReasonLabels, Counter>, reason: &'static str) -> Counter {
+    dropped.get_or_create_owned(&ReasonLabels { reason })
 }

@@ -1,4 +1,4 @@
-//! The router's network namespace. A bind mount keeps it while no thread is in it.
+//! The router's network namespace. A bind mount keeps it alive while no thread is in it.
 
 use std::fs::{self, File};
 use std::io;
@@ -27,20 +27,21 @@ pub(super) fn exists(node: NodeId) -> bool {
     mount_path(node).exists()
 }
 
-/// Moves this thread into the router's namespace of a node, which is created if it does not exist. Returns true if it
-/// was created.
+/// Moves this thread into the namespace of a node's router, creating the namespace if necessary. Returns true if it was
+/// created.
 pub(super) fn enter(node: NodeId) -> io::Result<bool> {
     create_runtime_dir()?;
     let path = mount_path(node);
+
     match File::open(&path).map(|file| join(&file)) {
         Ok(Ok(())) => return Ok(false),
         // The file exists without a mount: an earlier attempt was interrupted, or the machine was rebooted.
-        Ok(Err(error)) if Errno::from_io_error(&error) != Some(Errno::INVAL) => return Err(error),
-        Ok(Err(_)) => {}
+        Ok(Err(error)) if Errno::from_io_error(&error) == Some(Errno::INVAL) => {}
         Err(error) if error.kind() == io::ErrorKind::NotFound => drop(File::create(&path)?),
-        Err(error) => return Err(error),
+        Ok(Err(error)) | Err(error) => return Err(error),
     }
-    // SAFETY: only the network namespace is unshared, file descriptor tables stay shared.
+
+    // SAFETY: only the network namespace is unshared; file descriptor tables stay shared.
     unsafe { unshare_unsafe(UnshareFlags::NEWNET) }?;
     mount_bind(CURRENT, &path)?;
     Ok(true)
@@ -54,7 +55,7 @@ fn join(namespace: impl AsFd) -> io::Result<()> {
     )?)
 }
 
-/// Runs a function in a network namespace, on a thread of its own: one that has joined a namespace stays there.
+/// Runs a function in a network namespace. It uses a new thread, because a thread stays in a namespace that it joins.
 pub(super) fn run_in<T: Send>(
     namespace: &File,
     run: impl FnOnce() -> io::Result<T> + Send,
@@ -68,8 +69,8 @@ pub(super) fn run_in<T: Send>(
     })
 }
 
-/// Connects to an address from the network namespace of a process. The machine itself has no route to a container that
-/// is only in internal networks.
+/// Connects to an address from the network namespace of a process. The host itself has no route to a container that is
+/// only in internal networks.
 pub async fn connect_from(pid: u32, address: SocketAddr) -> io::Result<TcpStream> {
     let socket = run_in(&of_process(pid)?, || match address {
         SocketAddr::V4(_) => TcpSocket::new_v4(),
@@ -90,6 +91,7 @@ pub(super) fn remove(node: NodeId) -> io::Result<()> {
         Ok(()) | Err(Errno::INVAL | Errno::NOENT) => {}
         Err(error) => return Err(error.into()),
     }
+
     match fs::remove_file(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         Ok(()) | Err(_) => Ok(()),

@@ -6,11 +6,11 @@
 //! itself, and their conntrack entries must be deleted once there is a task. The router's own packets to other nodes
 //! use a local container's address as their source, because all routers share the gateway address.
 //!
-//! A virtual address without a healthy task leads the service's own tasks back to themselves, for their health checks.
+//! For a service's own tasks, a virtual address without a healthy task routes back to the sender, for health checks.
 //!
-//! IPv6 has a table of its own with the same rules, for the IPv6 addresses that belong to the IPv4 ones.
+//! IPv6 has its own table with the same rules, for the IPv6 addresses that correspond to the IPv4 ones.
 //!
-//! Changes touch sets and maps alone, so they are short however many services there are.
+//! Updates touch only sets and maps, so they stay small regardless of the number of services.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -49,18 +49,19 @@ const SETS: [(&str, &str); 11] = [
     ("leaving", "map leaving { type ipv4_addr : mark;"),
 ];
 
-/// Rules for which IPv4 has kernel settings instead: containers must send from their own addresses, and are not
-/// redirected past the router.
+/// Rules for which IPv4 has sysctls instead: containers must send from their own addresses, and get no redirects that
+/// would bypass the router.
 const IPV6_CHAINS: &str = "table ip6 shoal {\n\
     chain sources { type filter hook prerouting priority -300; fib saddr . iif oif missing drop; }\n\
     chain redirects { type filter hook output priority 0; icmpv6 type nd-redirect drop; }\n}\n";
 
-/// Tells a container of a path's MTU from its own gateway. The kernel would take that of any network, which the
-/// container's reverse path filter may refuse.
+/// Sends ICMP errors about a path's MTU from the container's own gateway. The kernel would pick the gateway of any
+/// network, which the container's reverse path filter may reject.
 const IPV4_CHAINS: &str = "add chain ip shoal errors { type filter hook output priority 0; }\n\
-    add rule ip shoal errors icmp type destination-unreachable icmp code frag-needed ip saddr set ip daddr . ip daddr map @own\n";
+    add rule ip shoal errors icmp type destination-unreachable icmp code frag-needed \
+    ip saddr set ip daddr . ip daddr map @own\n";
 
-/// The data from which the packet rules are written.
+/// The data from which the nftables rules are rendered.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Rules {
     ipv4: Table,
@@ -73,8 +74,8 @@ pub(super) struct Rules {
 struct Table {
     /// The elements of each set.
     elements: BTreeMap<&'static str, BTreeSet<String>>,
-    /// The distinct numbers of tasks behind virtual addresses. For each number there is a chain that draws one of that
-    /// many tasks.
+    /// The distinct numbers of tasks behind virtual addresses. For each number there is a chain that picks one of that
+    /// many tasks at random.
     backend_counts: BTreeSet<usize>,
 }
 
@@ -82,20 +83,10 @@ impl Rules {
     /// Derives the rules from the node's plan and its containers' egress mappings.
     pub(super) fn new<'a>(plan: &Plan, mappings: impl IntoIterator<Item = &'a Egress>) -> Self {
         let mut rules = Self::default();
-        for Egress {
-            inside, outside, ..
-        } in mappings
-        {
-            rules
-                .ipv4
-                .extend("inside", [format!("{outside} : {inside}")]);
-            rules
-                .ipv4
-                .extend("outside", [format!("{inside} : {outside}")]);
-            rules
-                .ipv4
-                .extend("leaving", [format!("{inside} : {EGRESS_MARK}")]);
+        for mapping in mappings {
+            rules.ipv4.add_egress(mapping);
         }
+
         for network in plan.networks.values() {
             rules.ipv4.add(network, &plan.gone, None);
             if network.ipv6.is_some() {
@@ -130,100 +121,116 @@ impl Rules {
     }
 }
 
-/// Converts rules from IPv4 to IPv6, except for the addresses: `nft` has other keywords for the same.
+/// Converts the keywords in rules from IPv4 to IPv6. Addresses are left unchanged.
 fn to_ipv6(rules: &str) -> String {
     rules
         .replace("ip ", "ip6 ")
         .replace("ipv4_addr", "ipv6_addr")
 }
 
-/// Returns the text of an address, or of the one that belongs to it in a network's IPv6 block.
+/// Formats an address or, if `ipv6` is given, the corresponding address in that IPv6 block.
 fn format_address(address: Ipv4Addr, ipv6: Option<Ipv6Subnet>) -> String {
-    ipv6.map_or_else(
-        || address.to_string(),
-        |ipv6| ipv6.ipv6_of(address).to_string(),
-    )
+    match ipv6 {
+        Some(ipv6) => ipv6.ipv6_of(address).to_string(),
+        None => address.to_string(),
+    }
 }
 
 /// Returns the set element that allows traffic within a subnet.
 fn same_subnet(subnet: Subnet, ipv6: Option<Ipv6Subnet>) -> String {
-    let block = ipv6.map_or_else(
-        || subnet.to_string(),
-        |ipv6| ipv6.map_subnet(subnet).to_string(),
-    );
+    let block = match ipv6 {
+        Some(ipv6) => ipv6.map_subnet(subnet).to_string(),
+        None => subnet.to_string(),
+    };
     format!("{block} . {block}")
 }
 
 impl Table {
-    /// Adds the data of a network; for IPv6 `ipv6` is its block.
+    /// Adds the one-to-one NAT of a container's egress.
+    fn add_egress(&mut self, egress: &Egress) {
+        let (inside, outside) = (egress.inside, egress.outside);
+        self.extend("inside", [format!("{outside} : {inside}")]);
+        self.extend("outside", [format!("{inside} : {outside}")]);
+        self.extend("leaving", [format!("{inside} : {EGRESS_MARK}")]);
+    }
+
+    /// Adds the data of a network. In the IPv6 table, `ipv6` is the network's block.
     fn add(
         &mut self,
         network: &PlannedNetwork,
         gone: &BTreeSet<Ipv4Addr>,
         ipv6: Option<Ipv6Subnet>,
     ) {
-        let text_of = |address: &Ipv4Addr| format_address(*address, ipv6);
         let subnet = network.subnet;
-        let gateway = text_of(&network.gateway);
         self.extend("same", [same_subnet(subnet, ipv6)]);
-        let here: Vec<String> = network.local_containers.keys().map(text_of).collect();
-        self.extend(
-            "gateways",
-            here.first().map(|task| format!("{gateway} : {task}")),
-        );
-        // The gateway of the task's own network: replies to that of another one would not return through the router.
-        self.extend(
-            "own",
-            here.iter()
-                .map(|task| format!("{task} . {task} : {gateway}")),
-        );
-        self.extend(
-            "gone",
-            gone.range(subnet.host(0)..=subnet.host(u32::MAX))
-                .map(text_of),
-        );
+
+        let gateway = format_address(network.gateway, ipv6);
+        let local: Vec<String> = network
+            .local_containers
+            .keys()
+            .map(|address| format_address(*address, ipv6))
+            .collect();
+        let source = local.first().map(|task| format!("{gateway} : {task}"));
+        self.extend("gateways", source);
+
+        // This must be the gateway of the task's own network: replies to another would not return through the router.
+        let own = local
+            .iter()
+            .map(|task| format!("{task} . {task} : {gateway}"));
+        self.extend("own", own);
+
+        let gone = gone.range(subnet.host(0)..=subnet.host(u32::MAX));
+        self.extend("gone", gone.map(|address| format_address(*address, ipv6)));
+
+        let services = network.services.keys();
         self.extend(
             "marks",
-            network
-                .services
-                .keys()
-                .map(|service| format!("{} : {}", text_of(service), mark(*service))),
+            services.map(|service| mark_element(*service, ipv6)),
         );
-        let hairpin = |(task, service)| format!("{0} . {1} : {0}", text_of(task), text_of(service));
-        self.extend("hairpins", network.hairpins.iter().map(hairpin));
-        for (service, tasks) in network
-            .services
-            .iter()
-            .filter(|(_, tasks)| !tasks.is_empty())
-        {
-            let service = text_of(service);
-            let count = tasks.len();
-            self.backend_counts.insert(count);
-            self.extend("services", [format!("{service} : goto draw{count}")]);
-            let numbered = tasks.iter().enumerate();
-            self.extend(
-                "tasks",
-                numbered.map(|(number, task)| format!("{service} . {number} : {}", text_of(task))),
-            );
-            self.extend(
-                "marks",
-                tasks
-                    .iter()
-                    .map(|task| format!("{} : {}", text_of(task), mark(*task))),
-            );
+
+        let hairpins = network.hairpins.iter().map(|(task, service)| {
+            let task = format_address(*task, ipv6);
+            let service = format_address(*service, ipv6);
+            format!("{task} . {service} : {task}")
+        });
+        self.extend("hairpins", hairpins);
+
+        for (service, tasks) in &network.services {
+            if !tasks.is_empty() {
+                self.add_backends(*service, tasks, ipv6);
+            }
         }
+    }
+
+    /// Adds the elements that balance connections to a virtual address over its tasks.
+    fn add_backends(
+        &mut self,
+        service: Ipv4Addr,
+        tasks: &BTreeSet<Ipv4Addr>,
+        ipv6: Option<Ipv6Subnet>,
+    ) {
+        let service = format_address(service, ipv6);
+        let count = tasks.len();
+        self.backend_counts.insert(count);
+        self.extend("services", [format!("{service} : goto draw{count}")]);
+
+        let numbered = tasks.iter().enumerate().map(|(number, task)| {
+            format!("{service} . {number} : {}", format_address(*task, ipv6))
+        });
+        self.extend("tasks", numbered);
+        self.extend("marks", tasks.iter().map(|task| mark_element(*task, ipv6)));
     }
 
     fn extend(&mut self, set: &'static str, elements: impl IntoIterator<Item = String>) {
         self.elements.entry(set).or_default().extend(elements);
     }
 
-    /// Returns the elements of a set that other rules do not have.
+    /// Returns the elements of a set that `other` does not have.
     fn difference<'a>(&'a self, other: &'a Self, set: &str) -> Vec<&'a str> {
-        let (Some(own), others) = (self.elements.get(set), other.elements.get(set)) else {
+        let Some(own) = self.elements.get(set) else {
             return Vec::new();
         };
-        match others {
+        match other.elements.get(set) {
             Some(others) => own.difference(others).map(String::as_str).collect(),
             None => own.iter().map(String::as_str).collect(),
         }
@@ -232,18 +239,18 @@ impl Table {
     fn render(&self) -> String {
         let mut text = "table ip shoal {}\ndelete table ip shoal\ntable ip shoal {\n".to_owned();
         for (set, declaration) in SETS {
-            let elements = match self.difference(&Self::default(), set).join(", ") {
-                none if none.is_empty() => none,
-                some => format!(" elements = {{ {some} }}"),
-            };
-            let _ = writeln!(text, "{declaration}{elements} }}");
+            let elements = self.difference(&Self::default(), set).join(", ");
+            text.push_str(declaration);
+            if !elements.is_empty() {
+                let _ = write!(text, " elements = {{ {elements} }}");
+            }
+            text.push_str(" }\n");
         }
-        self.backend_counts.iter().for_each(|count| {
-            text.push_str(&format!(
-                "chain draw{count} {{ {}; }}\n",
-                balance_rule(*count)
-            ))
-        });
+
+        for count in &self.backend_counts {
+            let _ = writeln!(text, "chain draw{count} {{ {}; }}", balance_rule(*count));
+        }
+
         let machine = egress::INTERFACE;
         let tunnel = tun::NAME;
         // Every packet traverses the first rules of `leave` and `forward`, so they use comparisons, which are cheaper
@@ -251,20 +258,25 @@ impl Table {
         // policy of a replaced chain stays in force for a moment after its rules are gone.
         let _ = write!(
             text,
-            "chain leave {{ type filter hook prerouting priority -150; ct status & (confirmed | snat | dnat) == confirmed accept;\n\
+            "chain leave {{ type filter hook prerouting priority -150; \
+             ct status & (confirmed | snat | dnat) == confirmed accept;\n\
              iifname \"{tunnel}*\" accept; iifname \"{machine}\" accept;\n\
              ip saddr . ip daddr @same accept; meta mark set ip saddr map @leaving; }}\n\
-             chain prerouting {{ type nat hook prerouting priority -100; iifname \"{machine}\" dnat to ip daddr map @inside;\n\
+             chain prerouting {{ type nat hook prerouting priority -100; \
+             iifname \"{machine}\" dnat to ip daddr map @inside;\n\
              meta mark {EGRESS_MARK} accept; ip daddr vmap @services; dnat to ip saddr . ip daddr map @hairpins; }}\n\
-             chain postrouting {{ type nat hook postrouting priority 100; oifname \"{machine}\" snat to ip saddr map @outside;\n\
+             chain postrouting {{ type nat hook postrouting priority 100; \
+             oifname \"{machine}\" snat to ip saddr map @outside;\n\
              snat to ip saddr . ip daddr map @own;\n\
              oifname \"{tunnel}*\" snat to ip saddr map @gateways; }}\n\
-             chain forward {{ type filter hook forward priority 0; ip daddr @gone meta l4proto tcp reject with tcp reset;\n\
+             chain forward {{ type filter hook forward priority 0; \
+             ip daddr @gone meta l4proto tcp reject with tcp reset;\n\
              tcp flags syn / syn,rst tcp option maxseg size set rt mtu;\n\
              ct state established,related accept;\n\
              ct state new ct mark set ip daddr map @marks;\n\
              ip saddr . ip daddr @same accept;\n\
-             iifname \"{machine}\" ct status dnat accept; oifname \"{machine}\" meta mark {EGRESS_MARK} accept; drop; }}\n\
+             iifname \"{machine}\" ct status dnat accept; \
+             oifname \"{machine}\" meta mark {EGRESS_MARK} accept; drop; }}\n\
              chain input {{ type filter hook input priority 0; ct state new ct mark set ip daddr map @marks; }}\n}}\n",
         );
         text
@@ -280,6 +292,7 @@ impl Table {
                 balance_rule(*count)
             );
         }
+
         // To change the value of an element, it has to be deleted before it is added. So all deletions come first.
         for (verb, from, to) in [("delete", earlier, self), ("add", self, earlier)] {
             for (set, _) in SETS {
@@ -293,6 +306,7 @@ impl Table {
                 }
             }
         }
+
         for count in earlier.backend_counts.difference(&self.backend_counts) {
             let _ = writeln!(text, "delete chain ip shoal draw{count}");
         }
@@ -311,45 +325,50 @@ pub(super) fn mark(address: Ipv4Addr) -> u32 {
     address.to_bits()
 }
 
-/// Returns the rules for bridges, which are set in the machine's own network.
+/// Returns the element of the `marks` map for an address.
+fn mark_element(address: Ipv4Addr, ipv6: Option<Ipv6Subnet>) -> String {
+    format!("{} : {}", format_address(address, ipv6), mark(address))
+}
+
+/// Returns the rules for bridges, which are set in the host's network namespace.
 pub(super) fn bridge_rules(node: NodeId, plan: &Plan) -> String {
+    let mut ipv4_sources = Vec::new();
+    let mut ipv6_sources = Vec::new();
+    for network in plan.networks.values() {
+        for address in network.local_containers.keys() {
+            ipv4_sources.push(address.to_string());
+            if let Some(ipv6) = network.ipv6 {
+                ipv6_sources.push(ipv6.ipv6_of(*address).to_string());
+            }
+        }
+    }
+
     let mac = format_mac(router_mac(node));
-    let redirect = |networks: Vec<(&PlannedNetwork, Option<Ipv6Subnet>)>| {
-        let from = networks.iter().flat_map(|(network, ipv6)| {
-            network
-                .local_containers
-                .keys()
-                .map(|task| format_address(*task, *ipv6))
-        });
-        let from = from.collect::<Vec<_>>().join(", ");
-        let rule = format!("ip saddr {{ {from} }} ether daddr set {mac}\n");
-        if from.is_empty() { String::new() } else { rule }
-    };
-    let ipv4 = redirect(
-        plan.networks
-            .values()
-            .map(|network| (network, None))
-            .collect(),
-    );
-    let with_ipv6 = plan
-        .networks
-        .values()
-        .filter(|network| network.ipv6.is_some());
-    let ipv6 = to_ipv6(&redirect(
-        with_ipv6.map(|network| (network, network.ipv6)).collect(),
-    ));
-    // Neighbour discovery is not redirected, as it has to reach the container that is asked.
+    let ipv4 = redirect_rule(&ipv4_sources, &mac);
+    let ipv6 = to_ipv6(&redirect_rule(&ipv6_sources, &mac));
+
+    // Neighbour discovery is not redirected, as it has to reach the container whose address is being resolved.
     let neighbours = if ipv6.is_empty() {
         ""
     } else {
         "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept\n"
     };
+
     format!(
-        "{}table bridge {} {{\nchain prerouting {{ type filter hook prerouting priority -300;\niifname \"shu*\" accept\n\
-         {ipv4}{neighbours}{ipv6}}}\n}}\n",
+        "{}table bridge {} {{\nchain prerouting {{ type filter hook prerouting priority -300;\n\
+         iifname \"shu*\" accept\n{ipv4}{neighbours}{ipv6}}}\n}}\n",
         delete_bridge_rules(node),
         table(node),
     )
+}
+
+/// Returns the rule that redirects packets from `sources` to a MAC address; empty if there are no sources.
+fn redirect_rule(sources: &[String], mac: &str) -> String {
+    if sources.is_empty() {
+        return String::new();
+    }
+    let from = sources.join(", ");
+    format!("ip saddr {{ {from} }} ether daddr set {mac}\n")
 }
 
 /// Returns the command that lists the rules for bridges.
@@ -369,7 +388,7 @@ pub(super) fn router_mac(node: NodeId) -> [u8; 6] {
     [0x02, digest[0], digest[1], digest[2], digest[3], digest[4]]
 }
 
-/// Returns a MAC address as `nft` reads it.
+/// Formats a MAC address for `nft`.
 pub(super) fn format_mac(mac: [u8; 6]) -> String {
     mac.map(|byte| format!("{byte:02x}")).join(":")
 }

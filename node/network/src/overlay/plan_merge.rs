@@ -20,14 +20,13 @@ impl PlanParts {
         if self.local.networks.is_empty() {
             return Some(merged);
         }
+
         let plan = Arc::make_mut(&mut merged);
-        let disjoint = self
-            .local
-            .networks
-            .iter()
-            .filter(|(_, network)| self.shadowed_by(network).is_none());
-        plan.networks
-            .extend(disjoint.map(|(id, network)| (*id, network.clone())));
+        for (id, network) in &self.local.networks {
+            if self.shadowed_by(network).is_none() {
+                plan.networks.insert(*id, network.clone());
+            }
+        }
         plan.servers.extend(self.local.servers.clone());
         Some(merged)
     }

@@ -1,13 +1,13 @@
-//! The path that always works: tunnels IP packets between two nodes' routers over their encrypted link, without another
-//! open port.
+//! The fallback path, which always works: tunnels IP packets between two nodes' routers over their encrypted link, and
+//! needs no additional open port.
 //!
 //! Each node opens a stream to every node that it sends to. Each packet on it is preceded by its length in two bytes,
-//! big-endian, and by the header for offloaded work (see [`super::tun`]). Packets are dropped when queues are full, as
-//! in any network, so that senders slow down. A packet that begins with [`SIGNAL`] is a message about faster paths.
+//! big-endian, and by the offload header (see [`super::tun`]). Packets are dropped when queues are full, as in any
+//! network, so that senders slow down. A packet that begins with [`SIGNAL`] is a message about faster paths.
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -32,7 +32,7 @@ use super::metrics::OverlayMetrics;
 use super::tun::{self, HEADER_BYTES};
 use crate::kernel::route_mtu;
 
-/// Upper bound on packets that wait for one node: 8 MiB if all have the maximum size.
+/// Maximum number of packets queued for one node: 8 MiB if all have the maximum size.
 const QUEUE_MAX: usize = 128;
 
 /// Time without packets after which a stream is closed.
@@ -47,21 +47,21 @@ const BUFFER_BYTES: usize = 128 * 1024;
 /// First byte of a signal. No version of IP begins with it.
 const SIGNAL: u8 = 0;
 
-/// Limit on the signals of one node: a burst, then one for each interval. Further ones are dropped.
+/// Rate limit for the signals of one node: a burst, then one per interval. Further ones are dropped.
 const SIGNAL_BURST: u32 = 16;
 const SIGNAL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Least time between two reports that packets for a node take the stream.
+/// Minimum interval between two reports that packets for a node use the stream.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What the tasks that carry packets share.
+/// The state shared by the tasks that carry packets.
 pub(super) struct Streams {
-    /// Runtime of these tasks, whose threads are in the machine's own network namespace.
+    /// Runtime of these tasks, whose threads are in the host's network namespace.
     runtime: Handle,
     plans: watch::Receiver<Arc<Plan>>,
     links: LinksCell,
     metrics: OverlayMetrics,
-    /// Takes signals and reports of traffic. Both are repeated, so they may be dropped.
+    /// Accepts signals and traffic reports. Both are repeated, so they may be dropped.
     paths: mpsc::Sender<Event>,
     queues: Mutex<BTreeMap<NodeId, (mpsc::Sender<Bytes>, Backlog)>>,
     signal_limits: Mutex<BTreeMap<NodeId, TokenBucket>>,
@@ -94,6 +94,7 @@ impl Streams {
         let (queue, backlog) = queues
             .entry(node)
             .or_insert_with(|| (mpsc::channel(1).0, Backlog::default()));
+
         if queue.is_closed() {
             let (sender, packets) = mpsc::channel(QUEUE_MAX);
             *queue = sender;
@@ -104,6 +105,7 @@ impl Streams {
                 self.metrics.clone(),
             ));
         }
+
         let waiting = QUEUE_MAX - queue.capacity();
         let is_admitted = waiting < QUEUE_MAX && backlog.admit(packet.len(), waiting, self.now());
         if !is_admitted || queue.try_send(packet).is_err() {
@@ -115,33 +117,32 @@ impl Streams {
         Time(0) + self.started.elapsed()
     }
 
-    /// Passes a signal on, with the addresses that its link shows. Ignores one that this version cannot read.
+    /// Forwards a signal, together with the addresses at which its sender may be reachable. Ignores a signal that this
+    /// version cannot decode.
     fn receive_signal(&self, from: NodeId, frame: &[u8]) {
-        let limit = || TokenBucket::new(SIGNAL_BURST, SIGNAL_INTERVAL);
-        if !self
-            .signal_limits
-            .lock()
-            .entry(from)
-            .or_insert_with(limit)
-            .take(self.now())
-        {
+        if !self.admit_signal(from) {
             return;
         }
         let (Ok(signal), Some(links)) = (codec::decode_lenient(frame), self.links.get()) else {
             return;
         };
-        let candidate = |address| {
-            Some(Candidate {
-                address,
-                mtu: route_mtu(address).ok()?,
-            })
-        };
-        let candidates = links
-            .addresses(from)
-            .into_iter()
-            .filter_map(candidate)
-            .collect();
+
+        let mut candidates = Vec::new();
+        for address in links.addresses(from) {
+            if let Ok(mtu) = route_mtu(address) {
+                candidates.push(Candidate { address, mtu });
+            }
+        }
         let _ = self.paths.try_send(Event::Signal(from, signal, candidates));
+    }
+
+    /// Counts a signal against its sender's rate limit, and reports whether it is within the limit.
+    fn admit_signal(&self, from: NodeId) -> bool {
+        self.signal_limits
+            .lock()
+            .entry(from)
+            .or_insert_with(|| TokenBucket::new(SIGNAL_BURST, SIGNAL_INTERVAL))
+            .take(self.now())
     }
 }
 
@@ -150,14 +151,16 @@ pub(super) struct Tunnel {
     streams: Arc<Streams>,
     tun: Arc<AsyncFd<OwnedFd>>,
     sending: JoinHandle<()>,
-    /// The newest incoming stream of each node.
+    /// The latest incoming stream of each node.
     receiving: BTreeMap<NodeId, JoinHandle<()>>,
 }
 
 impl Drop for Tunnel {
     fn drop(&mut self) {
         self.sending.abort();
-        self.receiving.values().for_each(JoinHandle::abort);
+        for task in self.receiving.values() {
+            task.abort();
+        }
     }
 }
 
@@ -169,6 +172,7 @@ impl Tunnel {
         let tun = Arc::new(unsafe { AsyncFd::register(tun::open()?) }.map_err(io::Error::from)?);
         let sending = tokio::spawn(dispatch(tun.clone(), streams.clone()));
         drop(entered);
+
         Ok(Self {
             streams,
             tun,
@@ -177,7 +181,7 @@ impl Tunnel {
         })
     }
 
-    /// Ends the tasks that use the interface, so that it is free as soon as this is dropped.
+    /// Stops the tasks that use the interface, so that it is released as soon as this is dropped.
     pub(super) async fn close(&mut self) {
         for task in self.receiving.values_mut().chain([&mut self.sending]) {
             task.abort();
@@ -185,9 +189,10 @@ impl Tunnel {
         }
     }
 
-    /// Opens the interface again if another program has removed it.
+    /// Reopens the interface if another process has removed it.
     pub(super) fn repair(&mut self) -> io::Result<()> {
         if self.sending.is_finished() {
+            tracing::debug!("reopening the TUN interface");
             *self = Self::start(self.streams.clone())?;
         }
         Ok(())
@@ -197,10 +202,8 @@ impl Tunnel {
     pub(super) fn send_signal(&self, node: NodeId, signal: &Signal) {
         let frame =
             codec::encode(signal).expect("a signal is far smaller than the limit of a frame");
-        self.streams.send(
-            node,
-            [&[0; HEADER_BYTES][..], &[SIGNAL], &frame].concat().into(),
-        );
+        let packet = [&[0; HEADER_BYTES][..], &[SIGNAL], &frame].concat();
+        self.streams.send(node, packet.into());
     }
 
     /// Receives the packets that another node sends on a stream, which replaces its earlier one.
@@ -212,19 +215,22 @@ impl Tunnel {
                 tracing::debug!(node = %from, %error, "a stream of packets ended");
             }
         });
+
         if let Some(earlier) = self.receiving.insert(from, receiving) {
             earlier.abort();
         }
     }
 }
 
-/// Passes the router's packets on to the nodes that have the destination addresses.
+/// Forwards the router's packets to the nodes that own the destination addresses.
 async fn dispatch(tun: Arc<AsyncFd<OwnedFd>>, streams: Arc<Streams>) {
     let mut buffer = vec![0; HEADER_BYTES + usize::from(u16::MAX)];
     let mut reported: BTreeMap<NodeId, Instant> = BTreeMap::new();
+
     loop {
         // Yields to the links' tasks during a flood of packets.
         tokio::task::consume_budget().await;
+
         let read = async {
             // When the interface is removed, the kernel reports an error and nothing to read.
             tun.ready(Interest::READABLE | Interest::ERROR)
@@ -240,6 +246,7 @@ async fn dispatch(tun: Arc<AsyncFd<OwnedFd>>, streams: Arc<Streams>) {
                 return;
             }
         };
+
         let Some((_, to)) = addresses(&buffer[HEADER_BYTES.min(length)..length]) else {
             continue;
         };
@@ -247,10 +254,11 @@ async fn dispatch(tun: Arc<AsyncFd<OwnedFd>>, streams: Arc<Streams>) {
             continue;
         };
         streams.send(node, Bytes::copy_from_slice(&buffer[..length]));
-        if reported
+
+        let is_report_due = reported
             .get(&node)
-            .is_none_or(|last| last.elapsed() >= REPORT_INTERVAL)
-        {
+            .is_none_or(|last| last.elapsed() >= REPORT_INTERVAL);
+        if is_report_due {
             reported.insert(node, Instant::now());
             let _ = streams.paths.try_send(Event::Traffic(node));
         }
@@ -267,19 +275,20 @@ async fn send_to_node(
     let sent = async {
         let links = links.get().ok_or(io::ErrorKind::NotConnected)?;
         let mut stream = BufWriter::with_capacity(BUFFER_BYTES, links.open(node).await?);
+
         while let Ok(Some(packet)) = timeout(IDLE_TIMEOUT, packets.recv()).await {
-            // Only a write shows that the stream's link has ended, and there may be a new link by now.
-            if write_packet(&mut stream, &packet, packets.is_empty())
-                .await
-                .is_err()
-            {
+            // Only a write reveals that the stream's link has closed, and there may be a new link by now.
+            let flush = packets.is_empty();
+            if write_packet(&mut stream, &packet, flush).await.is_err() {
                 stream = BufWriter::with_capacity(BUFFER_BYTES, links.open(node).await?);
                 write_packet(&mut stream, &packet, true).await?;
             }
             metrics.sent.count(packet.len() - HEADER_BYTES);
         }
+
         stream.shutdown().await
     };
+
     if let Err(error) = sent.await {
         tracing::debug!(%node, %error, "failed to send packets to another node");
         tokio::time::sleep(RECONNECT_DELAY).await;
@@ -292,14 +301,13 @@ async fn write_packet(
     packet: &[u8],
     flush: bool,
 ) -> io::Result<()> {
-    stream
-        .write_u16(u16::try_from(packet.len() - HEADER_BYTES).map_err(io::Error::other)?)
-        .await?;
+    let length = u16::try_from(packet.len() - HEADER_BYTES).map_err(io::Error::other)?;
+    stream.write_u16(length).await?;
     stream.write_all(packet).await?;
     if flush { stream.flush().await } else { Ok(()) }
 }
 
-/// Passes a node's packets on to the router. Packets whose source address does not belong to that node are dropped.
+/// Forwards a node's packets to the router. Packets whose source address does not belong to that node are dropped.
 async fn receive(
     from: NodeId,
     stream: Incoming,
@@ -309,15 +317,17 @@ async fn receive(
     let Streams { plans, metrics, .. } = streams;
     let mut stream = BufReader::with_capacity(BUFFER_BYTES, stream);
     let mut buffer = vec![0; HEADER_BYTES + usize::from(u16::MAX)];
+
     loop {
         let length = match stream.read_u16().await {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
             length => HEADER_BYTES + usize::from(length?),
         };
         stream.read_exact(&mut buffer[..length]).await?;
+
         let source = addresses(&buffer[HEADER_BYTES..length]).map(|(source, _)| source);
         if source.is_some_and(|source| plans.borrow().node_of(source) == Some(from)) {
-            // The kernel refuses malformed packets, and those for which it has no buffer.
+            // The kernel rejects malformed packets, and those for which it has no buffer space.
             let _ = rustix::io::write(tun.get_ref(), &buffer[..length]);
             metrics.received.count(length - HEADER_BYTES);
         } else if let [SIGNAL, frame @ ..] = &buffer[HEADER_BYTES..length] {
@@ -330,17 +340,26 @@ async fn receive(
 
 /// Returns the source and destination of an IPv4 (RFC 791) or IPv6 (RFC 8200) packet.
 fn addresses(packet: &[u8]) -> Option<(IpAddr, IpAddr)> {
-    let ipv4 = |at: usize| Some(Ipv4Addr::from(*packet.get(at..)?.first_chunk::<4>()?).into());
-    let ipv6 = |at: usize| Some(Ipv6Addr::from(*packet.get(at..)?.first_chunk::<16>()?).into());
     match packet.first()? >> 4 {
-        4 => ipv4(12).zip(ipv4(16)),
-        6 => ipv6(8).zip(ipv6(24)),
+        4 => address_at::<4>(packet, 12).zip(address_at::<4>(packet, 16)),
+        6 => address_at::<16>(packet, 8).zip(address_at::<16>(packet, 24)),
         _ => None,
     }
 }
 
+/// Reads the address of `N` bytes at an offset of a packet.
+fn address_at<const N: usize>(packet: &[u8], offset: usize) -> Option<IpAddr>
+where
+    IpAddr: From<[u8; N]>,
+{
+    let octets = packet.get(offset..)?.first_chunk::<N>()?;
+    Some(IpAddr::from(*octets))
+}
+
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv6Addr;
+
     use super::*;
 
     #[test]

@@ -6,6 +6,7 @@
 use std::fs::File;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::os::fd::OwnedFd;
 
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, listen, socket_with, sockopt};
 
@@ -14,7 +15,7 @@ use crate::kernel::nft_in_namespace;
 use crate::overlay::namespace;
 use crate::systemd::{self, Kept};
 
-/// Upper bound on TCP connections that wait to be accepted.
+/// Maximum number of TCP connections that wait to be accepted.
 const BACKLOG: i32 = 64;
 
 /// The port of a container's DNS server, unless the container uses it. It is below the ephemeral range, so no client
@@ -33,19 +34,12 @@ impl Sockets {
     /// kernel chooses one for each socket.
     pub(super) fn open(address: Ipv4Addr, port: u16) -> io::Result<Self> {
         let address = SocketAddr::from((address, port));
-        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-        let open = |kind| {
-            let socket = socket_with(AddressFamily::INET, kind, flags, None)?;
-            sockopt::set_ip_freebind(&socket, true)?;
-            sockopt::set_socket_reuseaddr(&socket, true)?;
-            bind(&socket, &address)?;
-            Ok(socket)
-        };
-
-        let (udp, kept_udp) = systemd::inherit_or_open("udp", address, || open(SocketType::DGRAM))?;
+        let (udp, kept_udp) =
+            systemd::inherit_or_open("udp", address, || bind_socket(SocketType::DGRAM, address))?;
         let (tcp, kept_tcp) =
-            systemd::inherit_or_open("tcp", address, || open(SocketType::STREAM))?;
+            systemd::inherit_or_open("tcp", address, || bind_socket(SocketType::STREAM, address))?;
         listen(&tcp, BACKLOG)?;
+
         Ok(Self {
             udp: udp.into(),
             tcp: tcp.into(),
@@ -53,29 +47,37 @@ impl Sockets {
         })
     }
 
-    /// Opens the sockets of a container, and makes them answer at [`RESOLVER`].
+    /// Opens the sockets of a container, and makes them reachable at port 53 of [`RESOLVER`].
     pub(super) async fn open_in_container(container: &File) -> io::Result<Self> {
-        let (sockets, has_rules) =
-            namespace::run_in(container, || match Self::open(RESOLVER, PREFERRED_PORT) {
-                Ok(sockets) => {
-                    let has_rules = sockets.is_redirected();
-                    Ok((sockets, has_rules))
-                }
-                Err(_) => Ok((Self::open(RESOLVER, 0)?, false)),
-            })?;
-        // Setting the rules again would take 50 ms per container, during which a restarted daemon answers no queries.
+        let (sockets, has_rules) = namespace::run_in(container, Self::open_redirect_target)?;
+        // Setting the rules again would take 50 ms per container, during which a restarted daemon serves no queries.
         if has_rules {
             return Ok(sockets);
         }
-        let rules = redirect_rules(
-            sockets.udp.local_addr()?.port(),
-            sockets.tcp.local_addr()?.port(),
-        );
+
+        let udp_port = sockets.udp.local_addr()?.port();
+        let tcp_port = sockets.tcp.local_addr()?.port();
+        let rules = redirect_rules(udp_port, tcp_port);
+
         match nft_in_namespace(container, &rules).await {
             Ok(_) => Ok(sockets),
             Err(error) => {
                 tracing::debug!(%error, "failed to redirect a container's DNS queries; binding its port 53 instead");
                 namespace::run_in(container, || Self::open(RESOLVER, PORT))
+            }
+        }
+    }
+
+    /// Opens [`PREFERRED_PORT`], or else ephemeral ports. Also returns whether port 53 is already redirected there.
+    fn open_redirect_target() -> io::Result<(Self, bool)> {
+        match Self::open(RESOLVER, PREFERRED_PORT) {
+            Ok(sockets) => {
+                let has_rules = sockets.is_redirected();
+                Ok((sockets, has_rules))
+            }
+            Err(error) => {
+                tracing::debug!(%error, "failed to bind the preferred DNS port of a container; using ephemeral ports");
+                Ok((Self::open(RESOLVER, 0)?, false))
             }
         }
     }
@@ -89,11 +91,20 @@ impl Sockets {
     }
 }
 
+fn bind_socket(kind: SocketType, address: SocketAddr) -> io::Result<OwnedFd> {
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let socket = socket_with(AddressFamily::INET, kind, flags, None)?;
+    sockopt::set_ip_freebind(&socket, true)?;
+    sockopt::set_socket_reuseaddr(&socket, true)?;
+    bind(&socket, &address)?;
+    Ok(socket)
+}
+
 /// Returns the `nft` commands that redirect queries to these ports and restore port 53 in the responses.
 ///
-/// The rules overwrite ports in each packet. With NAT the kernel would track all of the container's connections, which
-/// makes every packet a tenth slower and limits their number. They come last for queries and first for answers, so a
-/// container's own firewall sees port 53 alone.
+/// The rules rewrite the ports in each packet. With NAT the kernel would track all of the container's connections,
+/// which makes every packet 10 % slower and limits the number of connections. The rules run last for queries and first
+/// for responses, so a container's own firewall sees only port 53.
 fn redirect_rules(udp: u16, tcp: u16) -> String {
     // ICMP "port unreachable" quotes the query, and the client matches it by the port at bit 240. `nft` does not fix
     // the checksum after rewriting that port, so an unused field absorbs the difference.
@@ -101,6 +112,7 @@ fn redirect_rules(udp: u16, tcp: u16) -> String {
         "@th,240,16 {udp} @th,240,16 set {PORT} @th,48,16 set {}",
         udp.wrapping_sub(PORT)
     );
+
     format!(
         "table ip shoal-dns {{}}\ndelete table ip shoal-dns\ntable ip shoal-dns {{\n\
          chain queries {{ type filter hook input priority 400; ip daddr != {RESOLVER} accept;\n\

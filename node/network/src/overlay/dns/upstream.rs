@@ -11,69 +11,69 @@ use tokio::time::timeout;
 use super::PORT;
 use crate::resolv_conf::{NameServer, ResolvConf};
 
-/// Timeout for a server, after which the next one is asked.
+/// Timeout for a server, after which the next one is tried.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum number of servers that are asked, the first ones. Source: resolv.conf(5).
+/// Maximum number of servers that are tried; later ones are ignored. Source: resolv.conf(5).
 const SERVERS_MAX: usize = 3;
 
-/// Response codes after which another server may do better: SERVFAIL and REFUSED. Source: RFC 1035, 4.1.1.
+/// Response codes after which the next server is tried: SERVFAIL and REFUSED. Source: RFC 1035, 4.1.1.
 const REFUSALS: [u8; 2] = [2, 5];
 
-/// Returns the servers that programs on this machine ask. Source: resolv.conf(5), which names the machine itself as the
-/// default.
+/// Returns the host's DNS servers. The default is the host itself. Source: resolv.conf(5).
 pub(super) fn host_servers() -> Vec<NameServer> {
-    match ResolvConf::from_host().servers {
-        none if none.is_empty() => vec![Ipv4Addr::LOCALHOST.into()],
-        some => some,
+    let servers = ResolvConf::from_host().servers;
+    if servers.is_empty() {
+        return vec![Ipv4Addr::LOCALHOST.into()];
     }
+    servers
 }
 
-/// Forwards a query to one server after the other, from this task's network, until one has an answer. If none has,
-/// returns the first refusal.
+/// Forwards a query to each server in turn, from the current thread's network namespace, until one resolves it. If none
+/// does, returns the first refusal.
 pub(super) async fn forward(
-    question: Vec<u8>,
+    query: Vec<u8>,
     servers: Vec<NameServer>,
     is_tcp: bool,
 ) -> Option<Vec<u8>> {
-    forward_to_port(PORT, question, servers, is_tcp).await
+    forward_to_port(PORT, query, servers, is_tcp).await
 }
 
 async fn forward_to_port(
     port: u16,
-    question: Vec<u8>,
+    query: Vec<u8>,
     servers: Vec<NameServer>,
     is_tcp: bool,
 ) -> Option<Vec<u8>> {
     let mut refusal = None;
-    for server in servers
-        .iter()
-        .take(SERVERS_MAX)
-        .filter_map(|server| server.socket_address(port).ok())
-    {
+    for server in servers.iter().take(SERVERS_MAX) {
+        let Ok(address) = server.socket_address(port) else {
+            continue;
+        };
+
         let exchange = async {
             if is_tcp {
-                query_tcp(&question, server).await
+                query_tcp(&query, address).await
             } else {
-                query_udp(&question, server).await
+                query_udp(&query, address).await
             }
         };
         match timeout(SERVER_TIMEOUT, exchange).await {
-            Ok(Ok(answer)) if is_refusal(&answer) => refusal = refusal.or(Some(answer)),
-            Ok(Ok(answer)) => return Some(answer),
+            Ok(Ok(response)) if is_refusal(&response) => refusal = refusal.or(Some(response)),
+            Ok(Ok(response)) => return Some(response),
             Ok(Err(_)) | Err(_) => {}
         }
     }
     refusal
 }
 
-fn is_refusal(answer: &[u8]) -> bool {
-    answer
+fn is_refusal(response: &[u8]) -> bool {
+    response
         .get(3)
         .is_none_or(|flags| REFUSALS.contains(&(flags & 0xf)))
 }
 
-async fn query_udp(question: &[u8], server: SocketAddr) -> io::Result<Vec<u8>> {
+async fn query_udp(query: &[u8], server: SocketAddr) -> io::Result<Vec<u8>> {
     let any: IpAddr = if server.is_ipv4() {
         Ipv4Addr::UNSPECIFIED.into()
     } else {
@@ -81,27 +81,28 @@ async fn query_udp(question: &[u8], server: SocketAddr) -> io::Result<Vec<u8>> {
     };
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(server).await?;
-    socket.send(question).await?;
-    let mut answer = vec![0; usize::from(u16::MAX)];
+    socket.send(query).await?;
+
+    let mut response = vec![0; usize::from(u16::MAX)];
     loop {
-        let length = socket.recv(&mut answer).await?;
+        let length = socket.recv(&mut response).await?;
         // Datagrams with another query's ID are ignored.
-        if answer[..length].get(..2) == question.get(..2) {
-            answer.truncate(length);
-            return Ok(answer);
+        if response[..length].get(..2) == query.get(..2) {
+            response.truncate(length);
+            return Ok(response);
         }
     }
 }
 
-async fn query_tcp(question: &[u8], server: SocketAddr) -> io::Result<Vec<u8>> {
+async fn query_tcp(query: &[u8], server: SocketAddr) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(server).await?;
-    stream
-        .write_u16(u16::try_from(question.len()).map_err(io::Error::other)?)
-        .await?;
-    stream.write_all(question).await?;
-    let mut answer = vec![0; usize::from(stream.read_u16().await?)];
-    stream.read_exact(&mut answer).await?;
-    Ok(answer)
+    let length = u16::try_from(query.len()).map_err(io::Error::other)?;
+    stream.write_u16(length).await?;
+    stream.write_all(query).await?;
+
+    let mut response = vec![0; usize::from(stream.read_u16().await?)];
+    stream.read_exact(&mut response).await?;
+    Ok(response)
 }
 
 #[cfg(test)]

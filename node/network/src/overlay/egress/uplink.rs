@@ -15,7 +15,7 @@ use crate::kernel::{EEXIST, ignore_errno, link_index};
 use crate::overlay::bridge::{HostNamespace, egress_interface};
 use crate::overlay::router::Router;
 
-/// Maximum size of a packet to the machine in bytes.
+/// MTU of the link to the host, in bytes.
 const MTU: u16 = 1500;
 
 impl HostNamespace {
@@ -30,15 +30,19 @@ impl HostNamespace {
         let bridge = link_index(&self.handle, &egress.bridge).await?;
         let bridge = bridge
             .ok_or_else(|| io::Error::other(format!("the bridge {} is gone", egress.bridge)))?;
+
         let exists = link_index(router.handle(), INTERFACE).await?.is_some();
         if !exists || link_index(&self.handle, &outer).await?.is_none() {
             self.add_veth(router, node, MTU, INTERFACE, &outer).await?;
         }
+
+        // The interface is in the host's namespace, so its sysctls must be written from a thread there.
         let name = outer.clone();
         self.runtime
             .spawn(async move { disable_ipv6(&name) })
             .await
             .map_err(io::Error::other)??;
+
         let attached = LinkUnspec::new_with_name(&outer)
             .controller(bridge)
             .up()
@@ -49,6 +53,7 @@ impl HostNamespace {
             .execute()
             .await
             .map_err(io::Error::other)?;
+
         // Containers without networks are attached to this bridge directly, and must reach only the host.
         let port = link_index(&self.handle, &outer)
             .await?
@@ -60,6 +65,7 @@ impl HostNamespace {
             .execute()
             .await
             .map_err(io::Error::other)?;
+
         router.route_to_host(egress.gateway).await
     }
 }
@@ -68,10 +74,9 @@ impl Router {
     /// Brings up the interface to the host, and routes marked packets through it.
     async fn route_to_host(&self, gateway: Ipv4Addr) -> io::Result<()> {
         // Replies may come from any address, including one that overlaps an overlay network.
-        fs::write(
-            format!("/proc/sys/net/ipv4/conf/{INTERFACE}/rp_filter"),
-            "0",
-        )?;
+        let rp_filter = format!("/proc/sys/net/ipv4/conf/{INTERFACE}/rp_filter");
+        fs::write(rp_filter, "0")?;
+
         let up = LinkUnspec::new_with_name(INTERFACE).up().build();
         self.handle()
             .link()
@@ -79,20 +84,16 @@ impl Router {
             .execute()
             .await
             .map_err(io::Error::other)?;
+
         let index = link_index(self.handle(), INTERFACE)
             .await?
             .ok_or(io::ErrorKind::NotFound)?;
-        let route = || {
-            RouteMessageBuilder::<Ipv4Addr>::new()
-                .output_interface(index)
-                .table_id(EGRESS_MARK)
-        };
-        let to_host = route()
+        let to_gateway = egress_route(index)
             .destination_prefix(gateway, 32)
             .scope(RouteScope::Link)
             .build();
-        let out = route().gateway(gateway).build();
-        for route in [to_host, out] {
+        let default = egress_route(index).gateway(gateway).build();
+        for route in [to_gateway, default] {
             self.handle()
                 .route()
                 .add(route)
@@ -101,6 +102,7 @@ impl Router {
                 .await
                 .map_err(io::Error::other)?;
         }
+
         let rule = self
             .handle()
             .rule()
@@ -111,4 +113,11 @@ impl Router {
             .priority(EGRESS_MARK);
         ignore_errno(EEXIST, rule.action(RuleAction::ToTable).execute().await)
     }
+}
+
+/// Starts a route through `interface` in the egress routing table.
+fn egress_route(interface: u32) -> RouteMessageBuilder<Ipv4Addr> {
+    RouteMessageBuilder::<Ipv4Addr>::new()
+        .output_interface(interface)
+        .table_id(EGRESS_MARK)
 }

@@ -33,8 +33,8 @@ use tokio::runtime::Handle;
 const NODES: u32 = 100;
 const SERVICES: u32 = 1_000;
 const TASKS_EACH: u32 = 10;
-const ROUNDS: usize = 20;
-const QUESTIONS: u32 = 1_000;
+const ITERATIONS: usize = 20;
+const QUERIES: u32 = 1_000;
 
 const NETWORK: ObjectId = ObjectId(1);
 /// This node and the task that runs on it.
@@ -56,132 +56,142 @@ async fn measure() -> Result<()> {
     let mut store = Store::new();
     fill(&mut store)?;
     println!("state: {:.1} MB", memory_mb()? - before);
-    let mut given = AssignedAddresses::default();
-    given.adopt(MINE, &BTreeMap::from([(NETWORK, address(FIRST))]));
-    let templates = BTreeMap::new();
-    let standalones = Standalones::default();
-    let derive = |store: &Store| {
-        plan(store, ME, &given, &templates, &standalones, |_| {
-            Health::Alive
-        })
-    };
-    report(
-        "derive",
-        &(0..ROUNDS)
-            .map(|_| timed(|| derive(&store)).1)
-            .collect::<Vec<_>>(),
-    );
+
+    let mut assigned = AssignedAddresses::default();
+    assigned.adopt(MINE, &BTreeMap::from([(NETWORK, address(FIRST))]));
+    let durations: Vec<Duration> = (0..ITERATIONS)
+        .map(|_| timed(|| derive_plan(&store, &assigned)).1)
+        .collect();
+    report("derive", &durations);
 
     let overlay = Overlay::start(ME, Handle::current(), OverlayMetrics::default())?;
-    let connect = async |plan: Plan| -> Result<(Container, Duration)> {
-        let container = Container::start()?;
-        let began = Instant::now();
-        overlay.apply(plan);
-        overlay
-            .connect(
-                MINE,
-                container.0.id(),
-                vec![("eth1".to_owned(), attachment()?)],
-            )
-            .await?;
-        Ok((container, began.elapsed()))
-    };
-    let (mut container, took) = connect(derive(&store)).await?;
+    let (mut container, took) = connect(&overlay, derive_plan(&store, &assigned)).await?;
     report("connect-from-nothing", &[took]);
+
     let mut changes = Vec::new();
-    for round in 0..ROUNDS as u32 {
+    for service in 0..ITERATIONS as u32 {
         // The second task of a service fails.
-        put_task(&mut store, round, 1, TaskState::Failed)?;
+        put_task(&mut store, service, 1, TaskState::Failed)?;
         let took;
-        (container, took) = connect(derive(&store)).await?;
+        (container, took) = connect(&overlay, derive_plan(&store, &assigned)).await?;
         changes.push(took);
     }
     report("connect-after-a-change", &changes);
+
     report("answer", &time_lookups(container.0.id())?);
     println!("with the router: {:.1} MB", memory_mb()? - before);
+
     overlay.close().await?;
     Ok(())
 }
 
+fn derive_plan(store: &Store, assigned: &AssignedAddresses) -> Plan {
+    let templates = BTreeMap::new();
+    let standalones = Standalones::default();
+    plan(store, ME, assigned, &templates, &standalones, |_| {
+        Health::Alive
+    })
+}
+
+/// Starts a container, and measures how long it takes to apply `plan` and connect the container.
+async fn connect(overlay: &Overlay, plan: Plan) -> Result<(Container, Duration)> {
+    let container = Container::start()?;
+
+    let began = Instant::now();
+    overlay.apply(plan);
+    let attachments = vec![("eth1".to_owned(), attachment()?)];
+    overlay.connect(MINE, container.0.id(), attachments).await?;
+    Ok((container, began.elapsed()))
+}
+
 fn fill(store: &mut Store) -> Result<()> {
-    let subnet = Subnet::new(address(0), 16);
-    let state = NetworkState {
-        blocks: vec![Block::new(subnet)],
-    };
-    let created = WallTime(1);
-    let updated = WallTime(1);
-    let spec = r#"{"Name":"large","Driver":"overlay"}"#.to_owned();
-    let head = ObjectHead {
-        index: 1,
-        created,
-        updated,
-        key_generation: 0,
-        name: "large".to_owned(),
-        spec,
-    };
-    put(
-        store,
-        Key::Object(Kind::Network, NETWORK),
-        &Value::Object(Object {
-            head,
-            data: codec::encode(&state)?,
-        }),
-    )?;
+    put_network(store)?;
+
     let mut shares = Shares::default();
     for node in 0..NODES {
-        let spec = r#"{"Role":"worker","Availability":"active"}"#.to_owned();
-        put(
-            store,
-            Key::Node(node_id(node)),
-            &Value::Node(NodeObject {
-                index: 1,
-                created,
-                updated,
-                spec,
-            }),
-        )?;
+        put_node(store, node)?;
         let share = Share {
             first: address(node << (32 - SHARE_PREFIX)),
             prefix: SHARE_PREFIX,
         };
         shares.nodes.insert(node_id(node), vec![share]);
     }
+
     for service in 0..SERVICES {
         let id = ServiceId(service.into());
-        shares
-            .services
-            .insert(id, address(u32::from(u16::MAX) - 1 - service));
-        let spec = format!(
-            r#"{{"Name":"service-{service}","TaskTemplate":{{"ContainerSpec":{{"Image":"a"}}}},"Networks":[{{"Target":"{NETWORK}"}}]}}"#
-        );
-        let object = ServiceObject {
-            index: 1,
-            created,
-            updated,
-            spec,
-            previous_spec: None,
-            rolled_back: false,
-            credentials: None,
-            previous_credentials: None,
-            update: None,
-            runs: None,
-            rebalance: None,
-            front_doors: Vec::new(),
-            ports: Vec::new(),
-        };
-        put(store, Key::Service(id), &Value::Service(object))?;
-        (0..TASKS_EACH).try_for_each(|task| put_task(store, service, task, TaskState::Running))?;
+        let virtual_address = address(u32::from(u16::MAX) - 1 - service);
+        shares.services.insert(id, virtual_address);
+        put_service(store, service)?;
+        for task in 0..TASKS_EACH {
+            put_task(store, service, task, TaskState::Running)?;
+        }
     }
+
     put(store, Key::Shares(NETWORK), &Value::Shares(shares))
 }
 
-/// Writes a task and its status. Tasks are assigned to the nodes in turn.
+fn put_network(store: &mut Store) -> Result<()> {
+    let subnet = Subnet::new(address(0), 16);
+    let state = NetworkState {
+        blocks: vec![Block::new(subnet)],
+    };
+    let head = ObjectHead {
+        index: 1,
+        created: WallTime(1),
+        updated: WallTime(1),
+        key_generation: 0,
+        name: "large".to_owned(),
+        spec: r#"{"Name":"large","Driver":"overlay"}"#.to_owned(),
+    };
+
+    let data = codec::encode(&state)?;
+    let value = Value::Object(Object { head, data });
+    put(store, Key::Object(Kind::Network, NETWORK), &value)
+}
+
+fn put_node(store: &mut Store, node: u32) -> Result<()> {
+    let object = NodeObject {
+        index: 1,
+        created: WallTime(1),
+        updated: WallTime(1),
+        spec: r#"{"Role":"worker","Availability":"active"}"#.to_owned(),
+    };
+    put(store, Key::Node(node_id(node)), &Value::Node(object))
+}
+
+fn put_service(store: &mut Store, service: u32) -> Result<()> {
+    let template = r#"{"ContainerSpec":{"Image":"a"}}"#;
+    let spec = format!(
+        r#"{{"Name":"service-{service}","TaskTemplate":{template},"Networks":[{{"Target":"{NETWORK}"}}]}}"#
+    );
+    let object = ServiceObject {
+        index: 1,
+        created: WallTime(1),
+        updated: WallTime(1),
+        spec,
+        previous_spec: None,
+        rolled_back: false,
+        credentials: None,
+        previous_credentials: None,
+        update: None,
+        runs: None,
+        rebalance: None,
+        front_doors: Vec::new(),
+        ports: Vec::new(),
+    };
+
+    let id = ServiceId(service.into());
+    put(store, Key::Service(id), &Value::Service(object))
+}
+
+/// Writes a task and its status. Tasks are assigned to the nodes round-robin.
 fn put_task(store: &mut Store, service: u32, task: u32, state: TaskState) -> Result<()> {
     let number = service * TASKS_EACH + task;
     let id = TaskId(number.into());
     let node = number % NODES;
     let service = ServiceId(service.into());
     let slot = SlotName::Replica(task + 1);
+
     let planned = SlotTask {
         id,
         node: Some(node_id(node)),
@@ -199,6 +209,7 @@ fn put_task(store: &mut Store, service: u32, task: u32, state: TaskState) -> Res
         Key::Slot(service, slot),
         &Value::Slot(Slot::new(vec![planned])),
     )?;
+
     let own = address((node << (32 - SHARE_PREFIX)) + FIRST + number / NODES);
     let report = TaskReport {
         service,
@@ -256,42 +267,44 @@ fn attachment() -> Result<Attachment> {
     })
 }
 
-/// Looks up the tasks of one service after another, from inside the container. Returns how long each answer took.
+/// Looks up the tasks of one service after another, from inside the container. Returns the latency of each query.
 fn time_lookups(pid: u32) -> Result<Vec<Duration>> {
     let namespace = File::open(format!("/proc/{pid}/ns/net"))?;
-    let asked = thread::spawn(move || {
-        move_into_link_name_space(
-            std::os::fd::AsFd::as_fd(&namespace),
-            Some(LinkNameSpaceType::Network),
-        )?;
-        ensure!(
-            Command::new("ip")
-                .args(["link", "set", "lo", "up"])
-                .status()?
-                .success(),
-            "lo stays down"
-        );
-        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-        socket.set_read_timeout(Some(Duration::from_secs(5)))?;
-        socket.connect((RESOLVER, 53))?;
-        let mut took = Vec::new();
-        for number in 0..QUESTIONS {
-            let mut question = Message::new(7, MessageType::Query, OpCode::Query);
-            let name = Name::from_ascii(format!("tasks.service-{}", number % SERVICES))?;
-            question.add_query(Query::query(name, RecordType::A));
-            let bytes = question.to_vec()?;
-            let mut answer = [0; 4096];
-            let (length, time) =
-                timed(|| socket.send(&bytes).and_then(|_| socket.recv(&mut answer)));
-            let answers = Message::from_vec(&answer[..length?])?.answers.len();
-            ensure!(answers >= TASKS_EACH as usize - 1, "{answers} answers");
-            took.push(time);
-        }
-        Ok(took)
-    });
-    asked
+    thread::spawn(move || time_lookups_in(&namespace))
         .join()
         .map_err(|_| anyhow::anyhow!("the asking thread panicked"))?
+}
+
+/// Moves the calling thread into `namespace`, and sends the queries from there.
+fn time_lookups_in(namespace: &File) -> Result<Vec<Duration>> {
+    move_into_link_name_space(
+        std::os::fd::AsFd::as_fd(namespace),
+        Some(LinkNameSpaceType::Network),
+    )?;
+    let status = Command::new("ip")
+        .args(["link", "set", "lo", "up"])
+        .status()?;
+    ensure!(status.success(), "lo stays down");
+
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+    socket.set_read_timeout(Some(Duration::from_secs(5)))?;
+    socket.connect((RESOLVER, 53))?;
+
+    let mut took = Vec::new();
+    for number in 0..QUERIES {
+        let mut query = Message::new(7, MessageType::Query, OpCode::Query);
+        let name = Name::from_ascii(format!("tasks.service-{}", number % SERVICES))?;
+        query.add_query(Query::query(name, RecordType::A));
+        let bytes = query.to_vec()?;
+
+        let mut response = [0; 4096];
+        let (length, time) = timed(|| socket.send(&bytes).and_then(|_| socket.recv(&mut response)));
+
+        let answers = Message::from_vec(&response[..length?])?.answers.len();
+        ensure!(answers >= TASKS_EACH as usize - 1, "{answers} answers");
+        took.push(time);
+    }
+    Ok(took)
 }
 
 fn timed<T>(work: impl FnOnce() -> T) -> (T, Duration) {
@@ -303,13 +316,17 @@ fn timed<T>(work: impl FnOnce() -> T) -> (T, Duration) {
 fn report(what: &str, took: &[Duration]) {
     let mut sorted = took.to_vec();
     sorted.sort_unstable();
-    let ms = |time: Option<&Duration>| time.map_or(0.0, |time| time.as_secs_f64() * 1e3);
+
     println!(
         "{what}: {:.3} ms, at most {:.3} ms, n={}",
-        ms(sorted.get(sorted.len() / 2)),
-        ms(sorted.last()),
+        milliseconds(sorted.get(sorted.len() / 2)),
+        milliseconds(sorted.last()),
         sorted.len()
     );
+}
+
+fn milliseconds(time: Option<&Duration>) -> f64 {
+    time.map_or(0.0, |time| time.as_secs_f64() * 1e3)
 }
 
 fn memory_mb() -> Result<f64> {
@@ -321,7 +338,7 @@ fn memory_mb() -> Result<f64> {
     Ok(line.trim().trim_end_matches("kB").trim().parse::<f64>()? * 1024.0 / 1e6)
 }
 
-/// A process in a network namespace of its own.
+/// A process in its own network namespace.
 struct Container(Child);
 
 impl Container {
@@ -331,6 +348,7 @@ impl Container {
                 .args(["--net", "sleep", "1000"])
                 .spawn()?,
         );
+
         while fs::read_link("/proc/self/ns/net")?
             == fs::read_link(format!("/proc/{}/ns/net", child.0.id()))?
         {

@@ -1,4 +1,4 @@
-//! Tries what the networks of containers need from the host, in a network namespace that ends afterwards.
+//! Checks that the host supports what container networks need, by trying it in a temporary network namespace.
 
 use std::{io, thread};
 
@@ -8,7 +8,7 @@ use rustix::thread::{UnshareFlags, unshare_unsafe};
 use crate::kernel::{nft, os_error};
 use crate::overlay::tun;
 
-/// Rules with the kernel modules that the node's own use: NAT, routing lookups, rejections and bridge filters.
+/// Rules that need the same kernel modules as the node's real rules: NAT, route lookups, rejects and bridge filters.
 const RULES: &str = "table ip trial {\n\
     chain nat { type nat hook postrouting priority 100; masquerade; }\n\
     chain filter { type filter hook prerouting priority 0; fib daddr type local accept; }\n\
@@ -18,7 +18,7 @@ const RULES: &str = "table ip trial {\n\
 /// The remedy for a kernel module that cannot be loaded.
 const MODULES: &str = "reboot if the kernel was upgraded, or install the package with its modules";
 
-/// Returns each missing piece with its remedy, as a text for operators.
+/// Returns a message for operators about each missing feature, including its remedy.
 pub fn find_problems() -> Vec<String> {
     match thread::spawn(try_in_namespace).join() {
         Ok(Ok(problems)) => problems,
@@ -30,7 +30,7 @@ pub fn find_problems() -> Vec<String> {
 }
 
 fn try_in_namespace() -> io::Result<Vec<String>> {
-    // SAFETY: only this thread's network is separated; file descriptor tables stay shared.
+    // SAFETY: only this thread's network namespace is unshared; file descriptor tables stay shared.
     unsafe { unshare_unsafe(UnshareFlags::NEWNET) }?;
 
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -59,8 +59,8 @@ async fn try_all() -> io::Result<Vec<String>> {
 
     if let Err(error) = tun::open() {
         problems.push(format!(
-            "networks need the TUN device ({error}); run 'modprobe tun', or pass the device to an LXC container ('pct set \
-             ID --dev0 /dev/net/tun' on a Proxmox host)"
+            "networks need the TUN device ({error}); run 'modprobe tun', or pass the device to an LXC container \
+             ('pct set ID --dev0 /dev/net/tun' on a Proxmox host)"
         ));
     }
 

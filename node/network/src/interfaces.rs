@@ -23,24 +23,23 @@ pub fn reconfigure(
     has_default_route: bool,
 ) -> io::Result<()> {
     configure_ipv6(interface, attachment)?;
+
     with_netlink(async |handle| {
         bring_up_attachment(&handle, interface, attachment).await?;
         if has_default_route {
-            set_default_route(&handle, attachment.gateway).await
-        } else {
-            Ok(())
+            set_default_route(&handle, attachment.gateway).await?;
         }
+        Ok(())
     })
 }
 
-/// Enables IPv6 on an interface if its network has it, or else disables it.
+/// Enables IPv6 on an interface if its network has IPv6, and disables it otherwise.
 pub fn configure_ipv6(interface: &str, attachment: &Attachment) -> io::Result<()> {
-    let set = if ipv6_of(attachment).is_some() {
-        enable_ipv6
+    if ipv6_of(attachment).is_some() {
+        enable_ipv6(interface)
     } else {
-        disable_ipv6
-    };
-    set(interface)
+        disable_ipv6(interface)
+    }
 }
 
 /// Points a container's routes at the router and flushes its neighbour cache, after its veth was moved there from a
@@ -51,46 +50,53 @@ pub fn switch_to_router(
     has_default_route: bool,
 ) -> io::Result<()> {
     with_netlink(async |handle| {
-        let Some(index) = link_index(&handle, interface)
+        let index = link_index(&handle, interface)
             .await
-            .map_err(|_| rtnetlink::Error::RequestFailed)?
-        else {
-            return Ok(()); // the container has ended
+            .map_err(|_| rtnetlink::Error::RequestFailed)?;
+        let Some(index) = index else {
+            return Ok(()); // the container has exited
         };
+
         if let Some(ipv6) = ipv6_of(attachment) {
-            // Takes precedence over the engine's route for the same block.
-            handle
-                .route()
-                .add(ipv6_route(ipv6, attachment, index).priority(1).build())
-                .replace()
-                .execute()
-                .await?;
+            // This takes precedence over the engine's route for the same block.
+            let route = ipv6_route(ipv6, attachment, index).priority(1).build();
+            handle.route().add(route).replace().execute().await?;
         }
         if has_default_route {
             set_default_route(&handle, attachment.gateway).await?; // the engine may have chosen another network
         }
-        let neighbours: Vec<NeighbourMessage> =
-            handle.neighbours().get().execute().try_collect().await?;
-        let is_learnt = |state| !matches!(state, NeighbourState::Permanent | NeighbourState::Noarp);
-        for learnt in neighbours
-            .into_iter()
-            .filter(|entry| entry.header.ifindex == index && is_learnt(entry.header.state))
-        {
-            // It may have expired meanwhile.
-            let _ = handle.neighbours().del(learnt).execute().await;
-        }
-        Ok(())
+
+        flush_neighbours(&handle, index).await
     })
 }
 
-/// Runs a function with a netlink handle for this thread's network namespace. It spawns no thread: a temporary Tokio
-/// runtime runs on this one.
+/// Deletes the dynamic entries of an interface from the neighbour cache.
+async fn flush_neighbours(handle: &Handle, interface: u32) -> Result<(), rtnetlink::Error> {
+    let neighbours: Vec<NeighbourMessage> =
+        handle.neighbours().get().execute().try_collect().await?;
+
+    for entry in neighbours {
+        let is_static = matches!(
+            entry.header.state,
+            NeighbourState::Permanent | NeighbourState::Noarp
+        );
+        if entry.header.ifindex == interface && !is_static {
+            // The entry may have expired in the meantime.
+            let _ = handle.neighbours().del(entry).execute().await;
+        }
+    }
+    Ok(())
+}
+
+/// Runs a function with a netlink handle for this thread's network namespace. It uses a temporary Tokio runtime on the
+/// calling thread, and spawns no threads.
 pub fn with_netlink<T>(
     configure: impl AsyncFnOnce(Handle) -> Result<T, rtnetlink::Error>,
 ) -> io::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_io()
         .build()?;
+
     runtime.block_on(async {
         let (connection, handle, _) = rtnetlink::new_connection()?;
         let connection = tokio::spawn(connection);
@@ -100,14 +106,14 @@ pub fn with_netlink<T>(
     })
 }
 
-/// Disables IPv6 on an interface of a network without it. Must be called before the interface is up: by default the
+/// Disables IPv6 on an interface of an IPv4-only network. Must be called before the interface is up: by default the
 /// kernel accepts addresses and a default route from any neighbour that sends router advertisements.
 pub fn disable_ipv6(interface: &str) -> io::Result<()> {
     set_ipv6(interface, &[("disable_ipv6", "1"), ("accept_ra", "0")])
 }
 
-/// Enables IPv6 on an interface, for the addresses that it is given. They can be used at once, because no other
-/// interface has them.
+/// Enables IPv6 on an interface, for statically assigned addresses only. Duplicate address detection is disabled, as no
+/// other interface has these addresses, so they are usable immediately.
 pub fn enable_ipv6(interface: &str) -> io::Result<()> {
     set_ipv6(
         interface,
@@ -137,7 +143,7 @@ fn set_ipv6(interface: &str, settings: &[(&str, &str)]) -> io::Result<()> {
     Ok(())
 }
 
-/// Gives an interface its address, enables it and returns its index.
+/// Assigns an address to an interface, brings it up and returns its index.
 pub async fn bring_up_interface(
     handle: &Handle,
     name: &str,
@@ -149,6 +155,7 @@ pub async fn bring_up_interface(
         return Err(rtnetlink::Error::RequestFailed);
     };
     let index = link.header.index;
+
     handle
         .address()
         .add(index, address.into(), prefix)
@@ -162,7 +169,7 @@ pub async fn bring_up_interface(
     Ok(index)
 }
 
-/// Gives an interface its addresses and routes in one of the cluster's networks, and enables it.
+/// Configures an interface's addresses and routes in one of the cluster's networks, and brings it up.
 pub async fn bring_up_attachment(
     handle: &Handle,
     interface: &str,
@@ -173,16 +180,12 @@ pub async fn bring_up_attachment(
     let Some(ipv6) = ipv6_of(attachment) else {
         return Ok(());
     };
-    handle
-        .address()
-        .add(index, ipv6.ipv6_of(attachment.address).into(), 128)
-        .execute()
-        .await?;
-    handle
-        .route()
-        .add(ipv6_route(ipv6, attachment, index).build())
-        .execute()
-        .await
+
+    let address = ipv6.ipv6_of(attachment.address).into();
+    handle.address().add(index, address, 128).execute().await?;
+
+    let route = ipv6_route(ipv6, attachment, index).build();
+    handle.route().add(route).execute().await
 }
 
 /// Returns the route for the IPv6 part of a container's network.
@@ -192,26 +195,22 @@ fn ipv6_route(
     interface: u32,
 ) -> RouteMessageBuilder<Ipv6Addr> {
     let part = ipv6.map_subnet(attachment.subnet);
-    let route =
-        RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(part.first(), part.prefix());
-    route.gateway(LINK_ADDRESS).output_interface(interface)
+    RouteMessageBuilder::<Ipv6Addr>::new()
+        .destination_prefix(part.first(), part.prefix())
+        .gateway(LINK_ADDRESS)
+        .output_interface(interface)
 }
 
 /// Sets the default route.
 pub async fn set_default_route(handle: &Handle, gateway: Ipv4Addr) -> Result<(), rtnetlink::Error> {
-    handle
-        .route()
-        .add(
-            RouteMessageBuilder::<Ipv4Addr>::new()
-                .gateway(gateway)
-                .build(),
-        )
-        .replace()
-        .execute()
-        .await
+    let route = RouteMessageBuilder::<Ipv4Addr>::new()
+        .gateway(gateway)
+        .build();
+    handle.route().add(route).replace().execute().await
 }
 
 /// Returns the IPv6 block of an attachment's network; `None` if the network or this machine has no IPv6.
 pub fn ipv6_of(attachment: &Attachment) -> Option<Ipv6Subnet> {
-    attachment.ipv6.filter(|_| has_ipv6())
+    let ipv6 = attachment.ipv6?;
+    has_ipv6().then_some(ipv6)
 }

@@ -31,7 +31,7 @@ const NFT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Netlink error code: the interface does not exist.
 pub const ENODEV: i32 = -libc::ENODEV;
 
-/// Netlink error code: the object exists already.
+/// Netlink error code: the object already exists.
 pub const EEXIST: i32 = -libc::EEXIST;
 
 /// Netlink error code: the route does not exist.
@@ -45,12 +45,12 @@ pub fn create_runtime_dir() -> io::Result<()> {
         .create(RUNTIME_DIR)
 }
 
-/// Returns true if the kernel has IPv6, which may be left out of the build or switched off at boot.
+/// Returns true if the kernel has IPv6, which may be compiled out or disabled at boot.
 pub fn has_ipv6() -> bool {
     Path::new("/proc/sys/net/ipv6/conf").exists()
 }
 
-/// Returns the SHA-256 digest of a text as 64 hexadecimal digits. Names of interfaces use part of it, as an identifier
+/// Returns the SHA-256 digest of a string as 64 hexadecimal digits. Interface names use a prefix of it, because an ID
 /// does not fit into their 15 characters.
 pub fn digest(text: &str) -> String {
     hex::encode(Sha256::digest(text))
@@ -64,7 +64,7 @@ pub fn ignore_errno(errno: i32, result: Result<(), rtnetlink::Error>) -> io::Res
     }
 }
 
-/// Converts a netlink error, and keeps its error number.
+/// Converts a netlink error, preserving its error number.
 pub fn os_error(error: rtnetlink::Error) -> io::Error {
     match error {
         rtnetlink::Error::NetlinkError(error) => error.to_io(),
@@ -89,19 +89,19 @@ pub fn route_mtu(to: IpAddr) -> io::Result<u16> {
     };
     let socket = rustix::net::socket_with(family, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?;
     rustix::net::connect(&socket, &SocketAddr::new(to, 0))?;
+
     let mtu = if to.is_ipv4() {
-        sockopt::ip_mtu(&socket)
+        sockopt::ip_mtu(&socket)?
     } else {
-        sockopt::ipv6_mtu(&socket)
-    }?;
+        sockopt::ipv6_mtu(&socket)?
+    };
     Ok(u16::try_from(mtu).unwrap_or(u16::MAX))
 }
 
 /// Returns the index of the interface with this name; `None` if there is none.
 pub async fn link_index(handle: &rtnetlink::Handle, name: &str) -> io::Result<Option<u32>> {
-    Ok(link_by_name(handle, name)
-        .await?
-        .map(|link| link.header.index))
+    let link = link_by_name(handle, name).await?;
+    Ok(link.map(|link| link.header.index))
 }
 
 /// Returns the interface with this name; `None` if there is none.
@@ -115,6 +115,7 @@ pub async fn link_by_name(
         .match_name(name.to_owned())
         .execute()
         .boxed();
+
     match links.try_next().await {
         // The kernel also finds interfaces by their alternative names.
         Ok(link) => Ok(link.filter(|link| name_of_link(link) == Some(name))),
@@ -145,10 +146,8 @@ pub fn veth_peer(link: &LinkMessage) -> Option<u32> {
 
 /// Returns the peer index of the named veth; `None` if there is no such veth.
 pub async fn veth_peer_by_name(handle: &rtnetlink::Handle, name: &str) -> io::Result<Option<u32>> {
-    Ok(link_by_name(handle, name)
-        .await?
-        .as_ref()
-        .and_then(veth_peer))
+    let link = link_by_name(handle, name).await?;
+    Ok(link.as_ref().and_then(veth_peer))
 }
 
 /// Returns the ID (`netnsid`) by which link messages refer to a network namespace; `None` if no link has a peer there.
@@ -159,6 +158,7 @@ pub async fn namespace_id(handle: &rtnetlink::Handle, namespace: &File) -> io::R
         .push(NsidAttribute::Fd(namespace.as_raw_fd().cast_unsigned()));
     let mut request = NetlinkMessage::from(RouteNetlinkMessage::GetNsId(message));
     request.header.flags = NLM_F_REQUEST;
+
     let response = handle
         .clone()
         .request(request)
@@ -166,31 +166,33 @@ pub async fn namespace_id(handle: &rtnetlink::Handle, namespace: &File) -> io::R
         .next()
         .await;
     match response.map(|response| response.payload) {
-        Some(NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewNsId(response))) => Ok(response
-            .attributes
-            .into_iter()
-            .find_map(|attribute| match attribute {
-                NsidAttribute::Id(id) => Some(id).filter(|id| *id >= 0),
-                _ => None,
-            })),
+        Some(NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewNsId(response))) => {
+            Ok(assigned_id(&response))
+        }
         Some(NetlinkPayload::Error(error)) => Err(error.to_io()),
         _ => Err(io::ErrorKind::InvalidData.into()),
     }
 }
 
-/// Removes the interface with this name, if there is one.
-pub async fn delete_link(handle: &rtnetlink::Handle, name: &str) -> io::Result<()> {
-    ignore_errno(
-        ENODEV,
-        handle
-            .link()
-            .del_with_message(LinkUnspec::new_with_name(name).build())
-            .execute()
-            .await,
-    )
+/// Returns the namespace ID in a response. The kernel reports a negative one if it has assigned none.
+fn assigned_id(response: &NsidMessage) -> Option<i32> {
+    response
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            NsidAttribute::Id(id) if *id >= 0 => Some(*id),
+            _ => None,
+        })
 }
 
-/// Runs `nft` commands, all of them or none, and returns the output. Listed rules end with `# handle` and their number.
+/// Removes the interface with this name, if there is one.
+pub async fn delete_link(handle: &rtnetlink::Handle, name: &str) -> io::Result<()> {
+    let link = LinkUnspec::new_with_name(name).build();
+    let deleted = handle.link().del_with_message(link).execute().await;
+    ignore_errno(ENODEV, deleted)
+}
+
+/// Runs `nft` commands as one transaction and returns the output. Each listed rule ends with `# handle` and its number.
 pub async fn nft(commands: &str) -> io::Result<String> {
     run_nft(Command::new("nft"), commands).await
 }
@@ -199,6 +201,7 @@ pub async fn nft(commands: &str) -> io::Result<String> {
 pub async fn nft_in_namespace(namespace: &File, commands: &str) -> io::Result<String> {
     let namespace = namespace.try_clone()?;
     let mut command = Command::new("nft");
+
     // SAFETY: the function runs between fork and exec, where it makes one system call and allocates nothing.
     unsafe {
         command.pre_exec(move || {
@@ -208,6 +211,7 @@ pub async fn nft_in_namespace(namespace: &File, commands: &str) -> io::Result<St
             )?)
         });
     }
+
     run_nft(command, commands).await
 }
 
@@ -225,6 +229,7 @@ async fn run_nft(mut command: Command, commands: &str) -> io::Result<String> {
                 format!("failed to run nft: {error}; install nftables"),
             )
         })?;
+
     let run = async {
         if let Some(mut stdin) = child.stdin.take() {
             stdin.write_all(commands.as_bytes()).await?;
@@ -234,11 +239,10 @@ async fn run_nft(mut command: Command, commands: &str) -> io::Result<String> {
     let output = timeout(NFT_TIMEOUT, run)
         .await
         .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
-    if output.status.success() {
-        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+
+    if !output.status.success() {
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        return Err(io::Error::other(format!("nft: {}", stderr.trim())));
     }
-    Err(io::Error::other(format!(
-        "nft: {}",
-        String::from_utf8_lossy(&output.stderr).trim()
-    )))
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

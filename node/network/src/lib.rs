@@ -1,5 +1,4 @@
-//! Container networking on Linux: the overlay router and its tunnels, DNS, interfaces and nftables rules. Also a fair
-//! semaphore, which the daemon's servers use to limit each client.
+//! Container networking on Linux: the overlay router and its tunnels, DNS, interfaces and nftables rules.
 
 pub mod host_check;
 pub mod interfaces;

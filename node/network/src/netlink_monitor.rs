@@ -14,24 +14,24 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::time::{Instant, sleep_until};
 
-/// Bit of the group that gets all changes of nftables. Source: `linux/netfilter/nfnetlink.h`, `NFNLGRP_NFTABLES`.
+/// Multicast group bit for all nftables changes. Source: `linux/netfilter/nfnetlink.h`, `NFNLGRP_NFTABLES`.
 const NFTABLES: u32 = 1 << 6;
 
-/// Bits of the groups that get changes of IPv4's routes, routing rules and settings. Source: `linux/rtnetlink.h`,
+/// Multicast group bits for changes of IPv4 routes, routing rules and settings. Source: `linux/rtnetlink.h`,
 /// `RTNLGRP_IPV4_ROUTE`, `RTNLGRP_IPV4_RULE` and `RTNLGRP_IPV4_NETCONF`.
 const ROUTING: u32 = 1 << 6 | 1 << 7 | 1 << 23;
 
-/// Bits of the groups that get changes of interfaces and their addresses. Source: `linux/rtnetlink.h`, `RTNLGRP_LINK`,
+/// Multicast group bits for changes of interfaces and their addresses. Source: `linux/rtnetlink.h`, `RTNLGRP_LINK`,
 /// `RTNLGRP_IPV4_IFADDR` and `RTNLGRP_IPV6_IFADDR`.
 const INTERFACES: u32 = 1 | 1 << 4 | 1 << 8;
 
-/// Debounce delay. Programs make many changes in a row, and some never stop.
+/// Debounce delay. Other processes make changes in bursts, and some never stop.
 const DEBOUNCE: Duration = Duration::from_millis(200);
 
 /// Size of the receive buffer in bytes. Messages are not parsed, so truncation is harmless.
 const MESSAGE_BYTES: usize = 64;
 
-/// A watch on the network namespace in which it was opened.
+/// Watches the network namespace in which it was opened.
 pub struct NetlinkMonitor {
     /// `None` if subscribing to the notifications failed.
     socket: Option<AsyncFd<OwnedFd>>,
@@ -40,12 +40,12 @@ pub struct NetlinkMonitor {
 }
 
 impl NetlinkMonitor {
-    /// Watches the packet rules.
+    /// Watches the nftables rules.
     pub fn nftables() -> Self {
         Self::open(Some(NETFILTER), NFTABLES)
     }
 
-    /// Watches the routes, the routing rules and the setting for forwarding.
+    /// Watches the routes, the routing rules and the forwarding setting.
     pub fn routes() -> Self {
         Self::open(None, ROUTING)
     }
@@ -56,17 +56,15 @@ impl NetlinkMonitor {
     }
 
     fn open(protocol: Option<Protocol>, groups: u32) -> Self {
-        let open = || {
-            let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-            let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, protocol)?;
-            bind(&socket, &SocketAddrNetlink::new(0, groups))?;
-            // SAFETY: the descriptor is owned, so it stays open and the same for as long as it is registered.
-            unsafe { AsyncFd::register_with_interest(socket, Interest::READABLE) }
-                .map_err(io::Error::from)
-        };
-        let late = |error: &io::Error| tracing::warn!(%error, "failed to subscribe to netlink notifications; network changes are noticed only every 30 s");
+        let socket = subscribe(protocol, groups).inspect_err(|error| {
+            tracing::warn!(
+                %error,
+                "failed to subscribe to netlink notifications; network changes are noticed only every 30 s"
+            );
+        });
+
         Self {
-            socket: open().inspect_err(late).ok(),
+            socket: socket.ok(),
             due: None,
         }
     }
@@ -79,9 +77,12 @@ impl NetlinkMonitor {
         let Ok(mut ready) = socket.readable().await else {
             return std::future::pending().await;
         };
-        sleep_until(*self.due.get_or_insert_with(|| Instant::now() + DEBOUNCE)).await;
+
+        let due = *self.due.get_or_insert_with(|| Instant::now() + DEBOUNCE);
+        sleep_until(due).await;
         self.due = None;
-        // The kernel returns `NOBUFS` once after it has dropped messages.
+
+        // Drain the socket. The kernel returns `NOBUFS` once after it has dropped messages.
         let mut message = [0; MESSAGE_BYTES];
         while matches!(
             recv(socket, &mut message, RecvFlags::empty()),
@@ -89,4 +90,14 @@ impl NetlinkMonitor {
         ) {}
         ready.clear_ready();
     }
+}
+
+/// Opens a netlink socket that receives the notifications of some multicast groups.
+fn subscribe(protocol: Option<Protocol>, groups: u32) -> io::Result<AsyncFd<OwnedFd>> {
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, protocol)?;
+    bind(&socket, &SocketAddrNetlink::new(0, groups))?;
+
+    // SAFETY: the descriptor is owned, so it stays open and the same for as long as it is registered.
+    unsafe { AsyncFd::register_with_interest(socket, Interest::READABLE) }.map_err(io::Error::from)
 }

@@ -1,4 +1,4 @@
-//! A UDP socket, of a published port or of the DNS server, that replies from the address to which the client sent.
+//! A UDP socket, for a published port or the DNS server, that replies from the address that the client sent to.
 //!
 //! If a socket listens on all addresses, the routing table chooses the source of a reply, and a client that sent to
 //! another of the node's addresses would drop the reply. So the kernel is asked for the destination of each datagram
@@ -16,7 +16,7 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
-/// A UDP socket that replies from the address to which the client sent.
+/// A UDP socket that replies from the address that the client sent to.
 pub struct PortSocket {
     inner: UdpSocket,
     /// True if the socket is bound to all addresses, so that replies need an explicit source.
@@ -35,22 +35,25 @@ pub struct Received {
 impl PortSocket {
     /// Opens a socket on one address, or on all if the address is unspecified.
     pub fn open(address: SocketAddr) -> io::Result<Self> {
-        let (family, is_wildcard) = match address {
-            SocketAddr::V4(_) => (AddressFamily::INET, address.ip().is_unspecified()),
-            SocketAddr::V6(_) => (AddressFamily::INET6, address.ip().is_unspecified()),
+        let is_wildcard = address.ip().is_unspecified();
+        let family = match address {
+            SocketAddr::V4(_) => AddressFamily::INET,
+            SocketAddr::V6(_) => AddressFamily::INET6,
         };
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let socket = rustix::net::socket_with(family, SocketType::DGRAM, flags, None)?;
+
         if is_wildcard {
             match address {
                 SocketAddr::V4(_) => setsockopt(&socket, sockopt::Ipv4PacketInfo, &true)?,
                 SocketAddr::V6(_) => {
-                    // One socket serves both families, whatever `net.ipv6.bindv6only` says.
+                    // One socket serves both families, regardless of `net.ipv6.bindv6only`.
                     rustix::net::sockopt::set_ipv6_v6only(&socket, false)?;
                     setsockopt(&socket, sockopt::Ipv6RecvPacketInfo, &true)?;
                 }
             }
         }
+
         rustix::net::bind(&socket, &address)?;
         Ok(Self {
             inner: UdpSocket::from_std(socket.into())?,
@@ -69,14 +72,15 @@ impl PortSocket {
     /// Waits for a datagram.
     pub async fn receive(&self, buffer: &mut [u8]) -> io::Result<Received> {
         let descriptor = self.inner.as_raw_fd();
-        let received = self
+        let mut received = self
             .inner
             .async_io(Interest::READABLE, || receive(descriptor, buffer))
             .await?;
-        Ok(Received {
-            local: received.local.filter(|_| self.is_wildcard),
-            ..received
-        })
+
+        if !self.is_wildcard {
+            received.local = None;
+        }
+        Ok(received)
     }
 
     /// Sends a datagram to a client, from `local` if that is given. Never blocks.
@@ -86,12 +90,8 @@ impl PortSocket {
         client: SocketAddr,
         local: Option<IpAddr>,
     ) -> io::Result<()> {
-        let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL;
-        let descriptor = self.inner.as_raw_fd();
-        let payload = [IoSlice::new(datagram)];
-        let client = SockaddrStorage::from(client);
         match local {
-            None => sendmsg(descriptor, &payload, &[], flags, Some(&client)),
+            None => self.send_message(datagram, client, &[]),
             Some(IpAddr::V4(local)) => {
                 let source = libc::in_addr {
                     s_addr: u32::from_ne_bytes(local.octets()),
@@ -102,13 +102,7 @@ impl PortSocket {
                     ipi_spec_dst: source,
                     ipi_addr: any,
                 };
-                sendmsg(
-                    descriptor,
-                    &payload,
-                    &[ControlMessage::Ipv4PacketInfo(&info)],
-                    flags,
-                    Some(&client),
-                )
+                self.send_message(datagram, client, &[ControlMessage::Ipv4PacketInfo(&info)])
             }
             Some(IpAddr::V6(local)) => {
                 let source = libc::in6_addr {
@@ -118,15 +112,23 @@ impl PortSocket {
                     ipi6_addr: source,
                     ipi6_ifindex: 0,
                 };
-                sendmsg(
-                    descriptor,
-                    &payload,
-                    &[ControlMessage::Ipv6PacketInfo(&info)],
-                    flags,
-                    Some(&client),
-                )
+                self.send_message(datagram, client, &[ControlMessage::Ipv6PacketInfo(&info)])
             }
-        }?;
+        }
+    }
+
+    fn send_message(
+        &self,
+        datagram: &[u8],
+        client: SocketAddr,
+        control: &[ControlMessage<'_>],
+    ) -> io::Result<()> {
+        let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL;
+        let descriptor = self.inner.as_raw_fd();
+        let payload = [IoSlice::new(datagram)];
+        let client = SockaddrStorage::from(client);
+
+        sendmsg(descriptor, &payload, control, flags, Some(&client))?;
         Ok(())
     }
 }
@@ -140,18 +142,21 @@ fn receive(descriptor: RawFd, buffer: &mut [u8]) -> io::Result<Received> {
         Some(&mut control),
         MsgFlags::MSG_DONTWAIT,
     )?;
+
     let mut local = None;
     for control in message.cmsgs()? {
-        local = match control {
-            ControlMessageOwned::Ipv4PacketInfo(info) => Some(IpAddr::V4(Ipv4Addr::from(
-                info.ipi_spec_dst.s_addr.to_ne_bytes(),
-            ))),
-            ControlMessageOwned::Ipv6PacketInfo(info) => {
-                Some(IpAddr::V6(Ipv6Addr::from(info.ipi6_addr.s6_addr)))
+        match control {
+            ControlMessageOwned::Ipv4PacketInfo(info) => {
+                let octets = info.ipi_spec_dst.s_addr.to_ne_bytes();
+                local = Some(IpAddr::V4(Ipv4Addr::from(octets)));
             }
-            _ => local, // The enum is foreign; no other control message was enabled.
-        };
+            ControlMessageOwned::Ipv6PacketInfo(info) => {
+                local = Some(IpAddr::V6(Ipv6Addr::from(info.ipi6_addr.s6_addr)));
+            }
+            _ => {} // no other control message is enabled
+        }
     }
+
     let client = message
         .address
         .as_ref()
@@ -165,14 +170,11 @@ fn receive(descriptor: RawFd, buffer: &mut [u8]) -> io::Result<Received> {
 }
 
 fn address_of(address: &SockaddrStorage) -> Option<SocketAddr> {
-    let v4 = address
-        .as_sockaddr_in()
-        .map(|address| SocketAddr::V4((*address).into()));
-    v4.or_else(|| {
-        address
-            .as_sockaddr_in6()
-            .map(|address| SocketAddr::V6((*address).into()))
-    })
+    if let Some(v4) = address.as_sockaddr_in() {
+        return Some(SocketAddr::V4((*v4).into()));
+    }
+    let v6 = address.as_sockaddr_in6()?;
+    Some(SocketAddr::V6((*v6).into()))
 }
 
 #[cfg(test)]

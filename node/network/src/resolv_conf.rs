@@ -12,25 +12,25 @@ use rustix::net::netdevice::name_to_index;
 use rustix::net::{AddressFamily, SocketType, socket};
 use shoal_protocol::spec::container::Dns;
 
-/// The file by which programs on this machine resolve names.
+/// The host's resolver configuration.
 const HOST_PATH: &str = "/etc/resolv.conf";
 
 /// The file in which systemd-resolved lists its upstream servers.
 const SYSTEMD_PATH: &str = "/run/systemd/resolve/resolv.conf";
 
-/// Address of systemd-resolved, which containers do not reach.
+/// Address of systemd-resolved's stub resolver, which containers cannot reach.
 const SYSTEMD_STUB: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 53);
 
-/// Maximum size of a file in bytes. What follows is not read.
+/// Maximum size of a file in bytes. Anything beyond it is not read.
 const SIZE_MAX: u64 = 1 << 20;
 
-/// The option that says how many dots a name needs to be looked up as it is before the search domains are tried.
+/// The option that sets how many dots a name needs to be looked up as is, before the search domains are tried.
 const NDOTS: &str = "ndots:";
 
 /// An option that changes nothing, as it has the default value. Source: resolv.conf(5).
 const NO_OPTION: &str = "attempts:2";
 
-/// The content of a resolv.conf file without comments and without lines that mean nothing.
+/// The content of a resolv.conf file, without comments and lines that have no effect.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ResolvConf {
     pub servers: Vec<NameServer>,
@@ -45,12 +45,12 @@ pub struct ResolvConf {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NameServer {
     pub address: IpAddr,
-    /// Name or number of the interface on which a link-local IPv6 address is; empty for other addresses.
+    /// Name or index of the interface of a link-local IPv6 address; empty for other addresses.
     zone: String,
 }
 
 impl ResolvConf {
-    /// Returns the settings of this machine. Without a file there are none.
+    /// Returns the host's settings, which are empty if it has no file.
     pub fn from_host() -> Self {
         Self::read(Path::new(HOST_PATH))
     }
@@ -59,31 +59,33 @@ impl ResolvConf {
     /// its upstream servers.
     pub fn from_host_upstream() -> Self {
         let own = Self::from_host();
-        match &own.servers[..] {
-            [only] if only.address == SYSTEMD_STUB => Some(Self::read(Path::new(SYSTEMD_PATH))),
-            _ => None,
+        let uses_stub = matches!(&own.servers[..], [only] if only.address == SYSTEMD_STUB);
+        if !uses_stub {
+            return own;
         }
-        .filter(|real| !real.servers.is_empty())
-        .unwrap_or(own)
+
+        let upstream = Self::read(Path::new(SYSTEMD_PATH));
+        if upstream.servers.is_empty() {
+            own
+        } else {
+            upstream
+        }
     }
 
-    /// Reads a file. One that cannot be read counts as empty, as for every program that resolves names.
+    /// Reads a file. An unreadable file is treated as empty, as other resolvers do.
     pub fn read(path: &Path) -> Self {
         let mut bytes = Vec::new();
-        if let Err(error) =
-            File::open(path).and_then(|file| file.take(SIZE_MAX).read_to_end(&mut bytes))
-        {
+        let read = File::open(path).and_then(|file| file.take(SIZE_MAX).read_to_end(&mut bytes));
+        if let Err(error) = read {
             tracing::debug!(path = %path.display(), %error, "found no DNS settings of this machine");
         }
+
         if bytes.len() as u64 == SIZE_MAX {
-            // A truncated address could parse as a different one.
-            bytes.truncate(
-                bytes
-                    .iter()
-                    .rposition(|byte| *byte == b'\n')
-                    .unwrap_or_default(),
-            );
+            // Drop the incomplete last line: a truncated address could parse as a different one.
+            let last_newline = bytes.iter().rposition(|byte| *byte == b'\n');
+            bytes.truncate(last_newline.unwrap_or_default());
         }
+
         Self::parse(&String::from_utf8_lossy(&bytes))
     }
 
@@ -94,11 +96,12 @@ impl ResolvConf {
             let Some(keyword) = words.next() else {
                 continue;
             };
+
             let values: Vec<String> = words.map(str::to_owned).collect();
             match (keyword, &values[..]) {
                 ("nameserver" | "domain" | "search" | "options", []) => {}
                 ("nameserver", [server, ..]) => conf.servers.extend(server.parse()),
-                // The last one counts.
+                // The last such line wins.
                 ("domain" | "search", _) => conf.search = values,
                 ("options", _) => conf.options.extend(values),
                 _ => conf.other.push(line.to_owned()),
@@ -116,6 +119,7 @@ impl ResolvConf {
                 .filter_map(|server| server.parse().ok())
                 .collect();
         }
+
         if !own.search.is_empty() {
             // A single dot means that there are no search domains.
             self.search = own
@@ -125,6 +129,7 @@ impl ResolvConf {
                 .cloned()
                 .collect();
         }
+
         if !own.options.is_empty() {
             self.options.clone_from(&own.options);
         }
@@ -139,7 +144,7 @@ impl ResolvConf {
             .find_map(|option| option.strip_prefix(NDOTS)?.parse().ok())
     }
 
-    /// Removes the option `ndots`. Returns true if it was there, with whatever value.
+    /// Removes the option `ndots`. Returns true if it was present, with any value.
     fn remove_ndots(&mut self) -> bool {
         let before = self.options.len();
         self.options
@@ -173,11 +178,12 @@ impl ResolvConf {
     ) -> Dns {
         let mut all = self.with_overrides(own);
         let mut dns = own.clone();
+
         if all.ndots().is_some_and(|dots| dots > 0) {
             all.prefer_services(networks);
             dns.search = all.search;
         } else if all.remove_ndots() {
-            // An empty list would mean the machine's options.
+            // An empty list would select the host's options.
             dns.options = if all.options.is_empty() {
                 vec![NO_OPTION.to_owned()]
             } else {
@@ -198,7 +204,10 @@ impl fmt::Display for ResolvConf {
                 writeln!(f, "{keyword} {}", values.join(" "))?;
             }
         }
-        self.other.iter().try_for_each(|line| writeln!(f, "{line}"))
+        for line in &self.other {
+            writeln!(f, "{line}")?;
+        }
+        Ok(())
     }
 }
 

@@ -1,8 +1,8 @@
 //! Talks to the service manager: reports the daemon's state, and passes listening sockets from one daemon to the next
-//! through its file descriptor store. Clients then wait in the kernel during a restart, instead of being refused.
+//! through its file descriptor store. During a restart, clients then queue in the kernel instead of being refused.
 //!
-//! The store has the sockets only from an orderly shutdown to the next start, so it never holds a port that the daemon
-//! has closed. Source: sd_notify(3), sd_listen_fds(3).
+//! The store holds the sockets only between a clean shutdown and the next start, so it never keeps a port open that the
+//! daemon has closed. Source: sd_notify(3), sd_listen_fds(3).
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
@@ -24,17 +24,17 @@ use tracing::{debug, warn};
 const NOTIFY_SOCKET: &str = "NOTIFY_SOCKET";
 const FIRST_DESCRIPTOR: RawFd = 3;
 
-/// Time after which a notification fails if the service manager does not read it.
+/// Timeout for a notification that the service manager does not read.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Time after which inherited sockets are closed if nothing has asked for them.
+/// Time after which unclaimed inherited sockets are closed.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The sockets of the last daemon and those of this one, by name. Like its descriptors, they belong to the process.
+/// The sockets of the previous daemon and of this one, by name. They are global because descriptors are process-wide.
 static INHERITED: Mutex<BTreeMap<String, OwnedFd>> = Mutex::new(BTreeMap::new());
 static OPEN: Mutex<BTreeMap<String, Weak<OwnedFd>>> = Mutex::new(BTreeMap::new());
 
-/// Marks a socket as one for the next daemon. It has to be dropped with the socket, which it keeps open.
+/// Registers a socket for handover to the next daemon. It keeps the socket open, so it must be dropped with the socket.
 #[derive(Debug)]
 pub struct Kept {
     _duplicate: Option<Arc<OwnedFd>>,
@@ -45,7 +45,7 @@ pub fn notify(state: &str) -> io::Result<()> {
     send(state, &[])
 }
 
-/// Takes the sockets that the service manager has passed, and hides them from child processes.
+/// Takes ownership of the sockets that the service manager has passed, and hides them from child processes.
 ///
 /// # Safety
 ///
@@ -79,7 +79,7 @@ fn adopt(name: &str, socket: OwnedFd) -> io::Result<()> {
     notify(&format!("FDSTOREREMOVE=1\nFDNAME={name}"))
 }
 
-/// Returns the last daemon's socket for an address in this thread's network namespace, or else the one from `open`.
+/// Returns the previous daemon's socket for an address in this thread's network namespace, or else calls `open`.
 pub fn inherit_or_open<S: AsFd + From<OwnedFd>>(
     protocol: &str,
     address: SocketAddr,
@@ -106,15 +106,14 @@ pub fn inherit_or_open<S: AsFd + From<OwnedFd>>(
     let mut all = OPEN.lock();
     all.retain(|_, socket| socket.strong_count() > 0);
     all.insert(name, Arc::downgrade(&duplicate));
-    Ok((
-        socket,
-        Kept {
-            _duplicate: Some(duplicate),
-        },
-    ))
+
+    let kept = Kept {
+        _duplicate: Some(duplicate),
+    };
+    Ok((socket, kept))
 }
 
-/// Closes, after a while, the inherited sockets of ports and containers that are gone.
+/// Waits for a while, then closes the inherited sockets of ports and containers that no longer exist.
 pub async fn close_unclaimed() {
     tokio::time::sleep(CLAIM_TIMEOUT).await;
     for name in std::mem::take(&mut *INHERITED.lock()).into_keys() {
@@ -122,7 +121,7 @@ pub async fn close_unclaimed() {
     }
 }
 
-/// Passes all open sockets to the service manager. It closes them unless it starts the daemon again.
+/// Passes all open sockets to the service manager, which closes them unless it restarts the daemon.
 pub fn store_sockets() -> io::Result<()> {
     let all = OPEN.lock().clone();
     for (name, socket) in all {
@@ -142,6 +141,7 @@ fn send(state: &str, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
         Some(name) => unix::SocketAddr::from_abstract_name(name)?,
         None => unix::SocketAddr::from_pathname(&path)?,
     };
+
     let socket = UnixDatagram::unbound()?;
     socket.set_write_timeout(Some(SEND_TIMEOUT))?;
     socket.connect_addr(&address)?;

@@ -214,8 +214,10 @@ impl DockerDriver {
 
         let engine_version = self.engine.trim_start_matches("docker ");
         if plan.is_isolated && create::breaks_internal_dns(engine_version) {
-            let reason = "resolves no names for tasks that are only in internal networks: update it to 26.1.3 or later";
-            return Err(DriverError::Refused(format!("{} {reason}", self.engine)));
+            return Err(DriverError::Refused(format!(
+                "{} cannot resolve names for tasks that are only in internal networks; upgrade it to 26.1.3 or later",
+                self.engine
+            )));
         }
         Ok(())
     }

@@ -434,7 +434,7 @@ pub trait Driver: Send + Sync + 'static {
     async fn processes(&self, task: TaskId, ps_args: &str) -> Result<Processes, DriverError> {
         let engine = self.engine();
         Err(DriverError::Refused(format!(
-            "failed to list the processes of {task} by ps {ps_args}: use {engine} directly"
+            "failed to list the processes of {task} with ps {ps_args}; use {engine} directly"
         )))
     }
 

@@ -48,7 +48,7 @@ impl DockerDriver {
                 Ok(_) => return Ok(()),
                 Err(error) => {
                     // Starting the container will report a missing executable.
-                    tracing::debug!(%task, place, %error, "failed to check whether a program exists");
+                    tracing::debug!(%task, place, %error, "failed to check whether an executable exists");
                     return Ok(());
                 }
             }

@@ -67,8 +67,8 @@ impl DockerDriver {
         if is_old && has_start_interval {
             let (major, minor) = START_INTERVAL_SINCE;
             return Err(DriverError::Refused(format!(
-                "can't set healthcheck.start_interval: it needs Docker Engine 25 (API {major}.{minor}), here is {} \
-                 (API {version})",
+                "can't set healthcheck.start_interval: it needs Docker Engine 25 (API {major}.{minor}), but this node \
+                 has {} (API {version})",
                 self.engine
             )));
         }

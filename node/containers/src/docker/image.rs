@@ -184,7 +184,7 @@ async fn find_defect(
 
     if !manifests.is_empty() && !manifests.iter().any(|manifest| manifest.available) {
         return Ok(Some(format!(
-            "the archive lacks layers of {reference} that this node does not have"
+            "some layers of {reference} are neither in the archive nor on this node"
         )));
     }
     Ok(None)

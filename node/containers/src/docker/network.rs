@@ -324,8 +324,8 @@ impl DockerDriver {
 
         match other {
             Some(other) => DriverError::Refused(format!(
-                "failed to create a bridge for the network {name}: {}; the engine's network {other} has addresses of \
-                 {}: remove it with 'docker network rm {other}'",
+                "failed to create a bridge for the network {name}: {}; the engine's network {other} overlaps {}; \
+                 remove it with 'docker network rm {other}'",
                 message(error),
                 attachment.subnet
             )),

@@ -143,7 +143,7 @@ fn is_writer(container: &ContainerSummary, volumes: &BTreeSet<String>) -> bool {
 fn find_cgroup(id: &str) -> Result<String, DriverError> {
     cgroup::find_by_name(id).ok_or_else(|| {
         DriverError::Refused(format!(
-            "container {id} has just ended, or shoald does not see the cgroups of the engine"
+            "container {id} has just exited, or shoald cannot see the engine's cgroups"
         ))
     })
 }
@@ -242,8 +242,8 @@ pub(super) async fn check_options(
         if !has_same_options {
             let name = &mount.source;
             return Err(DriverError::Refused(format!(
-                "volume {name} exists with other options; give the new one another name, or remove it with \
-                 'shoal volume rm {name}'"
+                "volume {name} already exists with different options; give the new volume another name, or run \
+                 'shoal volume rm {name}' to remove the existing one"
             )));
         }
     }

@@ -257,7 +257,9 @@ impl TaskFiles {
             return Ok(());
         }
         let sent = self.sent.as_ref().ok_or_else(|| {
-            DriverError::Refused("this node has no place for the files of mounts".to_owned())
+            DriverError::Refused(
+                "this node has no storage for the files that are sent for mounts".to_owned(),
+            )
         })?;
 
         let _permit = self.fetches.acquire().await;

@@ -76,7 +76,7 @@ impl SentFiles {
             };
             let Some((name, archive)) = archives.get_key_value(name) else {
                 return Err(DriverError::Invalid(format!(
-                    "the service lacks the secrets with the files for {}; deploy its stack again",
+                    "the secrets that hold the files for {} are missing from the service; redeploy its stack",
                     mount.target
                 )));
             };

@@ -160,7 +160,7 @@ impl Directory {
         }
 
         Err(io::Error::other(format!(
-            "there are {SET_ASIDE_MAX} files {name}{SET_ASIDE_SUFFIX}.*; remove some"
+            "there are already {SET_ASIDE_MAX} files named {name}{SET_ASIDE_SUFFIX}.*; remove some of them"
         )))
     }
 

@@ -115,12 +115,12 @@ fn list(archive: &[u8]) -> io::Result<Listing> {
             EntryType::Symlink if path != ROOT && listing.contains_key(ROOT) => Entry::Link {
                 target: item.link_name_bytes().unwrap_or_default().into_owned(),
             },
-            _ => return Err(invalid(format!("{path} is of a type that is never sent"))),
+            _ => return Err(invalid(format!("{path} has an unsupported file type"))),
         };
 
         if listing.len() > ENTRIES_MAX || listing.insert(path, entry).is_some() {
             return Err(invalid(format!(
-                "it has a path twice, or more than {ENTRIES_MAX} entries"
+                "it has a duplicate path or more than {ENTRIES_MAX} entries"
             )));
         }
     }
@@ -321,7 +321,7 @@ fn path_of(item: &tar::Entry<'_, impl Read>) -> io::Result<String> {
     let path = path.map_err(|_| invalid("a path is not UTF-8".to_owned()))?;
     let path = path.trim_end_matches('/');
     if !is_inside(path) {
-        return Err(invalid(format!("{path} is not a path within it")));
+        return Err(invalid(format!("{path} is not a path inside the archive")));
     }
     Ok(path.to_owned())
 }

@@ -25,7 +25,7 @@ pub fn find_problems() -> Vec<String> {
         Ok(Err(error)) => vec![format!(
             "failed to create a network namespace ({error}); run shoald as root"
         )],
-        Err(_) => vec!["failed to try a container's network: the thread panicked".to_owned()],
+        Err(_) => vec!["failed to test container networking: the thread panicked".to_owned()],
     }
 }
 

@@ -249,7 +249,7 @@ impl Overlay {
     ) -> io::Result<Container> {
         self.wait_for_plan(
             |plan| has_addresses(plan, task, &attachments),
-            "the container has no address there any more",
+            "the container no longer has an address in the network",
         )
         .await?;
         Container::new(pid, attachments)
@@ -374,7 +374,7 @@ fn without_unsupported_ipv6(mut plan: Plan) -> Plan {
         static WARNED: Once = Once::new();
         WARNED.call_once(|| {
             tracing::warn!(
-                "this machine's kernel has no IPv6: containers here get only IPv4 addresses in networks with both"
+                "this machine's kernel has no IPv6, so its containers get only IPv4 addresses in dual-stack networks"
             )
         });
 

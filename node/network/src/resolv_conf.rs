@@ -77,7 +77,7 @@ impl ResolvConf {
         let mut bytes = Vec::new();
         let read = File::open(path).and_then(|file| file.take(SIZE_MAX).read_to_end(&mut bytes));
         if let Err(error) = read {
-            tracing::debug!(path = %path.display(), %error, "found no DNS settings of this machine");
+            tracing::debug!(path = %path.display(), %error, "failed to read this machine's DNS settings");
         }
 
         if bytes.len() as u64 == SIZE_MAX {

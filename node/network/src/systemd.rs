@@ -66,7 +66,7 @@ pub unsafe fn inherit_sockets() {
         // SAFETY: the service manager has opened the descriptor for this process.
         let socket = unsafe { OwnedFd::from_raw_fd(descriptor) };
         if let Err(error) = adopt(name, socket) {
-            warn!(name, %error, "failed to take over a socket of the last daemon");
+            warn!(name, %error, "failed to take over a socket of the previous daemon");
         }
     }
 }
@@ -117,7 +117,7 @@ pub fn inherit_or_open<S: AsFd + From<OwnedFd>>(
 pub async fn close_unclaimed() {
     tokio::time::sleep(CLAIM_TIMEOUT).await;
     for name in std::mem::take(&mut *INHERITED.lock()).into_keys() {
-        debug!(name, "closing a socket of the last daemon");
+        debug!(name, "closing an unclaimed socket of the previous daemon");
     }
 }
 

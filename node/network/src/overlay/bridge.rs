@@ -115,9 +115,7 @@ impl HostNamespace {
             return Ok(());
         }
 
-        tracing::warn!(
-            "another program has removed the packet rules for bridges; setting them again"
-        );
+        tracing::warn!("another process removed the nftables rules for bridges; restoring them");
         self.run_nft(self.rules.clone()).await.map(drop)
     }
 
@@ -132,7 +130,7 @@ impl HostNamespace {
         let controller = link_index(&self.handle, bridge).await?;
         let controller = controller.ok_or_else(|| {
             io::Error::other(format!(
-                "{bridge} is not on this machine: does the engine run elsewhere?"
+                "bridge {bridge} is not on this machine; check whether the engine runs on another host"
             ))
         })?;
 

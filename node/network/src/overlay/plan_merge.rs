@@ -38,8 +38,8 @@ impl PlanParts {
             let subnet = local.subnet;
             let other = &self.shadowed_by(local)?.name;
             Some(format!(
-                "containers in this node's network {name} ({subnet}) are cut off, as the cluster's network {other} has \
-                 the same addresses: create one of them with another --subnet, and restart the containers"
+                "containers in this node's network {name} ({subnet}) are cut off because it overlaps the cluster's \
+                 network {other}; recreate one of them with another --subnet, and restart the containers"
             ))
         })
     }

@@ -310,7 +310,7 @@ async fn update_rules(diff: &str) -> bool {
     if let Err(error) = nft(diff).await {
         tracing::warn!(
             %error,
-            "failed to update packet rules, perhaps because another program changed them; setting all of them again"
+            "failed to update nftables rules, perhaps because another process changed them; replacing all of them"
         );
         return false;
     }

@@ -248,7 +248,7 @@ impl Worker {
                     Wakeup::Paths => open.paths.flush(&mut open.router, &open.tunnel, false).await,
                     Wakeup::Rules => {
                         if let Err(error) = open.host.restore_rules(self.node).await {
-                            tracing::warn!(%error, "failed to restore the packet rules for bridges");
+                            tracing::warn!(%error, "failed to restore the nftables rules for bridges");
                         }
                     }
                 },
@@ -537,7 +537,7 @@ impl Worker {
             };
 
             if let Err(error) = host.close(self.node).await {
-                tracing::debug!(%error, "found no packet rules for bridges to remove");
+                tracing::debug!(%error, "found no nftables rules for bridges to remove");
             }
         }
 

@@ -102,7 +102,7 @@ impl Router {
 }
 
 fn warn_not_connected(task: TaskId, attachment: &Attachment, error: &io::Error) {
-    tracing::warn!(%task, network = attachment.name, %error, "failed to connect a container with the router directly");
+    tracing::warn!(%task, network = attachment.name, %error, "failed to connect a container directly to the router");
 }
 
 /// Returns the name of an interface in the calling thread's namespace.

@@ -1,4 +1,4 @@
-//! What counts as one client in the quotas of published ports, HTTP routes and the API.
+//! Defines what counts as one client in the quotas of published ports, HTTP routes and the API.
 
 use std::net::{IpAddr, Ipv6Addr};
 

@@ -1,5 +1,7 @@
 //! The policy by which published ports and HTTP routes choose a backend (power of two choices), and eject one that
-//! fails. Backends are weighed by load, latency and distance. It has no state: a port counts connections under a lock, and the proxy counts requests in atomics.
+//! fails. Backends are weighted by load, latency and distance.
+//!
+//! The policy keeps no state: a port counts connections under a lock, and the proxy counts requests in atomics.
 
 #![forbid(unsafe_code)]
 
@@ -13,7 +15,7 @@ pub use self::rollout::{Role, Rollout, Scrutiny};
 mod client;
 mod rollout;
 
-/// Time after which an attempt to connect counts as failed. It continues while the next backend is tried.
+/// Time after which a connection attempt counts as failed. The attempt continues while the next backend is tried.
 pub const HEDGE_DELAY: Duration = Duration::from_millis(250);
 
 /// Time for which a backend is ejected after its first failure; each further failure doubles it.
@@ -22,7 +24,7 @@ pub const EJECTION_MIN: Duration = Duration::from_secs(1);
 /// Upper bound on the time for which a backend is ejected.
 pub const EJECTION_MAX: Duration = Duration::from_secs(10);
 
-/// The chance that a local backend wins against a remote one with the same load. If it always won, an idle service
+/// The probability that a local backend wins against a remote one with the same load. If it always won, an idle service
 /// with two replicas would use only one.
 const LOCAL_PREFERENCE: f64 = 0.75;
 
@@ -51,22 +53,23 @@ impl Tier {
     }
 }
 
-/// What the choice knows of a backend.
+/// The properties by which a backend is chosen.
 #[derive(Debug, Clone, Copy)]
 pub struct Candidate {
     pub tier: Tier,
     /// Its open connections, or its requests in flight.
     pub load: u32,
     pub is_local: bool,
-    /// The round trip to its node; zero if that is not known.
+    /// The round-trip time to its node; zero if unknown.
     pub distance: Duration,
-    /// The time that its responses take at present. `None` if that says nothing, so that only the load counts.
+    /// Its current response time. `None` if there is no meaningful estimate, in which case only the load counts.
     pub latency: Option<Duration>,
 }
 
-/// Draws two different backends of the best tier, and returns the better. So one that hangs, and has the highest load,
-/// gets nothing. A distant one is returned only if it would save time over a nearer one. `describe` returns `None` for a
-/// backend that must not be chosen.
+/// Draws two different backends of the best tier, and returns the better one.
+///
+/// A backend that hangs has the highest load, and so receives nothing. A distant backend is returned only if it would
+/// save time over a nearer one. `describe` returns `None` for a backend that must not be chosen.
 pub fn choose<'a, T>(
     backends: &'a [T],
     describe: impl Fn(&T) -> Option<Candidate>,
@@ -91,12 +94,12 @@ pub fn choose<'a, T>(
     usable.retain(|(_, candidate)| candidate.tier == best);
     let (backend, candidate) = winner.or_else(|| better_of_two(&usable, rng))?;
 
-    let nearest = usable.iter().map(|(_, it)| it.distance).min()?;
+    let nearest = usable.iter().map(|(_, other)| other.distance).min()?;
     if candidate.distance <= nearest + NEGLIGIBLE {
         return Some(backend);
     }
 
-    usable.retain(|(_, it)| it.distance <= nearest + NEGLIGIBLE);
+    usable.retain(|(_, other)| other.distance <= nearest + NEGLIGIBLE);
     let (near_backend, near) = better_of_two(&usable, rng)?;
     if is_worth_the_distance(&candidate, &near) {
         Some(backend)
@@ -107,8 +110,8 @@ pub fn choose<'a, T>(
 
 /// Returns true if a request would wait longer in the queue of `near` than it takes to reach `far`.
 ///
-/// The latency of `far` is no guide, as it has had few requests or none. So this assumes that both are equally fast, and
-/// that the latency of `near` is proportional to its load.
+/// The latency of `far` is unreliable, as it has had few requests or none. This therefore assumes that both are equally
+/// fast, and that the latency of `near` is proportional to its load.
 fn is_worth_the_distance(far: &Candidate, near: &Candidate) -> bool {
     let Some(latency) = near.latency else {
         return true;
@@ -119,14 +122,14 @@ fn is_worth_the_distance(far: &Candidate, near: &Candidate) -> bool {
     saved > far.distance.saturating_sub(near.distance)
 }
 
-/// Returns the length of an ejection that follows so many others without a success between them.
+/// Returns the duration of an ejection that follows `earlier` ejections without a success in between.
 pub fn ejection_time(earlier: u32) -> Duration {
     EJECTION_MIN
         .saturating_mul(2u32.saturating_pow(earlier))
         .min(EJECTION_MAX)
 }
 
-/// Draws without replacement, unless there is only one item.
+/// Draws two items without replacement. Returns the same item twice if there is only one.
 fn draw_two<'a, T>(items: &'a [T], rng: &mut impl Rng) -> Option<[&'a T; 2]> {
     if items.len() < 2 {
         return items.first().map(|only| [only; 2]);
@@ -145,7 +148,7 @@ fn better_of_two<T: Copy>(
     Some(better(pair, rng))
 }
 
-/// Compares the products of latency and load, as linkerd does.
+/// Returns the backend with the lower product of latency and load, as linkerd does.
 fn better<T>([first, second]: [(T, Candidate); 2], rng: &mut impl Rng) -> (T, Candidate) {
     let (a, b) = (&first.1, &second.1);
     let order = match (a.latency, b.latency) {
@@ -153,12 +156,12 @@ fn better<T>([first, second]: [(T, Candidate); 2], rng: &mut impl Rng) -> (T, Ca
         _ => a.load.cmp(&b.load),
     };
 
-    let takes_first = if order.is_eq() && a.is_local != b.is_local {
+    let first_wins = if order.is_eq() && a.is_local != b.is_local {
         a.is_local == rng.random_bool(LOCAL_PREFERENCE)
     } else {
         order.is_le()
     };
-    if takes_first { first } else { second }
+    if first_wins { first } else { second }
 }
 
 fn cost(latency: Duration, load: u32) -> Duration {

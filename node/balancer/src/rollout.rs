@@ -1,6 +1,6 @@
-//! The part that a backend of an HTTP route plays while its service is updated.
+//! The role of an HTTP route's backend while its service is updated.
 
-/// What the proxy has to know of a backend during an update. The default is that of a service without one.
+/// What the proxy needs to know about a backend during an update. The default means that no update is in progress.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Rollout {
     /// Backends with the same number run the same version.
@@ -9,26 +9,26 @@ pub struct Rollout {
     pub scrutiny: Scrutiny,
 }
 
-/// The requests that a backend gets.
+/// Which requests a backend receives.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Role {
     /// Its share of all requests.
     #[default]
     Serving,
-    /// Those that its successor fails.
+    /// The requests that its successor fails.
     Reserve,
-    /// None from visitors, as it has not responded well.
+    /// None from visitors, because it has not responded successfully.
     Held,
 }
 
 /// How a proxy judges a backend.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Scrutiny {
-    /// Not at all. Such backends are what the others are compared with.
+    /// Not at all. These backends are the baseline for the others.
     #[default]
     None,
     /// By its responses to visitors.
     Watched,
-    /// By those, and by requests of the proxy's own.
+    /// By its responses to visitors and to the proxy's own probes.
     Probed,
 }

@@ -12,14 +12,14 @@ use serde::de::DeserializeOwned;
 /// Number of reads that must fail with a disk error before a file counts as corrupt.
 const READ_ATTEMPTS_MAX: usize = 3;
 
-/// Returns true for an error of [`read_json`] that is about the file, and not about the state of the daemon, such as a
-/// lack of descriptors.
+/// Returns true if an error from [`read_json`] concerns the file itself, as opposed to the state of the daemon (such as
+/// a lack of file descriptors).
 pub fn is_corrupt(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::InvalidData
 }
 
 /// Returns true if a file counts as corrupt only because the disk fails to read it. The whole file system may have
-/// failed, and the file be intact after a repair.
+/// failed, and the file may be intact after a repair.
 pub fn is_disk_failure(error: &io::Error) -> bool {
     error
         .get_ref()
@@ -39,33 +39,38 @@ impl std::error::Error for DiskFailure {}
 
 /// Reads a JSON file; `None` if it does not exist. See [`is_corrupt`] for its errors.
 pub fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
-    let describe = |error: &dyn Display| format!("{}: {error}", path.display());
-    let is_disk_error = |error: &io::Error| {
-        matches!(
-            error.raw_os_error(),
-            Some(libc::EIO | libc::EUCLEAN | libc::EBADMSG)
-        )
-    };
-    let mut read = fs::read(path);
+    let mut result = fs::read(path);
     for _ in 1..READ_ATTEMPTS_MAX {
-        if read.as_ref().is_err_and(is_disk_error) {
-            read = fs::read(path);
+        if result.as_ref().is_err_and(is_disk_error) {
+            result = fs::read(path);
         }
     }
-    match read {
+
+    match result {
         Ok(bytes) => serde_json::from_slice(&bytes)
             .map(Some)
-            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, describe(&error))),
+            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, describe(path, &error))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) if is_disk_error(&error) => Err(io::Error::new(
             io::ErrorKind::InvalidData,
-            DiskFailure(describe(&error)),
+            DiskFailure(describe(path, &error)),
         )),
         Err(error) => Err(error),
     }
 }
 
-/// Replaces a JSON file atomically. This survives a crash of the process. A power loss may undo it.
+fn is_disk_error(error: &io::Error) -> bool {
+    matches!(
+        error.raw_os_error(),
+        Some(libc::EIO | libc::EUCLEAN | libc::EBADMSG)
+    )
+}
+
+fn describe(path: &Path, error: &dyn Display) -> String {
+    format!("{}: {error}", path.display())
+}
+
+/// Replaces a JSON file atomically. The change survives a process crash, but a power loss may undo it.
 pub fn write_json<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
     let partial = path.with_extension("partial");
     let mut file = File::create(&partial)?;
@@ -73,7 +78,7 @@ pub fn write_json<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
     fs::rename(partial, path)
 }
 
-/// Replaces a JSON file atomically, so that not even a power loss undoes it.
+/// Replaces a JSON file atomically and durably: the change survives a power loss.
 pub fn write_json_durably<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
     let partial = path.with_extension("partial");
     let mut file = File::create(&partial)?;
@@ -83,11 +88,12 @@ pub fn write_json_durably<T: Serialize>(path: &Path, value: &T) -> io::Result<()
     sync_parent(path)
 }
 
-/// Like [`write_json_durably`], but keeps the replaced file and overwrites it the next time. From the second call on it
-/// needs no new block, so it works on a full disk. The file has to exist.
+/// Like [`write_json_durably`], but keeps the replaced file and overwrites it the next time. After the first call it
+/// allocates no new block, so it works on a full disk. The file must exist.
 pub fn swap_json_durably<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
     let spare = path.with_extension("spare");
     let json = serde_json::to_vec(value)?;
+
     let mut file = File::options()
         .write(true)
         .create(true)
@@ -105,8 +111,10 @@ pub fn swap_json_durably<T: Serialize>(path: &Path, value: &T) -> io::Result<()>
 }
 
 fn sync_parent(path: &Path) -> io::Result<()> {
-    path.parent()
-        .map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+    match path.parent() {
+        Some(directory) => File::open(directory)?.sync_all(),
+        None => Ok(()),
+    }
 }
 
 #[cfg(test)]

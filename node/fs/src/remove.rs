@@ -1,9 +1,9 @@
 //! Safely removes directory trees with untrusted content, such as the files of containers.
 //!
-//! A container can nest directories to any depth. So this neither recurses nor keeps more than a few directories open:
-//! deeper ones are moved to the top of the tree first. Every call names one entry of an open directory, and never `..`.
-//! So no symbolic link is followed, no mount is entered and nothing outside of the tree is removed, even if another
-//! process moves directories at the same time.
+//! A container can nest directories to any depth, so this module neither recurses nor keeps more than a few directories
+//! open: deeper ones are first moved to the top of the tree. Every system call names one entry of an open directory,
+//! and never `..`. As a result, no symbolic link is followed, no mount is entered and nothing outside the tree is
+//! removed, even if another process moves directories concurrently.
 
 use std::ffi::{CStr, CString};
 use std::io;
@@ -28,6 +28,7 @@ pub fn remove_tree(path: &Path) -> io::Result<()> {
             "the path does not name an entry of a directory",
         ));
     };
+
     let parent = if parent.as_os_str().is_empty() {
         Path::new(".")
     } else {
@@ -42,17 +43,19 @@ pub fn remove_tree(path: &Path) -> io::Result<()> {
         Err(Errno::NOENT) => return Ok(()),
         other => other?,
     };
-    Ok(Remover {
+
+    let remover = Remover {
         parent,
         levels: Vec::new(),
         moved: 0,
         failure: None,
-    }
-    .remove(CString::new(name.as_bytes())?)?)
+    };
+    let name = CString::new(name.as_bytes())?;
+    Ok(remover.remove(name)?)
 }
 
-/// Removes files that are no longer needed. Returns true if they are gone. A failure is logged, and left for a later
-/// attempt.
+/// Removes files that are no longer needed. Returns true if they are gone. A failure is logged, and the files are left
+/// for a later attempt.
 pub fn discard(path: &Path) -> bool {
     let result = remove_tree(path);
     if let Err(error) = &result {
@@ -66,7 +69,7 @@ struct Remover {
     parent: OwnedFd,
     /// The directories that are being emptied, from the top of the tree down.
     levels: Vec<Level>,
-    /// Number of directories that were moved to the top. They are named after it there.
+    /// Number of directories that were moved to the top. This counter also supplies their new names.
     moved: u64,
     /// The first error, which usually causes the later ones.
     failure: Option<Errno>,
@@ -82,6 +85,7 @@ struct Level {
 impl Remover {
     fn remove(mut self, name: CString) -> rustix::io::Result<()> {
         self.remove_entry(&name)?;
+
         while let Some(level) = self.levels.last_mut() {
             let result = match level.entries.next() {
                 Some(Ok(entry)) if matches!(entry.file_name().to_bytes(), b"." | b"..") => Ok(()),
@@ -93,7 +97,11 @@ impl Remover {
                 self.failure.get_or_insert(error);
             }
         }
-        self.failure.map_or(Ok(()), Err)
+
+        match self.failure {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 
     /// Removes an entry of the innermost directory. If the entry is a directory, opens it or moves it to the top of the
@@ -103,6 +111,7 @@ impl Remover {
             Some(level) => level.entries.fd()?,
             None => self.parent.as_fd(),
         };
+
         match unlinkat(directory, name, AtFlags::empty()) {
             Err(Errno::ISDIR) => {}
             Err(Errno::NOENT) => return Ok(()),
@@ -112,6 +121,7 @@ impl Remover {
                 return Ok(());
             }
         }
+
         if self.levels.len() < OPEN_MAX {
             let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
             let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
@@ -123,11 +133,12 @@ impl Remover {
             });
             return Ok(());
         }
+
         let top = self.levels[0].entries.fd()?;
         loop {
             self.moved += 1;
             match renameat(directory, name, top, self.moved.to_string()) {
-                // The top has an entry of this name already.
+                // The top directory already has an entry with this name.
                 Err(Errno::EXIST | Errno::NOTEMPTY | Errno::NOTDIR) => {}
                 Err(error) => return Err(error),
                 Ok(()) => break,
@@ -138,7 +149,7 @@ impl Remover {
         Ok(())
     }
 
-    /// Removes the innermost directory, all of whose entries were read.
+    /// Removes the innermost directory, after all of its entries have been read.
     fn remove_innermost(&mut self) -> rustix::io::Result<()> {
         let Some(mut level) = self.levels.pop() else {
             return Ok(());
@@ -147,6 +158,7 @@ impl Remover {
             Some(above) => above.entries.fd()?,
             None => self.parent.as_fd(),
         };
+
         match unlinkat(directory, &level.name, AtFlags::REMOVEDIR) {
             Err(Errno::NOENT) => Ok(()),
             // Entries that were moved here or created meanwhile may not have been read yet.

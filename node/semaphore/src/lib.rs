@@ -69,12 +69,10 @@ impl<S: Source> FairSemaphore<S> {
 
     /// Acquires `amount` permits without waiting, or none at all.
     pub fn try_acquire_many(&self, source: S, amount: usize) -> Option<Permit<S>> {
-        let fits = self.state().quota.try_acquire(&source, amount);
-        fits.then(|| Permit {
-            semaphore: self.clone(),
-            source,
-            amount,
-        })
+        if !self.state().quota.try_acquire(&source, amount) {
+            return None;
+        }
+        Some(self.permit(source, amount))
     }
 
     /// Waits for a permit. Waiters are served in order, but one whose source is at its limit does not block the others.
@@ -82,16 +80,14 @@ impl<S: Source> FairSemaphore<S> {
         let granted = {
             let mut state = self.state();
             if state.quota.try_acquire(&source, 1) {
-                return Permit {
-                    semaphore: self.clone(),
-                    source,
-                    amount: 1,
-                };
+                return self.permit(source, 1);
             }
+
             let (reply, granted) = oneshot::channel();
             state.waiters.push_back(Waiter { source, reply });
             granted
         };
+
         granted
             .await
             .expect("a waiting caller is removed only with an answer")
@@ -112,10 +108,11 @@ impl<S: Source> FairSemaphore<S> {
         loop {
             let mut state = self.state();
             let State { quota, waiters } = &mut *state;
-            waiters.retain(|one| !one.reply.is_closed());
+            waiters.retain(|waiter| !waiter.reply.is_closed());
+
             let Some(next) = waiters
                 .iter()
-                .position(|one| quota.try_acquire(&one.source, 1))
+                .position(|waiter| quota.try_acquire(&waiter.source, 1))
             else {
                 return;
             };
@@ -123,12 +120,18 @@ impl<S: Source> FairSemaphore<S> {
                 return;
             };
             drop(state);
+
             // If the waiter was just cancelled, the permit is dropped here and goes to the next one.
-            let _ = reply.send(Permit {
-                semaphore: self.clone(),
-                source,
-                amount: 1,
-            });
+            let _ = reply.send(self.permit(source, 1));
+        }
+    }
+
+    /// Wraps an amount that was already acquired from the quota.
+    fn permit(&self, source: S, amount: usize) -> Permit<S> {
+        Permit {
+            semaphore: self.clone(),
+            source,
+            amount,
         }
     }
 

@@ -1,4 +1,4 @@
-//! Headers with credentials. Pure.
+//! Builds headers that carry credentials. Does no I/O.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -11,7 +11,7 @@ pub fn basic_header(credentials: &[u8]) -> HeaderValue {
     sensitive_header(&text).unwrap_or_else(|| HeaderValue::from_static("Basic Og=="))
 }
 
-/// Returns a header value that debug output hides; `None` if the text is malformed.
+/// Returns a header value that is hidden from debug output; `None` if the text is malformed.
 pub fn sensitive_header(text: &str) -> Option<HeaderValue> {
     let mut value = HeaderValue::from_str(text).ok()?;
     value.set_sensitive(true);

@@ -1,7 +1,7 @@
 //! An HTTP client for single small requests to servers other than registries, such as webhooks.
 //!
 //! It connects as the registry client does: with the system's certificate authorities, and for HTTPS through
-//! `HTTPS_PROXY`. It follows no redirect. A URL may hold a token, so errors never quote it.
+//! `HTTPS_PROXY`. It does not follow redirects. A URL may contain a token, so errors never quote it.
 
 use std::io;
 use std::sync::Arc;
@@ -21,25 +21,26 @@ use crate::endpoint::{Endpoint, split};
 use crate::proxy::{Proxies, split_login};
 use crate::tls;
 
-/// Upper bound on the bytes of a response's body; a larger one is an error.
+/// Maximum size of a response body in bytes; a larger one is an error.
 const BODY_BYTES_MAX: usize = 1 << 20;
 
-/// Sends each request over a connection of its own. Cheap to clone.
+/// Sends each request over a new connection. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct HttpClient {
-    /// The error is kept for HTTPS, since plain HTTP works on a machine that trusts no authority.
+    /// An error is deferred to the first HTTPS request, since plain HTTP works on a machine that trusts no CA.
     tls: Result<Arc<ClientConfig>, String>,
     proxies: Arc<Proxies>,
 }
 
 impl HttpClient {
-    /// Creates a client that also trusts the certificates in `extra_roots_pem`. Blocks while it reads the system's.
+    /// Creates a client that also trusts the certificates in `extra_roots_pem`. Blocks while it reads the system roots.
     pub fn new(extra_roots_pem: Option<&str>) -> io::Result<Self> {
         let roots = CertificateDer::pem_slice_iter(extra_roots_pem.unwrap_or_default().as_bytes());
         let roots = roots.collect::<Result<Vec<_>, _>>();
         let roots = roots.map_err(|error| {
             io::Error::other(format!("failed to read a root certificate: {error}"))
         })?;
+
         let tls = tls::verified_config(roots).map_err(|error| error.to_string());
         Ok(Self {
             tls,
@@ -54,14 +55,13 @@ impl HttpClient {
         request: Request<Bytes>,
         time_limit: Duration,
     ) -> io::Result<Response<Bytes>> {
-        tokio::time::timeout(time_limit, self.exchange(request, time_limit))
-            .await
-            .unwrap_or_else(|_| {
-                Err(io::Error::new(
-                    io::ErrorKind::TimedOut,
-                    format!("no answer within {time_limit:?}"),
-                ))
-            })
+        match tokio::time::timeout(time_limit, self.exchange(request, time_limit)).await {
+            Ok(result) => result,
+            Err(_) => Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                format!("no answer within {time_limit:?}"),
+            )),
+        }
     }
 
     async fn exchange(
@@ -70,14 +70,18 @@ impl HttpClient {
         time_limit: Duration,
     ) -> io::Result<Response<Bytes>> {
         let url = request.uri().clone();
-        let (authorization, address) =
-            split_login(url.authority().map_or("", |authority| authority.as_str()));
+        let authority = url.authority().map_or("", |authority| authority.as_str());
+        let (authorization, address) = split_login(authority);
         let stream = self.connect(url.scheme_str(), address, time_limit).await?;
-        let query = url
-            .query()
-            .map_or_else(String::new, |query| format!("?{query}"));
+
+        // The request target has only the path and the query. The rest of the URL moves into headers.
+        let query = match url.query() {
+            Some(query) => format!("?{query}"),
+            None => String::new(),
+        };
         *request.uri_mut() =
             Uri::try_from(format!("{}{query}", url.path())).map_err(io::Error::other)?;
+
         let headers = request.headers_mut();
         headers.insert(
             HOST,
@@ -89,7 +93,10 @@ impl HttpClient {
                 "shoal/",
                 env!("CARGO_PKG_VERSION")
             )));
-        headers.extend(authorization.map(|value| (AUTHORIZATION, value)));
+        if let Some(authorization) = authorization {
+            headers.append(AUTHORIZATION, authorization);
+        }
+
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
             .map_err(io::Error::other)?;
@@ -106,10 +113,11 @@ impl HttpClient {
             Ok::<_, io::Error>(Response::from_parts(parts, body.to_bytes()))
         };
         let drive = async move {
-            // A failure of the connection shows in the response.
+            // A connection error surfaces through the response.
             let _ = connection.await;
             std::future::pending().await
         };
+
         tokio::select! {
             response = read => response,
             never = drive => never,
@@ -128,8 +136,9 @@ impl HttpClient {
             port,
             is_insecure: false,
         };
+
         match scheme {
-            // Otherwise a port that is out of range would stand for the default.
+            // Without this check, an out-of-range port would fall back to the default port.
             Some("https" | "http") if endpoint.authority() != address => Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
                 "the port of the URL is not valid",
@@ -137,18 +146,19 @@ impl HttpClient {
             Some("https") => {
                 let tls = self.tls.clone().map_err(io::Error::other)?;
                 let proxy = self.proxies.get(&endpoint)?.cloned();
-                Connector {
+                let connector = Connector {
                     endpoint,
                     tls,
                     proxy,
                     registry: address.to_owned(),
-                }
-                .connect_tls(time_limit)
-                .await
+                };
+                connector.connect_tls(time_limit).await
             }
-            Some("http") => Ok(Box::new(
-                connect_tcp(&endpoint.host, endpoint.port(false), None, time_limit).await?,
-            )),
+            Some("http") => {
+                let port = endpoint.port(false);
+                let stream = connect_tcp(&endpoint.host, port, None, time_limit).await?;
+                Ok(Box::new(stream))
+            }
             _ => Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
                 "the URL begins with neither https:// nor http://",

@@ -31,7 +31,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const HAPPY_EYEBALLS_DELAY: Duration = Duration::from_millis(250);
 /// Idle time before the first TCP keepalive probe, and the interval between probes.
 const KEEPALIVE: Duration = Duration::from_secs(15);
-/// Number of unanswered probes that close the connection.
+/// Number of unanswered probes after which the connection is closed.
 const KEEPALIVE_PROBES_MAX: u32 = 4;
 
 /// A connection with or without TLS.
@@ -39,7 +39,7 @@ pub trait Stream: Any + AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: Any + AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 impl Connection for Box<dyn Stream> {
-    /// Gives each response the scheme of its connection, which for an insecure endpoint is not known beforehand.
+    /// Tags each response with the scheme of its connection, which is not known in advance for an insecure endpoint.
     fn connected(&self) -> Connected {
         let is_plain = (&**self as &dyn Any).is::<TcpStream>();
         Connected::new().extra(if is_plain {
@@ -84,14 +84,14 @@ impl Connector {
                 .await
                 .map_err(|error| tls::explain(error, &self.registry));
         }
+
         let tls_error = match self.connect_tls(CONNECT_TIMEOUT / 2).await {
             Ok(stream) => return Ok(stream),
             Err(error) => error,
         };
-        match self
-            .connect_tcp(self.endpoint.port(false), CONNECT_TIMEOUT / 2)
-            .await
-        {
+
+        let plain_port = self.endpoint.port(false);
+        match self.connect_tcp(plain_port, CONNECT_TIMEOUT / 2).await {
             Ok(stream) => Ok(Box::new(stream)),
             Err(error) => Err(io::Error::new(
                 error.kind(),
@@ -106,6 +106,7 @@ impl Connector {
             .clone()
             .try_into()
             .map_err(|_| io::Error::other(format!("'{host}' is not a valid host name")))?;
+
         let handshake = async {
             let stream = self
                 .connect_tcp(self.endpoint.port(true), time_limit)
@@ -137,10 +138,12 @@ pub(crate) async fn connect_tcp(
     tcp.set_keepalive(Some(KEEPALIVE));
     tcp.set_keepalive_interval(Some(KEEPALIVE));
     tcp.set_keepalive_retries(Some(KEEPALIVE_PROBES_MAX));
+
     let target = uri(host, port)?;
     let Some(proxy) = proxy else {
         return timeout(time_limit, dial(tcp, target)).await?;
     };
+
     let mut tunnel = Tunnel::new(uri(&proxy.host, proxy.port)?, tcp);
     if let Some(authorization) = &proxy.authorization {
         tunnel = tunnel.with_auth(authorization.clone());
@@ -176,7 +179,7 @@ fn uri(host: &str, port: u16) -> io::Result<Uri> {
     text.parse().map_err(io::Error::other)
 }
 
-/// Recovers the I/O error that hyper-util has wrapped. Its kind decides on retries, and only its text names the cause.
+/// Recovers the I/O error that hyper-util has wrapped. Retries depend on its kind, and only its text names the cause.
 pub fn io_error(error: &(dyn Error + 'static)) -> io::Error {
     let mut causes = std::iter::successors(Some(error), |error| (*error).source());
     match causes.find_map(|cause| cause.downcast_ref::<io::Error>()) {

@@ -1,4 +1,4 @@
-//! The address of a registry, whether its certificate is verified, and where it may redirect requests. Pure.
+//! The address of a registry, whether its certificate is verified, and where it may redirect requests. Does no I/O.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -11,18 +11,18 @@ use shoal_protocol::image::Reference;
 const HTTPS_PORT: u16 = 443;
 const HTTP_PORT: u16 = 80;
 
-/// A registry whose identity is not verified, as `HOST` or `HOST:PORT` in the way that references name it. Source:
-/// Docker, `dockerd --insecure-registry`.
+/// A registry whose identity is not verified, as `HOST` or `HOST:PORT`, spelled as in image references. Source: Docker,
+/// `dockerd --insecure-registry`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InsecureRegistry(String);
 
-/// Why a text does not name a registry.
+/// The reason why a string is not a valid registry name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InsecureRegistryError {
     /// The text has a scheme, a path or a prefix length.
     #[error("'{0}' is not HOST[:PORT]: leave out the scheme; ranges are not supported")]
     UrlOrRange(String),
-    /// No reference of an image can begin with the text.
+    /// The text cannot be the start of an image reference.
     #[error("'{0}' is not HOST[:PORT]")]
     Malformed(String),
 }
@@ -34,21 +34,23 @@ impl FromStr for InsecureRegistry {
         if text.contains("://") || text.contains('/') {
             return Err(InsecureRegistryError::UrlOrRange(text.to_owned()));
         }
-        // Accept everything that can precede an image's path.
-        let is_host = |host: &str| {
-            Reference::parse(&format!("{host}/x")).is_some_and(|name| name.registry() == host)
-        };
+
         let with_port = if text.contains(':') {
             text.to_owned()
         } else {
             format!("{text}:{HTTPS_PORT}")
         };
-        if is_host(&with_port) || is_host(text) {
+        if is_registry_host(&with_port) || is_registry_host(text) {
             Ok(Self(text.to_ascii_lowercase()))
         } else {
             Err(InsecureRegistryError::Malformed(text.to_owned()))
         }
     }
+}
+
+/// Returns true if `host` can precede the path in an image reference.
+fn is_registry_host(host: &str) -> bool {
+    Reference::parse(&format!("{host}/x")).is_some_and(|name| name.registry() == host)
 }
 
 /// A host that requests are sent to.
@@ -58,28 +60,28 @@ pub struct Endpoint {
     pub host: String,
     /// `None` means the default port of the scheme, which is not known before a connection succeeds.
     pub port: Option<u16>,
-    /// True if the host may have any certificate, or speak no TLS at all.
+    /// True if the host may present any certificate, or not use TLS at all.
     pub is_insecure: bool,
 }
 
-/// Why an address that a host has sent is not followed. In the messages, "it" is that host.
+/// The reason why a redirect is not followed. In the messages, "it" is the host that sent the redirect.
 #[derive(Debug, thiserror::Error)]
 pub enum RedirectError {
-    /// The location is no URI.
+    /// The location is not a URI.
     #[error("it redirects to '{location}', which is not a valid address")]
     Malformed {
         /// The location as the host sent it.
         location: String,
-        /// What is wrong with it.
+        /// The parse error.
         source: InvalidUri,
     },
     /// The URI has no host.
     #[error("{0} names no host")]
     NoHost(Uri),
-    /// The URI has a user before its host.
+    /// The URI has user information before its host.
     #[error("it leads to {0}, which names a user")]
     HasUser(Uri),
-    /// A secure endpoint leads to plain HTTP.
+    /// A secure endpoint redirects to plain HTTP.
     #[error("it leads to {0}, which is not encrypted")]
     NotEncrypted(Uri),
     /// The URI has another scheme, or none.
@@ -103,7 +105,7 @@ impl Endpoint {
         }
     }
 
-    /// Returns the endpoint of a URI that this one has sent. A secure endpoint must not lead to an insecure one.
+    /// Returns the endpoint of a URI that this endpoint sent. A secure endpoint must not redirect to an insecure one.
     pub fn for_uri(&self, uri: &Uri) -> Result<Self, RedirectError> {
         let authority = uri
             .authority()
@@ -111,8 +113,9 @@ impl Endpoint {
         if authority.as_str().contains('@') {
             return Err(RedirectError::HasUser(uri.clone()));
         }
+
         let (host, port) = split(authority.as_str());
-        // A host may spell out the port that its name leaves out.
+        // The URI may spell out the default port, which this endpoint omits.
         let default_port = if uri.scheme_str() == Some("http") {
             HTTP_PORT
         } else {
@@ -121,6 +124,7 @@ impl Endpoint {
         let is_self = host == self.host
             && self.port.is_none()
             && port.is_none_or(|port| port == default_port);
+
         match uri.scheme_str() {
             Some("https") if is_self => Ok(self.clone()),
             Some("http") if is_self && self.is_insecure => Ok(self.clone()),
@@ -142,7 +146,7 @@ impl Endpoint {
         }
     }
 
-    /// Returns the host and the path that a redirect of this host leads to.
+    /// Resolves a redirect from this host to an endpoint and a path.
     pub fn resolve(&self, location: &str) -> Result<(Self, String), RedirectError> {
         let uri: Uri = location
             .parse()
@@ -154,13 +158,14 @@ impl Endpoint {
             .path_and_query()
             .map_or("/", |path| path.as_str())
             .to_owned();
+
         if uri.scheme().is_none() && location.starts_with('/') && !location.starts_with("//") {
             return Ok((self.clone(), path));
         }
         Ok((self.for_uri(&uri)?, path))
     }
 
-    /// Returns true if both are the same host, port and level of trust.
+    /// Returns true if both have the same host, port and level of trust.
     pub fn is_same_origin(&self, other: &Self) -> bool {
         self.host.eq_ignore_ascii_case(&other.host)
             && self.port == other.port
@@ -199,11 +204,10 @@ pub(crate) fn split(authority: &str) -> (String, Option<u16>) {
         .strip_prefix('[')
         .and_then(|rest| rest.split_once(']'))
     {
-        return (
-            address.to_owned(),
-            rest.strip_prefix(':').and_then(|port| port.parse().ok()),
-        );
+        let port = rest.strip_prefix(':').and_then(|port| port.parse().ok());
+        return (address.to_owned(), port);
     }
+
     match authority.rsplit_once(':') {
         Some((host, port)) => (host.to_owned(), port.parse().ok()),
         None => (authority.to_owned(), None),

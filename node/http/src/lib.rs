@@ -1,5 +1,5 @@
 //! The daemon's outgoing HTTP: [`HttpClient`] for webhooks and ACME, and the connections that it shares with the
-//! registry client. This package knows addresses, proxies and certificates, but no API of a server.
+//! registry client. This package handles addresses, proxies and certificates, but knows no server's API.
 
 pub use self::client::HttpClient;
 

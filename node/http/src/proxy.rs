@@ -13,13 +13,13 @@ use percent_encoding::percent_decode_str;
 use crate::auth::basic_header;
 use crate::endpoint::{Endpoint, split};
 
-/// Port of a proxy that is named without one.
+/// Default port of a proxy.
 const PORT: u16 = 80;
 
 /// The proxy for registries with TLS, and the hosts that are reached without it.
 #[derive(Debug, Default)]
 pub struct Proxies {
-    proxy: Option<Result<Proxy, String>>,
+    proxy: Option<Result<Proxy, ParseError>>,
     /// Hosts, domains and networks, separated by commas.
     no_proxy: String,
 }
@@ -33,6 +33,15 @@ pub struct Proxy {
     pub authorization: Option<HeaderValue>,
 }
 
+/// The reason why `HTTPS_PROXY` is unusable. The messages omit its value, which may contain a password.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+enum ParseError {
+    #[error("HTTPS_PROXY is not a valid address")]
+    Malformed,
+    #[error("HTTPS_PROXY has an unsupported scheme; use a proxy with http://")]
+    UnsupportedScheme,
+}
+
 impl fmt::Debug for Proxy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.host, self.port)
@@ -40,30 +49,30 @@ impl fmt::Debug for Proxy {
 }
 
 impl Proxies {
-    /// Reads the variables `HTTPS_PROXY` and `NO_PROXY`, or those of the same names in lowercase.
+    /// Reads the variables `HTTPS_PROXY` and `NO_PROXY`, or their lowercase forms.
     pub fn from_environment() -> Self {
         Self::read(|name| std::env::var(name).ok())
     }
 
     pub fn read(variable: impl Fn(&str) -> Option<String>) -> Self {
-        let either = |name: &str| {
-            let set = |name: &str| variable(name).filter(|value| !value.trim().is_empty());
-            set(name).or_else(|| set(&name.to_ascii_lowercase()))
-        };
         Self {
-            proxy: either("HTTPS_PROXY").map(|text| parse(text.trim())),
-            no_proxy: either("NO_PROXY").unwrap_or_default(),
+            proxy: lookup(&variable, "HTTPS_PROXY").map(|text| parse(text.trim())),
+            no_proxy: lookup(&variable, "NO_PROXY").unwrap_or_default(),
         }
     }
 
-    /// Returns the proxy for a host; `None` if the host is reached without one.
+    /// Returns the proxy for a host; `None` if the host is reached directly.
     pub fn get(&self, endpoint: &Endpoint) -> io::Result<Option<&Proxy>> {
-        match &self.proxy {
-            Some(proxy) if !self.bypasses(&endpoint.host, endpoint.port(true)) => proxy
-                .as_ref()
-                .map(Some)
-                .map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason.clone())),
-            _ => Ok(None),
+        let Some(proxy) = &self.proxy else {
+            return Ok(None);
+        };
+        if self.bypasses(&endpoint.host, endpoint.port(true)) {
+            return Ok(None);
+        }
+
+        match proxy {
+            Ok(proxy) => Ok(Some(proxy)),
+            Err(error) => Err(io::Error::new(io::ErrorKind::InvalidData, *error)),
         }
     }
 
@@ -72,32 +81,48 @@ impl Proxies {
         if host.eq_ignore_ascii_case("localhost") || ip.is_some_and(|ip| ip.is_loopback()) {
             return true;
         }
+
         let host = host.to_ascii_lowercase();
         self.no_proxy
             .split(',')
             .map(|entry| entry.trim().to_ascii_lowercase())
-            .any(|entry| {
-                if let (Some(ip), Ok(network)) = (ip, entry.parse::<IpNet>()) {
-                    return network.contains(&ip);
-                }
-                let (name, only_port) = if entry.parse::<IpAddr>().is_ok() {
-                    (entry.clone(), None)
-                } else {
-                    split(&entry)
-                };
-                let domain = name.trim_start_matches('*');
-                let is_match = match domain.strip_prefix('.') {
-                    Some(_) => host.ends_with(domain),
-                    None if domain.is_empty() => name == "*",
-                    None => host == domain || ip.is_none() && host.ends_with(&format!(".{domain}")),
-                };
-                is_match && only_port.is_none_or(|only| only == port)
-            })
+            .any(|entry| entry_matches(&entry, &host, ip, port))
     }
 }
 
-/// Parses the address of a proxy. Fails with the reason, which does not repeat a password.
-fn parse(text: &str) -> Result<Proxy, String> {
+/// Returns the value of the variable `name`, or else of its lowercase form. A blank value counts as unset.
+fn lookup(variable: impl Fn(&str) -> Option<String>, name: &str) -> Option<String> {
+    [name, &name.to_ascii_lowercase()]
+        .into_iter()
+        .filter_map(variable)
+        .find(|value| !value.trim().is_empty())
+}
+
+/// Returns true if an entry of `NO_PROXY` matches a host. Both are in lowercase. `ip` is set if the host is an address.
+fn entry_matches(entry: &str, host: &str, ip: Option<IpAddr>, port: u16) -> bool {
+    if let (Some(ip), Ok(network)) = (ip, entry.parse::<IpNet>()) {
+        return network.contains(&ip);
+    }
+
+    let (name, only_port) = if entry.parse::<IpAddr>().is_ok() {
+        (entry.to_owned(), None)
+    } else {
+        split(entry)
+    };
+
+    let domain = name.trim_start_matches('*');
+    let is_match = if domain.starts_with('.') {
+        host.ends_with(domain)
+    } else if domain.is_empty() {
+        name == "*"
+    } else {
+        host == domain || ip.is_none() && host.ends_with(&format!(".{domain}"))
+    };
+    is_match && only_port.is_none_or(|only| only == port)
+}
+
+/// Parses the address of a proxy.
+fn parse(text: &str) -> Result<Proxy, ParseError> {
     let with_scheme = if text.contains("://") {
         text.to_owned()
     } else {
@@ -105,10 +130,11 @@ fn parse(text: &str) -> Result<Proxy, String> {
     };
     let uri = with_scheme
         .parse::<Uri>()
-        .map_err(|_| "HTTPS_PROXY is not a valid address".to_owned())?;
+        .map_err(|_| ParseError::Malformed)?;
     if uri.scheme_str() != Some("http") {
-        return Err("HTTPS_PROXY has an unsupported scheme; use a proxy with http://".to_owned());
+        return Err(ParseError::UnsupportedScheme);
     }
+
     let authority = uri.authority().map_or("", |authority| authority.as_str());
     let (authorization, address) = split_login(authority);
     let (host, port) = split(address);
@@ -124,17 +150,14 @@ pub(crate) fn split_login(authority: &str) -> (Option<HeaderValue>, &str) {
     let Some((login, address)) = authority.rsplit_once('@') else {
         return (None, authority);
     };
+
     let login = if login.contains(':') {
         login.to_owned()
     } else {
         format!("{login}:")
     };
-    (
-        Some(basic_header(
-            &percent_decode_str(&login).collect::<Vec<u8>>(),
-        )),
-        address,
-    )
+    let credentials: Vec<u8> = percent_decode_str(&login).collect();
+    (Some(basic_header(&credentials)), address)
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! TLS configurations for registries: with verified certificates, and without for insecure registries.
+//! TLS configurations for registries: with certificate verification, and without it for insecure registries.
 //!
 //! A node trusts the system's certificate authorities, and those in Docker's directory for each registry. Source:
 //! Docker, "Verify repository client with certificates".
@@ -9,17 +9,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{WebPkiServerVerifier, verify_server_name};
+use rustls::client::{WantsClientCert, WebPkiServerVerifier, verify_server_name};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
+    CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, RootCertStore,
+    SignatureScheme,
 };
 use shoal_tls::{NoVerifier, client_builder, find_error, provider, with_http1};
 use x509_parser::prelude::{ASN1Time, FromDer, X509Certificate};
 
-/// Directory with a directory for each registry that has certificates of its own.
+/// Contains a subdirectory for each registry that has its own certificates.
 pub const DOCKER_CERTIFICATES: &str = "/etc/docker/certs.d";
 
 /// The TLS configurations for one registry.
@@ -31,43 +32,19 @@ pub struct TlsConfigs {
     pub others: Arc<ClientConfig>,
 }
 
-/// Loads the trusted certificates. `directory` has further certificates for one registry, and may be missing.
+/// Loads the trusted certificates. `directory` holds additional certificates for one registry, and may be missing.
 pub fn load_configs(directory: &Path) -> io::Result<TlsConfigs> {
     let paths = files(directory)?;
+
     let mut certificates = Vec::new();
-    for path in paths
-        .iter()
-        .filter(|path| path.extension().is_some_and(|extension| extension == "crt"))
-    {
-        for certificate in
-            CertificateDer::pem_file_iter(path).map_err(|error| unreadable(path, &error))?
-        {
-            certificates.push(certificate.map_err(|error| unreadable(path, &error))?);
-        }
+    for path in paths.iter().filter(|path| has_extension(path, "crt")) {
+        certificates.extend(read_certificates(path)?);
     }
     let verifier = system_verifier(certificates)?;
-    let builder = || {
-        client_builder()
-            .dangerous()
-            .with_custom_certificate_verifier(verifier.clone())
-    };
-    let others = Arc::new(with_http1(builder().with_no_client_auth()));
-    let registry = match paths.iter().find(|path| {
-        path.extension()
-            .is_some_and(|extension| extension == "cert")
-    }) {
-        Some(path) => {
-            let chain = CertificateDer::pem_file_iter(path)
-                .and_then(Iterator::collect::<Result<Vec<_>, _>>);
-            let chain = chain.map_err(|error| unreadable(path, &error))?;
-            let key_path = path.with_extension("key");
-            let key = PrivateKeyDer::from_pem_file(&key_path)
-                .map_err(|error| unreadable(&key_path, &error))?;
-            let config = builder()
-                .with_client_auth_cert(chain, key)
-                .map_err(|error| unreadable(path, &error))?;
-            Arc::new(with_http1(config))
-        }
+
+    let others = anonymous_config(verifier.clone());
+    let registry = match paths.iter().find(|path| has_extension(path, "cert")) {
+        Some(path) => authenticated_config(verifier, path)?,
         None => others.clone(),
     };
     Ok(TlsConfigs { registry, others })
@@ -77,10 +54,36 @@ pub fn load_configs(directory: &Path) -> io::Result<TlsConfigs> {
 pub(crate) fn verified_config(
     certificates: Vec<CertificateDer<'static>>,
 ) -> io::Result<Arc<ClientConfig>> {
-    let builder = client_builder()
+    Ok(anonymous_config(system_verifier(certificates)?))
+}
+
+/// Returns a configuration without a client certificate.
+fn anonymous_config(verifier: Arc<dyn ServerCertVerifier>) -> Arc<ClientConfig> {
+    Arc::new(with_http1(config_builder(verifier).with_no_client_auth()))
+}
+
+/// Returns a configuration with the client certificate at `path`, whose key is in the `.key` file next to it.
+fn authenticated_config(
+    verifier: Arc<dyn ServerCertVerifier>,
+    path: &Path,
+) -> io::Result<Arc<ClientConfig>> {
+    let chain = read_certificates(path)?;
+    let key_path = path.with_extension("key");
+    let key =
+        PrivateKeyDer::from_pem_file(&key_path).map_err(|error| unreadable(&key_path, &error))?;
+
+    let config = config_builder(verifier)
+        .with_client_auth_cert(chain, key)
+        .map_err(|error| unreadable(path, &error))?;
+    Ok(Arc::new(with_http1(config)))
+}
+
+fn config_builder(
+    verifier: Arc<dyn ServerCertVerifier>,
+) -> ConfigBuilder<ClientConfig, WantsClientCert> {
+    client_builder()
         .dangerous()
-        .with_custom_certificate_verifier(system_verifier(certificates)?);
-    Ok(Arc::new(with_http1(builder.with_no_client_auth())))
+        .with_custom_certificate_verifier(verifier)
 }
 
 fn system_verifier(
@@ -88,17 +91,19 @@ fn system_verifier(
 ) -> io::Result<Arc<SystemVerifier>> {
     let found = rustls_native_certs::load_native_certs();
     certificates.extend(found.certs);
+
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(certificates.iter().cloned());
     if roots.is_empty() {
-        let why = found
-            .errors
-            .first()
-            .map_or_else(String::new, |error| format!(": {error}"));
+        let why = match found.errors.first() {
+            Some(error) => format!(": {error}"),
+            None => String::new(),
+        };
         return Err(io::Error::other(format!(
             "this machine trusts no certificate authority{why} (install ca-certificates, or set SSL_CERT_FILE)"
         )));
     }
+
     let webpki = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider()).build();
     Ok(Arc::new(SystemVerifier {
         webpki: webpki.map_err(io::Error::other)?,
@@ -106,7 +111,7 @@ fn system_verifier(
     }))
 }
 
-/// Lists the files of a directory by name; none if there is no such directory.
+/// Lists the files in a directory, sorted by name. A missing directory counts as empty.
 fn files(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(directory) {
         Err(error)
@@ -119,11 +124,22 @@ fn files(directory: &Path) -> io::Result<Vec<PathBuf>> {
         }
         entries => entries.map_err(|error| unreadable(directory, &error))?,
     };
+
     let mut files: Vec<PathBuf> = entries
         .map(|entry| Ok(entry?.path()))
         .collect::<io::Result<_>>()?;
     files.sort();
     Ok(files)
+}
+
+fn has_extension(path: &Path, extension: &str) -> bool {
+    path.extension().is_some_and(|actual| actual == extension)
+}
+
+fn read_certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
+    CertificateDer::pem_file_iter(path)
+        .and_then(Iterator::collect)
+        .map_err(|error| unreadable(path, &error))
 }
 
 fn unreadable(path: &Path, error: &dyn std::fmt::Display) -> io::Error {
@@ -135,6 +151,7 @@ pub(crate) fn explain(error: io::Error, host: &str) -> io::Error {
     let Some(cause) = find_error(&error) else {
         return error;
     };
+
     let text = match cause {
         rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => format!(
             "this machine does not trust its certificate (save the certificate of its authority as \
@@ -151,7 +168,7 @@ pub(crate) fn explain(error: io::Error, host: &str) -> io::Error {
             presented,
             ..
         }) => {
-            // They are written as `DnsName("a.example")`.
+            // rustls formats each name as `DnsName("a.example")`.
             let names: Vec<&str> = presented
                 .iter()
                 .map(|name| name.split('"').nth(1).unwrap_or(name))
@@ -177,14 +194,11 @@ pub(crate) fn explain(error: io::Error, host: &str) -> io::Error {
 
 /// Returns a configuration that accepts every certificate.
 pub fn insecure_config() -> Arc<ClientConfig> {
-    let builder = client_builder()
-        .dangerous()
-        .with_custom_certificate_verifier(NoVerifier::new());
-    Arc::new(with_http1(builder.with_no_client_auth()))
+    anonymous_config(NoVerifier::new())
 }
 
-/// Accepts certificates that a trusted authority has signed, and those that are in the trust store themselves. The
-/// latter may be marked as authorities, as OpenSSL's self-signed certificates are by default.
+/// Accepts certificates that a trusted authority has signed, and those that are themselves in the trust store. The
+/// latter may be marked as CA certificates, as OpenSSL's self-signed certificates are by default.
 #[derive(Debug)]
 struct SystemVerifier {
     webpki: Arc<WebPkiServerVerifier>,
@@ -204,21 +218,19 @@ impl ServerCertVerifier for SystemVerifier {
             verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
             return verify_time(certificate, now).map(|()| ServerCertVerified::assertion());
         }
-        self.webpki
-            .verify_server_cert(certificate, intermediates, name, ocsp, now)
-            .map_err(|error| {
-                // Report a server that presents an authority's certificate as untrusted, because trusting it is the remedy.
-                let is_authority =
-                    X509Certificate::from_der(certificate).is_ok_and(|(_, parsed)| parsed.is_ca());
-                match error {
-                    rustls::Error::InvalidCertificate(CertificateError::Other(_))
-                        if is_authority =>
-                    {
-                        CertificateError::UnknownIssuer.into()
-                    }
-                    error => error,
-                }
-            })
+
+        let verified = self
+            .webpki
+            .verify_server_cert(certificate, intermediates, name, ocsp, now);
+        match verified {
+            // Report a server that presents a CA certificate as untrusted, because the fix is to trust it.
+            Err(rustls::Error::InvalidCertificate(CertificateError::Other(_)))
+                if is_ca(certificate) =>
+            {
+                Err(CertificateError::UnknownIssuer.into())
+            }
+            verified => verified,
+        }
     }
 
     fn verify_tls12_signature(
@@ -246,6 +258,10 @@ impl ServerCertVerifier for SystemVerifier {
     }
 }
 
+fn is_ca(certificate: &CertificateDer<'_>) -> bool {
+    X509Certificate::from_der(certificate).is_ok_and(|(_, parsed)| parsed.is_ca())
+}
+
 fn verify_time(certificate: &CertificateDer<'_>, now: UnixTime) -> Result<(), rustls::Error> {
     let (_, parsed) =
         X509Certificate::from_der(certificate).map_err(|_| CertificateError::BadEncoding)?;
@@ -253,6 +269,7 @@ fn verify_time(certificate: &CertificateDer<'_>, now: UnixTime) -> Result<(), ru
         .ok()
         .and_then(|now| ASN1Time::from_timestamp(now).ok());
     let now = now.ok_or(CertificateError::BadEncoding)?;
+
     if now < parsed.validity().not_before {
         Err(CertificateError::NotValidYet.into())
     } else if now > parsed.validity().not_after {

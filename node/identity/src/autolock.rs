@@ -1,7 +1,7 @@
 //! Autolock: a manager's keys on disk are sealed with an unlock key, which operators keep and enter after each start.
 //!
-//! The unlock key has 256 random bits, so no slow key derivation is needed. Sealed keys are tied to their purpose and
-//! their node. The text form of the unlock key is SwarmKit's, `manager/encryption`.
+//! The unlock key has 256 random bits, so no slow key derivation is needed. Sealed keys are bound to their purpose and
+//! their node. The text format of the unlock key follows SwarmKit's `manager/encryption`.
 
 use std::fmt;
 
@@ -17,13 +17,15 @@ use super::{IdentityError, Membership, NodeKey, random, seal};
 /// Prefix of the text form of an unlock key. Source: SwarmKit.
 const PREFIX: &str = "SWMKEY-1-";
 
-/// First bytes of sealed keys on disk. Neither a key nor a frame of the codec begins with them.
+/// First bytes of sealed keys on disk. Neither a plaintext key nor a codec frame starts with them.
 const MAGIC: &[u8] = b"shoal locked 1\n";
 
 const NODE_BYTES: usize = 16;
 
-/// The unlock key. Its `Debug` form hides it, and dropping it erases it. `==` is not constant-time: use it to compare
-/// copies of the same key, never to check a key that a client sent. Opening the sealed keys does that.
+/// The unlock key. It is hidden from `Debug` output and zeroed on drop.
+///
+/// `==` is not constant-time: use it to compare copies of the same key, never to check a key that a client sent. To
+/// check such a key, open the sealed keys with it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Zeroize, ZeroizeOnDrop)]
 pub struct UnlockKey([u8; 32]);
 
@@ -43,11 +45,11 @@ impl UnlockKey {
         Zeroizing::new(format!("{PREFIX}{}", STANDARD_NO_PAD.encode(self.0)))
     }
 
-    /// Reads the form that [`UnlockKey::to_text`] returns.
+    /// Parses the output of [`UnlockKey::to_text`].
     pub fn from_text(text: &str) -> Result<Self, InvalidUnlockKey> {
         let encoded = text.trim().strip_prefix(PREFIX).ok_or(InvalidUnlockKey)?;
         let mut bytes = [0; 32];
-        // The decoder refuses longer texts, as they do not fit into the buffer.
+        // The decoder rejects longer input, which does not fit into the buffer.
         match STANDARD_NO_PAD.decode_slice(encoded, &mut bytes) {
             Ok(32) => Ok(Self(bytes)),
             Ok(_) | Err(_) => Err(InvalidUnlockKey),
@@ -76,7 +78,7 @@ impl fmt::Debug for UnlockKey {
 /// An unlock key with its number.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lock {
-    /// Number of the unlock key in the cluster, counted from 1.
+    /// Sequence number of the unlock key within the cluster, starting at 1.
     pub number: u64,
     pub key: UnlockKey,
 }
@@ -97,7 +99,7 @@ impl Purpose {
     }
 }
 
-/// A node's keys in the form in which they are on disk: sealed if the membership has a lock, else in the clear.
+/// A node's keys as they are stored on disk: sealed if the membership has a lock, and otherwise in the clear.
 #[derive(Clone, PartialEq, Eq)]
 pub struct KeysAtRest {
     /// The node's key pair.
@@ -107,7 +109,7 @@ pub struct KeysAtRest {
 }
 
 impl KeysAtRest {
-    /// Converts a node's keys to the form for the disk.
+    /// Converts a node's keys to their on-disk form.
     pub fn new(key: &NodeKey, membership: &Membership) -> Result<Self, IdentityError> {
         let identity = key.to_bytes();
         let plain = membership.to_bytes()?;
@@ -117,6 +119,7 @@ impl KeysAtRest {
                 membership: plain.to_vec(),
             });
         };
+
         let node = key.node_id();
         Ok(Self {
             identity: seal_for(&lock.key, Purpose::Identity, node, &identity)?,
@@ -142,6 +145,7 @@ impl KeysAtRest {
                 Membership::from_bytes(membership)?,
             ));
         };
+
         let unlock = unlock.ok_or(IdentityError::Locked)?;
         let key = NodeKey::from_bytes(&open_for(unlock, Purpose::Identity, node, identity)?)?;
         let membership =
@@ -162,13 +166,10 @@ fn seal_for(
     node: NodeId,
     plain: &[u8],
 ) -> Result<Vec<u8>, IdentityError> {
-    let head = [MAGIC, &node.0.to_le_bytes()].concat();
-    let sealed = seal::seal(
-        &key.derive(purpose),
-        &[purpose.name(), head.as_slice()].concat(),
-        plain,
-    )?;
-    Ok([head, sealed].concat())
+    let header = [MAGIC, &node.0.to_le_bytes()].concat();
+    let associated_data = [purpose.name(), header.as_slice()].concat();
+    let sealed = seal::seal(&key.derive(purpose), &associated_data, plain)?;
+    Ok([header, sealed].concat())
 }
 
 fn open_for(
@@ -177,15 +178,13 @@ fn open_for(
     node: NodeId,
     bytes: &[u8],
 ) -> Result<Zeroizing<Vec<u8>>, IdentityError> {
-    let head = [MAGIC, &node.0.to_le_bytes()].concat();
+    let header = [MAGIC, &node.0.to_le_bytes()].concat();
     let sealed = bytes
-        .strip_prefix(head.as_slice())
+        .strip_prefix(header.as_slice())
         .ok_or(IdentityError::Sealed)?;
-    seal::open(
-        &key.derive(purpose),
-        &[purpose.name(), head.as_slice()].concat(),
-        sealed,
-    )
+
+    let associated_data = [purpose.name(), header.as_slice()].concat();
+    seal::open(&key.derive(purpose), &associated_data, sealed)
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
 //! Backups of a cluster: the replicated state and the managers' key, sealed with a passphrase.
 //!
-//! A file consists of [`MAGIC`], a salt, and the sealed rest. The key is derived from passphrase and salt: PBKDF2
-//! (RFC 8018) with HMAC-SHA-256 and as many rounds as OWASP recommends (Password Storage Cheat Sheet, 2023). The sealed
-//! part has frames of the codec, each with its length before it: first [`Header`], then the records. So no frame is
-//! larger than a message between nodes, however large the state is.
+//! A file consists of [`MAGIC`], a salt, and the sealed payload. The key is derived from the passphrase and the salt by
+//! PBKDF2 (RFC 8018) with HMAC-SHA-256 and the iteration count that OWASP recommends (Password Storage Cheat Sheet,
+//! 2023). The payload is a sequence of length-prefixed codec frames: first [`Header`], then the records. No frame is
+//! therefore larger than a message between nodes, however large the state is.
 
 use std::num::NonZeroU32;
 
@@ -18,17 +18,17 @@ use zeroize::Zeroizing;
 
 use super::{ManagerKey, random, seal};
 
-/// First bytes of a backup. The last digit is the version of the format.
+/// First bytes of a backup. The last digit is the format version.
 const MAGIC: &[u8] = b"shoal backup 1\n";
 
 const SALT_BYTES: usize = 16;
 
 const ROUNDS: NonZeroU32 = NonZeroU32::new(600_000).expect("more than none");
 
-/// Maximum size of a backup in bytes: more than all objects that a cluster may have.
+/// Maximum size of a backup in bytes. It exceeds the total size of the objects that a cluster may have.
 pub const BACKUP_BYTES_MAX: usize = 512 << 20;
 
-/// An error on writing or reading a backup. Nothing was changed.
+/// An error from writing or reading a backup. Nothing was changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BackupError {
     /// The passphrase is empty, so the backup would not be protected.
@@ -37,10 +37,10 @@ pub enum BackupError {
     /// The file is not a backup, or a later version wrote it.
     #[error("the file is not a backup, or a later version of shoal wrote it")]
     NotABackup,
-    /// The passphrase is wrong, or the file was changed or cut short.
+    /// The passphrase is wrong, or the file was modified or truncated.
     #[error("{}", KnownError::WrongPassphrase)]
     Sealed,
-    /// The operating system gave no random bytes, or the state cannot be encoded.
+    /// The operating system returned no random bytes, or encoding the state failed.
     #[error("failed to write the backup")]
     Failed,
 }
@@ -52,7 +52,7 @@ pub struct Backup {
     pub created: WallTime,
     /// The managers' key, which opens the secrets in the records.
     pub key: ManagerKey,
-    /// Position in the catalog up to which the records have every acknowledged write.
+    /// Position in the catalog up to which the records include every acknowledged write.
     pub applied: Position,
     /// The records of the replicated state.
     pub records: Vec<Record>,
@@ -80,33 +80,29 @@ impl Backup {
         }
     }
 
-    /// Returns the backup as the bytes of a file. Deriving the key is slow by design, so call this on a thread that may
-    /// block.
+    /// Returns the backup as the contents of a file. Key derivation is slow by design, so call this on a thread that
+    /// may block.
     pub fn seal(&self, passphrase: &[u8]) -> Result<Vec<u8>, BackupError> {
         let salt = random::<SALT_BYTES>().map_err(|_| BackupError::Failed)?;
         let key = derive_key(passphrase, &salt)?;
-        let mut plain = Zeroizing::new(Vec::new());
-        let Self {
-            created,
-            key: manager_key,
-            applied,
-            records,
-        } = self;
-        let head = Header {
-            created: *created,
-            key: manager_key.clone(),
-            applied: *applied,
-            records: records.len() as u64,
+
+        let header = Header {
+            created: self.created,
+            key: self.key.clone(),
+            applied: self.applied,
+            records: self.records.len() as u64,
         };
-        write_frame(&mut plain, &head)?;
-        records
-            .iter()
-            .try_for_each(|record| write_frame(&mut plain, record))?;
+        let mut plain = Zeroizing::new(Vec::new());
+        write_frame(&mut plain, &header)?;
+        for record in &self.records {
+            write_frame(&mut plain, record)?;
+        }
+
         let sealed = seal::seal(&key, MAGIC, &plain).map_err(|_| BackupError::Failed)?;
         Ok([MAGIC, &salt, &sealed].concat())
     }
 
-    /// Reads the form that [`Backup::seal`] returns. It is as slow as sealing.
+    /// Opens the output of [`Backup::seal`]. This is as slow as sealing.
     pub fn open(file: &[u8], passphrase: &[u8]) -> Result<Self, BackupError> {
         let rest = file.strip_prefix(MAGIC).ok_or(BackupError::NotABackup)?;
         let (salt, sealed) = rest
@@ -114,6 +110,7 @@ impl Backup {
             .ok_or(BackupError::NotABackup)?;
         let key = derive_key(passphrase, salt)?;
         let plain = seal::open(&key, MAGIC, sealed).map_err(|_| BackupError::Sealed)?;
+
         let mut frames = plain.as_slice();
         let Header {
             created,
@@ -128,6 +125,7 @@ impl Backup {
         if records.len() as u64 != count {
             return Err(BackupError::NotABackup);
         }
+
         Ok(Self {
             created,
             key,
@@ -141,6 +139,7 @@ fn derive_key(passphrase: &[u8], salt: &[u8]) -> Result<Zeroizing<[u8; 32]>, Bac
     if passphrase.is_empty() {
         return Err(BackupError::NoPassphrase);
     }
+
     let mut key = Zeroizing::new([0; 32]);
     pbkdf2::derive(
         pbkdf2::PBKDF2_HMAC_SHA256,
@@ -168,6 +167,7 @@ fn read_frame<T: serde::de::DeserializeOwned>(frames: &mut &[u8]) -> Result<T, B
     let (frame, rest) = rest
         .split_at_checked(length)
         .ok_or(BackupError::NotABackup)?;
+
     *frames = rest;
     codec::decode(frame).map_err(|_| BackupError::NotABackup)
 }

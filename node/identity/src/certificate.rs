@@ -1,7 +1,7 @@
 //! The root certificate and the node certificates that it signs.
 //!
-//! The format is that of RFC 5280. The subject has the same parts as SwarmKit's (CN node, OU role, O cluster), and the
-//! index of the node's record as serialNumber.
+//! The format follows RFC 5280. The subject has the same attributes as SwarmKit's (CN node, OU role, O cluster), plus
+//! the index of the node's record as serialNumber.
 //!
 //! Every certificate is valid from 1970, so none is "not yet valid" because its issuer's clock was ahead.
 //! [`super::Trust`] decides whether its expiry is enforced.
@@ -27,7 +27,7 @@ use super::{IdentityError, random};
 /// Lifetime of a root certificate in years.
 const ROOT_YEARS: u64 = 20;
 
-/// Maximum size of a certificate in bytes. Longer ones are refused without parsing.
+/// Maximum size of a certificate in bytes. Larger ones are rejected without parsing.
 pub const CERTIFICATE_BYTES_MAX: usize = 4096;
 
 /// OID of the subject's `serialNumber`, which holds the index of the node's record.
@@ -40,7 +40,7 @@ const DAY: Duration = Duration::from_secs(86_400);
 /// The reason why a certificate does not prove membership.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateError {
-    /// The data is no certificate, or not of the form that this cluster issues.
+    /// The data is not a certificate, or not in the form that this cluster issues.
     #[error("the certificate is malformed: {0}")]
     Malformed(&'static str),
     /// The certificate belongs to a node of another cluster.
@@ -49,10 +49,10 @@ pub enum CertificateError {
     /// The cluster's root did not sign the certificate.
     #[error("the certificate was not issued by this cluster")]
     NotIssuedHere,
-    /// The certificate was issued to another node than the one that presents it.
+    /// The certificate was issued to a different node than the one that presents it.
     #[error("the certificate belongs to another node")]
     WrongNode,
-    /// The certificate has expired, and the node that sees it does not know its owner as a member.
+    /// The certificate has expired, and the verifying node does not know its owner as a member.
     #[error("the certificate expired at {0}; compare the clocks, or join again with a token")]
     Expired(WallTime),
 }
@@ -94,20 +94,19 @@ impl Root {
         Self::self_signed(Some((cluster, key_generation)), now)
     }
 
+    /// Creates a root and its private key. `identity` is the cluster and the key generation; `None` for the first root.
     fn self_signed(
-        of: Option<(ClusterId, u64)>,
+        identity: Option<(ClusterId, u64)>,
         now: WallTime,
     ) -> Result<(Self, Vec<u8>), IdentityError> {
         let key = KeyPair::generate_for(&PKCS_ED25519).map_err(signing_error)?;
+
         let mut params = params(now, DAY * 365 * ROOT_YEARS as u32)?;
-        params
-            .distinguished_name
-            .push(DnType::CommonName, "shoal root");
-        if let Some((cluster, key_generation)) = of {
-            params
-                .distinguished_name
-                .push(DnType::OrganizationName, cluster.to_string());
-            params.distinguished_name.push(
+        let subject = &mut params.distinguished_name;
+        subject.push(DnType::CommonName, "shoal root");
+        if let Some((cluster, key_generation)) = identity {
+            subject.push(DnType::OrganizationName, cluster.to_string());
+            subject.push(
                 DnType::CustomDnType(SERIAL_NUMBER.to_vec()),
                 key_generation.to_string(),
             );
@@ -115,38 +114,40 @@ impl Root {
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         let certificate = params.self_signed(&key).map_err(signing_error)?;
+
         let der = certificate.der().to_vec();
-        let (cluster, key_generation) = of.unwrap_or_else(|| (ClusterId::from_root(&der), 1));
-        Ok((
-            Self {
-                der,
-                pem: certificate.pem(),
-                cluster,
-                key_generation,
-            },
-            key.serialize_der(),
-        ))
+        let (cluster, key_generation) = identity.unwrap_or_else(|| (ClusterId::from_root(&der), 1));
+        let root = Self {
+            der,
+            pem: certificate.pem(),
+            cluster,
+            key_generation,
+        };
+        Ok((root, key.serialize_der()))
     }
 
-    /// Reads a root certificate that came from a peer or from disk.
+    /// Parses a root certificate that came from a peer or from disk.
     pub fn from_pem(text: &str) -> Result<Self, IdentityError> {
-        let bad = |reason: &str| IdentityError::BadRoot(reason.to_owned());
         if text.len() > 2 * CERTIFICATE_BYTES_MAX {
-            return Err(bad("too long"));
+            return Err(bad_root("too long"));
         }
+
         let (_, pem) = x509_parser::pem::parse_x509_pem(text.as_bytes())
-            .map_err(|error| bad(&error.to_string()))?;
-        let certificate = parse(&pem.contents).ok_or_else(|| bad("not an X.509 certificate"))?;
+            .map_err(|error| bad_root(&error.to_string()))?;
+        let certificate =
+            parse(&pem.contents).ok_or_else(|| bad_root("not an X.509 certificate"))?;
         if !certificate.is_ca() {
-            return Err(bad("not a CA"));
+            return Err(bad_root("not a CA"));
         }
         certificate
             .verify_signature(None)
-            .map_err(|_| bad("not self-signed"))?;
+            .map_err(|_| bad_root("not self-signed"))?;
+
+        // The first root cannot name its cluster, because the cluster's identifier is derived from it.
         let (cluster, key_generation) = match certificate.subject().iter_organization().next() {
             None => (ClusterId::from_root(&pem.contents), 1),
             Some(_) => cluster_and_generation(&certificate)
-                .ok_or_else(|| bad("its subject has no cluster and key generation"))?,
+                .ok_or_else(|| bad_root("its subject has no cluster and key generation"))?,
         };
         Ok(Self {
             der: pem.contents,
@@ -166,13 +167,13 @@ impl Root {
         &self.pem
     }
 
-    /// Returns the cluster. A later root only claims to belong to a cluster: it has to come from a trusted peer or
+    /// Returns the cluster. A later root only claims to belong to a cluster, so it must come from a trusted peer or
     /// match a join token.
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
-    /// Returns the key generation of this root, counted from 1.
+    /// Returns the key generation of this root, starting at 1.
     pub fn key_generation(&self) -> u64 {
         self.key_generation
     }
@@ -188,33 +189,31 @@ impl Root {
         let key = KeyPair::try_from(root_key).map_err(signing_error)?;
         let issuer =
             Issuer::from_ca_cert_der(&self.der.as_slice().into(), key).map_err(signing_error)?;
-        let mut params = params(now, lifetime)?;
+
+        let node = NodeId::from_public_key(public_key);
         let unit = match granted.role {
             Role::Manager => MANAGER_UNIT,
             Role::Worker => WORKER_UNIT,
         };
-        params.distinguished_name.push(
-            DnType::CommonName,
-            NodeId::from_public_key(public_key).to_string(),
-        );
-        params
-            .distinguished_name
-            .push(DnType::OrganizationalUnitName, unit);
-        params
-            .distinguished_name
-            .push(DnType::OrganizationName, self.cluster().to_string());
-        params.distinguished_name.push(
+
+        let mut params = params(now, lifetime)?;
+        let subject = &mut params.distinguished_name;
+        subject.push(DnType::CommonName, node.to_string());
+        subject.push(DnType::OrganizationalUnitName, unit);
+        subject.push(DnType::OrganizationName, self.cluster().to_string());
+        subject.push(
             DnType::CustomDnType(SERIAL_NUMBER.to_vec()),
             granted.index.to_string(),
         );
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+
         let certificate = params
             .signed_by(&RawKey(*public_key), &issuer)
             .map_err(signing_error)?;
         Ok(certificate.der().to_vec())
     }
 
-    /// Verifies that this root issued the certificate `certificate` to the owner of `public_key`. It may have expired.
+    /// Verifies that this root issued `certificate` to the owner of `public_key`. Does not check expiry.
     pub fn verify(
         &self,
         certificate: &[u8],
@@ -225,8 +224,8 @@ impl Root {
         self.read(certificate, public_key, Some(&root))
     }
 
-    /// Reads a certificate of this cluster without checking its signature, as the root that signed it is not known. The
-    /// returned generation is 0.
+    /// Parses a certificate of this cluster without checking its signature, for when the root that signed it is
+    /// unknown. The returned key generation is 0.
     pub(super) fn read_unverified(
         &self,
         certificate: &[u8],
@@ -242,33 +241,29 @@ impl Root {
         root: Option<&X509Certificate<'_>>,
     ) -> Result<Certificate, CertificateError> {
         use CertificateError::Malformed;
+
         if certificate.len() > CERTIFICATE_BYTES_MAX {
             return Err(Malformed("too long"));
         }
         let certificate = parse(certificate).ok_or(Malformed("not an X.509 certificate"))?;
+
         if subject(&certificate, &OID_X509_ORGANIZATION_NAME)? != self.cluster().to_string() {
             return Err(CertificateError::WrongCluster);
         }
-        let is_signed_by = |root: &X509Certificate<'_>| {
-            certificate.signature_algorithm.algorithm == OID_SIG_ED25519
-                && certificate.signature_value.unused_bits == 0
-                && certificate.issuer() == root.subject()
-                && certificate
-                    .verify_signature(Some(root.public_key()))
-                    .is_ok()
-        };
-        if root.is_some_and(|root| !is_signed_by(root)) {
+        if root.is_some_and(|root| !is_signed_by(&certificate, root)) {
             return Err(CertificateError::NotIssuedHere);
         }
         if certificate.is_ca() {
             return Err(Malformed("it is a CA certificate, not a node's"));
         }
+
         let node = NodeId::from_public_key(public_key);
         if certificate.public_key().subject_public_key.data.as_ref() != public_key
             || subject(&certificate, &OID_X509_COMMON_NAME)? != node.to_string()
         {
             return Err(CertificateError::WrongNode);
         }
+
         let role = match subject(&certificate, &OID_X509_ORGANIZATIONAL_UNIT)? {
             MANAGER_UNIT => Role::Manager,
             WORKER_UNIT => Role::Worker,
@@ -287,6 +282,7 @@ impl Root {
                 0
             },
         };
+
         let expires = wall_time(certificate.validity().not_after.timestamp());
         Ok(Certificate {
             node,
@@ -323,19 +319,29 @@ fn params(now: WallTime, lifetime: Duration) -> Result<CertificateParams, Identi
     params.distinguished_name = DistinguishedName::new();
     params.not_before = epoch;
     params.not_after = epoch + now + lifetime;
-    // The highest bit is cleared, so that the number is positive in DER.
+
+    // Clear the highest bit, so that the number is positive in DER.
     let mut serial = random::<16>()?;
     serial[0] &= 0x7f;
     params.serial_number = Some(SerialNumber::from_slice(&serial));
     Ok(params)
 }
 
-/// Parses a single certificate. Trailing bytes are refused.
+/// Parses a single certificate. Trailing bytes are rejected.
 fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
     match X509Certificate::from_der(der) {
         Ok(([], certificate)) => Some(certificate),
         _ => None,
     }
+}
+
+fn is_signed_by(certificate: &X509Certificate<'_>, root: &X509Certificate<'_>) -> bool {
+    certificate.signature_algorithm.algorithm == OID_SIG_ED25519
+        && certificate.signature_value.unused_bits == 0
+        && certificate.issuer() == root.subject()
+        && certificate
+            .verify_signature(Some(root.public_key()))
+            .is_ok()
 }
 
 /// Returns the cluster and the key generation in the subject of a later root.
@@ -348,16 +354,14 @@ fn cluster_and_generation(root: &X509Certificate<'_>) -> Option<(ClusterId, u64)
     (key_generation > 1).then_some((cluster, key_generation))
 }
 
-/// Returns the subject's attribute of a kind. It is an error if there is none or more than one.
+/// Returns the subject attribute with the given OID. Fails unless there is exactly one.
 fn subject<'a>(
     certificate: &'a X509Certificate<'_>,
     kind: &Oid<'a>,
 ) -> Result<&'a str, CertificateError> {
     let mut values = certificate.subject().iter_by_oid(kind);
-    match (
-        values.next().and_then(|value| value.as_str().ok()),
-        values.next(),
-    ) {
+    let first = values.next().and_then(|value| value.as_str().ok());
+    match (first, values.next()) {
         (Some(value), None) => Ok(value),
         _ => Err(CertificateError::Malformed(
             "a part of its subject is missing or repeated",
@@ -371,6 +375,10 @@ fn wall_time(secs: i64) -> WallTime {
             .unwrap_or(0)
             .saturating_mul(1_000_000_000),
     )
+}
+
+fn bad_root(reason: &str) -> IdentityError {
+    IdentityError::BadRoot(reason.to_owned())
 }
 
 fn signing_error(source: rcgen::Error) -> IdentityError {

@@ -15,7 +15,7 @@ use super::{
     IdentityError, Lock, ManagerKey, Membership, NodeKey, PeerSecret, Root, UnlockKey, random, seal,
 };
 
-/// The content of `ClusterObject::sealed`. Dropping it erases the keys.
+/// The content of `ClusterObject::sealed`. The keys are zeroed on drop.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Zeroize, ZeroizeOnDrop)]
 pub struct ClusterSecrets {
     /// The root's private key, PKCS #8 in DER.
@@ -28,18 +28,18 @@ pub struct ClusterSecrets {
     manager: JoinSecret,
     /// The unlock key, which seals managers' keys on their disks; `None` without autolock.
     unlock_key: Option<UnlockKey>,
-    /// Managers' keys of earlier generations, newest first, for secrets that are not sealed with the present key yet.
+    /// Managers' keys of earlier generations, newest first, for secrets that are not yet sealed with the current key.
     former: Vec<(u64, ManagerKey)>,
     /// The secret by which peers join; `None` if the cluster has none.
     pub peer_secret: Option<PeerSecret>,
 }
 
-/// Upper bound on earlier keys that are kept. Sealing all secrets again takes seconds, so more than one is rarely
+/// Maximum number of earlier keys that are kept. Resealing all secrets takes seconds, so more than one is rarely
 /// needed.
 const FORMER_KEYS_MAX: usize = 8;
 
 impl ClusterSecrets {
-    /// Opens the form that [`ClusterSecrets::seal`] returns, with the same key and cluster.
+    /// Opens the output of [`ClusterSecrets::seal`], given the same key and cluster.
     pub fn open(
         sealed: &[u8],
         key: &ManagerKey,
@@ -51,7 +51,7 @@ impl ClusterSecrets {
 
     /// Seals the secrets with `key`, for this cluster only.
     pub fn seal(&self, key: &ManagerKey, cluster: ClusterId) -> Result<Vec<u8>, IdentityError> {
-        // Versions before 0.4 refuse the last field.
+        // Versions before 0.4 reject the last field, so it is omitted while it is unset.
         let plain = codec::encode_truncated(usize::from(self.peer_secret.is_none()), self);
         let plain = Zeroizing::new(plain.map_err(|_| IdentityError::Sealed)?);
         seal::seal(&key.0, &associated_data(cluster), &plain)
@@ -79,7 +79,7 @@ impl ClusterSecrets {
             .find(|role| self.secret(*role).matches(secret))
     }
 
-    /// Issues a new or renewed certificate (DER) for a node's public key. `valid` is the present time and the lifetime.
+    /// Issues a new or renewed certificate (DER) for a node's public key. `valid` is the current time and the lifetime.
     pub fn issue(
         &self,
         root: &Root,
@@ -90,7 +90,7 @@ impl ClusterSecrets {
         root.issue(&self.ca_key, public_key, granted, valid)
     }
 
-    /// Returns the lock that managers have to use for the keys on their disks; `None` without autolock.
+    /// Returns the lock that managers must use for the keys on their disks; `None` without autolock.
     pub fn lock(&self, cluster: &ClusterObject) -> Option<Lock> {
         let number = cluster.wanted_lock()?;
         Some(Lock {
@@ -99,22 +99,24 @@ impl ClusterSecrets {
         })
     }
 
-    /// Replaces the unlock key. The earlier one opens only the disks of managers that have not sealed their keys again
-    /// yet.
+    /// Replaces the unlock key. The previous one opens only the disks of managers that have not yet resealed their
+    /// keys.
     pub fn rotate_unlock_key(&mut self) -> Result<(), IdentityError> {
         self.unlock_key = Some(UnlockKey::generate()?);
         Ok(())
     }
 
-    /// Removes the unlock key, as autolock was switched off.
+    /// Removes the unlock key when autolock is disabled.
     pub fn remove_unlock_key(&mut self) {
         self.unlock_key = None;
     }
 
     /// Returns the managers' key of an earlier generation.
     pub fn former_key(&self, key_generation: u64) -> Result<&ManagerKey, IdentityError> {
-        let key = self.former.iter().find(|(of, _)| *of == key_generation);
-        key.map(|(_, key)| key)
+        self.former
+            .iter()
+            .find(|(generation, _)| *generation == key_generation)
+            .map(|(_, key)| key)
             .ok_or(IdentityError::NoKey(key_generation))
     }
 
@@ -133,7 +135,7 @@ impl std::fmt::Debug for ClusterSecrets {
 }
 
 /// Creates a new cluster with the owner of `key` as its first manager. Returns that node's membership and the cluster's
-/// first object.
+/// initial object.
 pub fn create_cluster(
     key: &NodeKey,
     settings: &ClusterSettings,
@@ -142,7 +144,7 @@ pub fn create_cluster(
     found_cluster(key, settings, None, now)
 }
 
-/// Like [`create_cluster`], for a cluster that peers can join by a secret.
+/// Like [`create_cluster`], but bootstraps a cluster that peers can join with a shared secret.
 pub fn found_cluster(
     key: &NodeKey,
     settings: &ClusterSettings,
@@ -159,6 +161,7 @@ pub fn found_cluster(
         former: Vec::new(),
         peer_secret,
     };
+
     let sealed = secrets.seal(&manager_key, root.cluster())?;
     let first = ClusterObject::first(
         root.cluster(),
@@ -172,6 +175,7 @@ pub fn found_cluster(
         lock: u64::from(settings.auto_lock),
         ..first
     };
+
     let granted = RoleGrant::first(Role::Manager);
     let membership = Membership {
         root_pem: root.pem().to_owned(),
@@ -190,9 +194,9 @@ pub fn found_cluster(
 
 /// Rotates a cluster's keys: creates the next generation with a new root, a new managers' key and new join secrets.
 ///
-/// `key` is the present managers' key. If no manager has it any more, everything that is sealed with it is lost, and
+/// `key` is the current managers' key. If no manager has it any more, everything that is sealed with it is lost, and
 /// autolock gets a new unlock key. The new managers' key is sealed to the public keys of `managers`, so only they can
-/// open it. A manager whose public key is not known is listed as an owner and gets the key later.
+/// open it. A manager whose public key is unknown is listed as an owner and receives the key later.
 pub fn rotate_keys(
     cluster: &ClusterObject,
     key: Option<&ManagerKey>,
@@ -200,21 +204,23 @@ pub fn rotate_keys(
     now: WallTime,
 ) -> Result<ClusterObject, IdentityError> {
     let mut next = cluster.next_key_generation();
+
     let mut former = Vec::new();
     let mut unlock_key = None;
     let mut peer_secret = None;
     if let Some(key) = key {
-        let mut present = ClusterSecrets::open(&cluster.sealed, key, cluster.id)?;
+        let mut current = ClusterSecrets::open(&cluster.sealed, key, cluster.id)?;
         former.push((cluster.key_generation, key.clone()));
-        former.append(&mut present.former);
+        former.append(&mut current.former);
         former.truncate(FORMER_KEYS_MAX);
-        unlock_key = present.unlock_key.take();
-        peer_secret = present.peer_secret.take();
+        unlock_key = current.unlock_key.take();
+        peer_secret = current.peer_secret.take();
     }
     if unlock_key.is_none() && next.settings.auto_lock {
         unlock_key = Some(UnlockKey::generate()?);
         next.lock += 1;
     }
+
     let (root, ca_key) = Root::next(cluster.id, next.key_generation, now)?;
     let manager_key = ManagerKey::generate()?;
     let secrets = ClusterSecrets {
@@ -227,16 +233,18 @@ pub fn rotate_keys(
     };
     next.root_pem = root.pem().to_owned();
     next.sealed = secrets.seal(&manager_key, cluster.id)?;
+
     for (node, public_key) in managers {
-        let sealed = public_key
-            .map(|public_key| manager_key.seal_to(&public_key, &next))
-            .transpose()?;
-        next.keys.insert(*node, sealed.unwrap_or_default());
+        let sealed = match public_key {
+            Some(public_key) => manager_key.seal_to(public_key, &next)?,
+            None => Vec::new(),
+        };
+        next.keys.insert(*node, sealed);
     }
     Ok(next)
 }
 
-/// Returns the associated data that ties the sealed secrets to their purpose and cluster.
+/// Returns the associated data that binds the sealed secrets to their purpose and cluster.
 fn associated_data(cluster: ClusterId) -> Vec<u8> {
     [
         b"shoal cluster secrets".as_slice(),

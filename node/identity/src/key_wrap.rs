@@ -31,6 +31,7 @@ pub(super) fn seal_to(
         .map_err(|_| IdentityError::NotAKey)?
         .to_montgomery();
     let recipient = PublicKey::from_bytes(point.as_bytes()).map_err(|_| IdentityError::NotAKey)?;
+
     let mut rng = StdRng::from_seed(random()?);
     let (encapsulated, sealed) = hpke::single_shot_seal_with_rng::<
         ChaCha20Poly1305,
@@ -51,11 +52,14 @@ pub(super) fn open_with(
         .split_at_checked(ENCAPSULATED_BYTES)
         .ok_or(IdentityError::Sealed)?;
     let encapsulated = Encapsulated::from_bytes(encapsulated).map_err(|_| IdentityError::Sealed)?;
+
     let scalar = Zeroizing::new(key.signing_key().to_scalar_bytes());
-    let own = PrivateKey::from_bytes(scalar.as_slice()).map_err(|_| IdentityError::NotAKey)?;
+    let private_key =
+        PrivateKey::from_bytes(scalar.as_slice()).map_err(|_| IdentityError::NotAKey)?;
+
     let opened = hpke::single_shot_open::<ChaCha20Poly1305, HkdfSha256, X25519HkdfSha256>(
         &OpModeR::Base,
-        &own,
+        &private_key,
         &encapsulated,
         purpose,
         sealed,

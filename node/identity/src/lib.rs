@@ -1,8 +1,10 @@
 //! Identities and secrets: a node's key, the cluster's root, certificates, and data that is sealed for managers.
 //!
-//! A node is identified by its Ed25519 key, which Noise proves on every connection. Its certificate (X.509) is for that
-//! key and signed by the cluster's root: it names the node, its role and the cluster. Callers pass the time; nothing
-//! here reads a clock, opens a file or a socket. Keys are random bytes from the operating system.
+//! A node is identified by its Ed25519 key, which Noise authenticates on every connection. Its X.509 certificate is
+//! issued for that key and signed by the cluster's root. It names the node, its role and the cluster.
+//!
+//! Callers pass in the time: nothing here reads a clock or opens a file or a socket. Keys are random bytes from the
+//! operating system.
 
 use std::fmt;
 
@@ -29,25 +31,25 @@ pub use peer_secret::{InvalidPeerSecret, PeerProof, PeerSecret};
 pub use seal::{Purpose, open_secret, seal_secret};
 pub use trust::Trust;
 
-/// An error on creating, opening or sealing keys. Nothing was changed.
+/// An error from creating, opening or sealing keys. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     /// The bytes are not a node's key.
     #[error("not an Ed25519 key pair of 64 bytes")]
     NotAKey,
-    /// The root certificate cannot be read.
+    /// The root certificate is malformed.
     #[error("the root certificate is malformed: {0}")]
     BadRoot(String),
-    /// The managers' key of an earlier generation, with which something was sealed, is no longer kept.
+    /// The data was sealed with the managers' key of an earlier generation, which is no longer kept.
     #[error("the managers' key of generation {0} is no longer known")]
     NoKey(u64),
-    /// The data was sealed with another key or for another cluster, or is damaged.
+    /// The data was sealed with another key or for another cluster, or is corrupt.
     #[error("failed to decrypt the cluster's secrets: the key is wrong or the data is damaged")]
     Sealed,
     /// The keys are sealed, and no unlock key was given.
     #[error("the keys of this node are locked")]
     Locked,
-    /// The stored membership cannot be read.
+    /// The stored membership is malformed.
     #[error("the stored membership is malformed")]
     BadMembership {
         #[source]
@@ -59,7 +61,7 @@ pub enum IdentityError {
         #[source]
         source: rcgen::Error,
     },
-    /// The operating system gave no random bytes.
+    /// The operating system returned no random bytes.
     #[error("failed to get random bytes from the operating system")]
     NoRandomness,
     /// The certificate is invalid.
@@ -67,7 +69,7 @@ pub enum IdentityError {
     Certificate(#[from] CertificateError),
 }
 
-/// A node's Ed25519 key pair. Its `Debug` form shows only the node's identifier.
+/// A node's Ed25519 key pair. Its `Debug` output shows only the node's identifier.
 #[derive(Clone)]
 pub struct NodeKey {
     pair: ed25519::Keypair,
@@ -81,7 +83,7 @@ impl NodeKey {
         }
     }
 
-    /// Reads the form that [`NodeKey::to_bytes`] returns.
+    /// Parses the output of [`NodeKey::to_bytes`].
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, IdentityError> {
         let mut copy = Zeroizing::new(bytes.to_vec());
         let pair =
@@ -89,7 +91,7 @@ impl NodeKey {
         Ok(Self { pair })
     }
 
-    /// Returns the key pair as 64 bytes. They are secret: on disk only the owner may read them.
+    /// Returns the key pair as 64 bytes. They are secret: on disk, only the owner may be able to read them.
     pub fn to_bytes(&self) -> Zeroizing<Vec<u8>> {
         Zeroizing::new(self.pair.to_bytes().to_vec())
     }

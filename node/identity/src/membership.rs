@@ -1,4 +1,4 @@
-//! A node's proof that it is a member of a cluster, as it is kept on disk.
+//! A node's proof of membership in a cluster, as it is stored on disk.
 
 use std::fmt;
 
@@ -11,8 +11,8 @@ use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 use super::{Certificate, IdentityError, Lock, NodeKey, Root, random};
 use crate::key_wrap;
 
-/// The key that only managers have. It opens [`super::ClusterSecrets`]. Its `Debug` form hides it, and dropping it
-/// erases it.
+/// The key that only managers have. It opens [`super::ClusterSecrets`]. It is hidden from `Debug` output and zeroed on
+/// drop.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Zeroize, ZeroizeOnDrop)]
 pub struct ManagerKey(pub(super) [u8; 32]);
 
@@ -22,7 +22,7 @@ impl ManagerKey {
         random().map(Self)
     }
 
-    /// Returns the managers' key of the cluster's present generation; `None` if it is not sealed to this node.
+    /// Returns the managers' key of the cluster's current generation; `None` if it is not sealed to this node.
     pub fn sealed_to(
         node: &NodeKey,
         cluster: &ClusterObject,
@@ -31,6 +31,7 @@ impl ManagerKey {
             .keys
             .get(&node.node_id())
             .filter(|sealed| !sealed.is_empty())?;
+
         let opened = key_wrap::open_with(node, &Self::purpose(cluster), sealed);
         Some(opened.and_then(|key| {
             key.as_slice()
@@ -40,7 +41,7 @@ impl ManagerKey {
         }))
     }
 
-    /// Seals the key to the owner of a public key, as the managers' key of the cluster's present generation.
+    /// Seals the key to the owner of a public key, as the managers' key of the cluster's current generation.
     pub(super) fn seal_to(
         &self,
         public_key: &[u8; 32],
@@ -49,7 +50,7 @@ impl ManagerKey {
         key_wrap::seal_to(public_key, &Self::purpose(cluster), &self.0)
     }
 
-    /// Returns the purpose that ties a sealed key to its cluster and generation.
+    /// Returns the purpose that binds a sealed key to its cluster and generation.
     fn purpose(cluster: &ClusterObject) -> Vec<u8> {
         [
             b"shoal managers' key".as_slice(),
@@ -101,7 +102,7 @@ impl Membership {
         Ok(self.root()?.verify(&self.certificate, public_key)?)
     }
 
-    /// Encodes the membership. A manager's contains the managers' key, so on disk it has the form of
+    /// Encodes the membership. A manager's membership contains the managers' key, so it is stored on disk as
     /// [`super::KeysAtRest`].
     pub fn to_bytes(&self) -> Result<Zeroizing<Vec<u8>>, IdentityError> {
         codec::encode(self)
@@ -109,7 +110,7 @@ impl Membership {
             .map_err(|source| IdentityError::BadMembership { source })
     }
 
-    /// Reads the form that [`Membership::to_bytes`] returns.
+    /// Parses the output of [`Membership::to_bytes`].
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, IdentityError> {
         codec::decode(bytes).map_err(|source| IdentityError::BadMembership { source })
     }

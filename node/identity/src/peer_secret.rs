@@ -1,7 +1,7 @@
-//! The cluster secret: what all peers have in their configuration, and prove to each other without sending it.
+//! The cluster secret. All peers have it in their configuration, and prove that to each other without sending it.
 //!
-//! A proof is a MAC of the keys that Noise has proved for both ends, so nobody else can use it. The secret has 256
-//! random bits, so it cannot be guessed from a proof.
+//! A proof is a MAC over the keys that Noise has authenticated for both ends, so no other node can replay it. The
+//! secret has 256 random bits, so it cannot be guessed from a proof.
 
 use std::fmt;
 
@@ -11,7 +11,7 @@ use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
 use super::{IdentityError, random};
 
-/// The cluster secret. Its `Debug` form hides it, and dropping it erases it.
+/// The cluster secret. It is hidden from `Debug` output and zeroed on drop.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Zeroize, ZeroizeOnDrop)]
 pub struct PeerSecret([u8; 32]);
 
@@ -37,25 +37,25 @@ impl PeerSecret {
         Zeroizing::new(hex::encode(self.0))
     }
 
-    /// Reads the form that [`PeerSecret::to_text`] returns.
+    /// Parses the output of [`PeerSecret::to_text`].
     pub fn from_text(text: &str) -> Result<Self, InvalidPeerSecret> {
         let mut secret = Self([0; 32]);
         hex::decode_to_slice(text.trim(), &mut secret.0).map_err(|_| InvalidPeerSecret)?;
         Ok(secret)
     }
 
-    /// Returns the proof that the node with the public key `from` gives to the one with the key `to`.
+    /// Returns the proof that the node with the public key `from` presents to the node with the key `to`.
     pub fn prove(&self, from: &[u8; 32], to: &[u8; 32]) -> PeerProof {
         let tag = hmac::sign(&self.key(), &message(from, to));
         PeerProof(tag.as_ref().try_into().expect("SHA-256 has 32 bytes"))
     }
 
-    /// Checks such a proof, in constant time.
+    /// Verifies a proof from [`PeerSecret::prove`], in constant time.
     pub fn verify(&self, proof: &PeerProof, from: &[u8; 32], to: &[u8; 32]) -> bool {
         hmac::verify(&self.key(), &message(from, to), &proof.0).is_ok()
     }
 
-    /// Returns a text that identifies the secret without revealing it.
+    /// Returns a string that identifies the secret without revealing it.
     pub fn fingerprint(&self) -> String {
         hex::encode(hmac::sign(&self.key(), b"shoal secret fingerprint 1"))
     }

@@ -1,4 +1,4 @@
-//! Sealing data with one of the cluster's keys: XChaCha20-Poly1305, tied to a purpose.
+//! Seals data with one of the cluster's keys: XChaCha20-Poly1305, bound to a purpose.
 
 use chacha20poly1305::aead::{Aead, Payload};
 use chacha20poly1305::{KeyInit, XChaCha20Poly1305, XNonce};
@@ -13,17 +13,16 @@ const TAG_BYTES: usize = 16;
 
 const _: () = assert!(NONCE_BYTES + TAG_BYTES == SEAL_BYTES);
 
-/// Seals data for a purpose. The nonce is random: with 192 bits repetitions are practically impossible.
+/// Seals data for a purpose. The nonce is random: with 192 bits, a collision is practically impossible.
 pub(super) fn seal(key: &[u8; 32], purpose: &[u8], plain: &[u8]) -> Result<Vec<u8>, IdentityError> {
     let nonce = random::<NONCE_BYTES>()?;
+    let payload = Payload {
+        msg: plain,
+        aad: purpose,
+    };
+
     let ciphertext = XChaCha20Poly1305::new(key.into())
-        .encrypt(
-            &XNonce::from(nonce),
-            Payload {
-                msg: plain,
-                aad: purpose,
-            },
-        )
+        .encrypt(&XNonce::from(nonce), payload)
         .map_err(|_| IdentityError::Sealed)?;
     Ok([nonce.as_slice(), &ciphertext].concat())
 }
@@ -37,27 +36,26 @@ pub(super) fn open(
     let (nonce, ciphertext) = sealed
         .split_first_chunk::<NONCE_BYTES>()
         .ok_or(IdentityError::Sealed)?;
-    let opened = XChaCha20Poly1305::new(key.into()).decrypt(
-        &XNonce::from(*nonce),
-        Payload {
-            msg: ciphertext,
-            aad: purpose,
-        },
-    );
-    opened
+    let payload = Payload {
+        msg: ciphertext,
+        aad: purpose,
+    };
+
+    XChaCha20Poly1305::new(key.into())
+        .decrypt(&XNonce::from(*nonce), payload)
         .map(Zeroizing::new)
         .map_err(|_| IdentityError::Sealed)
 }
 
-/// The object that sealed data belongs to. It is part of the seal, so that one object's data cannot be passed off as
-/// another's.
+/// The object that sealed data belongs to. It is authenticated with the data, so that one object's data cannot be
+/// passed off as another's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
     /// The data of a secret.
     Secret(ObjectId),
     /// The registry credentials for a service's image.
     Credentials(ServiceId),
-    /// A private key in this record for HTTPS.
+    /// An HTTPS private key that is stored in this record.
     Tls(Key),
 }
 
@@ -69,12 +67,12 @@ impl From<ObjectId> for Purpose {
 
 impl Purpose {
     fn bytes(self, cluster: ClusterId) -> Vec<u8> {
-        let (what, id) = match self {
+        let (label, id) = match self {
             Self::Secret(id) => ("shoal secret", id.0.to_le_bytes().to_vec()),
             Self::Credentials(id) => ("shoal registry credentials", id.0.to_le_bytes().to_vec()),
             Self::Tls(record) => ("shoal TLS key", record.canonical()),
         };
-        [what.as_bytes(), &cluster.0.to_le_bytes(), &id].concat()
+        [label.as_bytes(), &cluster.0.to_le_bytes(), &id].concat()
     }
 }
 

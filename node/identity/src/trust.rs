@@ -1,6 +1,7 @@
 //! The trust store: verifies peers' certificates against the cluster's current and former roots.
 //!
-//! [`shoal_control::certificates`] has the rules. This adds the cryptography: which root signed a certificate.
+//! [`shoal_control::certificates`] has the rules. This module adds the cryptography: it finds which root signed a
+//! certificate.
 
 use shoal_control::certificates::{Members, Signer};
 use shoal_protocol::{ClusterId, NodeId, WallTime};
@@ -17,7 +18,7 @@ pub struct Trust {
 }
 
 impl Trust {
-    /// Returns the trust of a node that knows only its own membership.
+    /// Returns the trust store of a node that knows only its own membership.
     pub fn from_membership(membership: &Membership) -> Result<Self, IdentityError> {
         Ok(Self {
             newest: membership.root()?,
@@ -26,8 +27,8 @@ impl Trust {
         })
     }
 
-    /// Returns the trust of a node with this membership and the given part of the replicated state. Roots that cannot
-    /// be read or belong to another cluster are ignored.
+    /// Returns the trust store of a node with this membership and the given part of the replicated state. Roots that
+    /// are malformed or belong to another cluster are ignored.
     pub fn from_state(
         membership: &Membership,
         state: &shoal_control::core::Trust,
@@ -35,12 +36,16 @@ impl Trust {
         let own = membership.root()?;
         let cluster = own.cluster();
         let members = Members(state.listed.clone());
-        let texts = std::iter::once(&state.root_pem).chain(&state.former_roots);
-        let read = texts.filter_map(|text| Root::from_pem(text).ok());
-        let mut roots: Vec<Root> = read.filter(|root| root.cluster() == cluster).collect();
+
+        let mut roots: Vec<Root> = std::iter::once(&state.root_pem)
+            .chain(&state.former_roots)
+            .filter_map(|pem| Root::from_pem(pem).ok())
+            .filter(|root| root.cluster() == cluster)
+            .collect();
         if !roots.contains(&own) {
             roots.push(own);
         }
+
         roots.sort_by_key(|root| std::cmp::Reverse(root.key_generation()));
         let newest = roots.remove(0);
         Ok(Self {
@@ -59,7 +64,7 @@ impl Trust {
         &self.newest
     }
 
-    /// Verifies that the certificate `certificate` makes the owner of `public_key` a member at the time `now`.
+    /// Verifies that `certificate` makes the owner of `public_key` a member at the time `now`.
     pub fn verify(
         &self,
         certificate: &[u8],
@@ -67,10 +72,10 @@ impl Trust {
         now: WallTime,
     ) -> Result<Certificate, CertificateError> {
         let verified = self.verify_ignoring_expiry(certificate, public_key)?;
-        let is_in_time = self
+        let is_current = self
             .members
             .accepts_expiry(verified.node, verified.expires, now);
-        if is_in_time {
+        if is_current {
             Ok(verified)
         } else {
             Err(CertificateError::Expired(verified.expires))
@@ -87,21 +92,22 @@ impl Trust {
         let Err(CertificateError::NotIssuedHere) = verified else {
             return verified;
         };
+
         let node = NodeId::from_public_key(public_key);
         if !self.members.admit(node, Signer::Former) {
             return verified;
         }
-        let by_former = self
-            .former
-            .iter()
-            .map(|root| root.verify(certificate, public_key));
-        let unknown = Err(CertificateError::NotIssuedHere);
-        match by_former.into_iter().find(|verified| *verified != unknown) {
-            Some(by_former) => by_former,
-            None if self.members.admit(node, Signer::Unknown) => {
-                self.newest.read_unverified(certificate, public_key)
+        for root in &self.former {
+            let by_former = root.verify(certificate, public_key);
+            if by_former != Err(CertificateError::NotIssuedHere) {
+                return by_former;
             }
-            None => unknown,
+        }
+
+        if self.members.admit(node, Signer::Unknown) {
+            self.newest.read_unverified(certificate, public_key)
+        } else {
+            Err(CertificateError::NotIssuedHere)
         }
     }
 

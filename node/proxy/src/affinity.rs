@@ -1,4 +1,5 @@
-//! The cookie that keeps a browser with one task. Its value follows from the task alone, so every front door honours it.
+//! The session affinity cookie, which pins a browser to one task. Its value depends only on the task, so every ingress
+//! node honours it.
 
 use std::sync::Arc;
 
@@ -11,7 +12,8 @@ use crate::table::{Endpoint, Scheme};
 
 const PREFIX: &str = "shoal-affinity=";
 
-/// Upper bound on the cookies that are compared. A browser sends one for each route above the path, the longest first.
+/// Maximum number of cookies that are compared. A browser sends one for each route that is a prefix of the path,
+/// longest first.
 const COOKIES_MAX: usize = 4;
 
 /// Returns the backend that a request's cookie names, if the route is sticky and still has it.
@@ -29,11 +31,11 @@ pub(crate) fn pinned<'a>(route: &'a ActiveRoute, headers: &HeaderMap) -> Option<
             route
                 .upstreams
                 .iter()
-                .find(|it| token(it.endpoint) == named)
+                .find(|upstream| token(upstream.endpoint) == named)
         })
 }
 
-/// Returns the value of `Set-Cookie` that pins a browser to a backend until it is closed.
+/// Returns the `Set-Cookie` value that pins a browser to a backend until the browser is closed.
 pub(crate) fn cookie(
     route: &ActiveRoute,
     backend: Endpoint,
@@ -56,7 +58,7 @@ fn parse(cookie: &[u8]) -> Option<u64> {
     u64::from_str_radix(str::from_utf8(value).ok()?, 16).ok()
 }
 
-/// Folds the task's random ID, which strangers should not learn.
+/// Folds the task's random ID in half, so that the cookie does not reveal it.
 fn token(backend: Endpoint) -> u64 {
     (backend.task >> 64) as u64 ^ backend.task as u64
 }

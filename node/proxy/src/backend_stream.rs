@@ -1,5 +1,5 @@
-//! The stream to a backend. It still reads after a failed write: a backend may refuse an upload and close without
-//! reading it (RFC 9112, 9.5).
+//! The stream to a backend. It keeps reading after a failed write, because a backend may reject an upload and close the
+//! connection without reading it (RFC 9112, 9.5).
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::pin::Pin;
@@ -11,7 +11,7 @@ use crate::stream::Stream;
 
 pub(crate) struct BackendStream {
     stream: Box<dyn Stream>,
-    /// The error of a write. All further output is discarded.
+    /// The first write error. All further output is discarded.
     write_error: Option<ErrorKind>,
 }
 
@@ -45,11 +45,12 @@ impl AsyncRead for BackendStream {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let room = buffer.remaining();
+        let capacity = buffer.remaining();
         ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
 
-        // The kernel reports a reset only once. If a write got it, a response that was cut short would look complete.
-        if buffer.remaining() == room && self.write_error == Some(ErrorKind::ConnectionReset) {
+        // The kernel reports a reset only once. If a write consumed it, a truncated response would look complete.
+        let is_eof = buffer.remaining() == capacity;
+        if is_eof && self.write_error == Some(ErrorKind::ConnectionReset) {
             return Poll::Ready(Err(ErrorKind::ConnectionReset.into()));
         }
         Poll::Ready(Ok(()))

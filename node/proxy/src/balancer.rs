@@ -1,5 +1,5 @@
-//! The load, the speed and the failures of backends, by which [`shoal_balancer`] chooses one for each request. Most are
-//! in atomics, since all threads choose for every request.
+//! Tracks the load, latency and failures of backends, by which [`shoal_balancer`] chooses one for each request. Most of
+//! this state is in atomics, since all threads read it for every request.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ use crate::table::{Backend, Endpoint, Protocol};
 /// What the connections in one pool have in common.
 pub(crate) type UpstreamKey = (Endpoint, Protocol, Option<ServerName<'static>>);
 
-/// The state of a backend. It is shared by all routes that have the backend, and outlives changes of the table.
+/// The state of a backend. It is shared by all routes that have the backend, and survives table updates.
 pub(crate) struct Upstream {
     pub(crate) endpoint: Endpoint,
     pub(crate) protocol: Protocol,
@@ -36,21 +36,21 @@ pub(crate) struct Upstream {
     pub(crate) is_local: bool,
     /// One for each worker.
     pub(crate) pools: Box<[Arc<Pool>]>,
-    /// Notified after each change of the table that leaves the backend suspect.
+    /// Notified after each table update that leaves the backend suspect.
     pub(crate) suspected: Notify,
     /// The name for SNI, if the backend speaks TLS.
     pub(crate) server_name: Option<ServerName<'static>>,
-    /// Its service's share of the budget of buffers.
+    /// Its service's share of the buffer budget.
     pub(crate) buffers: Arc<Share>,
     /// Cancelled when the backend leaves the table.
     pub(crate) retired: CancellationToken,
-    /// Cancelled if it does so because its node restarts.
+    /// Cancelled if the backend leaves the table because its node restarts.
     pub(crate) interrupted: CancellationToken,
     pub(crate) responses: Responses,
     rollout: Mutex<Rollout>,
-    /// True while its role is [`Role::Serving`], so that a request needs no lock to find out.
+    /// True while its role is [`Role::Serving`], so that requests can check this without a lock.
     is_serving: AtomicBool,
-    /// Until then a backend in reserve serves like any other.
+    /// Until this time, a backend in reserve serves like any other.
     recalled_until: AtomicInstant,
     /// False from an unanswered request until the next response.
     has_answered: AtomicBool,
@@ -58,7 +58,7 @@ pub(crate) struct Upstream {
     is_suspect: AtomicBool,
     requests: AtomicU32,
     latency: Mutex<Latency>,
-    /// The round trip to its node, in microseconds.
+    /// The round-trip time to its node, in microseconds.
     distance_us: AtomicU64,
     ejections: AtomicU32,
     ejected_until: AtomicInstant,
@@ -68,7 +68,7 @@ pub(crate) struct Upstream {
 enum Probing {
     Off,
     Begun,
-    /// Probes have failed since this time, the last one with this error.
+    /// Probes have been failing since this time, the last one with this error.
     Failing(Instant, Error),
 }
 
@@ -141,7 +141,7 @@ impl Upstream {
         self.rollout().scrutiny != Scrutiny::None
     }
 
-    /// Gives a backend in reserve its share of the visitors for a while.
+    /// Gives a backend in reserve its share of the requests until the given time.
     pub(crate) fn recall(&self, until: Instant) {
         self.recalled_until.set(until);
     }
@@ -175,7 +175,7 @@ impl Upstream {
         self.has_answered.load(Relaxed)
     }
 
-    /// Records an unanswered request. Returns false if the backend is being probed already.
+    /// Records an unanswered request. Returns false if the backend is already being probed.
     pub(crate) fn begin_probing(&self) -> bool {
         let mut probing = self.probing.lock();
         self.has_answered.store(false, Relaxed);
@@ -186,7 +186,7 @@ impl Upstream {
         true
     }
 
-    /// Ejects the backend until it answers. Returns true for the first failure.
+    /// Ejects the backend until it responds. Returns true for the first failure.
     pub(crate) fn record_failed_probe(&self, error: Error, now: Instant) -> bool {
         let mut probing = self.probing.lock();
         if let Probing::Failing(_, last) = &mut *probing {
@@ -203,7 +203,7 @@ impl Upstream {
         *probing = Probing::Off;
     }
 
-    /// Returns since when and how the backend fails its probes, unless it answers requests.
+    /// Returns the time since which the backend has failed its probes, and the last error; `None` if it responds.
     pub(crate) fn failure(&self) -> Option<(Instant, Error)> {
         if self.has_answered() {
             return None;
@@ -214,7 +214,7 @@ impl Upstream {
         }
     }
 
-    /// Counts a request as the backend's load.
+    /// Counts a request towards the backend's load.
     pub(crate) fn select(self: &Arc<Self>) -> Selected {
         self.requests.fetch_add(1, Relaxed);
         Selected(self.clone())
@@ -225,13 +225,28 @@ impl Upstream {
         self.distance_us.store(micros, Relaxed);
     }
 
-    /// Starts to measure the time until the head of a response.
+    /// Starts measuring the time until the response head arrives.
     pub(crate) fn start_stopwatch(self: &Arc<Self>, now: Instant) -> Stopwatch {
         self.latency.lock().begin_request(now);
         Stopwatch {
             backend: self.clone(),
             sent: now,
             is_served: false,
+        }
+    }
+
+    /// Returns the properties by which [`shoal_balancer`] compares this backend with others.
+    fn candidate(&self, is_updating: bool, now: Instant) -> Candidate {
+        Candidate {
+            tier: self.tier(now),
+            load: self.requests.load(Relaxed),
+            is_local: self.is_local,
+            distance: Duration::from_micros(self.distance_us.load(Relaxed)),
+            latency: if is_updating {
+                None
+            } else {
+                self.latency.lock().estimate(now)
+            },
         }
     }
 
@@ -243,7 +258,7 @@ impl Upstream {
     }
 }
 
-/// A backend that was chosen for a request, which counts as its load until this is dropped.
+/// A backend that was chosen for a request. The request counts towards its load until this is dropped.
 pub(crate) struct Selected(Arc<Upstream>);
 
 impl Deref for Selected {
@@ -260,7 +275,7 @@ impl Drop for Selected {
     }
 }
 
-/// Measures one request, until it is dropped.
+/// Measures the latency of one request. The measurement ends on drop.
 pub(crate) struct Stopwatch {
     backend: Arc<Upstream>,
     sent: Instant,
@@ -293,17 +308,7 @@ pub(crate) fn choose(
         if tried.contains(&upstream.endpoint) || upstream.role() == Role::Held {
             return None;
         }
-        Some(Candidate {
-            tier: upstream.tier(now),
-            load: upstream.requests.load(Relaxed),
-            is_local: upstream.is_local,
-            distance: Duration::from_micros(upstream.distance_us.load(Relaxed)),
-            latency: if is_updating {
-                None
-            } else {
-                upstream.latency.lock().estimate(now)
-            },
-        })
+        Some(upstream.candidate(is_updating, now))
     };
     shoal_balancer::choose(all, describe, rng).map(Upstream::select)
 }

@@ -1,30 +1,30 @@
-//! A limit that sites share: on requests in flight, or on the bytes of buffers.
+//! A limit that sites share: on requests in flight, or on buffer memory.
 //!
-//! Nothing is set aside. A site may hold a multiple of what is still free (Choudhury and Hahne, dynamic thresholds), so
-//! a busy one can use much, and any number of them leave something for the next.
+//! Nothing is reserved. A site may hold a multiple of what is still free (Choudhury and Hahne, dynamic thresholds), so
+//! a busy site can use a large part, and any number of busy sites still leave something for the next.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// An amount is granted only if this many of its size would be, so that large ones stop first.
+/// An amount is granted only if this multiple of it would be, so that large amounts are refused first.
 const HEADROOM: usize = 8;
 
-/// The whole of a limited resource.
+/// The total amount of a limited resource.
 #[derive(Debug)]
 pub struct Budget {
     free: AtomicUsize,
     factor: usize,
 }
 
-/// What one site holds of a budget.
+/// The part of a budget that one site holds.
 #[derive(Debug)]
 pub struct Share {
     budget: Arc<Budget>,
     used: AtomicUsize,
 }
 
-/// An amount that goes back to its budget on drop.
+/// An amount that is released to its budget on drop.
 #[derive(Debug)]
 pub struct Grant {
     share: Arc<Share>,
@@ -52,14 +52,16 @@ impl Budget {
 impl Share {
     /// Takes an amount; `None` if the share is used up.
     pub fn take(self: &Arc<Self>, amount: usize) -> Option<Grant> {
-        let take = |free: usize| {
-            if self.allows(amount, free) {
-                free.checked_sub(amount)
-            } else {
-                None
-            }
-        };
-        self.budget.free.fetch_update(Relaxed, Relaxed, take).ok()?;
+        self.budget
+            .free
+            .fetch_update(Relaxed, Relaxed, |free| {
+                if self.allows(amount, free) {
+                    free.checked_sub(amount)
+                } else {
+                    None
+                }
+            })
+            .ok()?;
 
         self.used.fetch_add(amount, Relaxed);
         Some(Grant {
@@ -68,7 +70,7 @@ impl Share {
         })
     }
 
-    /// Returns true if this amount could be taken at the moment.
+    /// Returns true if this amount is currently available.
     pub fn has_room(&self, amount: usize) -> bool {
         self.allows(amount, self.budget.free.load(Relaxed))
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// An instant that can be set to any time from its first value on.
+/// An instant that can be set to any time at or after its initial value.
 #[derive(Debug)]
 pub(crate) struct AtomicInstant {
     base: Instant,
@@ -26,9 +26,7 @@ impl AtomicInstant {
     }
 
     pub(crate) fn set(&self, instant: Instant) {
-        self.offset_ns.store(
-            u64::try_from((instant - self.base).as_nanos()).unwrap_or(u64::MAX),
-            Relaxed,
-        );
+        let offset_ns = u64::try_from((instant - self.base).as_nanos()).unwrap_or(u64::MAX);
+        self.offset_ns.store(offset_ns, Relaxed);
     }
 }

@@ -24,7 +24,7 @@ use crate::worker::Worker;
 /// Replaces [`HEDGE_DELAY`] on a sticky route, where a request that moves loses its session.
 const STICKY_HEDGE_DELAY: Duration = Duration::from_secs(2);
 
-/// Delay before all backends are tried again after none took the connection.
+/// Backoff before all backends are tried again after none accepted the connection.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A connection that one request uses. It is closed on drop, unless it is released.
@@ -46,12 +46,12 @@ pub(crate) struct Forwarded {
     pub(crate) response: Response<Incoming>,
     /// The connection on which its body arrives.
     pub(crate) checkout: Checkout,
-    /// The backend that took the request, even if the response is that of another version.
+    /// The backend that was chosen for the request, even if the response comes from another version.
     pub(crate) chosen: Endpoint,
 }
 
-/// Returns a connection to a backend of `route`: one that has been idle for less than `idle_max`, or a new one. It leads
-/// to `pinned` unless that fails.
+/// Returns a connection to a backend of `route`: one that has been idle for less than `idle_max`, or a new one. The
+/// backend is `pinned`, unless that one fails.
 pub(crate) async fn checkout(
     worker: &Worker,
     route: &ActiveRoute,
@@ -66,12 +66,13 @@ pub(crate) async fn checkout(
     let pooled = chosen
         .as_ref()
         .and_then(|backend| backend.pools[worker.index].take(idle_max, now));
+
     match (chosen, pooled) {
         (Some(backend), Some(connection)) => Ok(Checkout {
             backend,
             connection,
         }),
-        // Boxed, so that the future of every request does not have the size of this rare case.
+        // Boxed, so that this rare case does not enlarge the future of every request.
         (chosen, _) => Box::pin(connect(worker, route, chosen, Vec::new(), idle_max)).await,
     }
 }
@@ -91,7 +92,7 @@ fn is_usable(backend: &Upstream) -> bool {
 }
 
 /// Returns a connection for a request that failed at `failed`, to another backend if there is one. It is a new
-/// connection, since pooled ones may lead to the same dead node.
+/// connection, since pooled ones may go to the same dead node.
 pub(crate) async fn reconnect(
     worker: &Worker,
     route: &ActiveRoute,
@@ -105,7 +106,7 @@ pub(crate) async fn reconnect(
     Box::pin(connect(worker, route, None, tried, Duration::ZERO)).await
 }
 
-/// Tries `first` and then the other backends, following changes of the table. The first attempt to succeed wins.
+/// Tries `first` and then the other backends, following table updates. The first attempt to succeed wins.
 async fn connect(
     worker: &Worker,
     route: &ActiveRoute,
@@ -113,7 +114,7 @@ async fn connect(
     mut tried: Vec<Endpoint>,
     idle_max: Duration,
 ) -> Result<Checkout, Error> {
-    let mut patience = Patience::new(&worker.shared.limits, Instant::now());
+    let mut timeout = ConnectTimeout::new(&worker.shared.limits, Instant::now());
     let hedge_delay = if route.config.sticky {
         STICKY_HEDGE_DELAY
     } else {
@@ -122,7 +123,7 @@ async fn connect(
 
     let mut tables = worker.shared.router.subscribe();
     let mut attempts = FuturesUnordered::new();
-    // The backends whose attempts have not ended yet.
+    // The backends whose attempts are still in flight.
     let mut pending = Vec::new();
 
     loop {
@@ -131,10 +132,10 @@ async fn connect(
             .borrow_and_update()
             .refresh(route)
             .ok_or(Error::Unavailable)?;
-        let deadline = patience.renew(&route, now)?;
+        let deadline = timeout.renew(&route, now)?;
         let is_empty = route.upstreams.is_empty();
 
-        // Each turn begins one more attempt, while the earlier ones go on.
+        // Each iteration starts one more attempt, while the earlier ones keep running.
         let chosen = first.take().or_else(|| choose(worker, &route, &tried, now));
         let newest = chosen.as_deref().map(Arc::clone);
         let wake = match chosen {
@@ -157,7 +158,7 @@ async fn connect(
                     backend.record_failure(Instant::now());
                     probe::start(worker, &route, &backend);
                     if error.kind() != io::ErrorKind::TimedOut {
-                        patience.refusal = Some(Error::of_connect(&error));
+                        timeout.refusal = Some(Error::of_connect(&error));
                     }
                     pending.retain(|endpoint| *endpoint != backend.endpoint);
                 }
@@ -168,7 +169,7 @@ async fn connect(
                     slow.record_failure(Instant::now());
                     probe::start(worker, &route, &slow);
                 }
-                // Every backend was tried, so those that have failed get another turn.
+                // Every backend has been tried, so those that failed become eligible again.
                 None => tried.clone_from(&pending),
             },
             _ = tables.changed(), if is_empty => {}
@@ -176,18 +177,18 @@ async fn connect(
     }
 }
 
-/// Decides how long a request waits for a connection, and with which error it gives up.
-struct Patience<'a> {
+/// Decides how long a request waits for a connection, and with which error it fails.
+struct ConnectTimeout<'a> {
     limits: &'a Limits,
     started: Instant,
     deadline: Instant,
-    /// Whether the route expected backends at the last look.
+    /// Whether the route expected backends when it was last checked.
     was_expecting: bool,
     /// The last failure other than a timeout, which tells the client more than a timeout would.
     refusal: Option<Error>,
 }
 
-impl<'a> Patience<'a> {
+impl<'a> ConnectTimeout<'a> {
     fn new(limits: &'a Limits, started: Instant) -> Self {
         Self {
             limits,
@@ -198,10 +199,10 @@ impl<'a> Patience<'a> {
         }
     }
 
-    /// Returns the deadline for the present state of the route, or an error if the request has to give up.
+    /// Returns the deadline for the current state of the route, or an error if the request must give up.
     fn renew(&mut self, route: &ActiveRoute, now: Instant) -> Result<Instant, Error> {
-        // The deadline moves while backends are expected, and once more after that: a backend that was waited for gets
-        // the whole timeout to begin listening.
+        // The deadline is extended while backends are expected, and once more after that, so that an awaited backend
+        // has the whole timeout to start listening.
         let is_expecting = route.config.expects_backends;
         if self.was_expecting || is_expecting {
             let latest = self.started + self.limits.queue_timeout;
@@ -209,11 +210,11 @@ impl<'a> Patience<'a> {
         }
         self.was_expecting = is_expecting;
 
-        let is_over = self.deadline <= now;
-        if route.upstreams.is_empty() && (!is_expecting || is_over) {
+        let is_expired = self.deadline <= now;
+        if route.upstreams.is_empty() && (!is_expecting || is_expired) {
             return Err(Error::Unavailable);
         }
-        if is_over {
+        if is_expired {
             debug!(service = %route.config.service, "no backend accepted a connection in time");
             return Err(self.refusal.unwrap_or(Error::ConnectionTimeout));
         }

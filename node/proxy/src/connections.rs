@@ -18,14 +18,15 @@ use crate::config::Limits;
 /// Number of connections that are compared for one eviction.
 const CANDIDATES_MAX: usize = 1024;
 
-/// What a connection is doing, and the means to close it.
+/// The activity of a connection, and a handle to close it.
 #[derive(Debug)]
 pub(crate) struct Activity {
-    /// When the connection was accepted, or a request last began, ended or moved bytes. A partial head does not count.
+    /// When the connection was accepted, or a request last started, ended or transferred data. A partial head does not
+    /// count.
     last_active: AtomicInstant,
     requests: AtomicUsize,
     has_requested: AtomicBool,
-    /// Closes the connection at once.
+    /// Closes the connection immediately.
     pub(crate) abort: Notify,
 }
 
@@ -62,7 +63,7 @@ impl Activity {
         self.has_requested.load(Relaxed)
     }
 
-    /// Returns when the connection times out if nothing happens. A trusted proxy should be the side that closes an
+    /// Returns when the connection times out if it stays idle. A trusted proxy should be the side that closes an
     /// idle connection, as it could otherwise lose a request that it sends at that moment.
     pub(crate) fn deadline(&self, limits: &Limits, is_trusted: bool) -> Instant {
         let timeout = if self.is_busy() || is_trusted {
@@ -118,6 +119,7 @@ impl ConnectionTable {
             let victim = state.victim(client)?;
             state.remove(victim)?.abort.notify_one();
         }
+
         let key = (client, state.next_id);
         state.next_id += 1;
         let activity = Arc::new(Activity::new(now));
@@ -148,9 +150,11 @@ impl Drop for Registration {
 }
 
 impl State {
-    /// Chooses among the oldest connections of the clients that have the most: an idle one before a busy one, then by
-    /// the client's count, then the one that has been silent longest. None is taken from a client that has fewer than
-    /// `newcomer`, and a busy one only from a client that has more than `newcomer` will.
+    /// Chooses the connection to evict, among the oldest connections of the clients that have the most.
+    ///
+    /// It prefers idle connections, then clients with more connections, then the longest idle time. It never evicts
+    /// from a client that has fewer connections than `newcomer`, and evicts a busy connection only from a client that
+    /// has more than `newcomer` will have.
     fn victim(&self, newcomer: IpAddr) -> Option<(IpAddr, u64)> {
         let own = self.counts.get(&newcomer).copied().unwrap_or(0);
         let clients = self
@@ -163,6 +167,7 @@ impl State {
                 .range((client, 0)..=(client, u64::MAX))
                 .map(move |(key, activity)| (count, *key, activity))
         });
+
         candidates
             .take(CANDIDATES_MAX)
             .filter(|(count, _, activity)| !activity.is_busy() || *count > own + 1)
@@ -190,6 +195,7 @@ impl State {
     fn recount(&mut self, client: IpAddr, change: isize) {
         let old = self.counts.remove(&client).unwrap_or(0);
         self.ranking.remove(&(old, client));
+
         let new = old.saturating_add_signed(change);
         if new > 0 {
             self.counts.insert(client, new);

@@ -1,12 +1,12 @@
-//! The errors with which the proxy answers a request itself.
+//! The errors for which the proxy itself responds to a request.
 //!
-//! Strangers read these texts, so they are constants that name no service, task, node or address.
+//! Untrusted clients read these messages, so they are constants that name no service, task, node or address.
 
 use std::io;
 
 use hyper::StatusCode;
 
-/// Why a request got no response from a backend.
+/// The reason why a request got no response from a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Error {
     #[error("{0}")]

@@ -29,10 +29,10 @@ use crate::request_body::poll_complete;
 use crate::router::ActiveRoute;
 use crate::worker::Worker;
 
-/// The status under which a request is counted if its client left before the response, as in nginx.
+/// The status under which a request is counted if its client disconnected before the response, as in nginx.
 const CLIENT_CLOSED_REQUEST: u16 = 499;
 
-/// What the requests of one client connection share.
+/// The state that the requests of one client connection share.
 pub(crate) struct Session {
     pub(crate) worker: Arc<Worker>,
     pub(crate) activity: Arc<Activity>,
@@ -46,13 +46,13 @@ pub(crate) struct Session {
     pub(crate) closing: CancellationToken,
     /// True while an HTTP/1 upload may be read in large chunks.
     pub(crate) is_bulk_upload: Arc<AtomicBool>,
-    /// What pays for the window of an HTTP/2 connection. Its uploads hold it together.
+    /// The grant that covers the window of an HTTP/2 connection. The connection's uploads share it.
     pub(crate) window: Mutex<Weak<Grant>>,
 }
 
 impl Session {
-    /// Counts the window of an HTTP/2 connection towards a service's requests, once for all uploads in flight. It cannot
-    /// be [paced](crate::pacing), because a client may fill it before anything is read.
+    /// Counts the window of an HTTP/2 connection towards a service's requests, once for all uploads in flight. The
+    /// window cannot be [paced](crate::pacing), because a client may fill it before anything is read.
     pub(crate) fn reserve_window(&self, route: &ActiveRoute) -> Result<Arc<Grant>, Error> {
         let mut window = self.window.lock();
         if let Some(grant) = window.upgrade() {
@@ -74,7 +74,7 @@ pub(crate) struct Exchange {
     pub(crate) session: Arc<Session>,
     pub(crate) started: Instant,
     pub(crate) checkout: Option<Checkout>,
-    /// Bytes of the response's body so far.
+    /// Bytes of the response body sent so far.
     pub(crate) sent_bytes: u64,
     version: Version,
     route: Option<Arc<ActiveRoute>>,
@@ -145,7 +145,7 @@ impl Exchange {
         Ok(())
     }
 
-    /// Returns true if the response has to tell an HTTP/1 client to send no further request.
+    /// Returns true if the response must tell an HTTP/1 client to send no further request.
     pub(crate) fn is_last(&self) -> bool {
         self.version != Version::HTTP_2 && self.session.closing.is_cancelled()
     }
@@ -153,10 +153,11 @@ impl Exchange {
     /// Returns a future that is ready once a daemon on the request's path is about to exit.
     pub(crate) fn interruption(&self) -> BoxFuture<'static, ()> {
         let closing = self.session.closing.clone();
-        let checkout = self.checkout.as_ref();
-        let interrupted = checkout
-            .map(|it| it.backend.interrupted.child_token())
-            .unwrap_or_default();
+        let interrupted = match &self.checkout {
+            Some(checkout) => checkout.backend.interrupted.child_token(),
+            None => CancellationToken::new(),
+        };
+
         Box::pin(async move {
             tokio::select! {
                 () = interrupted.cancelled() => {}
@@ -168,19 +169,17 @@ impl Exchange {
     /// Records the head of the response.
     pub(crate) fn record(&mut self, status: u16, error: Option<Error>) {
         self.status = Some(status);
-        let metrics = self
-            .route
-            .as_ref()
-            .map_or(&self.session.worker.shared.metrics.unrouted, |route| {
-                &route.metrics
-            });
+        let metrics = match &self.route {
+            Some(route) => &route.metrics,
+            None => &self.session.worker.shared.metrics.unrouted,
+        };
         metrics.record(status, error, self.started.elapsed());
         if let Some(log) = &mut self.log {
             log.error = error;
         }
     }
 
-    /// Records a piece of the response's body, and paces the next one.
+    /// Records a chunk of the response body, and paces the next one.
     fn record_data(&mut self, data: &mut Bytes, is_last: bool) {
         self.sent_bytes += data.len() as u64;
         self.is_complete = is_last;
@@ -210,7 +209,7 @@ impl Exchange {
         }
     }
 
-    /// Writes the line of the access log. The query is left out, as it often holds tokens.
+    /// Writes the access log entry. The query is omitted, as it often contains tokens.
     fn write_log(&self, entry: &LogEntry, now: Instant) {
         info!(
             target: "shoal_proxy::access",
@@ -240,7 +239,7 @@ impl Drop for Exchange {
             self.write_log(entry, now);
         }
 
-        // A connection with the rest of a response on it cannot be used again, so it is dropped.
+        // A connection that still has part of a response on it cannot be reused, so it is dropped.
         let worker = &self.session.worker;
         if let Some(checkout) = self.checkout.take()
             && self.is_complete
@@ -265,12 +264,12 @@ pub(crate) enum Content {
     Backend(Incoming, Version),
 }
 
-/// The body of a response. It passes each frame on as it arrives, and keeps its exchange alive.
+/// The body of a response. It forwards each frame as it arrives, and keeps its exchange alive.
 #[derive(Default)]
 pub(crate) struct ResponseBody {
     content: Content,
     exchange: Option<Box<Exchange>>,
-    /// Set for an event stream, which would not end by itself and so would hold up a daemon's restart.
+    /// Set for an event stream, which never ends by itself and so would delay a daemon's restart.
     interruption: Option<BoxFuture<'static, ()>>,
 }
 
@@ -314,15 +313,18 @@ impl Body for ResponseBody {
         } = self.get_mut();
 
         // Browsers reconnect after the end of an event stream, and drop an event that is incomplete.
-        if interruption
-            .take_if(|it| it.as_mut().poll(cx).is_ready())
-            .is_some()
+        if let Some(future) = interruption
+            && future.as_mut().poll(cx).is_ready()
         {
+            *interruption = None;
             *content = Content::Empty;
-            *exchange = None; // the backend's connection has the rest of the stream, so it is not used again
+            // The backend's connection still has the rest of the stream on it, so it is not reused.
+            *exchange = None;
         }
 
-        if let Some(checkout) = exchange.as_mut().and_then(|it| it.checkout.as_mut()) {
+        if let Some(exchange) = exchange
+            && let Some(checkout) = &mut exchange.checkout
+        {
             ready!(checkout.connection.pacer.poll_ready(cx));
         }
 

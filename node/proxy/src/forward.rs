@@ -1,7 +1,7 @@
 //! Sends a request to a backend and waits for the head of the response. Decides whether a failed request is retried.
 //!
-//! Any request is retried while no byte of it was sent. After that only one with a safe method and without a body is,
-//! and only once, since it may be the request that makes backends crash.
+//! Any request is retried as long as none of it has been sent. After that, only a request with a safe method and no
+//! body is retried, and only once, since it may be the request that crashes backends.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -26,7 +26,7 @@ use crate::{pool, rollout, target};
 /// Maximum number of connections on which a request is tried. After that it gets 502.
 const ATTEMPTS_MAX: usize = 4;
 
-/// The largest body of a request that counts towards a backend's latency.
+/// Requests with a larger body than this do not count towards a backend's latency.
 const MEASURED_BYTES_MAX: u64 = 16 << 10;
 
 /// Returns the response to a request. `visit` is set while the route's service is updated.
@@ -60,7 +60,7 @@ pub(crate) async fn forward(
         } = &mut checkout;
         target::set_form(&mut request, backend.protocol)?;
 
-        // The time of an upload depends on its client.
+        // The duration of an upload depends on its client.
         let is_measured = request
             .body()
             .size_hint()
@@ -72,6 +72,7 @@ pub(crate) async fn forward(
             route,
             backend,
         };
+
         let (error, unsent) = tokio::select! {
             biased;
             sent = connection.send(request) => match sent {
@@ -81,12 +82,13 @@ pub(crate) async fn forward(
                         stopwatch.stop(response.status());
                     }
                     backend.responses.record(Outcome::Status(response.status().as_u16()), visit);
+
                     let chosen = backend.endpoint;
                     let first = Forwarded { response, checkout, chosen };
-                    return Ok(match spare.filter(|_| visit.is_some()) {
-                        Some(spare) => Box::pin(rollout::improve(worker, route, first, spare, visit)).await,
-                        None => first,
-                    });
+                    if visit.is_some() && let Some(spare) = spare {
+                        return Ok(Box::pin(rollout::improve(worker, route, first, spare, visit)).await);
+                    }
+                    return Ok(first);
                 }
                 Err(mut failure) => {
                     debug!(task = %backend.name, error = ?failure.error(), "a request to a backend failed");
@@ -98,12 +100,12 @@ pub(crate) async fn forward(
                     (error, unsent)
                 }
             },
-            error = silence(timeout, progress.as_deref()) => return Err(error),
-            () = has_better(worker, route, backend), if spare.is_some() && !backend.is_local => {
+            error = idle_timeout(timeout, progress.as_deref()) => return Err(error),
+            () = suspected(worker, route, backend), if spare.is_some() && !backend.is_local => {
                 debug!(task = %backend.name, "giving up a request to a suspect node");
                 (Error::ConnectionTerminated, None)
             }
-            () = is_too_slow(route, backend, progress.as_deref(), visit, spare.is_some()), if visit.is_some() => {
+            () = too_slow(route, backend, progress.as_deref(), visit, spare.is_some()), if visit.is_some() => {
                 debug!(task = %backend.name, "giving up a request to a slow task of a new version");
                 (Error::ResponseTimeout, None)
             }
@@ -142,8 +144,8 @@ fn copy_if_repeatable(request: &Request<RequestBody>) -> Option<Request<RequestB
     Some(copy)
 }
 
-/// Completes when no part of the request has been sent for `timeout`, with the error that blames the silent side.
-async fn silence(timeout: Duration, upload: Option<&Progress>) -> Error {
+/// Completes when no part of the request has been sent for `timeout`. The error blames the side that stalled.
+async fn idle_timeout(timeout: Duration, upload: Option<&Progress>) -> Error {
     let mut since = Instant::now();
     loop {
         sleep_until(since + timeout).await;
@@ -155,16 +157,16 @@ async fn silence(timeout: Duration, upload: Option<&Progress>) -> Error {
     }
 }
 
-/// Counts a request as failed if it is slow. Then completes if the backend is on trial, and an old task can take the
-/// request.
-async fn is_too_slow(
+/// Counts a request as failed once it is slow. Then completes, but only if the backend is on trial and the request can
+/// be repeated on an old task.
+async fn too_slow(
     route: &ActiveRoute,
     backend: &Upstream,
     upload: Option<&Progress>,
     visit: Option<Visit>,
     is_repeatable: bool,
 ) {
-    if silence(SLOW_RESPONSE, upload).await == Error::ResponseTimeout {
+    if idle_timeout(SLOW_RESPONSE, upload).await == Error::ResponseTimeout {
         backend.responses.record_slow(visit);
         if is_repeatable && backend.is_on_trial() && route.old_backends().next().is_some() {
             return;
@@ -174,8 +176,8 @@ async fn is_too_slow(
 }
 
 /// Completes when the node of `backend` is suspect and that of another backend is not. A machine that loses power
-/// closes no connection, so the request would otherwise wait until the node is found dead.
-async fn has_better(worker: &Worker, route: &ActiveRoute, backend: &Upstream) {
+/// does not close its connections, so the request would otherwise wait until the node is declared down.
+async fn suspected(worker: &Worker, route: &ActiveRoute, backend: &Upstream) {
     loop {
         backend.suspected.notified().await;
         let route = worker.shared.router.borrow().refresh(route);

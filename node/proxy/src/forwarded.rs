@@ -1,4 +1,4 @@
-//! Finds out who sent a request, and tells the backend in headers that a client cannot forge.
+//! Determines who sent a request, and tells the backend in headers that a client cannot forge.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -51,8 +51,8 @@ impl Client {
 
     /// Returns the sender of a request that came from this peer.
     ///
-    /// Each proxy appends its own peer to `X-Forwarded-For`. So the list is true from its end up to the first address
-    /// that is not trusted. That is the client, which may have made up all before it.
+    /// Each proxy appends its own peer to `X-Forwarded-For`, so the list is reliable from its end back to the first
+    /// untrusted address. That address is the client, which may have forged all entries before it.
     pub(crate) fn resolve(&self, headers: &HeaderMap, trusted: &TrustedProxies) -> Self {
         if !trusted.contains(self.address) {
             return self.clone();
@@ -78,6 +78,7 @@ impl Client {
     /// Replaces the forwarded headers of a request for `authority`.
     pub(crate) fn set_headers(self, headers: &mut HeaderMap, authority: &HeaderValue) {
         remove_forged(headers, self.chain.is_some());
+
         headers.insert(
             &X_FORWARDED_FOR,
             self.chain.unwrap_or_else(|| self.real_ip.clone()),
@@ -93,9 +94,9 @@ impl Client {
     }
 }
 
-/// Removes the headers that a backend would take for a proxy's word. A trusted proxy keeps its `X-Forwarded-*`.
+/// Removes the headers that a backend would trust as coming from a proxy. A trusted proxy keeps its `X-Forwarded-*`.
 ///
-/// CGI and its heirs read other punctuation in a name as a hyphen, and `Proxy` as the variable `HTTP_PROXY`.
+/// CGI and its successors treat other punctuation in a name as a hyphen, and `Proxy` as the variable `HTTP_PROXY`.
 pub(crate) fn remove_forged(headers: &mut HeaderMap, is_trusted: bool) {
     remove_matching(headers, |name| is_forged(name.as_str(), is_trusted));
 }
@@ -129,7 +130,7 @@ fn forwarded_scheme(headers: &HeaderMap) -> Option<Scheme> {
     }
 }
 
-/// Parses an address, to which some balancers add the port.
+/// Parses an address. Some load balancers append the port.
 fn parse_address(text: &[u8]) -> Option<IpAddr> {
     let text = str::from_utf8(text).ok()?;
     let address = text

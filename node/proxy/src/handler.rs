@@ -1,4 +1,4 @@
-//! Handles one request: answers health checks, challenges, redirects and errors itself, and forwards the rest.
+//! Handles one request: serves health checks, ACME challenges, redirects and errors itself, and forwards the rest.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ use crate::upgrade::Upgrade;
 use crate::worker::Shared;
 use crate::{affinity, headers, target};
 
-/// The path that the proxy answers itself for any host, for the health checks of a balancer in front.
+/// The path that the proxy itself serves for any host, for the health checks of a load balancer in front of it.
 pub const HEALTH_PATH: &str = "/.well-known/shoal/health";
 
 /// Handles the requests of one connection.
@@ -111,6 +111,7 @@ impl Service<Request<Incoming>> for Handler {
     }
 }
 
+/// Decides whether the proxy responds itself or forwards the request, which it then prepares for the backend.
 fn decide(
     session: &Session,
     exchange: &mut Exchange,
@@ -134,14 +135,12 @@ fn decide(
         return Err(Error::Misdirected);
     }
 
-    // The CA's challenge comes before routing, so that it is neither redirected nor limited.
+    // ACME challenges are handled before routing, so that they are neither redirected nor rate-limited.
     if let Some(token) = target::challenge_token(path)
         && let Some(thumbprint) = router.challenges.get(&*host)
     {
-        return Ok(Decision::Respond(text(
-            StatusCode::OK,
-            format!("{token}.{thumbprint}"),
-        )));
+        let key_authorization = format!("{token}.{thumbprint}");
+        return Ok(Decision::Respond(text(StatusCode::OK, key_authorization)));
     }
 
     let route = router.route(&host, path).ok_or(Error::NoRoute)?;
@@ -182,6 +181,7 @@ fn decide(
             exchange.started,
         )
     };
+
     let is_upgrade = headers::prepare_request(&mut head, body.size_hint().exact())?;
     let upgrade = head.extensions.remove::<OnUpgrade>();
     let forwarding = Forwarding {
@@ -230,12 +230,12 @@ fn reserve_upload(
     })
 }
 
-/// Tells a balancer whether another front door would serve better. A site that is down everywhere does not count.
+/// Tells a load balancer whether to prefer another ingress node. A site that is down everywhere does not count.
 fn health(shared: &Shared, head: &Parts) -> Response<Content> {
     let authority = target::authority(head).ok();
     let host = authority
         .as_ref()
-        .and_then(|it| target::host(it).ok())
+        .and_then(|authority| target::host(authority).ok())
         .unwrap_or_default();
 
     let (status, state) = if shared.is_shutting_down.load(Relaxed) {
@@ -248,7 +248,7 @@ fn health(shared: &Shared, head: &Parts) -> Response<Content> {
     text(status, format!("{state}\n"))
 }
 
-/// Answers an `OPTIONS` or `TRACE` that is meant for the proxy itself. It reflects nothing.
+/// Responds to an `OPTIONS` or `TRACE` request that is meant for the proxy itself. It echoes nothing from the request.
 fn as_last_hop(method: &Method) -> Response<Content> {
     let mut response = Response::new(Content::Empty);
     if method != Method::OPTIONS {
@@ -282,7 +282,7 @@ impl Forwarding {
                 .or_insert_with(|| hsts.clone());
         }
 
-        // A browser gets a cookie on its first visit, and whenever another backend than its own has answered.
+        // A browser gets a cookie on its first visit, and whenever a backend other than the pinned one has responded.
         let pinned = self.pinned.as_ref().map(|pinned| pinned.endpoint);
         if self.route.config.sticky
             && pinned != Some(backend)
@@ -322,6 +322,7 @@ fn redirect(scheme: Scheme, host: &str, uri: &Uri) -> Result<Response<Content>, 
         .query()
         .map(|query| format!("?{query}"))
         .unwrap_or_default();
+
     Response::builder()
         .status(StatusCode::PERMANENT_REDIRECT)
         .header(LOCATION, format!("{scheme}://{host}{}{query}", uri.path()))
@@ -334,14 +335,14 @@ fn error_response(error: Error) -> Response<Content> {
     let proxy_status = format!("shoal; error={}", error.kind())
         .try_into()
         .expect("error types are ASCII");
-    response.headers_mut().insert("proxy-status", proxy_status);
+    let headers = response.headers_mut();
+    headers.insert("proxy-status", proxy_status);
+
     if matches!(
         error,
         Error::TooManyRequests | Error::SiteBusy | Error::Unavailable
     ) {
-        response
-            .headers_mut()
-            .insert(RETRY_AFTER, HeaderValue::from_static("5"));
+        headers.insert(RETRY_AFTER, HeaderValue::from_static("5"));
     }
     response
 }
@@ -349,12 +350,12 @@ fn error_response(error: Error) -> Response<Content> {
 fn text(status: StatusCode, text: String) -> Response<Content> {
     let mut response = Response::new(Content::Text(text.into()));
     *response.status_mut() = status;
-    response.headers_mut().insert(
+
+    let headers = response.headers_mut();
+    headers.insert(
         CONTENT_TYPE,
         HeaderValue::from_static("text/plain; charset=utf-8"),
     );
-    response
-        .headers_mut()
-        .insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response
 }

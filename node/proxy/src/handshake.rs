@@ -1,4 +1,4 @@
-//! The beginning of a client connection: the PROXY header, TLS, and the choice between HTTP/1.1 and HTTP/2.
+//! Sets up a client connection: the PROXY header, TLS, and the choice between HTTP/1.1 and HTTP/2.
 
 use std::io;
 use std::net::IpAddr;
@@ -21,10 +21,10 @@ use crate::table::Scheme;
 use crate::tls::ALPN_H2;
 use crate::worker::{Shared, Worker};
 
-/// The beginning of HTTP/2's connection preface, by which a client without TLS is recognized.
+/// The start of the HTTP/2 connection preface, which identifies an HTTP/2 client without TLS.
 const H2_PREFACE: &[u8] = b"PRI * HTTP/2.0";
 
-/// Encrypted bytes that wait for a slow client before the writer has to wait too.
+/// Encrypted bytes that are buffered for a slow client before backpressure is applied to the writer.
 const TLS_BUFFER_BYTES_MAX: usize = 32 << 10;
 
 /// A connection that was accepted, and is not registered with a runtime yet.
@@ -41,7 +41,7 @@ pub(crate) struct Established {
     pub(crate) session: Arc<Session>,
 }
 
-/// What a client has chosen by its first bytes, or in its TLS handshake.
+/// What a client has chosen with its first bytes, or in its TLS handshake.
 struct Negotiated {
     stream: Box<dyn Stream>,
     is_http2: bool,
@@ -63,8 +63,8 @@ pub(crate) async fn handshake(
     let mut socket = TcpStream::from_std(socket)?;
     let mut unread = BytesMut::new();
 
-    let takes_header = shared.router.borrow().proxy_protocol;
-    if takes_header && shared.trusts(peer) {
+    let accepts_proxy_header = shared.router.borrow().proxy_protocol;
+    if accepts_proxy_header && shared.trusts(peer) {
         let deadline = activity.deadline(&shared.limits, false);
         let source = timeout_at(deadline, read_proxy_header(&mut socket, &mut unread)).await??;
         if let Some(source) = source {
@@ -73,7 +73,7 @@ pub(crate) async fn handshake(
         }
     }
 
-    // The client that a PROXY header names does not inherit the trust in its balancer.
+    // The client that a PROXY header names does not inherit the trust in its load balancer.
     let is_trusted = shared.trusts(peer);
     let deadline = activity.deadline(&shared.limits, is_trusted);
     let negotiated = match scheme {
@@ -104,7 +104,7 @@ pub(crate) async fn handshake(
     })
 }
 
-/// Reads until the first bytes either go beyond HTTP/2's preface or differ from it.
+/// Reads until the first bytes either extend beyond the HTTP/2 preface or differ from it.
 async fn negotiate_plain(
     mut socket: TcpStream,
     mut unread: BytesMut,
@@ -153,7 +153,7 @@ async fn negotiate_tls(
     })
 }
 
-/// Waits for a client's turn to make a TLS handshake. Fails if too little time would be left for it.
+/// Waits until the rate limit allows the client a TLS handshake. Fails if too little time would be left for it.
 async fn throttle(shared: &Shared, client: IpAddr) -> io::Result<()> {
     let wait_max = shared.limits.header_timeout / 2;
     let Some(wait) = shared.handshakes.reserve(client, wait_max, Instant::now()) else {
@@ -161,6 +161,7 @@ async fn throttle(shared: &Shared, client: IpAddr) -> io::Result<()> {
         shared.metrics.connections_dropped.inc();
         return Err(io::Error::other("the client makes too many TLS handshakes"));
     };
+
     if !wait.is_zero() {
         sleep(wait).await;
     }

@@ -1,4 +1,4 @@
-//! Removes the headers that concern only one hop (RFC 9110, 7.6.1), and frames each message again.
+//! Removes hop-by-hop headers (RFC 9110, 7.6.1), and recomputes the framing of each message.
 
 use hyper::header::{
     CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, EXPECT, HeaderName, HeaderValue,
@@ -24,16 +24,16 @@ pub(crate) fn prepare_request(
             ));
         }
 
-        // Of the headers for one hop, only an upgrade and `TE: trailers` are passed on.
+        // Of the hop-by-hop headers, only an upgrade and `TE: trailers` are forwarded.
         upgrade = allowed_upgrade(headers, head.version);
-        let takes_trailers = has_token(headers, &TE, "trailers");
+        let accepts_trailers = has_token(headers, &TE, "trailers");
         remove_hop_by_hop(headers);
-        if takes_trailers {
+        if accepts_trailers {
             headers.insert(TE, HeaderValue::from_static("trailers"));
         }
     }
 
-    // `expect_continue` sets it again if the backend's answer can be passed on.
+    // `expect_continue` sets it again if the backend's interim response can be forwarded.
     headers.remove(EXPECT);
     set_framing(headers, &head.method, length);
     if head.version == Version::HTTP_2 {
@@ -76,6 +76,7 @@ pub(crate) fn prepare_response(head: &mut response::Parts) -> Result<(), Error> 
         }
         headers.remove(CONTENT_LENGTH);
     }
+
     let upgrade = if head.status == StatusCode::SWITCHING_PROTOCOLS {
         headers.remove(UPGRADE)
     } else {
@@ -83,6 +84,7 @@ pub(crate) fn prepare_response(head: &mut response::Parts) -> Result<(), Error> 
     };
     remove_hop_by_hop(headers);
     set_upgrade(headers, upgrade);
+
     // hyper lowers the version for a client that speaks HTTP/1.0.
     head.version = Version::HTTP_11;
     Ok(())
@@ -114,7 +116,7 @@ pub(crate) fn remove_matching(headers: &mut HeaderMap, matches: impl Fn(&HeaderN
 /// Returns whether a response is an open-ended stream of server-sent events.
 pub(crate) fn is_event_stream(headers: &HeaderMap) -> bool {
     let content_type = headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes);
-    content_type.is_some_and(|it| it.starts_with(b"text/event-stream"))
+    content_type.is_some_and(|value| value.starts_with(b"text/event-stream"))
         && !headers.contains_key(CONTENT_LENGTH)
 }
 
@@ -123,10 +125,13 @@ fn allowed_upgrade(headers: &HeaderMap, version: Version) -> Option<HeaderValue>
     if version != Version::HTTP_11 || !has_token(headers, &CONNECTION, "upgrade") {
         return None;
     }
-    headers.get(UPGRADE).filter(|it| is_opaque(it)).cloned()
+    headers
+        .get(UPGRADE)
+        .filter(|protocol| is_opaque(protocol))
+        .cloned()
 }
 
-/// Derives the framing from the body as it was parsed, so the backend cannot see another end of the request.
+/// Derives the framing from the body as it was parsed, so that the backend agrees on where the request ends.
 fn set_framing(headers: &mut HeaderMap, method: &Method, length: Option<u64>) {
     let had_length = headers.remove(CONTENT_LENGTH).is_some();
     let Some(length) = length else {
@@ -142,12 +147,14 @@ fn set_framing(headers: &mut HeaderMap, method: &Method, length: Option<u64>) {
 }
 
 fn remove_hop_by_hop(headers: &mut HeaderMap) {
-    let options =
-        elements(headers, &CONNECTION).filter(|option| !option.eq_ignore_ascii_case(b"keep-alive"));
-    let named = options.filter_map(|option| HeaderName::from_bytes(option).ok());
-    for name in named.collect::<Vec<_>>() {
+    let named: Vec<HeaderName> = elements(headers, &CONNECTION)
+        .filter(|option| !option.eq_ignore_ascii_case(b"keep-alive"))
+        .filter_map(|option| HeaderName::from_bytes(option).ok())
+        .collect();
+    for name in named {
         headers.remove(name);
     }
+
     headers.remove(CONNECTION);
     remove_matching(headers, is_hop_by_hop);
 }
@@ -179,16 +186,17 @@ fn is_at_most_chunked(headers: &HeaderMap) -> bool {
         && codings.next().is_none()
 }
 
-/// Returns whether an upgrade is to one protocol that does not carry HTTP. After an upgrade to `h2c`, a client could
-/// send the backend requests with any path and any forwarded headers.
+/// Returns whether an upgrade names a single protocol that does not carry HTTP. After an upgrade to `h2c`, a client
+/// could send the backend requests with any path and any forwarded headers.
 fn is_opaque(protocol: &HeaderValue) -> bool {
     let protocol = protocol.as_bytes().to_ascii_lowercase();
-    protocol
+    let is_single = protocol
         .iter()
-        .all(|byte| byte.is_ascii_alphanumeric() || b"-./_".contains(byte))
-        && !["h2", "http", "tls"]
-            .iter()
-            .any(|prefix| protocol.starts_with(prefix.as_bytes()))
+        .all(|byte| byte.is_ascii_alphanumeric() || b"-./_".contains(byte));
+    let carries_http = ["h2", "http", "tls"]
+        .iter()
+        .any(|prefix| protocol.starts_with(prefix.as_bytes()));
+    is_single && !carries_http
 }
 
 fn set_upgrade(headers: &mut HeaderMap, protocol: Option<HeaderValue>) {

@@ -1,4 +1,4 @@
-//! Judges a new task by comparing its responses with those of the old version. Pure.
+//! Judges a new task by comparing its responses with those of the old version. Does no I/O.
 //!
 //! Only a difference counts. A database that is down, or a URL that has always been broken, fails both versions alike.
 
@@ -9,31 +9,31 @@ use tokio::time::Instant;
 
 use crate::responses::{Outcome, Sample, Tally, Visit};
 
-/// Time after which a request of an update counts as failed, although its response may still come.
+/// Time after which a request during an update counts as failed, although its response may still arrive.
 pub(crate) const SLOW_RESPONSE: Duration = Duration::from_secs(5);
 
-/// Time for which a task has to respond worse than the old version before it fails.
+/// Time for which a task must respond worse than the old version before it fails.
 const WORSE_FOR: Duration = Duration::from_secs(10);
 
-/// Number of probes in a row that have to agree, unless the task responds well.
+/// Number of consecutive probes that must agree, unless the task responds successfully.
 const PROBES_MIN: u32 = 3;
 
-/// Number of requests that each version must have had before visitors decide.
+/// Number of requests that each version must have received before visitors' requests can decide the verdict.
 const REQUESTS_MIN: u64 = 3;
 
-/// Failures count if they concern this many clients, or this many paths.
+/// Failures count if they affect at least this many clients, or this many paths.
 const CLIENTS_MIN: usize = 2;
 const PATHS_MIN: usize = 3;
 
-/// Upper bound on the failed visits that are kept to count their clients and paths.
+/// Maximum number of failed visits that are kept to count their clients and paths.
 const FAILED_VISITS_MAX: usize = 64;
 
-/// The verdict on a new task. Of those on the ports of one task, the greatest counts.
+/// The verdict on a new task. If the ports of a task have different verdicts, the greatest one counts.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
     /// It responds no worse than the old version.
     Passed,
-    /// It has not responded well yet, for this reason.
+    /// It has not responded successfully yet, for this reason.
     Waiting(String),
     /// It keeps responding worse, in this way.
     Failed(String),
@@ -43,11 +43,11 @@ pub enum Verdict {
 #[derive(Debug)]
 pub(crate) struct Judge {
     verdict: Option<Verdict>,
-    /// True if the site failed before the task came. This stands in for the old version if no task of that is left.
+    /// True if the site was failing before the task started. This is the baseline if no old task is left.
     was_site_failing: bool,
-    /// The number of probes in a row that both versions have failed.
+    /// The number of consecutive probes that both versions have failed.
     shared_failures: u32,
-    /// The time of the first, and the number, of the probes in a row that only this task has failed.
+    /// The consecutive probes that only this task has failed: the time of the first, and their number.
     own_failures: Option<(Instant, u32)>,
     doubt: Option<Doubt>,
 }
@@ -76,12 +76,12 @@ impl Judge {
         self.verdict.as_ref()
     }
 
-    /// Returns true while the old version needs visitors to be compared by.
+    /// Returns true while the old version needs visitors' requests as a baseline.
     pub(crate) fn is_in_doubt(&self) -> bool {
         self.doubt.is_some()
     }
 
-    /// Takes the outcome of a probe of `path`. `old` is that of the same probe of an old task; `None` if there is none.
+    /// Records the outcome of a probe of `path`. `old` is the outcome of the same probe on an old task, if any.
     pub(crate) fn on_probe(
         &mut self,
         path: &str,
@@ -113,7 +113,7 @@ impl Judge {
             None => format!("GET {path} gets {own}"),
         };
 
-        // A task that may be starting gets no visitors yet, so it has until the update's time limit.
+        // A task that may still be starting gets no visitors yet, so it has until the update times out.
         let is_lasting = *count >= PROBES_MIN && now - *since >= WORSE_FOR;
         if is_lasting && (has_passed || !own.may_be_starting()) {
             self.verdict = Some(Verdict::Failed(cause));
@@ -122,7 +122,7 @@ impl Judge {
         }
     }
 
-    /// Takes the task's visits since the last call, and the requests of the old tasks in that time.
+    /// Records the task's visits since the last call, and the requests of the old tasks in the same period.
     pub(crate) fn on_visits(&mut self, sample: Sample, old: Tally, now: Instant) {
         let doubt = match &mut self.doubt {
             Some(doubt) => {
@@ -166,8 +166,12 @@ impl Doubt {
     }
 
     fn is_conclusive(&self, now: Instant) -> bool {
-        let clients: BTreeSet<_> = self.failed_visits.iter().map(|it| it.client).collect();
-        let paths: BTreeSet<_> = self.failed_visits.iter().map(|it| it.path).collect();
+        let clients: BTreeSet<_> = self
+            .failed_visits
+            .iter()
+            .map(|visit| visit.client)
+            .collect();
+        let paths: BTreeSet<_> = self.failed_visits.iter().map(|visit| visit.path).collect();
 
         now - self.since >= WORSE_FOR
             && self.own.failed >= REQUESTS_MIN

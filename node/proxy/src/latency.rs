@@ -1,6 +1,6 @@
-//! Estimates how long a backend takes to respond, after the peak EWMA of Finagle and linkerd.
+//! Estimates how long a backend takes to respond, modelled on the peak EWMA of Finagle and linkerd.
 //!
-//! The estimate rises at once and decays with time. So a backend that was slow is soon tried again.
+//! The estimate rises immediately and decays over time, so a backend that was slow is soon tried again.
 
 use std::time::Duration;
 
@@ -20,13 +20,13 @@ pub(crate) struct Latency {
     /// The estimate at the time `measured`.
     peak: Duration,
     measured: Instant,
-    /// The time that the last response took.
+    /// The latency of the last response.
     last: Duration,
     /// True if the last request ended with a server error, or without a response.
     has_failed: bool,
     /// Number of requests that wait for a response.
     waiting: u32,
-    /// The time of the last response, or since which requests have been waiting if that is later.
+    /// The time of the last response, or the time since which requests have been waiting, whichever is later.
     silent_since: Instant,
 }
 
@@ -67,9 +67,11 @@ impl Latency {
             return;
         }
 
-        // One slow response says more about its URL than about the backend, so it takes two in a row.
-        let took = (now - sent).min(ESTIMATE_MAX);
-        let sample = took.min(std::mem::replace(&mut self.last, took));
+        // One slow response says more about its URL than about the backend, so the estimate rises only after two in a
+        // row.
+        let elapsed = (now - sent).min(ESTIMATE_MAX);
+        let previous = std::mem::replace(&mut self.last, elapsed);
+        let sample = elapsed.min(previous);
         self.peak = sample.max(self.decayed(now));
         self.measured = now;
         self.silent_since = now;

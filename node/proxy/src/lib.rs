@@ -1,9 +1,9 @@
-//! The reverse proxy of a front door: terminates TLS, routes HTTP/1.1 and HTTP/2 requests by host and path, and
+//! The reverse proxy of an ingress node: terminates TLS, routes HTTP/1.1 and HTTP/2 requests by host and path, and
 //! balances them over backends.
 //!
-//! It knows nothing of the cluster. Its owner passes in listeners, a [`Table`] of routes and certificates, and a
-//! [`Connector`] that reaches backends. A request passes `listener`, `server`, `handler`, `forward`, `connect` and
-//! `pool`, in this order. docs/design/proxy.md explains the rules.
+//! It knows nothing about the cluster. Its owner passes in listeners, a [`Table`] of routes and certificates, and a
+//! [`Connector`] that reaches backends. A request goes through `listener`, `server`, `handler`, `forward`, `connect`
+//! and `pool`, in this order. docs/design/proxy.md explains the rules.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! The handle of a proxy: takes tables, accepts connections and spreads them over the workers.
+//! The handle to a proxy: applies routing tables, accepts connections and distributes them over the workers.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -26,10 +26,10 @@ use crate::worker::{Shared, Worker};
 /// Delay after a failed accept, so that other connections can close and free descriptors or memory.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Least time between two warnings about that.
+/// Minimum time between two warnings about failed accepts.
 const ACCEPT_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Interval at which a shutdown looks at the open connections.
+/// Interval at which a shutdown checks for open connections.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A reverse proxy. Clones share everything.
@@ -37,7 +37,7 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub struct Proxy {
     shared: Arc<Shared>,
     workers: Arc<[Arc<Worker>]>,
-    /// Held while a table is applied, as each builds on the one before.
+    /// Locked while a table is applied, as each table builds on the previous one.
     trials: Arc<Mutex<Trials>>,
 }
 
@@ -45,12 +45,11 @@ impl Proxy {
     /// Returns a proxy without routes. It has no thread, socket or timer of its own.
     pub fn new(config: Config) -> Self {
         let shared = Arc::new(Shared::new(&config, Instant::now()));
-        let worker = |(index, runtime)| Arc::new(Worker::new(index, runtime, shared.clone()));
         let workers = config
             .runtimes
             .into_iter()
             .enumerate()
-            .map(worker)
+            .map(|(index, runtime)| Arc::new(Worker::new(index, runtime, shared.clone())))
             .collect();
         Self {
             shared,
@@ -67,6 +66,7 @@ impl Proxy {
             router, metrics, ..
         } = &*self.shared;
         metrics.prune();
+
         let previous = router.borrow().clone();
         let next = Arc::new(Router::new(
             table,
@@ -76,12 +76,13 @@ impl Proxy {
             &self.shared.budgets,
             Instant::now(),
         ));
+
         router.send_replace(next.clone());
         previous.retire(&next);
         trials.follow(&next, &self.workers[0]);
     }
 
-    /// Tells the round trip to each node of the present table.
+    /// Updates the round-trip time to each node in the current table.
     pub fn set_distances(&self, distance_to: impl Fn(u128) -> Duration) {
         for upstream in self.shared.router.borrow().upstreams.values() {
             upstream.set_distance(distance_to(upstream.endpoint.node));
@@ -98,8 +99,8 @@ impl Proxy {
         self.shared.verdicts_changed.notified().await;
     }
 
-    /// Requests the root of a route from one of its backends, and returns the status or why there is none. The route need
-    /// not be in the table.
+    /// Requests the root of a route from one of its backends, and returns the status, or the reason why there is none.
+    /// The route need not be in the table.
     pub async fn check(&self, route: Route) -> Result<u16, String> {
         let shared = self.shared.clone();
         let checked = self.workers[0].runtime.spawn(trial::check(shared, route));
@@ -110,8 +111,8 @@ impl Proxy {
         }
     }
 
-    /// Returns the tasks that have answered nothing, or mostly with server errors, for at least `duration`. Each has the
-    /// cause.
+    /// Returns the tasks that have not responded, or have mostly returned server errors, for at least `duration`. Each
+    /// task maps to the cause.
     pub fn failing_tasks(&self, duration: Duration) -> BTreeMap<u128, String> {
         let now = Instant::now();
         let mut failing = BTreeMap::new();
@@ -141,7 +142,7 @@ impl Proxy {
         self.shared.is_shutting_down.store(true, Relaxed);
     }
 
-    /// Waits, after the listeners were closed, until the connections have ended or only silent ones are left.
+    /// Waits, after the listeners have been closed, until all connections have ended or only idle ones are left.
     pub async fn drained(&self) {
         let mut last_busy = Instant::now();
         while !self.shared.connections.is_empty() && last_busy.elapsed() < 2 * server::CLOSING_GRACE
@@ -153,15 +154,17 @@ impl Proxy {
         }
     }
 
-    /// Accepts connections until the future is dropped. Requests that have begun by then are finished.
+    /// Accepts connections until the future is dropped. Requests that are in flight at that point run to completion.
     ///
     /// Connections inherit the options of the listener, which should have `TCP_NODELAY` and keep-alive probes.
     pub async fn serve(&self, listener: std::net::TcpListener, scheme: Scheme) -> io::Result<()> {
         listener.set_nonblocking(true)?;
         let listener = TcpListener::from_std(listener)?;
+
         let closing = CancellationToken::new();
         let _close_on_drop = closing.clone().drop_guard();
         let mut next_warning = Instant::now();
+
         loop {
             let accepted = listener.accept().await;
             let result =

@@ -62,7 +62,7 @@ struct Counts {
 }
 
 impl Metrics {
-    /// Returns the counters of a route, which are the same as long as somebody holds them.
+    /// Returns the counters of a route. Callers get the same counters as long as any reference to them exists.
     pub(crate) fn route(&self, route: &str, service: &str) -> Arc<RouteMetrics> {
         let mut routes = self.routes.lock();
         let entry = routes.entry(labels(route, service)).or_default();
@@ -83,6 +83,7 @@ impl Metrics {
         let all = routes.iter().filter_map(|(labels, route)| {
             Some((labels.clone(), route.upgrade()?.0.lock().clone()))
         });
+
         // These series exist from the start, so that every family has one.
         let mut unrouted = self.unrouted.0.lock().clone();
         unrouted
@@ -90,6 +91,7 @@ impl Metrics {
             .entry(Error::NoRoute.status().as_u16())
             .or_default();
         unrouted.errors.entry(Error::NoRoute.kind()).or_default();
+
         all.filter(|(_, counts)| !counts.statuses.is_empty())
             .chain([(labels("", ""), unrouted)])
             .collect()
@@ -99,6 +101,7 @@ impl Metrics {
 impl RouteMetrics {
     pub(crate) fn record(&self, status: u16, error: Option<Error>, latency: Duration) {
         let seconds = latency.as_secs_f64();
+
         let mut counts = self.0.lock();
         *counts.statuses.entry(status).or_default() += 1;
         if let Some(error) = error {
@@ -118,33 +121,29 @@ impl RouteMetrics {
 impl Collector for Metrics {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
         let routes = self.used_routes();
+
         let requests = (
             "shoal_http_requests",
             "HTTP requests, by route and status code",
             "code",
         );
         encode_counters(&mut encoder, requests, &routes, |counts| &counts.statuses)?;
+
         let errors = (
             "shoal_http_errors",
             "Errors that the proxy answered itself, by route and cause",
             "error",
         );
         encode_counters(&mut encoder, errors, &routes, |counts| &counts.errors)?;
-        let help = "Time from the head of a request to the head of its response, by route";
-        let mut family = encoder.encode_descriptor(
-            "shoal_http_response_seconds",
-            help,
-            None,
-            MetricType::Histogram,
-        )?;
-        for (labels, counts) in &routes {
-            let buckets: Vec<_> = LATENCY_BOUNDS.into_iter().zip(counts.latencies).collect();
-            let sum = counts.latency_sum.as_secs_f64();
-            let count = counts.latencies.iter().sum();
-            family
-                .encode_family(labels)?
-                .encode_histogram::<NoLabelSet>(sum, count, &buckets, None)?;
-        }
+
+        encode_latencies(&mut encoder, &routes)?;
+        self.encode_totals(&mut encoder)
+    }
+}
+
+impl Metrics {
+    /// Encodes the metrics that have no route label.
+    fn encode_totals(&self, encoder: &mut DescriptorEncoder) -> fmt::Result {
         let totals: [(_, _, &dyn EncodeMetric); 6] = [
             (
                 "shoal_http_accept_errors",
@@ -177,6 +176,7 @@ impl Collector for Metrics {
                 &self.retries,
             ),
         ];
+
         for (name, help, metric) in totals {
             metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)?;
         }
@@ -200,6 +200,26 @@ fn encode_counters<K: ToString>(
             let labels = [route.clone(), service.clone(), (label, key.to_string())];
             ConstCounter::new(*count).encode(family.encode_family(&labels)?)?;
         }
+    }
+    Ok(())
+}
+
+fn encode_latencies(encoder: &mut DescriptorEncoder, routes: &[(Labels, Counts)]) -> fmt::Result {
+    let help = "Time from the head of a request to the head of its response, by route";
+    let mut family = encoder.encode_descriptor(
+        "shoal_http_response_seconds",
+        help,
+        None,
+        MetricType::Histogram,
+    )?;
+
+    for (labels, counts) in routes {
+        let buckets: Vec<_> = LATENCY_BOUNDS.into_iter().zip(counts.latencies).collect();
+        let sum = counts.latency_sum.as_secs_f64();
+        let count = counts.latencies.iter().sum();
+        family
+            .encode_family(labels)?
+            .encode_histogram::<NoLabelSet>(sum, count, &buckets, None)?;
     }
     Ok(())
 }

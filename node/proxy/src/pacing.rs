@@ -1,7 +1,7 @@
-//! Bounds the memory of a body whose receiver reads slowly, or has paused: a download or an upload.
+//! Bounds the memory of a download or an upload whose receiver reads slowly or has paused.
 //!
 //! hyper fills several large buffers before it waits for a receiver. Here a body moves one small chunk at a time, until
-//! it has proved long and its site's share of the budget has paid for those buffers.
+//! it has proved to be long and those buffers have been charged to its site's share of the budget.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -22,15 +22,15 @@ use crate::stream::Stream;
 /// The size of a small chunk. One byte more would fill hyper's buffer, which then doubles.
 const CHUNK_BYTES: usize = (16 << 10) - 1;
 
-/// What the large buffers of one body can hold, and the length from which it asks for them.
+/// The capacity of one body's large buffers, and the body length at which they are requested.
 const BULK_BYTES: usize = 4 * BUFFER_BYTES_MAX;
 
-/// The pace of the body that is read from one connection.
+/// Paces the body that is read from one connection.
 pub(crate) struct Pacer {
     /// Tells the connection's [`PacedStream`] that it may read large chunks.
     is_bulk: Arc<AtomicBool>,
     grant: Option<Grant>,
-    /// Ends when the last chunk has been written.
+    /// Completes when the last chunk has been written.
     written: Option<oneshot::Receiver<()>>,
 }
 
@@ -64,7 +64,7 @@ impl Pacer {
         Poll::Ready(())
     }
 
-    /// Takes note of a chunk with which the body has `sent_bytes`.
+    /// Records a chunk. `sent_bytes` is the length of the body so far, including this chunk.
     pub(crate) fn track(&mut self, data: &mut Bytes, sent_bytes: u64, buffers: &Arc<Share>) {
         if self.grant.is_some() || sent_bytes < CHUNK_BYTES as u64 || data.is_empty() {
             return;

@@ -1,7 +1,7 @@
-//! Connections to a backend, and the pool that keeps them between requests.
+//! Connections to a backend, and the pool that keeps them alive between requests.
 //!
-//! A connection carries one request at a time, with HTTP/2 too. So a client that reads slowly cannot use up a
-//! flow-control window that others share, and a backend's limit on streams queues nothing.
+//! A connection carries one request at a time, even with HTTP/2. A client that reads slowly therefore cannot exhaust a
+//! flow-control window that others share, and no request queues behind a backend's stream limit.
 
 use std::collections::VecDeque;
 use std::io;
@@ -27,11 +27,11 @@ use crate::request_body::RequestBody;
 use crate::stream::Stream;
 use crate::table::Protocol;
 
-/// Idle time after which a connection is not used again. Node.js and Apache close theirs after five seconds.
+/// Idle time after which a connection is not reused. Node.js and Apache close theirs after five seconds.
 pub(crate) const IDLE_MAX: Duration = Duration::from_secs(3);
 
-/// A request that cannot be repeated takes no connection that has been idle for longer, as it would be lost if the
-/// backend closed that connection at the same moment. Gunicorn does so after two seconds.
+/// Like [`IDLE_MAX`], for a request that cannot be repeated. Such a request would be lost if the backend closed the
+/// connection at the same moment, which Gunicorn does after two seconds.
 pub(crate) const UNREPEATABLE_IDLE_MAX: Duration = Duration::from_secs(1);
 
 /// Interval at which idle connections are closed.
@@ -40,13 +40,13 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of idle connections in one pool. Further ones are closed.
 const IDLE_CONNECTIONS_MAX: usize = 512;
 
-/// Most fields in the head of an HTTP/1 response. One with more gets 502.
+/// Maximum number of header fields in an HTTP/1 response. A response with more results in 502.
 const RESPONSE_FIELDS_MAX: usize = 512;
 
-/// The window of an HTTP/2 stream if the budget has no room for a larger one (RFC 9113, 6.9.2).
+/// The window of an HTTP/2 stream if the budget cannot cover a larger one (RFC 9113, 6.9.2).
 const WINDOW_BYTES_MIN: u32 = 65_535;
 
-/// The head of a response, or an error that holds the request if no byte of it was sent.
+/// The head of a response, or an error. The error holds the request if none of it was sent.
 pub(crate) type Sent = Result<Response<Incoming>, TrySendError<Request<RequestBody>>>;
 
 /// A connection to a backend, which is closed on drop.
@@ -63,7 +63,7 @@ enum Sender {
 }
 
 impl Connection {
-    /// Starts to speak `protocol` on a stream. Later errors of the connection are reported to its request.
+    /// Performs the handshake of `protocol` on a stream. Later connection errors are reported to the current request.
     pub(crate) async fn handshake(
         stream: Box<dyn Stream>,
         protocol: Protocol,
@@ -81,6 +81,7 @@ impl Connection {
                     .max_buf_size(BUFFER_BYTES_MAX)
                     .max_headers(RESPONSE_FIELDS_MAX)
                     .max_header_size(HEAD_BYTES_MAX as usize);
+
                 let (sender, driver) = builder.handshake(io).await.map_err(io::Error::other)?;
                 (
                     Sender::Http1(sender),
@@ -92,6 +93,7 @@ impl Connection {
                 builder
                     .max_send_buf_size(BUFFER_BYTES_MAX)
                     .max_header_list_size(HEAD_BYTES_MAX);
+
                 window = buffers.take(WINDOW_BYTES as usize);
                 let window_bytes = if window.is_some() {
                     WINDOW_BYTES
@@ -101,10 +103,12 @@ impl Connection {
                 builder
                     .initial_stream_window_size(window_bytes)
                     .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
+
                 let (sender, driver) = builder.handshake(io).await.map_err(io::Error::other)?;
                 (Sender::Http2(sender), tokio::spawn(driver.map(drop)))
             }
         };
+
         Ok(Self {
             sender,
             pacer,
@@ -141,7 +145,7 @@ struct State {
 }
 
 impl Pool {
-    /// Takes the connection that was used last, if it has been idle for less than `idle_max`.
+    /// Takes the most recently used connection, if it has been idle for less than `idle_max`.
     pub(crate) fn take(&self, idle_max: Duration, now: Instant) -> Option<Connection> {
         let mut state = self.0.lock();
         while now - state.idle.back()?.1 < idle_max {
@@ -159,13 +163,16 @@ impl Pool {
         if state.is_closed || state.idle.len() >= IDLE_CONNECTIONS_MAX {
             return;
         }
+
         state.idle.push_back((connection, now));
-        if !std::mem::replace(&mut state.has_sweeper, true) {
+        if !state.has_sweeper {
+            state.has_sweeper = true;
             tokio::spawn(self.clone().sweep());
         }
     }
 
-    /// Closes idle connections now, and the others after their responses. A task is not stopped while it has any.
+    /// Closes idle connections now, and the others after their responses. A task is not stopped while it has
+    /// connections.
     pub(crate) fn close(&self) {
         let mut state = self.0.lock();
         state.is_closed = true;

@@ -1,7 +1,7 @@
-//! Finds out whether a backend that left a request unanswered answers at all.
+//! Determines whether a backend that left a request unanswered responds at all.
 //!
-//! The request itself proves nothing: it may be a long poll, or a stranger's way to steer the load. So the proxy sends
-//! one of its own, and only that decides. Backends that answer their requests are never probed.
+//! The request itself proves nothing: it may be a long poll, or an attacker's attempt to steer the load. The proxy
+//! therefore sends its own request, and only that one decides. Backends that respond to requests are never probed.
 
 use std::net::Ipv4Addr;
 use std::pin::pin;
@@ -22,10 +22,10 @@ use crate::table::{Route, Scheme};
 use crate::target;
 use crate::worker::{Shared, Worker};
 
-/// Upper bound on the requests of one [`visit`].
+/// Maximum number of requests in one [`visit`].
 const REDIRECTS_MAX: usize = 8;
 
-/// A request that a backend has yet to answer. If it is dropped before that, for any reason, the backend is probed.
+/// A request that awaits a backend's response. If it is dropped before that, for any reason, the backend is probed.
 pub(crate) struct Unanswered<'a> {
     pub(crate) worker: &'a Worker,
     pub(crate) route: &'a Arc<ActiveRoute>,
@@ -45,7 +45,7 @@ impl Drop for Unanswered<'_> {
     }
 }
 
-/// Probes a backend until it answers any request or leaves the table, unless that is being done already.
+/// Probes a backend until it responds to any request or leaves the table. Does nothing if it is already being probed.
 pub(crate) fn start(worker: &Worker, route: &Arc<ActiveRoute>, backend: &Arc<Upstream>) {
     if !backend.begin_probing() {
         return;
@@ -62,9 +62,10 @@ pub(crate) fn start(worker: &Worker, route: &Arc<ActiveRoute>, backend: &Arc<Ups
     });
 }
 
-/// Requests the root of a route and follows redirects within the route, as to a login page. Returns the last status.
+/// Requests the root of a route and follows redirects within the route, such as to a login page. Returns the last
+/// status.
 ///
-/// A loop counts as 508. A redirect that sets a cookie is not followed, as the probe keeps none.
+/// A loop counts as 508. A redirect that sets a cookie is not followed, as the probe does not store cookies.
 pub(crate) async fn visit(
     shared: &Shared,
     route: &Route,
@@ -73,7 +74,11 @@ pub(crate) async fn visit(
     let mut path = root(route);
     for _ in 0..REDIRECTS_MAX {
         let head = request(shared, route, backend, Method::GET, &path).await?;
-        let location = head.headers.get(LOCATION).and_then(|it| it.to_str().ok());
+
+        let location = head
+            .headers
+            .get(LOCATION)
+            .and_then(|value| value.to_str().ok());
         let is_followed = head.status.is_redirection() && !head.headers.contains_key(SET_COOKIE);
         match location.and_then(|location| path_within(route, location)) {
             Some(next) if is_followed => path = next,
@@ -83,7 +88,7 @@ pub(crate) async fn visit(
     Ok(StatusCode::LOOP_DETECTED.as_u16())
 }
 
-/// Returns the path by which a backend is asked for the root of a route.
+/// Returns the root path of a route as the backend sees it.
 fn root(route: &Route) -> String {
     let prefix = if route.strip_prefix { "" } else { &route.path };
     format!("{prefix}/")
@@ -105,7 +110,7 @@ fn scheme(route: &Route) -> Scheme {
     }
 }
 
-/// Returns the path by which a backend is asked for a URL; `None` if that does not belong to the route.
+/// Returns the path of a URL as the backend sees it; `None` if the URL does not belong to the route.
 fn path_within(route: &Route, location: &str) -> Option<String> {
     let origin = format!("{}://{}", scheme(route).as_str(), host(route));
     let path = location.strip_prefix(&origin).unwrap_or(location);
@@ -115,7 +120,7 @@ fn path_within(route: &Route, location: &str) -> Option<String> {
     is_path.then(|| format!("{}{rest}", root(route)))
 }
 
-/// Sends a request of the proxy's own, and returns the head of the response.
+/// Sends the proxy's own request, and returns the head of the response.
 ///
 /// It has the headers of a visitor's request. Without them, many applications would only redirect it to HTTPS.
 async fn request(
@@ -162,7 +167,7 @@ impl Probe {
                 break;
             }
 
-            // A late answer counts too, so that a backend which is merely slow comes back.
+            // A late response counts too, so that a backend that is merely slow is restored.
             let mut sent = pin!(self.send());
             let mut result = timeout(2 * limits.probe_interval, &mut sent).await;
             if result.is_err() {
@@ -180,7 +185,7 @@ impl Probe {
         }
     }
 
-    /// Sends `OPTIONS`, which has no effect and is cheap to refuse. Any status will do.
+    /// Sends `OPTIONS`, which has no side effects and is cheap to reject. Any status counts as success.
     async fn send(&self) -> Result<(), Error> {
         let route = &self.route.config;
         let path = root(route);

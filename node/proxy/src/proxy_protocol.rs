@@ -1,17 +1,17 @@
-//! Parses the header with which a TCP balancer names its client: HAProxy's PROXY protocol, versions 1 and 2.
+//! Parses the header in which a TCP load balancer names its client: HAProxy's PROXY protocol, versions 1 and 2.
 
 use std::net::IpAddr;
 
 const V1_SIGNATURE: &[u8] = b"PROXY ";
 const V2_SIGNATURE: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
 
-/// Longest header of version 1, by the specification.
+/// Maximum length of a version 1 header, according to the specification.
 const V1_BYTES_MAX: usize = 107;
 
-/// Longest header of version 2 that is accepted, with its extensions, which are skipped.
+/// Maximum accepted length of a version 2 header, including its extensions, which are skipped.
 const V2_BYTES_MAX: usize = 4096;
 
-/// What the first bytes of a connection are.
+/// The result of parsing the first bytes of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Parsed {
     /// More bytes are needed.
@@ -19,7 +19,7 @@ pub(crate) enum Parsed {
     /// The connection begins with something else.
     Absent,
     Malformed,
-    /// A header of `length` bytes. It has no source if the balancer speaks for itself, as in a health check.
+    /// A header of `length` bytes. It has no source if the load balancer itself is the client, as in a health check.
     Header {
         length: usize,
         source: Option<IpAddr>,
@@ -42,6 +42,7 @@ fn parse_v1(bytes: &[u8]) -> Option<Parsed> {
     let Some(end) = bytes.windows(2).position(|pair| pair == b"\r\n") else {
         return (bytes.len() < V1_BYTES_MAX).then_some(Parsed::Incomplete);
     };
+
     let fields: Vec<&str> = str::from_utf8(&bytes[..end]).ok()?.split(' ').collect();
     let source = match fields[1..] {
         ["UNKNOWN", ..] => None,
@@ -52,24 +53,24 @@ fn parse_v1(bytes: &[u8]) -> Option<Parsed> {
             source_port,
             destination_port,
         ] => {
-            let address = |text: &str| {
-                text.parse()
-                    .ok()
-                    .filter(|ip: &IpAddr| ip.is_ipv4() == (family == "TCP4"))
-            };
-            address(destination)?;
-            source_port
-                .parse::<u16>()
-                .and(destination_port.parse::<u16>())
-                .ok()?;
-            Some(address(source)?)
+            parse_v1_address(family, destination)?;
+            source_port.parse::<u16>().ok()?;
+            destination_port.parse::<u16>().ok()?;
+            Some(parse_v1_address(family, source)?)
         }
         _ => return None,
     };
+
     Some(Parsed::Header {
         length: end + 2,
         source,
     })
+}
+
+/// Parses an address; `None` if it is malformed or does not belong to `family`.
+fn parse_v1_address(family: &str, text: &str) -> Option<IpAddr> {
+    let address: IpAddr = text.parse().ok()?;
+    (address.is_ipv4() == (family == "TCP4")).then_some(address)
 }
 
 fn parse_v2(bytes: &[u8]) -> Option<Parsed> {
@@ -91,6 +92,7 @@ fn parse_v2(bytes: &[u8]) -> Option<Parsed> {
     let Some(payload) = rest.get(..payload_length) else {
         return Some(Parsed::Incomplete);
     };
+
     // The payload begins with two addresses and two ports.
     let source = match (command, family, payload_length) {
         (LOCAL, _, _) | (PROXY, UNSPECIFIED | UNIX_STREAM, _) => None,

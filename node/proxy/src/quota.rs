@@ -1,7 +1,8 @@
 //! Each client's share of requests, handshakes and resets.
 //!
-//! Clients are hashed with a secret key into a fixed number of buckets, as in stochastic fair queueing. So the memory
-//! does not grow with the number of addresses, a request takes no lock, and nobody can choose whose bucket to share.
+//! Clients are hashed with a secret key into a fixed number of buckets, as in stochastic fair queueing. As a result,
+//! memory does not grow with the number of addresses, a request takes no lock, and no client can choose whose bucket
+//! to share.
 
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
@@ -14,11 +15,11 @@ use tokio::time::Instant;
 
 const BUCKETS: usize = 4096;
 
-/// A client may have one request in flight for this many that are still free. Shares thus shrink as the proxy fills
-/// up, and some room is left for a newcomer.
+/// A client may have one request in flight for every this many that are still free. Shares thus shrink as the proxy
+/// fills up, and some capacity is left for a new client.
 const FREE_PER_REQUEST: usize = 15;
 
-/// A client may use at once what its rate allows in this time.
+/// The burst size: a client may use at once what its rate allows in this time.
 const BURST: Duration = Duration::from_secs(4);
 
 /// Limits the requests in flight.
@@ -40,7 +41,7 @@ impl RequestQuota {
         }
     }
 
-    /// Counts a request; `None` if the client has its share already.
+    /// Counts a request; `None` if the client has used up its share.
     pub(crate) fn acquire(&self, client: IpAddr) -> Option<Ticket> {
         let ticket = Ticket(self.clients.index(client));
         let own = self.clients.values[ticket.0].fetch_add(1, Relaxed);
@@ -62,11 +63,11 @@ impl RequestQuota {
     }
 }
 
-/// Limits the rate of an event for each client, by the generic cell rate algorithm.
+/// Limits the rate of an event for each client, using the generic cell rate algorithm.
 pub(crate) struct RateLimiter {
     interval: Duration,
     started: Instant,
-    /// The time at which each client has its whole burst again, in nanoseconds since `started`.
+    /// The time at which each client's burst is fully replenished, in nanoseconds since `started`.
     full_at: Buckets<AtomicU64>,
 }
 
@@ -89,7 +90,7 @@ impl RateLimiter {
         let now = now - self.started;
         let bucket = &self.full_at.values[self.full_at.index(client)];
 
-        // Each event puts off the full burst by one interval. What then lies beyond `BURST` has to be waited for.
+        // Each event delays the replenishment by one interval. The event waits for the part that exceeds `BURST`.
         let mut wait = Duration::ZERO;
         let reserved = bucket.fetch_update(Relaxed, Relaxed, |full_at| {
             let full_at = Duration::from_nanos(full_at).max(now) + self.interval;

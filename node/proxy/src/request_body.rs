@@ -1,4 +1,4 @@
-//! The body of a request on its way to a backend. It records its progress, so that timeouts count only silence.
+//! The body of a request on its way to a backend. It records its progress, so that timeouts count only idle time.
 
 use std::io;
 use std::pin::Pin;
@@ -22,7 +22,7 @@ use crate::connections::Activity;
 use crate::forwarded;
 use crate::pacing::Pacer;
 
-/// Time after which a body is sent although the backend has not asked for it, as by curl and Go.
+/// Time after which a body is sent although the backend has not asked for it, as curl and Go do.
 const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The body of a request; the default is empty.
@@ -35,23 +35,23 @@ struct Upload {
     progress: Arc<Progress>,
     activity: Arc<Activity>,
     /// Holds the body back until the backend asks for it.
-    invitation: Option<BoxFuture<'static, ()>>,
+    awaiting_continue: Option<BoxFuture<'static, ()>>,
     memory: UploadMemory,
     read_bytes: u64,
 }
 
-/// What bounds the memory of an upload.
+/// The state that bounds the memory of an upload.
 pub(crate) struct UploadMemory {
     pub(crate) pacer: Pacer,
     pub(crate) buffers: Arc<Share>,
-    /// Pays for the window of an HTTP/2 connection.
+    /// Covers the window of an HTTP/2 connection.
     pub(crate) _window: Option<Arc<Grant>>,
 }
 
 /// The progress of an upload.
 pub(crate) struct Progress {
     pub(crate) last_frame: AtomicInstant,
-    /// True while the backend would take more than the client has sent.
+    /// True while the backend would accept more than the client has sent.
     pub(crate) awaits_client: AtomicBool,
 }
 
@@ -68,12 +68,13 @@ impl RequestBody {
             last_frame: AtomicInstant::new(now),
             awaits_client: AtomicBool::new(false),
         };
+
         Self(Some(Box::new(Upload {
             body,
             version,
             progress: Arc::new(progress),
             activity: activity.clone(),
-            invitation: None,
+            awaiting_continue: None,
             memory,
             read_bytes: 0,
         })))
@@ -91,10 +92,11 @@ pub(crate) fn expect_continue(request: &mut Request<RequestBody>) {
     let Some(upload) = &mut request.body_mut().0 else {
         return;
     };
-    let invite = Arc::new(Notify::new());
-    let invited = invite.clone();
-    upload.invitation = Some(Box::pin(async move {
-        let _ = timeout(CONTINUE_TIMEOUT, invited.notified()).await;
+
+    let continued = Arc::new(Notify::new());
+    let waiter = continued.clone();
+    upload.awaiting_continue = Some(Box::pin(async move {
+        let _ = timeout(CONTINUE_TIMEOUT, waiter.notified()).await;
     }));
 
     request
@@ -102,7 +104,7 @@ pub(crate) fn expect_continue(request: &mut Request<RequestBody>) {
         .insert(EXPECT, HeaderValue::from_static("100-continue"));
     hyper::ext::on_informational(request, move |response| {
         if response.status() == StatusCode::CONTINUE {
-            invite.notify_one();
+            continued.notify_one();
         }
     });
 }
@@ -118,9 +120,9 @@ impl Body for RequestBody {
         let Some(upload) = &mut self.0 else {
             return Poll::Ready(None);
         };
-        if let Some(invitation) = &mut upload.invitation {
-            ready!(invitation.as_mut().poll(cx));
-            upload.invitation = None;
+        if let Some(awaiting_continue) = &mut upload.awaiting_continue {
+            ready!(awaiting_continue.as_mut().poll(cx));
+            upload.awaiting_continue = None;
         }
 
         ready!(upload.memory.pacer.poll_ready(cx));
@@ -159,8 +161,8 @@ impl Body for RequestBody {
     }
 }
 
-/// Polls a body, and fails if it is cut short. hyper reports an HTTP/2 stream that was reset with `NO_ERROR` as
-/// complete, and the next hop would take half a body for the whole.
+/// Polls a body, and fails if it is truncated. hyper reports an HTTP/2 stream that was reset with `NO_ERROR` as
+/// complete, and the next hop would mistake the partial body for the whole.
 pub(crate) fn poll_complete(
     body: &mut Incoming,
     version: Version,

@@ -1,4 +1,4 @@
-//! What a backend has answered to visitors: its recent server errors and, during an update, the evidence for a trial.
+//! Records a backend's responses to visitors: its recent server errors and, during an update, the evidence for a trial.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -17,10 +17,10 @@ use crate::error::Error;
 /// Time after its last server error at which a backend without visitors no longer counts as failing.
 const ERRORS_EXPIRY: Duration = Duration::from_secs(120);
 
-/// Upper bound on the visits of each kind that a [`Sample`] keeps.
+/// Maximum number of visits of each kind that a [`Sample`] keeps.
 const VISITS_MAX: usize = 64;
 
-/// What has become of a request.
+/// The outcome of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Status(u16),
@@ -32,7 +32,7 @@ impl Outcome {
         !matches!(self, Self::Status(..500))
     }
 
-    /// Ranks the outcomes of a probe; 0 is the best. A site that has lost its files or its host name answers 404 or 400.
+    /// Ranks the outcomes of a probe; 0 is the best. A site that has lost its files or host name returns 404 or 400.
     pub(crate) fn severity(self) -> u8 {
         match self {
             Self::Status(400 | 404) => 1,
@@ -42,7 +42,7 @@ impl Outcome {
         }
     }
 
-    /// Returns true for the ways in which a server that is still starting fails.
+    /// Returns true for the failures that are typical of a server that is still starting.
     pub(crate) fn may_be_starting(self) -> bool {
         matches!(self, Self::Status(502..=504) | Self::Silent(_))
     }
@@ -57,7 +57,7 @@ impl fmt::Display for Outcome {
     }
 }
 
-/// Who has requested which path. Repeated requests are one visit, so that no client outweighs the others.
+/// A client and a path that it requested. Repeated requests count as one visit, so that no client outweighs the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Visit {
     pub(crate) client: IpAddr,
@@ -88,14 +88,14 @@ pub(crate) struct Sample {
     pub(crate) last_failure: Option<Outcome>,
 }
 
-/// Numbers of requests.
+/// Request counts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Tally {
     pub(crate) served: u64,
     pub(crate) failed: u64,
 }
 
-/// Which of the last 32 responses were failures. The highest set bit marks how many there have been.
+/// A bitmap of which of the last 32 responses were failures. The highest set bit marks the number of responses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct History(u64);
 
@@ -125,7 +125,7 @@ impl History {
         self.failures() >= 3 && 2 * self.failures() > self.0.ilog2() && !self.has_recovered()
     }
 
-    /// Returns true if failures have become rare, or the last eight responses were good.
+    /// Returns true if failures have become rare, or the last eight responses succeeded.
     fn has_recovered(self) -> bool {
         4 * self.failures() <= self.0.ilog2() || self.0.trailing_zeros() >= 8
     }
@@ -133,7 +133,7 @@ impl History {
 
 /// The responses of one backend.
 pub(crate) struct Responses {
-    /// A [`History`]. Threads may overwrite each other's entries, which only thins it out.
+    /// A [`History`]. Threads may overwrite each other's entries, which only loses samples.
     history: AtomicU64,
     state: Mutex<State>,
 }
@@ -187,12 +187,12 @@ impl Responses {
         std::mem::take(&mut self.state.lock().sample)
     }
 
-    /// Returns the requests of all updates so far.
+    /// Returns the request counts of all updates so far.
     pub(crate) fn tally(&self) -> Tally {
         self.state.lock().tally
     }
 
-    /// Returns since which call most responses have been server errors, and the status of the last one.
+    /// If most responses are server errors, returns the time of the call that first noticed this, and the last status.
     pub(crate) fn server_errors(&self, now: Instant) -> Option<(Instant, u16)> {
         let history = History(self.history.load(Relaxed));
         let mut state = self.state.lock();

@@ -1,7 +1,7 @@
-//! While two versions of a service run, repeats a request that one of them cannot serve on the other.
+//! While two versions of a service run, repeats a request on the other version if the first cannot serve it.
 //!
-//! A page names the assets of its own version, which the other one lacks. The same rule spares visitors the server errors
-//! of a bad version. It needs no cookie, so it also works behind a cache, and for requests from another origin.
+//! A page refers to the assets of its own version, which the other version lacks. The same rule hides the server errors
+//! of a bad version from visitors. It needs no cookie, so it also works behind a cache, and for cross-origin requests.
 
 use std::sync::Arc;
 
@@ -81,11 +81,9 @@ async fn send(
 
     let mut connection = connection.ok()?;
     let response = connection.send(request).await.ok()?;
-    Some((
-        response,
-        Checkout {
-            backend,
-            connection,
-        },
-    ))
+    let checkout = Checkout {
+        backend,
+        connection,
+    };
+    Some((response, checkout))
 }

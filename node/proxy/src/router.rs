@@ -1,10 +1,10 @@
-//! A [`Table`] that is indexed for requests. The cost of a lookup does not depend on the number of routes.
+//! A [`Table`] that is indexed for request lookups. The cost of a lookup does not depend on the number of routes.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use hyper::header::HeaderValue;
-use rustls::pki_types::ServerName;
+use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::sign::CertifiedKey;
 use shoal_balancer::Rollout;
 use tokio::time::Instant;
@@ -30,12 +30,12 @@ struct Shares {
 /// One version of the table.
 #[derive(Default)]
 pub(crate) struct Router {
-    /// By name. A wildcard stands without its star, as `.example.com`.
+    /// Keyed by host name. A wildcard is stored without its asterisk, as `.example.com`.
     hosts: HashMap<String, VirtualHost>,
     pub(crate) upstreams: HashMap<UpstreamKey, Arc<Upstream>>,
     /// The first route of each backend that is on trial.
     pub(crate) trials: HashMap<UpstreamKey, Arc<ActiveRoute>>,
-    /// By the name of the service.
+    /// Keyed by service name.
     shares: HashMap<String, Shares>,
     restarting: BTreeSet<u128>,
     /// True if any route is cut off.
@@ -49,14 +49,14 @@ pub(crate) struct Router {
 #[derive(Default)]
 struct VirtualHost {
     certificate: Option<Arc<CertifiedKey>>,
-    /// By path prefix.
+    /// Keyed by path prefix.
     routes: BTreeMap<String, Arc<ActiveRoute>>,
     prefix_length_max: usize,
 }
 
 /// A route with the state that its requests need.
 pub(crate) struct ActiveRoute {
-    /// Its path has no final slash, and its backends have been moved to `upstreams`.
+    /// Its path has no trailing slash, and its backends have been moved to `upstreams`.
     pub(crate) config: Route,
     pub(crate) upstreams: Vec<Arc<Upstream>>,
     /// True while two versions run, or a backend is on trial.
@@ -65,12 +65,12 @@ pub(crate) struct ActiveRoute {
     pub(crate) metrics: Arc<RouteMetrics>,
     /// Its service's share of the requests in flight.
     pub(crate) requests: Arc<Share>,
-    /// Its service's share of the budget of buffers.
+    /// Its service's share of the buffer budget.
     pub(crate) buffers: Arc<Share>,
 }
 
 impl Router {
-    /// Indexes a table. Backends that `previous` has too keep their state and their connections.
+    /// Indexes a table. Backends that are also in `previous` keep their state and their connections.
     pub(crate) fn new(
         table: Table,
         previous: &Self,
@@ -110,7 +110,7 @@ impl Router {
             let is_updating = config
                 .backends
                 .iter()
-                .any(|it| it.rollout != Rollout::default());
+                .any(|backend| backend.rollout != Rollout::default());
             let upstreams = router.add_upstreams(&mut config, &shares, previous, workers, now);
             let certificate = certificates.get(&config.host).cloned();
 
@@ -145,7 +145,7 @@ impl Router {
         shares
     }
 
-    /// Takes the backends out of a route and returns their states. One is new only if neither table has the backend.
+    /// Takes the backends out of a route and returns their states. A state is new only if neither table has it.
     fn add_upstreams(
         &mut self,
         config: &mut Route,
@@ -186,7 +186,11 @@ impl Router {
     /// Adds a route, unless its host has one with the same path.
     fn add_route(&mut self, route: ActiveRoute, certificate: Option<Arc<CertifiedKey>>) {
         let route = Arc::new(route);
-        for backend in route.upstreams.iter().filter(|it| it.is_on_trial()) {
+        for backend in route
+            .upstreams
+            .iter()
+            .filter(|backend| backend.is_on_trial())
+        {
             // A wildcard has no name to probe with, so any other route is better.
             let known = self
                 .trials
@@ -209,12 +213,15 @@ impl Router {
     pub(crate) fn retire(&self, next: &Self) {
         for (key, upstream) in &self.upstreams {
             if !next.upstreams.contains_key(key) {
-                upstream.pools.iter().for_each(|pool| pool.close());
+                for pool in &upstream.pools {
+                    pool.close();
+                }
                 upstream.retired.cancel();
                 if next.restarting.contains(&upstream.endpoint.node) {
                     upstream.interrupted.cancel();
                 }
             }
+
             if upstream.is_suspect() {
                 upstream.suspected.notify_waiters();
             }
@@ -224,10 +231,11 @@ impl Router {
     /// Returns the route of `host` with the longest prefix of `path`.
     pub(crate) fn route(&self, host: &str, path: &str) -> Option<&Arc<ActiveRoute>> {
         let host = self.host(host)?;
-        let ends = (0..=path.len().min(host.prefix_length_max)).rev();
-        let mut segment_ends =
-            ends.filter(|end| path.as_bytes().get(*end).is_none_or(|byte| *byte == b'/'));
-        segment_ends.find_map(|end| host.routes.get(&path[..end]))
+        let longest = path.len().min(host.prefix_length_max);
+        (0..=longest)
+            .rev()
+            .filter(|end| path.as_bytes().get(*end).is_none_or(|byte| *byte == b'/'))
+            .find_map(|end| host.routes.get(&path[..end]))
     }
 
     /// Returns whether a route of `host` is cut off. For a host without routes, such as an address, the table decides.
@@ -251,14 +259,20 @@ impl Router {
         self.host(host)?.certificate.as_ref()
     }
 
-    /// Returns whether a TLS connection to `server_name` may carry requests for `host`. The present certificates are
+    /// Returns whether a TLS connection to `server_name` may carry requests for `host`. The current certificates are
     /// compared, so a renewal changes nothing for open connections.
     pub(crate) fn covers(&self, server_name: &str, host: &str) -> bool {
-        let leaf = |name| self.certificate(name)?.cert.first();
-        server_name == host || leaf(host).is_some_and(|own| leaf(server_name) == Some(own))
+        server_name == host
+            || self
+                .leaf_certificate(host)
+                .is_some_and(|own| self.leaf_certificate(server_name) == Some(own))
     }
 
-    /// Returns the host of this name, or else the wildcard for its first label.
+    fn leaf_certificate(&self, host: &str) -> Option<&CertificateDer<'static>> {
+        self.certificate(host)?.cert.first()
+    }
+
+    /// Returns the host with this name, or else the wildcard that covers its first label.
     fn host(&self, name: &str) -> Option<&VirtualHost> {
         if let Some(exact) = self.hosts.get(name) {
             return Some(exact);
@@ -270,7 +284,7 @@ impl Router {
 }
 
 impl ActiveRoute {
-    /// Returns the backends with which those on trial are compared.
+    /// Returns the backends that are the baseline for those on trial.
     pub(crate) fn old_backends(&self) -> impl Iterator<Item = &Arc<Upstream>> {
         let backends = self.upstreams.iter();
         backends.filter(|backend| !backend.is_on_trial() && !backend.is_suspect())

@@ -28,11 +28,11 @@ const STREAMS_MAX: u32 = 128;
 /// client that is still uploading would lose that response (RFC 9112, 9.6).
 const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Time for which an idle HTTP/1 connection outlives its listener. A request may be on its way, and only a response can
-/// tell the client to send no other.
+/// Time for which an idle HTTP/1 connection outlives its listener. A request may be in flight, and only a response can
+/// tell the client not to send another.
 pub(crate) const CLOSING_GRACE: Duration = Duration::from_millis(500);
 
-/// Serves a connection. After `closing` is cancelled, it only finishes the requests that have begun.
+/// Serves a connection. After `closing` is cancelled, it only finishes the requests that have already started.
 pub(crate) async fn serve(
     worker: Arc<Worker>,
     accepted: Accepted,
@@ -42,6 +42,7 @@ pub(crate) async fn serve(
     let metrics = worker.shared.metrics.clone();
     let activity = registration.activity.clone();
     let peer = accepted.peer;
+
     // Each stage is boxed, so that a connection holds only the memory of the stage that it is in.
     let stages = async {
         let Established {
@@ -51,15 +52,18 @@ pub(crate) async fn serve(
         } = handshake(worker, accepted, &mut registration, closing)
             .boxed()
             .await?;
+
         let handler = Handler {
             session,
             upgrade: Arc::default(),
         };
-        match is_http2 {
-            true => serve_http2(stream, handler).boxed().await,
-            false => serve_http1(stream, handler).boxed().await,
+        if is_http2 {
+            serve_http2(stream, handler).boxed().await
+        } else {
+            serve_http1(stream, handler).boxed().await
         }
     };
+
     metrics.connections.inc();
     tokio::select! {
         biased;
@@ -79,6 +83,7 @@ async fn serve_http1(stream: Box<dyn Stream>, handler: Handler) -> io::Result<()
         .max_buf_size(BUFFER_BYTES_MAX)
         .serve_connection(TokioIo::new(stream), handler.clone())
         .with_upgrades();
+
     let result = drive(
         &mut connection,
         |connection| connection.graceful_shutdown(),
@@ -86,9 +91,10 @@ async fn serve_http1(stream: Box<dyn Stream>, handler: Handler) -> io::Result<()
         CLOSING_GRACE,
     )
     .await?;
+
     let upgrade = handler.upgrade.lock().take();
     if let Some(mut stream) = connection.into_parts().map(|parts| parts.io.into_inner()) {
-        // After other errors the response is incomplete, which the client has to learn at once.
+        // After other errors the response is incomplete, which the client must learn immediately.
         if result.as_ref().err().is_none_or(hyper::Error::is_parse) {
             timeout(
                 LINGER_TIMEOUT,
@@ -112,6 +118,7 @@ async fn serve_http2(stream: Box<dyn Stream>, handler: Handler) -> io::Result<()
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .serve_connection(TokioIo::new(stream), handler.clone());
+
     let result = drive(
         &mut connection,
         |connection| connection.graceful_shutdown(),
@@ -122,8 +129,8 @@ async fn serve_http2(stream: Box<dyn Stream>, handler: Handler) -> io::Result<()
     result.map_err(io::Error::other)
 }
 
-/// Polls a connection to its end. One that times out between requests, or whose listener closes, is shut down
-/// gracefully: it sends what it has buffered, and with HTTP/2 still serves a request that is on its way.
+/// Polls a connection to completion. If it times out between requests, or its listener closes, it is shut down
+/// gracefully: it sends what it has buffered, and with HTTP/2 still serves a request that is in flight.
 async fn drive<C: Future<Output = hyper::Result<()>> + Unpin>(
     connection: &mut C,
     shut_down: fn(Pin<&mut C>),
@@ -150,6 +157,7 @@ async fn drive<C: Future<Output = hyper::Result<()>> + Unpin>(
             }
         }
     }
+
     shut_down(Pin::new(connection));
     activity.touch(Instant::now());
     until_timeout(connection, session).await
@@ -167,10 +175,11 @@ async fn until_timeout<T>(
         if deadline <= now {
             return Err(io::ErrorKind::TimedOut.into());
         }
+
         tokio::select! {
             biased;
             output = &mut future => return Ok(output),
-            // The deadline comes closer when the last request ends.
+            // The deadline moves earlier when the last request ends.
             () = sleep_until(deadline.min(now + limits.keep_alive_timeout)) => {}
         }
     }

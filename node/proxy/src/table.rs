@@ -14,27 +14,27 @@ use shoal_balancer::Rollout;
 pub struct Table {
     /// Of two routes with the same host and path, the first is served.
     pub routes: Vec<Route>,
-    /// Certificates by [`Route::host`].
+    /// Certificates, keyed by [`Route::host`].
     pub certificates: BTreeMap<String, Arc<CertifiedKey>>,
-    /// The hosts whose HTTP-01 challenges are answered, each with the thumbprint of the ACME account.
+    /// The hosts whose HTTP-01 challenges the proxy responds to, each with the thumbprint of the ACME account.
     pub challenges: BTreeMap<String, String>,
-    /// Proxies in front of this one, whose `X-Forwarded-*` headers are believed.
+    /// Proxies in front of this one, whose `X-Forwarded-*` headers are trusted.
     pub trusted_proxies: Vec<IpNet>,
     /// Whether trusted proxies may begin a connection with a PROXY protocol header.
     pub proxy_protocol: bool,
-    /// The certificate that trusted proxies get for a name without one, or without SNI.
+    /// The certificate that trusted proxies get for a name that has none, or if they send no SNI.
     pub interim_certificate: Option<Arc<CertifiedKey>>,
-    /// Whether a health check that names no host with a route fails.
+    /// Whether the health check fails for hosts that have no route.
     pub cut_off: bool,
-    /// The nodes that are about to close their connections. Upgraded ones and event streams, which would not end by
-    /// themselves, are closed when their backends leave the table.
+    /// The nodes that are about to close their connections. Upgraded connections and event streams, which never end by
+    /// themselves, are closed when their backends on these nodes leave the table.
     pub restarting: BTreeSet<u128>,
 }
 
 /// A host and a path prefix, and the backends that serve them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Route {
-    /// In lower case, without a final dot. `*.example.com` matches one label, unless that name has routes of its own.
+    /// In lowercase, without a trailing dot. `*.example.com` matches one label, unless that name has its own routes.
     pub host: String,
     /// A prefix of whole segments: `/api` matches `/api/users` but not `/apis`. Empty or `/` for all paths.
     pub path: String,
@@ -45,18 +45,18 @@ pub struct Route {
     pub protocol: Protocol,
     /// The `max-age` of `Strict-Transport-Security`; `None` adds no such header.
     pub hsts: Option<Duration>,
-    /// Longest silence before the head of the response; `None` for [`crate::Limits::response_timeout`].
+    /// Maximum idle time before the response head arrives; `None` for [`crate::Limits::response_timeout`].
     pub timeout: Option<Duration>,
     /// Whether each request is logged.
     pub access_log: bool,
     pub backends: Vec<Backend>,
     /// True if there will be backends soon. Requests wait for them.
     pub expects_backends: bool,
-    /// True if it has no backends because this node has lost the others. The health path fails then.
+    /// True if it has no backends because this node cannot reach the other nodes. The health check then fails.
     pub cut_off: bool,
-    /// Whether a cookie keeps each browser with one backend.
+    /// Whether a cookie pins each browser to one backend.
     pub sticky: bool,
-    /// The host to which requests for any other are redirected.
+    /// The host to which requests for any other host are redirected.
     pub canonical: Option<String>,
     /// Whether backends get the path without the prefix.
     pub strip_prefix: bool,
@@ -83,7 +83,7 @@ pub struct Backend {
     pub local: bool,
     /// True if the task's node is suspect; it is then used only if no other one is left.
     pub suspect: bool,
-    /// Its part in an update of its service.
+    /// Its role in an update of its service.
     pub rollout: Rollout,
 }
 

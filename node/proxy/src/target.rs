@@ -5,33 +5,32 @@ use std::net::Ipv6Addr;
 
 use hyper::header::{CONNECTION, HOST, HeaderValue, TE};
 use hyper::http::request::Parts;
+use hyper::http::uri::PathAndQuery;
 use hyper::{Method, Request, Uri, Version};
 
 use crate::error::Error;
 use crate::table::Protocol;
 
-/// Longest name in DNS, in characters.
+/// Maximum length of a DNS name, in characters.
 const NAME_LENGTH_MAX: usize = 253;
 
-/// Longest token of a challenge that is answered. Let's Encrypt's have 43 characters.
+/// Maximum length of an ACME challenge token. Let's Encrypt's tokens have 43 characters.
 const TOKEN_LENGTH_MAX: usize = 256;
 
 const BAD_HOST: Error = Error::BadRequest("the request must name exactly one valid host");
 
-/// Returns the host and port as the client wrote them. A request that names two is refused, since the proxy and the
-/// backend might each believe another.
+/// Returns the host and port as the client wrote them. A request that names two hosts is rejected, since the proxy and
+/// the backend might each use a different one.
 pub(crate) fn authority(head: &Parts) -> Result<HeaderValue, Error> {
     if head.method == Method::CONNECT || !head.uri.path().starts_with('/') {
         return Err(Error::BadRequest(
             "the target of the request must be a path",
         ));
     }
+
+    let in_uri = head.uri.authority().map(|authority| authority.as_str());
     let mut hosts = head.headers.get_all(HOST).iter();
-    match (
-        head.uri.authority().map(|authority| authority.as_str()),
-        hosts.next(),
-        hosts.next(),
-    ) {
+    match (in_uri, hosts.next(), hosts.next()) {
         (None, Some(host), None) => Ok(host.clone()),
         (Some(authority), None, None) => HeaderValue::from_str(authority).map_err(|_| BAD_HOST),
         (Some(authority), Some(host), None)
@@ -43,58 +42,60 @@ pub(crate) fn authority(head: &Parts) -> Result<HeaderValue, Error> {
     }
 }
 
-/// Returns the host of an authority in lower case, without the port and a final dot.
+/// Returns the host of an authority in lowercase, without the port or a trailing dot.
 pub(crate) fn host(authority: &HeaderValue) -> Result<Cow<'_, str>, Error> {
     let authority = authority.to_str().map_err(|_| BAD_HOST)?;
     let host = authority
         .trim_end_matches(|c: char| c.is_ascii_digit())
         .strip_suffix(':')
         .unwrap_or(authority);
+
     if let Some(address) = host
         .strip_prefix('[')
         .and_then(|rest| rest.strip_suffix(']'))
     {
-        return address
-            .parse::<Ipv6Addr>()
-            .map(|address| format!("[{address}]").into())
-            .map_err(|_| BAD_HOST);
+        let address: Ipv6Addr = address.parse().map_err(|_| BAD_HOST)?;
+        return Ok(format!("[{address}]").into());
     }
+
     let name = host.strip_suffix('.').unwrap_or(host);
     if name.len() > NAME_LENGTH_MAX || !name.as_bytes().split(|byte| *byte == b'.').all(is_word) {
         return Err(BAD_HOST);
     }
-    Ok(if name.bytes().any(|byte| byte.is_ascii_uppercase()) {
-        name.to_ascii_lowercase().into()
+
+    if name.bytes().any(|byte| byte.is_ascii_uppercase()) {
+        Ok(name.to_ascii_lowercase().into())
     } else {
-        name.into()
-    })
+        Ok(name.into())
+    }
 }
 
-/// Returns the token if `path` is that of an HTTP-01 challenge (RFC 8555, 8.3). The response repeats the token, so
+/// Returns the token if `path` is that of an HTTP-01 challenge (RFC 8555, 8.3). The response echoes the token, so
 /// only base64url is accepted.
 pub(crate) fn challenge_token(path: &str) -> Option<&str> {
     let token = path.strip_prefix("/.well-known/acme-challenge/")?;
     (token.len() <= TOKEN_LENGTH_MAX && is_word(token.as_bytes())).then_some(token)
 }
 
-/// Returns whether a backend might find a `..` segment in `path`, and so leave the prefix of its route. Some decode
-/// the path first, take a backslash for a slash, or drop parameters after a semicolon.
+/// Returns whether a backend might find a `..` segment in `path`, and so escape the prefix of its route. Some backends
+/// decode the path first, treat a backslash as a slash, or drop parameters after a semicolon.
 pub(crate) fn has_parent_segment(path: &str) -> bool {
-    let check = |path: &str| {
-        path.split(['/', '\\'])
-            .any(|segment| segment.split(';').next() == Some(".."))
-    };
     if !path.contains('%') {
-        return check(path);
+        return has_literal_parent_segment(path);
     }
-    check(
-        &path
-            .to_ascii_lowercase()
-            .replace("%2e", ".")
-            .replace("%2f", "/")
-            .replace("%5c", "/")
-            .replace("%3b", ";"),
-    )
+
+    let decoded = path
+        .to_ascii_lowercase()
+        .replace("%2e", ".")
+        .replace("%2f", "/")
+        .replace("%5c", "/")
+        .replace("%3b", ";");
+    has_literal_parent_segment(&decoded)
+}
+
+fn has_literal_parent_segment(path: &str) -> bool {
+    path.split(['/', '\\'])
+        .any(|segment| segment.split(';').next() == Some(".."))
 }
 
 /// Removes the prefix of a route from the path, and names it in `X-Forwarded-Prefix`.
@@ -112,39 +113,51 @@ pub(crate) fn strip_prefix(head: &mut Parts, prefix: &str) -> Result<(), Error> 
     Ok(())
 }
 
-/// Puts the authority where `protocol` has it: in `Host` or in the URI. A retried request may be in either form.
+/// Puts the authority where `protocol` expects it: in `Host` or in the URI. A retried request may be in either form.
 pub(crate) fn set_form<B>(request: &mut Request<B>, protocol: Protocol) -> Result<(), Error> {
-    let path = |uri: &Uri| uri.path_and_query().cloned().ok_or(BAD_HOST);
     match protocol {
-        Protocol::Http1 | Protocol::Https => {
-            *request.version_mut() = Version::HTTP_11;
-            // RFC 9110, 10.1.4. The option of an upgrade stays alone, as some servers compare the whole field.
-            if request.headers().contains_key(TE) {
-                request
-                    .headers_mut()
-                    .entry(CONNECTION)
-                    .or_insert(HeaderValue::from_static("TE"));
-            }
-            if let Some(authority) = request.uri().authority() {
-                if !request.headers().contains_key(HOST) {
-                    let host = HeaderValue::from_str(authority.as_str()).map_err(|_| BAD_HOST)?;
-                    request.headers_mut().insert(HOST, host);
-                }
-                *request.uri_mut() = path(request.uri())?.into();
-            }
+        Protocol::Http1 | Protocol::Https => set_http1_form(request),
+        Protocol::H2c => set_http2_form(request),
+    }
+}
+
+fn set_http1_form<B>(request: &mut Request<B>) -> Result<(), Error> {
+    *request.version_mut() = Version::HTTP_11;
+
+    // `Connection` must list `TE` (RFC 9110, 10.1.4). An upgrade is left as the only option, as some servers compare
+    // the whole field.
+    if request.headers().contains_key(TE) {
+        request
+            .headers_mut()
+            .entry(CONNECTION)
+            .or_insert(HeaderValue::from_static("TE"));
+    }
+
+    if let Some(authority) = request.uri().authority() {
+        if !request.headers().contains_key(HOST) {
+            let host = HeaderValue::from_str(authority.as_str()).map_err(|_| BAD_HOST)?;
+            request.headers_mut().insert(HOST, host);
         }
-        Protocol::H2c => {
-            *request.version_mut() = Version::HTTP_2;
-            if let Some(host) = request.headers_mut().remove(HOST) {
-                let uri = Uri::builder()
-                    .scheme("http")
-                    .authority(host.as_bytes())
-                    .path_and_query(path(request.uri())?);
-                *request.uri_mut() = uri.build().map_err(|_| BAD_HOST)?;
-            }
-        }
+        *request.uri_mut() = path_and_query(request.uri())?.into();
     }
     Ok(())
+}
+
+fn set_http2_form<B>(request: &mut Request<B>) -> Result<(), Error> {
+    *request.version_mut() = Version::HTTP_2;
+
+    if let Some(host) = request.headers_mut().remove(HOST) {
+        let uri = Uri::builder()
+            .scheme("http")
+            .authority(host.as_bytes())
+            .path_and_query(path_and_query(request.uri())?);
+        *request.uri_mut() = uri.build().map_err(|_| BAD_HOST)?;
+    }
+    Ok(())
+}
+
+fn path_and_query(uri: &Uri) -> Result<PathAndQuery, Error> {
+    uri.path_and_query().cloned().ok_or(BAD_HOST)
 }
 
 fn is_word(text: &[u8]) -> bool {

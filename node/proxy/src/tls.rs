@@ -1,4 +1,4 @@
-//! The TLS settings towards clients.
+//! The TLS settings for client connections.
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::router::Router;
 /// The ALPN identifier of HTTP/2.
 pub(crate) const ALPN_H2: &[u8] = b"h2";
 
-/// Returns an acceptor for TLS 1.2 and 1.3 that takes its certificates from the present table.
+/// Returns an acceptor for TLS 1.2 and 1.3 that takes its certificates from the current table.
 pub(crate) fn acceptor(router: watch::Receiver<Arc<Router>>, is_for_proxies: bool) -> TlsAcceptor {
     let mut config = ServerConfig::builder_with_provider(shoal_tls::provider())
         .with_safe_default_protocol_versions()
@@ -27,6 +27,7 @@ pub(crate) fn acceptor(router: watch::Receiver<Arc<Router>>, is_for_proxies: boo
             is_for_proxies,
         }));
     config.alpn_protocols = vec![ALPN_H2.to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
+
     match Ticketer::new() {
         Ok(ticketer) => config.ticketer = ticketer,
         Err(error) => {
@@ -36,7 +37,8 @@ pub(crate) fn acceptor(router: watch::Receiver<Arc<Router>>, is_for_proxies: boo
     Arc::new(config).into()
 }
 
-/// Only trusted proxies get a default certificate. A CDN that forces HTTPS needs it to pass on the CA's first challenge.
+/// Only trusted proxies get a default certificate. A CDN that forces HTTPS needs one to forward the first ACME
+/// challenge.
 struct Resolver {
     router: watch::Receiver<Arc<Router>>,
     is_for_proxies: bool,

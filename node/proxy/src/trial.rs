@@ -21,7 +21,8 @@ use crate::router::{ActiveRoute, Router};
 use crate::table::{Endpoint, Route};
 use crate::worker::{Shared, Worker};
 
-/// Time for which a doubt about a task brings the old tasks back from reserve. It outlasts the longest round.
+/// Time for which the old tasks are recalled from reserve when a new task is in doubt. It outlasts the longest
+/// iteration of a trial.
 const RECALL_TIME: Duration = SLOW_RESPONSE.saturating_mul(3);
 
 /// The trials in progress.
@@ -51,7 +52,7 @@ impl Trials {
                 judge: Judge::new(route.metrics.is_failing()),
                 verdict: Arc::default(),
                 old_tallies: BTreeMap::new(),
-                rounds: 0,
+                old_probes: 0,
             };
             let handle = Handle {
                 backend: trial.backend.clone(),
@@ -63,7 +64,7 @@ impl Trials {
         }
     }
 
-    /// Returns the verdict on each task: failures first, and then those of the youngest trials.
+    /// Returns the verdict on each task: failures first, and then the most recent trials first.
     pub(crate) fn verdicts(&self) -> Vec<(u128, Verdict)> {
         let mut by_task: BTreeMap<u128, (Verdict, Instant)> = BTreeMap::new();
         for handle in self.0.values() {
@@ -90,8 +91,9 @@ impl Trials {
     }
 
     fn has_undecided_port(&self, task: u128) -> bool {
-        let mut handles = self.0.values();
-        handles.any(|it| it.backend.endpoint.task == task && it.verdict.lock().is_none())
+        self.0
+            .values()
+            .any(|handle| handle.backend.endpoint.task == task && handle.verdict.lock().is_none())
     }
 }
 
@@ -101,9 +103,10 @@ struct Trial {
     judge: Judge,
     /// The judge's verdict, for the owner of the proxy.
     verdict: Arc<Mutex<Option<Verdict>>>,
-    /// The tallies of the old tasks in the last round.
+    /// The tallies of the old tasks in the previous iteration.
     old_tallies: BTreeMap<Endpoint, Tally>,
-    rounds: usize,
+    /// Number of probes of old tasks so far, by which they take turns.
+    old_probes: usize,
 }
 
 impl Trial {
@@ -121,32 +124,32 @@ impl Trial {
             if self.backend.rollout().scrutiny == Scrutiny::Probed {
                 self.probe(&route).await;
             }
-            self.weigh_visits(&route);
+            self.judge_visits(&route);
             self.publish();
             sleep(self.shared.limits.probe_interval).await;
         }
     }
 
-    /// Probes the task and, if it does not respond well, the old tasks in turn.
+    /// Probes the task and, if it does not respond successfully, one of the old tasks, which take turns.
     async fn probe(&mut self, route: &ActiveRoute) {
         let own = get_root(&self.shared, &route.config, &self.backend).await;
 
         let old_backends = Vec::from_iter(route.old_backends());
         let mut old = None;
         if own.severity() > 0 && !old_backends.is_empty() {
-            self.rounds += 1;
-            let backend = old_backends[self.rounds % old_backends.len()];
+            self.old_probes += 1;
+            let backend = old_backends[self.old_probes % old_backends.len()];
             old = Some(get_root(&self.shared, &route.config, backend).await);
         }
 
-        // The silence of a node says nothing about the version.
+        // An unresponsive node says nothing about the version.
         if !self.backend.is_suspect() {
             let path = format!("{}/", route.config.path);
             self.judge.on_probe(&path, own, old, Instant::now());
         }
     }
 
-    fn weigh_visits(&mut self, route: &ActiveRoute) {
+    fn judge_visits(&mut self, route: &ActiveRoute) {
         let now = Instant::now();
         let mut old = Tally::default();
         let before = std::mem::take(&mut self.old_tallies);
@@ -158,7 +161,7 @@ impl Trial {
             self.old_tallies.insert(backend.endpoint, tally);
         }
 
-        // Probes judge the root. It is often a static page, whose visits would hide that all others fail.
+        // Probes cover the root. It is often a static page, whose visits would hide that all other pages fail.
         let root = Visit::hash_path(&format!("{}/", route.config.path));
         let mut sample = self.backend.responses.take_sample();
         sample.served.retain(|visit| visit.path != root);
@@ -186,10 +189,14 @@ impl Trial {
 
 /// Requests the root of a route from a backend that gets visitors.
 pub(crate) async fn check(shared: Arc<Shared>, route: Route) -> Outcome {
-    let backends = route.backends.iter();
-    let Some(backend) =
-        backends.min_by_key(|it| (it.rollout.role != Role::Serving, it.suspect, !it.local))
-    else {
+    let best = route.backends.iter().min_by_key(|backend| {
+        (
+            backend.rollout.role != Role::Serving,
+            backend.suspect,
+            !backend.local,
+        )
+    });
+    let Some(backend) = best else {
         return Outcome::Silent(Error::Unavailable);
     };
 

@@ -1,4 +1,4 @@
-//! Relays the bytes of a connection that was upgraded, as to a WebSocket.
+//! Relays the bytes of an upgraded connection, such as a WebSocket.
 
 use std::io;
 use std::pin::pin;
@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::exchange::Exchange;
 
-/// Size of the buffer for one direction, which is that of a TLS record.
+/// Size of the buffer for one direction, which matches the size of a TLS record.
 const BUFFER_BYTES: usize = 16 << 10;
 
 /// Time that a client has to close its side after the backend has closed its own.
@@ -25,7 +25,7 @@ pub(crate) struct Upgrade {
 }
 
 impl Upgrade {
-    /// Relays in both directions until the backend closes, either side fails, or a daemon on the way is about to exit.
+    /// Relays in both directions until the backend closes, either side fails, or a daemon on the path is about to exit.
     pub(crate) async fn relay(self) -> io::Result<()> {
         let Self {
             client,
@@ -42,11 +42,13 @@ impl Upgrade {
             sent_bytes,
             ..
         } = &mut *exchange;
-        let touch = || session.activity.touch(Instant::now());
-        let mut upload = pin!(copy(from_client, to_backend, |_| touch()));
+        let activity = &session.activity;
+        let mut upload = pin!(copy(from_client, to_backend, |_| {
+            activity.touch(Instant::now());
+        }));
         let mut download = pin!(copy(from_backend, to_client, |bytes| {
             *sent_bytes += bytes as u64;
-            touch();
+            activity.touch(Instant::now());
         }));
 
         let relayed = async {

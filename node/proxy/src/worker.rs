@@ -77,7 +77,7 @@ impl Shared {
             .connect(backend.endpoint, &backend.buffers)
             .await?;
         if backend.protocol == Protocol::Https {
-            // A wildcard has no name to send, and an address is not sent.
+            // A wildcard route has no name for SNI. The address stands in for it, and addresses are not sent in SNI.
             let name = backend
                 .server_name
                 .clone()

@@ -1,12 +1,13 @@
 //! Finds what has changed in a volume since a [`Snapshot`] of the receiver's files, and writes that as an archive.
 //!
-//! Containers may write meanwhile. What they change during one pass is sent by the next, so only a pass without writers
-//! gives a consistent copy. Source: C. Clark et al., "Live Migration of Virtual Machines", NSDI 2005, section 3.2.
+//! Containers may write concurrently. What they change during one pass is sent by the next, so only a pass without
+//! writers yields a consistent copy. Source: C. Clark et al., "Live Migration of Virtual Machines", NSDI 2005, section
+//! 3.2.
 //!
 //! | module | subject |
 //! | --- | --- |
 //! | `snapshot` | what the receiver has |
-//! | `scope` | the paths at which a pass looks |
+//! | `scope` | the paths that a pass examines |
 //! | `change_log`, `fanotify`, `open_files` | the files that may have changed |
 //! | `packer` | a pass: directories, hard links, and the blocks of files |
 //! | `shadow`, `extents` | the blocks that cannot have changed, where the file system has reflinks |
@@ -50,11 +51,11 @@ mod tests;
 /// Size in bytes of the blocks by which files are compared: one or two pages of a database.
 const BLOCK_BYTES: usize = 16 * 1024;
 
-/// Blocks that are read at once. They fit into a core's cache.
+/// Number of blocks that are read at once. They fit into a core's cache.
 const READ_BLOCKS: usize = 8;
 
-/// Time during which a changed file may change again without a later change time: some file systems count whole
-/// seconds, and an asynchronous write ends after it has set the time.
+/// Time during which a changed file may change again without getting a later ctime: some file systems count whole
+/// seconds, and an asynchronous write completes after it has set the time.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
 /// Walks a volume, writes its changes since `base`, and returns the new snapshot.
@@ -73,7 +74,7 @@ pub(crate) fn scan(volume: &Path) -> io::Result<Snapshot> {
     pack_changes(volume, &Snapshot::default(), io::sink())
 }
 
-/// Applies an archive to a volume. With `durably`, each change is on the disk when this returns.
+/// Applies an archive to a volume. With `durably`, every change is on disk when this returns.
 pub(crate) fn unpack(archive: impl Read, volume: &Path, durably: bool) -> io::Result<()> {
     unpack_volume(archive, volume, durably).map_err(|source| {
         let path = volume.to_owned();
@@ -81,7 +82,7 @@ pub(crate) fn unpack(archive: impl Read, volume: &Path, durably: bool) -> io::Re
     })
 }
 
-/// Creates a file without a name, which is gone once it is closed.
+/// Creates an anonymous file, which is deleted once it is closed.
 pub(crate) fn scratch_file(directory: &Path) -> io::Result<File> {
     tempfile::tempfile_in(directory).context("create a file in", directory)
 }
@@ -98,14 +99,18 @@ fn open_root(volume: &Path) -> io::Result<OwnedFd> {
         .context("open", volume)
 }
 
-/// Opens a regular file; `None` if the name has none.
+/// Opens a regular file; `None` if the name does not refer to one.
 fn open_file(directory: &OwnedFd, name: &[u8]) -> io::Result<Option<(File, Stat)>> {
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let Some(file) = unless_gone(openat(directory, name, flags, Mode::empty()))? else {
         return Ok(None);
     };
+
     let status = fstat(&file)?;
-    Ok((file_type(&status) == FileType::RegularFile).then(|| (file.into(), status)))
+    if file_type(&status) != FileType::RegularFile {
+        return Ok(None);
+    }
+    Ok(Some((file.into(), status)))
 }
 
 /// Turns the error for a name that was removed or replaced into `None`.
@@ -123,7 +128,7 @@ fn file_type(status: &Stat) -> FileType {
     FileType::from_raw_mode(status.st_mode)
 }
 
-/// Returns the change time of a file, since 1970.
+/// Returns the ctime of a file, as the time since the Unix epoch.
 fn change_time(status: &Stat) -> Duration {
     Duration::new(
         u64::try_from(status.st_ctime).unwrap_or(0),
@@ -146,7 +151,7 @@ fn block_at(offset: u64) -> usize {
     (offset / BLOCK_BYTES as u64) as usize
 }
 
-/// Returns the path of an entry of a directory. Paths are relative to the volume, whose own is empty.
+/// Returns the path of a directory entry. Paths are relative to the volume's root, whose own path is empty.
 fn join(directory: &[u8], name: &[u8]) -> Vec<u8> {
     match directory {
         [] => name.to_owned(),

@@ -1,7 +1,7 @@
-//! Remembers which files of a file system have changed, so that a pass need not walk its volume.
+//! Records which files of a file system have changed, so that a pass need not walk its volume.
 //!
 //! All volumes of a file system share one log, and each snapshot has a position in it. The log is bounded: a snapshot
-//! whose position it has forgotten needs a walk.
+//! whose position has been evicted needs a full walk.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::io;
@@ -18,20 +18,20 @@ use super::scope::{Changes, Scope};
 use super::snapshot::Snapshot;
 use crate::error::Context;
 
-/// Upper bound on the events of a log, which take about 150 bytes each. The oldest are forgotten.
+/// Maximum number of events in a log, which take about 150 bytes each. The oldest are evicted.
 pub(super) const EVENTS_MAX: usize = 50_000;
 
-/// Number of events from which finding their files would lengthen a pause noticeably.
+/// Number of events above which resolving them to files would noticeably lengthen a pause.
 const BACKLOG_EVENTS: usize = 2_000;
 
-/// Time between two reads of the kernel's queue, in which the kernel merges the events of a busy file.
+/// Time between two reads of the kernel's queue, during which the kernel merges the events of a busy file.
 const READ_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The logs that are in use, by device.
 #[derive(Default)]
 pub(crate) struct ChangeLogs(Mutex<BTreeMap<u64, Weak<ChangeLog>>>);
 
-/// The changes of one file system, for as long as this exists.
+/// Tracks the changes of one file system until it is dropped.
 pub(crate) struct ChangeLog {
     queue: Fanotify,
     batches: Mutex<Batches>,
@@ -43,17 +43,17 @@ pub(crate) struct Position(usize);
 
 #[derive(Default)]
 struct Batches {
-    /// Each has the events between two positions.
+    /// Each batch holds the events between two positions.
     closed: VecDeque<Arc<HashSet<Event>>>,
-    /// The number of the first of them.
+    /// The number of the first closed batch.
     first: usize,
-    /// The events in all of them.
+    /// The total number of events in the closed batches.
     closed_events: usize,
     open: HashSet<Event>,
 }
 
 impl ChangeLogs {
-    /// Returns the log of a volume's file system, which begins now unless another volume has begun it.
+    /// Returns the log of a volume's file system. The log starts now, unless another volume has already started it.
     pub(crate) fn of(&self, volume: &Path) -> io::Result<Arc<ChangeLog>> {
         let root = open_root(volume)?;
         let mut logs = self.0.lock();
@@ -67,6 +67,7 @@ impl ChangeLogs {
             batches: Mutex::default(),
         });
         *known = Arc::downgrade(&log);
+
         let followed = known.clone();
         std::thread::Builder::new()
             .name("change-log".to_owned())
@@ -75,7 +76,7 @@ impl ChangeLogs {
     }
 }
 
-/// Keeps the kernel's queue short until the log is dropped.
+/// Drains the kernel's queue until the log is dropped.
 fn follow(log: &Weak<ChangeLog>) {
     while let Some(log) = log.upgrade() {
         log.queue.wait();
@@ -86,20 +87,23 @@ fn follow(log: &Weak<ChangeLog>) {
 }
 
 impl ChangeLog {
-    /// Returns true if many events have come since a position, or it is forgotten.
+    /// Returns true if many events have arrived since a position, or if that position has been evicted.
     pub(crate) fn has_backlog(&self, since: Position) -> bool {
         let mut batches = self.batches.lock();
         batches.read(&self.queue);
         batches.close();
-        let events = batches.since(since);
-        events.is_none_or(|events| {
-            events.iter().map(|batch| batch.len()).sum::<usize>() > BACKLOG_EVENTS
-        })
+
+        let Some(recent) = batches.since(since) else {
+            return true;
+        };
+        let events: usize = recent.iter().map(|batch| batch.len()).sum();
+        events > BACKLOG_EVENTS
     }
 
-    /// Returns what a pass has to look at, and the position for the snapshot after that pass.
+    /// Returns the paths that a pass must examine, and the position for the snapshot after that pass.
     ///
-    /// `open` are the inodes that writers had open or mapped before this call, which may have changed without an event.
+    /// `open` holds the inodes that writers had open or mapped before this call. They may have changed without an
+    /// event.
     pub(crate) fn scope(
         &self,
         volume: &Path,
@@ -113,9 +117,13 @@ impl ChangeLog {
         let events = since.and_then(|since| batches.since(since));
         drop(batches);
 
-        let Some(events) = events.filter(|_| !snapshot.has_mounts) else {
+        let Some(events) = events else {
             return (Scope::everything(), now);
         };
+        if snapshot.has_mounts {
+            return (Scope::everything(), now);
+        }
+
         match resolve(&events, volume) {
             Ok(mut changes) => {
                 changes.inodes.extend(open);
@@ -168,7 +176,7 @@ impl Batches {
         }
     }
 
-    /// Makes every position so far invalid.
+    /// Invalidates all existing positions.
     fn forget_all(&mut self) {
         *self = Self {
             first: self.first + self.closed.len() + 1,

@@ -1,4 +1,4 @@
-//! Estimates the pause of a volume on a file system without reflinks, where each busy file is read whole.
+//! Estimates the pause of a volume on a file system without reflinks, where each busy file is read in full.
 
 use std::fs::File;
 use std::hint::black_box;
@@ -16,18 +16,19 @@ use super::{BLOCK_BYTES, READ_BLOCKS, change_time, open_file, open_root, reader_
 /// A file counts as busy if it has changed within this time. PostgreSQL writes its tables at least this often.
 const BUSY_WITHIN: Duration = Duration::from_secs(5 * 60);
 
-/// Smaller files do not count: few of those that were written lately are still being written in a pause.
+/// Smaller files are ignored: few of those that were written recently are still being written during a pause.
 const LARGE_BYTES_MIN: u64 = 32 << 20;
 
-/// Upper bound on the search for busy files, for which a user waits. The rest of the volume does not count.
+/// Time limit of the search for busy files, for which a user is waiting. The rest of the volume is ignored.
 const SEARCH_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Finds the large busy files, and measures how fast a part of one is compared.
+/// Finds the large busy files, and measures how long it takes to compare a part of one.
 pub(crate) fn estimate_pause(volume: &Path) -> io::Result<PauseEstimate> {
     let since = UNIX_EPOCH
         .elapsed()
         .unwrap_or_default()
         .saturating_sub(BUSY_WITHIN);
+
     let mut busy_bytes = 0;
     let mut example = None;
     let searched =
@@ -52,10 +53,10 @@ pub(crate) fn estimate_pause(volume: &Path) -> io::Result<PauseEstimate> {
         return Ok(PauseEstimate::default());
     };
 
-    // The first reading fills the page cache, as the pass before a pause does.
-    let took = time_to_hash(&file)?.min(time_to_hash(&file)?);
+    // The first read fills the page cache, as the pass before a pause does.
+    let elapsed = time_to_hash(&file)?.min(time_to_hash(&file)?);
     let parts = busy_bytes as f64 / LARGE_BYTES_MIN as f64;
-    let pause = took.mul_f64(parts / reader_threads() as f64);
+    let pause = elapsed.mul_f64(parts / reader_threads() as f64);
     Ok(PauseEstimate {
         busy_bytes,
         pause_ms: pause.as_millis() as u64,
@@ -65,9 +66,11 @@ pub(crate) fn estimate_pause(volume: &Path) -> io::Result<PauseEstimate> {
 fn time_to_hash(file: &File) -> io::Result<Duration> {
     let secret = Secret::default();
     let mut buffer = vec![0; READ_BLOCKS * BLOCK_BYTES];
-    let began = Instant::now();
+
+    let started = Instant::now();
     for offset in (0..LARGE_BYTES_MIN).step_by(buffer.len()) {
-        black_box(secret.hash(read_padded(file, offset..LARGE_BYTES_MIN, &mut buffer)?));
+        let bytes = read_padded(file, offset..LARGE_BYTES_MIN, &mut buffer)?;
+        black_box(secret.hash(bytes));
     }
-    Ok(began.elapsed())
+    Ok(started.elapsed())
 }

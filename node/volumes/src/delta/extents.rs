@@ -1,4 +1,4 @@
-//! Asks where the blocks of a file are on its disk, and shares them with another file. Sources: Linux,
+//! Queries where the blocks of a file are on disk, and shares them with another file. Sources: Linux,
 //! `Documentation/filesystems/fiemap.rst`; ioctl_ficlonerange(2).
 
 use std::fs::File;
@@ -10,22 +10,22 @@ use rustix::ioctl::{Opcode, Setter, Updater, ioctl, opcode};
 const FS_IOC_FIEMAP: Opcode = opcode::read_write::<FiemapHead>(b'f', 11);
 const FICLONERANGE: Opcode = opcode::write::<libc::file_clone_range>(0x94, 13);
 
-/// Writes dirty pages first. Until then a changed block has its former address.
+/// Flushes dirty pages first. Until then, a changed block still has its old address.
 const FIEMAP_FLAG_SYNC: u32 = 0x1;
 const FIEMAP_EXTENT_LAST: u32 = 0x1;
 const FIEMAP_EXTENT_SHARED: u32 = 0x2000;
 
 const EXTENTS_PER_CALL: usize = 1024;
 
-/// Upper bound on the extents of a file that are listed. The rest counts as changed.
+/// Maximum number of extents that are listed for a file. The rest of the file counts as changed.
 const EXTENTS_MAX: usize = 1 << 20;
 
-/// A part of a file that is in one piece on the disk. All numbers are bytes.
+/// A part of a file that is contiguous on disk. All fields are in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Extent {
     pub(super) start: u64,
     pub(super) end: u64,
-    /// Its address on the disk less `start`, which is the same for each part of it.
+    /// Its disk address minus `start`. This value is the same for every subrange of the extent.
     displacement: u64,
 }
 
@@ -57,8 +57,8 @@ struct Fiemap {
     extents: [FiemapExtent; EXTENTS_PER_CALL],
 }
 
-/// Lists the extents that a file shares with another one, in their order. Those whose address does not stand for their
-/// content, such as compressed or unwritten ones, are left out.
+/// Lists the extents that a file shares with another one, in order. Extents whose address does not identify their
+/// content, such as compressed or unwritten ones, are omitted.
 pub(super) fn shared(file: &File) -> io::Result<Vec<Extent>> {
     let mut found = Vec::new();
     let mut start = 0;
@@ -74,7 +74,7 @@ pub(super) fn shared(file: &File) -> io::Result<Vec<Extent>> {
             },
             extents: [FiemapExtent::default(); EXTENTS_PER_CALL],
         };
-        // SAFETY: `Fiemap` has the layout of `struct fiemap`, with room for as many extents as its head says.
+        // SAFETY: `Fiemap` has the layout of `struct fiemap`, with space for as many extents as its header states.
         unsafe { ioctl(file, Updater::<FS_IOC_FIEMAP, Fiemap>::new(&mut map))? };
 
         let extents = &map.extents[..map.head.mapped_extents as usize];
@@ -90,6 +90,7 @@ pub(super) fn shared(file: &File) -> io::Result<Vec<Extent>> {
             }
             start = end;
         }
+
         if extents.len() < EXTENTS_PER_CALL {
             break;
         }
@@ -110,19 +111,19 @@ pub(super) fn clone_range(from: &File, to: &File, part: Range<u64>) -> io::Resul
 }
 
 /// Returns the parts that have the same address in both lists.
-pub(super) fn intersect(mut ones: &[Extent], mut others: &[Extent]) -> Vec<Extent> {
+pub(super) fn intersect(mut left: &[Extent], mut right: &[Extent]) -> Vec<Extent> {
     let mut common = Vec::new();
-    while let (Some(one), Some(other)) = (ones.first(), others.first()) {
-        let start = one.start.max(other.start);
-        let end = one.end.min(other.end);
-        if start < end && one.displacement == other.displacement {
-            common.push(Extent { start, end, ..*one });
+    while let (Some(a), Some(b)) = (left.first(), right.first()) {
+        let start = a.start.max(b.start);
+        let end = a.end.min(b.end);
+        if start < end && a.displacement == b.displacement {
+            common.push(Extent { start, end, ..*a });
         }
 
-        if one.end <= other.end {
-            ones = &ones[1..];
+        if a.end <= b.end {
+            left = &left[1..];
         } else {
-            others = &others[1..];
+            right = &right[1..];
         }
     }
     common
@@ -130,15 +131,20 @@ pub(super) fn intersect(mut ones: &[Extent], mut others: &[Extent]) -> Vec<Exten
 
 /// Returns the parts of a file of this size that no extent covers.
 pub(super) fn gaps(extents: &[Extent], size: u64) -> Vec<Range<u64>> {
-    let starts = [0]
-        .into_iter()
-        .chain(extents.iter().map(|extent| extent.end));
-    let ends = extents
-        .iter()
-        .map(|extent| extent.start.min(size))
-        .chain([size]);
-    let gaps = starts.zip(ends).map(|(start, end)| start..end);
-    gaps.filter(|gap| !gap.is_empty()).collect()
+    let mut gaps = Vec::new();
+    let mut start = 0;
+    for extent in extents {
+        let end = extent.start.min(size);
+        if start < end {
+            gaps.push(start..end);
+        }
+        start = extent.end;
+    }
+
+    if start < size {
+        gaps.push(start..size);
+    }
+    gaps
 }
 
 #[cfg(test)]

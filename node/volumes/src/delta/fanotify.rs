@@ -12,19 +12,19 @@ use rustix::io::Errno;
 
 const NAME_EVENTS: u64 = libc::FAN_CREATE | libc::FAN_DELETE | libc::FAN_MOVE;
 
-/// Writes through a mapping and asynchronous ones raise no event of their own, but the file is closed after them.
+/// Writes through a memory mapping and asynchronous writes raise no event themselves, but closing the file does.
 const FILE_EVENTS: u64 = libc::FAN_MODIFY | libc::FAN_ATTRIB | libc::FAN_CLOSE_WRITE;
 
-/// Bytes of `struct file_handle` before its content: its length and its type.
+/// Size of the header of `struct file_handle`: its length and its type.
 const HANDLE_HEAD_BYTES: usize = 8;
 
 const READ_BYTES: usize = 64 << 10;
 
-/// Bounds on the wait for a handle that cannot be opened yet. After that the volume is walked.
+/// Limits on the wait for a handle that cannot be opened yet. After that, the volume is walked.
 const OPEN_ATTEMPTS_MAX: usize = 500;
 const OPEN_RETRY_DELAY: Duration = Duration::from_millis(1);
 
-/// A file whatever its names, as a whole `struct file_handle`.
+/// Identifies a file independently of its names. Holds a complete `struct file_handle`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) struct Handle(Box<[u8]>);
 
@@ -32,7 +32,7 @@ pub(super) struct Handle(Box<[u8]>);
 pub(super) enum Event {
     /// The content or the attributes of a file or a directory have changed.
     Inode(Handle),
-    /// A name in this directory was added, removed or given to another file.
+    /// A name in this directory was added, removed or rebound to another file.
     Name(Handle, Box<[u8]>),
 }
 
@@ -40,7 +40,7 @@ pub(super) enum Event {
 pub(super) struct Fanotify(OwnedFd);
 
 impl Fanotify {
-    /// Watches the file system of a directory. That needs `CAP_SYS_ADMIN`, and a file system with file handles.
+    /// Watches the file system of a directory. Requires `CAP_SYS_ADMIN`, and a file system that supports file handles.
     pub(super) fn watch(directory: &OwnedFd) -> io::Result<Self> {
         let flags = libc::FAN_CLOEXEC
             | libc::FAN_NONBLOCK
@@ -64,20 +64,21 @@ impl Fanotify {
         Ok(Self(queue))
     }
 
-    /// Waits until there is an event, for some seconds at most.
+    /// Waits until there is an event, for at most a few seconds.
     pub(super) fn wait(&self) {
         let timeout = Timespec {
             tv_sec: 5,
             tv_nsec: 0,
         };
-        // The next read reports a failure.
+        // The next read reports any failure.
         let _ = poll(&mut [PollFd::new(&self.0, PollFlags::IN)], Some(&timeout));
     }
 
-    /// Returns at least the events that were in the queue at the call. Fails if any were lost.
+    /// Returns at least the events that were queued at the time of the call. Fails if any were lost.
     pub(super) fn read(&self) -> io::Result<Vec<Event>> {
         let mut buffer = vec![0; READ_BYTES];
         let mut events = Vec::new();
+
         // The kernel counts only the fixed part of each event. Reading until the queue is empty might never end.
         let mut queued = rustix::io::ioctl_fionread(&self.0)?;
         while queued > 0 {
@@ -96,7 +97,7 @@ impl Fanotify {
     }
 }
 
-/// Reads one event of the kernel, and returns the bytes after it; `None` if it names no file, as for an overflow.
+/// Parses one kernel event, and returns the remaining bytes; `None` if the event names no file, as on an overflow.
 fn parse<'a>(bytes: &'a [u8], events: &mut Vec<Event>) -> Option<&'a [u8]> {
     let length = u32::from_ne_bytes(field(
         bytes,
@@ -115,7 +116,7 @@ fn parse<'a>(bytes: &'a [u8], events: &mut Vec<Event>) -> Option<&'a [u8]> {
             Handle::parse(record.get(offset_of!(fanotify_event_info_fid, handle)..)?)?;
         let name = name.split(|byte| *byte == 0).next()?;
 
-        // An event of a directory itself has the name ".".
+        // An event for a directory itself has the name ".".
         if record[0] != libc::FAN_EVENT_INFO_TYPE_DFID_NAME || name == b"." {
             events.push(Event::Inode(handle));
         } else if mask & NAME_EVENTS != 0 {
@@ -136,7 +137,7 @@ impl Handle {
         Some((Self(handle.into()), after))
     }
 
-    /// Returns the file's inode; `None` if the file is gone. `directory` is any one of its file system.
+    /// Returns the file's inode; `None` if the file is gone. `directory` is any directory on the same file system.
     pub(super) fn inode(&self, directory: &OwnedFd) -> io::Result<Option<u64>> {
         for _ in 0..OPEN_ATTEMPTS_MAX {
             let error = match self.open(directory) {
@@ -145,7 +146,7 @@ impl Handle {
             };
             match error.raw_os_error() {
                 Some(libc::ESTALE | libc::ENOENT) => return Ok(None),
-                // ext4 says so for a moment while files are removed and created.
+                // ext4 briefly returns this while files are being removed and created.
                 Some(libc::ENOMEM) => std::thread::sleep(OPEN_RETRY_DELAY),
                 Some(_) | None => return Err(error),
             }

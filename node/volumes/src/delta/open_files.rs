@@ -12,10 +12,11 @@ use rustix::fs::{AtFlags, FileType, StatxFlags, statx};
 
 use crate::error::Context;
 
-/// Time for which a list of the machine's mappings is used. Reading those of all processes is too slow for each round.
+/// Time for which the list of the machine's mappings is cached. Reading the mappings of all processes is too slow to do
+/// in every replication cycle.
 const HOST_SCAN_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The files of which any process of the machine shares a mapping, such as a database tool that an operator runs.
+/// The files that any process on the machine has mapped as shared, such as a database tool that an operator runs.
 #[derive(Default)]
 pub(crate) struct HostMappings(Mutex<Option<(Instant, BTreeSet<u64>)>>);
 
@@ -36,26 +37,27 @@ impl HostMappings {
                 .as_encoded_bytes()
                 .iter()
                 .all(u8::is_ascii_digit);
-            // A process may end meanwhile. The writers in containers are listed in each round, and strictly.
+            // A process may exit meanwhile. Writers in containers are listed in every cycle, and errors there count.
             if is_process {
                 let _ = add_mappings(&entry.path(), &mut inodes);
             }
         }
+
         *last = Some((Instant::now(), inodes.clone()));
         inodes
     }
 }
 
-/// Adds the inodes of the files that a process has open or shares a mapping of, on any file system.
+/// Adds the inodes of the files that a process has open or mapped as shared, on any file system.
 pub(crate) fn open_inodes(pid: u32, inodes: &mut BTreeSet<u64>) -> io::Result<()> {
-    // A cgroup lists a process that this one cannot see as 0.
+    // A cgroup lists a process that is not visible from this PID namespace as 0.
     if pid == 0 {
         return Err(io::Error::other("a writer is in another PID namespace"));
     }
 
     let process = PathBuf::from(format!("/proc/{pid}"));
     match add_descriptors(&process, inodes).and_then(|()| add_mappings(&process, inodes)) {
-        // It has ended, and so has closed its files.
+        // The process has exited, and so has closed its files.
         Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ESRCH)) => Ok(()),
         other => other.context("list the open files of", &process),
     }
@@ -64,7 +66,7 @@ pub(crate) fn open_inodes(pid: u32, inodes: &mut BTreeSet<u64>) -> io::Result<()
 fn add_descriptors(process: &Path, inodes: &mut BTreeSet<u64>) -> io::Result<()> {
     let descriptors = File::open(process.join("fd"))?;
     for entry in rustix::fs::Dir::read_from(&descriptors)? {
-        // The server of a network file system is not asked: it might be frozen too.
+        // Do not contact the server of a network file system: it might be frozen too.
         let wanted = StatxFlags::TYPE | StatxFlags::INO;
         let Ok(status) = statx(
             &descriptors,

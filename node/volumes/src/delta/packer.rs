@@ -1,7 +1,7 @@
 //! One pass over a volume: compares the paths of a scope with the snapshot, and writes what differs.
 //!
-//! An archive has new directories, files and hard links first. It ends with the directories in which something has
-//! changed, which restores their times and removes the names that are gone. Unpacking it twice gives the same files.
+//! An archive starts with new directories, files and hard links. It ends with the directories in which something has
+//! changed, which restores their times and removes the names that are gone. Unpacking an archive is idempotent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
@@ -26,7 +26,7 @@ mod files;
 mod links;
 mod suspects;
 
-/// Longest silence of a move, whose receiver gives up if nothing arrives for long.
+/// Maximum idle time of a move, whose receiver gives up if nothing arrives for too long.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// What a pass is for.
@@ -34,9 +34,10 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) enum Purpose {
     /// A move or a backup, which only an operator starts.
     Move,
-    /// A round whose writers run.
+    /// A replication cycle while the writers are running.
     Live,
-    /// A round whose writers are frozen until this time. After it the pass fails with [`io::ErrorKind::TimedOut`].
+    /// A replication cycle while the writers are frozen. After this deadline, the pass fails with
+    /// [`io::ErrorKind::TimedOut`].
     Frozen(Instant),
 }
 
@@ -44,11 +45,11 @@ pub(crate) enum Purpose {
 pub(crate) struct Packed {
     /// What the receiver has once it has unpacked the archive.
     pub(crate) snapshot: Snapshot,
-    /// The size of the changes, in which each entry counts as a block at least; 0 if the archive is empty.
+    /// The size of the changes, with each entry counted as at least one block; 0 if the archive is empty.
     pub(crate) changed_bytes: u64,
 }
 
-/// A pass that is under way. After an error, its archive is of no use.
+/// A pass in progress. After an error, its archive is unusable.
 pub(crate) struct Packer<'a, W: Write> {
     volume: &'a Path,
     root: OwnedFd,
@@ -58,28 +59,28 @@ pub(crate) struct Packer<'a, W: Write> {
     out: TarWriter<W>,
     snapshot: Snapshot,
     scope: Scope,
-    /// By inode, the changed paths of files that have or had several.
+    /// The changed paths of files that have or had several names, keyed by inode.
     linked: BTreeMap<u64, BTreeSet<Vec<u8>>>,
     /// The receiver's files that the archive patches or links to. No later entry may remove or replace one, or the
     /// archive could not be unpacked a second time.
     pinned: BTreeSet<Vec<u8>>,
     /// The directories that need an entry at the end.
     touched: BTreeSet<Vec<u8>>,
-    /// What is left for [`Packer::finish`], so that frozen writers do not wait for it.
+    /// Work that is deferred to [`Packer::finish`], so that frozen writers do not wait for it.
     clones: Vec<ChangedFile>,
     costly_shadows: Vec<Shadow>,
     directories: Vec<(Vec<u8>, Metadata)>,
     changed_bytes: u64,
     flushed_files: usize,
-    /// Files with an earlier change time were flushed with their file system.
+    /// Files with an earlier ctime were flushed along with their file system.
     flushed_until: Duration,
     pub(super) keepalive_at: Instant,
 }
 
-/// What an archive says about a file or a directory beside its content.
+/// What an archive records about a file or a directory apart from its content.
 struct Metadata {
     status: Stat,
-    /// The exact time, and then the extended attributes.
+    /// The exact timestamp, followed by the extended attributes.
     extensions: Vec<(String, Vec<u8>)>,
 }
 
@@ -127,22 +128,23 @@ impl<'a, W: Write> Packer<'a, W> {
         &self.snapshot
     }
 
-    /// Reads all that the archive needs from the volume.
+    /// Reads everything that the archive needs from the volume.
     pub(crate) fn capture(&mut self, scope: Scope) -> io::Result<()> {
         self.snapshot.has_mounts &= !scope.is_everything();
         self.scope = scope;
         while let Some((path, visit)) = self.scope.pop() {
-            self.directory(&path, visit)
+            self.visit_directory(&path, visit)
                 .context("copy", &absolute(self.volume, &path))?;
         }
         self.linked_files()?;
 
         for path in std::mem::take(&mut self.touched) {
             match unless_gone(open_beneath(&self.root, &path))? {
-                Some(directory) => self
-                    .directories
-                    .push((path, Metadata::of_directory(&directory)?)),
-                // Its time at the receiver is wrong now, should it come back.
+                Some(directory) => {
+                    let metadata = Metadata::of_directory(&directory)?;
+                    self.directories.push((path, metadata));
+                }
+                // The receiver's timestamp is now wrong, which matters if the directory reappears.
                 None => self.snapshot.directory_mut(&path).attributes = Attributes::default(),
             }
         }
@@ -169,13 +171,13 @@ impl<'a, W: Write> Packer<'a, W> {
         })
     }
 
-    fn directory(&mut self, path: &[u8], visit: Visit) -> io::Result<()> {
+    fn visit_directory(&mut self, path: &[u8], visit: Visit) -> io::Result<()> {
         let known = self.snapshot.directories.get(path).cloned();
         if known.is_none() && visit != Visit::All {
             return Ok(()); // removed earlier in this pass
         }
         let Some(directory) = unless_gone(open_beneath(&self.root, path))? else {
-            // The next pass learns what has become of it. The volume itself has to exist.
+            // The next pass finds out what happened to it. The volume's root must exist.
             return if path.is_empty() {
                 Err(io::ErrorKind::NotFound.into())
             } else {
@@ -191,6 +193,7 @@ impl<'a, W: Write> Packer<'a, W> {
                 .directory(header(&metadata.status, EntryType::Directory, 0), path, &[])?;
             self.touch_parent(path);
         }
+
         let known = known.unwrap_or_default();
         if !known.is_exact || known.attributes != self.attributes(&metadata) {
             self.touched.insert(path.to_owned());
@@ -214,15 +217,16 @@ impl<'a, W: Write> Packer<'a, W> {
                 names
             }
         };
+
         for name in names {
             let inner = join(path, &name);
-            self.entry(&directory, &inner)
+            self.visit_entry(&directory, &inner)
                 .context("copy", &absolute(self.volume, &inner))?;
         }
         Ok(())
     }
 
-    fn entry(&mut self, directory: &OwnedFd, path: &[u8]) -> io::Result<()> {
+    fn visit_entry(&mut self, directory: &OwnedFd, path: &[u8]) -> io::Result<()> {
         self.keep_time()?;
         let (_, name) = split(path);
         let Some(status) = unless_gone(statat(directory, name, AtFlags::SYMLINK_NOFOLLOW))? else {
@@ -238,12 +242,12 @@ impl<'a, W: Write> Packer<'a, W> {
                 self.scope.add_tree(path.to_owned());
                 Ok(())
             }
-            FileType::RegularFile => self.file(directory, path, &status),
-            _ => self.special(directory, path, &status),
+            FileType::RegularFile => self.visit_file(directory, path, &status),
+            _ => self.visit_special(directory, path, &status),
         }
     }
 
-    fn special(&mut self, directory: &OwnedFd, path: &[u8], status: &Stat) -> io::Result<()> {
+    fn visit_special(&mut self, directory: &OwnedFd, path: &[u8], status: &Stat) -> io::Result<()> {
         let found = unless_gone(special_entry(directory, split(path).1, status))?;
         let Some((header, target)) = found.flatten() else {
             self.forget(path);
@@ -292,7 +296,7 @@ impl<'a, W: Write> Packer<'a, W> {
         )
     }
 
-    /// Has the receiver remove a name.
+    /// Makes the receiver remove a name.
     fn forget(&mut self, path: &[u8]) {
         if self.snapshot.remove(path) {
             self.touch_parent(path);
@@ -315,7 +319,7 @@ impl<'a, W: Write> Packer<'a, W> {
         }
     }
 
-    /// Returns the number that tells a file from all others in the volume.
+    /// Returns a number that uniquely identifies a file within the volume.
     fn inode(&mut self, status: &Stat) -> u64 {
         if status.st_dev == self.device {
             return status.st_ino;
@@ -326,7 +330,7 @@ impl<'a, W: Write> Packer<'a, W> {
             .digest([status.st_dev, status.st_ino].map(u64::to_le_bytes))
     }
 
-    /// Fails after the deadline of a pause, and keeps the receiver of a move waiting while nothing changed is found.
+    /// Fails after the deadline of a pause. During a move, sends keep-alives, in case no changes are found for a while.
     fn keep_time(&mut self) -> io::Result<()> {
         let now = Instant::now();
         match self.purpose {
@@ -334,11 +338,8 @@ impl<'a, W: Write> Packer<'a, W> {
             Purpose::Move if now >= self.keepalive_at => {
                 self.keepalive_at = now + KEEPALIVE_INTERVAL;
                 self.touched.insert(Vec::new());
-                self.out.directory(
-                    header(&fstat(&self.root)?, EntryType::Directory, 0),
-                    &[],
-                    &[],
-                )?;
+                let root = header(&fstat(&self.root)?, EntryType::Directory, 0);
+                self.out.directory(root, &[], &[])?;
                 self.out.flush()
             }
             Purpose::Move | Purpose::Live | Purpose::Frozen(_) => Ok(()),

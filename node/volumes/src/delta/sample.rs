@@ -1,5 +1,5 @@
-//! Verifies a copy bit by bit: with each round the sender describes the next part of its snapshot, and the receiver
-//! compares that with what its disk gives back.
+//! Verifies a copy incrementally: in each replication cycle the sender describes the next part of its snapshot, and the
+//! receiver compares that with what it reads from its disk.
 
 use std::fs::File;
 use std::io;
@@ -19,10 +19,10 @@ use super::{
 };
 use crate::error::Context;
 
-/// The blocks that each file and directory counts as, for the seek.
+/// The number of blocks that each file and directory counts as, to account for the disk seek.
 const ENTRY_BLOCKS: usize = 8;
 
-/// The place in a volume at which the next sample begins.
+/// The position in a volume at which the next sample starts.
 #[derive(Debug, Default)]
 pub(crate) struct Cursor {
     directory: Vec<u8>,
@@ -58,7 +58,7 @@ enum Content {
 }
 
 impl Sample {
-    /// Describes about `bytes` of a volume from the cursor on, and moves that. After the end it begins again.
+    /// Describes about `bytes` of a volume starting at the cursor, and advances the cursor. It wraps around at the end.
     pub(crate) fn take(snapshot: &Snapshot, cursor: &mut Cursor, bytes: u64) -> Self {
         let secret = &snapshot.secret;
         let mut sample = Self {
@@ -76,6 +76,7 @@ impl Sample {
                     ..Cursor::default()
                 };
             }
+
             while budget > 0
                 && let Some(entry) = directory.entries.get(cursor.entry)
             {
@@ -86,6 +87,7 @@ impl Sample {
             if budget == 0 {
                 return sample;
             }
+
             sample
                 .items
                 .push(Item::of_directory(secret, path, directory));
@@ -114,7 +116,7 @@ impl Sample {
 }
 
 impl Cursor {
-    /// Describes as much of the entry at the cursor as the budget allows, and moves past that.
+    /// Describes as much of the entry at the cursor as the budget allows, and advances past that.
     fn describe(&mut self, secret: &Secret, entry: &Entry, budget: &mut usize) -> Option<Item> {
         let count = entry.file().map_or(0, |version| version.blocks.len());
         let blocks = self.block.min(count)..(self.block + *budget).min(count);
@@ -129,17 +131,15 @@ impl Cursor {
             Kind::Directory => return None,
             Kind::Special(attributes) => (attributes, Content::Special),
             Kind::File(version) => {
-                let digest = secret.digest(&version.blocks[blocks.clone()]);
-                (
-                    &version.attributes,
-                    Content::File {
-                        size: version.size,
-                        blocks: blocks.clone(),
-                        digest,
-                    },
-                )
+                let content = Content::File {
+                    size: version.size,
+                    blocks: blocks.clone(),
+                    digest: secret.digest(&version.blocks[blocks.clone()]),
+                };
+                (&version.attributes, content)
             }
         };
+
         *budget = budget.saturating_sub(blocks.len().max(ENTRY_BLOCKS));
         Some(Item {
             path: join(&self.directory, &entry.name),
@@ -173,27 +173,28 @@ impl Item {
             return Ok(secret.access(&status, &target) == self.access);
         }
 
-        let (
-            Content::File {
-                size,
-                blocks,
-                digest,
-            },
-            Some((file, _)),
-        ) = (&self.content, open_file(&directory, name)?)
+        let Some((file, _)) = open_file(&directory, name)? else {
+            return Ok(false);
+        };
+        let Content::File {
+            size,
+            blocks,
+            digest,
+        } = &self.content
         else {
             return Ok(false);
         };
         if secret.access(&status, &[]) != self.access || status.st_size.cast_unsigned() != *size {
             return Ok(false);
         }
+
         let part = offset_of(blocks.start)..offset_of(blocks.end).min(*size);
         Ok(digest_from_disk(secret, &file, part)? == *digest)
     }
 }
 
 fn digest_from_disk(secret: &Secret, file: &File, part: Range<u64>) -> io::Result<u64> {
-    // The page cache would hide what the disk has, and tasks have better use for it.
+    // The page cache would hide what is on disk, and tasks have a better use for it.
     let length = NonZeroU64::new(part.end.saturating_sub(part.start));
     fadvise(file, part.start, length, Advice::DontNeed)?;
 

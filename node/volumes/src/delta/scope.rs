@@ -1,4 +1,4 @@
-//! The paths of a volume at which a pass has to look.
+//! The paths of a volume that a pass must examine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -11,11 +11,11 @@ use shoal_images::archive::pack::{list_names, open_beneath};
 use super::snapshot::Snapshot;
 use super::{change_time, file_type, join, open_root, unless_gone};
 
-/// Directories by their paths, each with what may have changed in it.
+/// Maps the paths of directories to what may have changed in each.
 #[derive(Debug, Default)]
 pub(crate) struct Scope(BTreeMap<Vec<u8>, Visit>);
 
-/// What to look at in a directory, beside its own attributes. A subdirectory that is looked at is walked whole.
+/// What to examine in a directory, apart from its own attributes. An examined subdirectory is walked in full.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Visit {
     All,
@@ -25,9 +25,9 @@ pub(super) enum Visit {
 /// What may have changed anywhere on a file system.
 #[derive(Debug, Default)]
 pub(super) struct Changes {
-    /// Files and directories with other content or attributes.
+    /// Files and directories whose content or attributes have changed.
     pub(super) inodes: BTreeSet<u64>,
-    /// By the inode of their directory, names that were added, removed or given to another file.
+    /// Names that were added, removed or rebound to another file, keyed by the inode of their directory.
     pub(super) names: BTreeMap<u64, BTreeSet<Vec<u8>>>,
 }
 
@@ -36,7 +36,8 @@ impl Scope {
         Self([(Vec::new(), Visit::All)].into())
     }
 
-    /// Finds changes in a volume. What its snapshot lacks is either outside, or below a name that has changed.
+    /// Maps changes to paths in a volume. An inode that the snapshot lacks is either outside the volume, or below a
+    /// name that has changed.
     pub(super) fn of(changes: &Changes, snapshot: &Snapshot) -> Self {
         let mut scope = Self::default();
         for (path, directory) in &snapshot.directories {
@@ -63,7 +64,7 @@ impl Scope {
         self.0.insert(path, Visit::All);
     }
 
-    /// Takes the next directory. It comes before those below it.
+    /// Removes and returns the next directory. A directory comes before its descendants.
     pub(super) fn pop(&mut self) -> Option<(Vec<u8>, Visit)> {
         self.0.pop_first()
     }
@@ -78,7 +79,7 @@ impl Scope {
         let since = since.duration_since(UNIX_EPOCH).unwrap_or_default();
         self.find(volume, deadline, |_, status| {
             let time = change_time(status);
-            // A time in the future is from before the clock was set back.
+            // A time in the future dates from before the clock was set back.
             time > since && UNIX_EPOCH.elapsed().is_ok_and(|now| time <= now)
         })
     }
@@ -91,13 +92,12 @@ impl Scope {
         mut matches: impl FnMut(&[u8], &Stat) -> bool,
     ) -> io::Result<Option<String>> {
         let root = open_root(volume)?;
-        let shown = |path: &[u8]| format!("./{}", String::from_utf8_lossy(path));
         while let Some((path, visit)) = self.pop() {
             let Some(directory) = unless_gone(open_beneath(&root, &path))? else {
                 continue;
             };
             if matches(&path, &fstat(&directory)?) {
-                return Ok(Some(shown(&path)));
+                return Ok(Some(display_path(&path)));
             }
 
             let names = match visit {
@@ -113,11 +113,17 @@ impl Scope {
                     Some(status) if file_type(&status) == FileType::Directory => {
                         self.add_tree(inner)
                     }
-                    Some(status) if matches(&inner, &status) => return Ok(Some(shown(&inner))),
+                    Some(status) if matches(&inner, &status) => {
+                        return Ok(Some(display_path(&inner)));
+                    }
                     Some(_) | None => {}
                 }
             }
         }
         Ok(None)
     }
+}
+
+fn display_path(path: &[u8]) -> String {
+    format!("./{}", String::from_utf8_lossy(path))
 }

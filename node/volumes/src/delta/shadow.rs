@@ -1,7 +1,7 @@
-//! Tells which parts of a large file are unchanged without reading them, where the file system has reflinks.
+//! Determines which parts of a large file are unchanged without reading them, if the file system has reflinks.
 //!
-//! A *shadow* is a nameless clone of the file from the last pass. It is never read. It makes the file system put each
-//! write into a new block, so a part that still has the shadow's address on the disk still has its content.
+//! A *shadow* is an anonymous clone of the file from the last pass. It is never read. It forces the file system to copy
+//! on write, so a part that still has the shadow's disk address still has the same content.
 
 use std::fs::File;
 use std::io;
@@ -16,18 +16,18 @@ use rustix::fs::ioctl_ficlone;
 use super::extents::{self, Extent};
 use super::{block_at, offset_of, scratch_file};
 
-/// Upper bound on the shadows of a volume, each of which is an open file. Further files are read whole.
+/// Maximum number of shadows for a volume, each of which is an open file. Further files are read in full.
 const SHADOWS_MAX: usize = 512;
 
-/// Upper bound on the bytes that are cloned at once. Writers of the file wait meanwhile.
+/// Maximum number of bytes that are cloned at once. Writers of the file are blocked meanwhile.
 const CLONE_BYTES_MAX: u64 = 32 << 20;
 
-/// Number of changed parts from which the whole file is cloned, in fewer calls.
+/// Number of changed parts above which the whole file is cloned, which takes fewer calls.
 const PARTS_MAX: usize = 4096;
 
 /// The shadows of one volume.
 pub(crate) struct Shadows {
-    /// A directory beside the volume.
+    /// A directory next to the volume.
     directory: PathBuf,
     pins: Mutex<Vec<Weak<Pin>>>,
 }
@@ -35,7 +35,7 @@ pub(crate) struct Shadows {
 /// The clone that the versions of a file share.
 struct Pin {
     file: File,
-    /// Rises before each change of the clone, after which the addresses of earlier versions may be reused.
+    /// Incremented before each change of the clone, after which the addresses of earlier versions may be reused.
     generation: AtomicU64,
 }
 
@@ -63,7 +63,7 @@ impl Shadows {
         Some(shadows)
     }
 
-    /// Frees the blocks that only shadows hold. No pass may be under way.
+    /// Frees the blocks that only shadows hold. No pass may be in progress.
     pub(crate) fn release(&self) -> io::Result<()> {
         for pin in self.pins.lock().iter().filter_map(Weak::upgrade) {
             pin.release()?;
@@ -71,14 +71,14 @@ impl Shadows {
         Ok(())
     }
 
-    /// Returns a nameless file with the present content of another one.
+    /// Returns an anonymous file with the current content of another one.
     pub(super) fn clone_file(&self, file: &File) -> io::Result<File> {
         let clone = scratch_file(&self.directory)?;
         ioctl_ficlone(&clone, file)?;
         Ok(clone)
     }
 
-    /// Brings the shadow of a file up to date. The changed parts have to be read after this.
+    /// Updates the shadow of a file. The changed parts must be read after this call.
     pub(super) fn renew(
         &self,
         former: Option<&Shadow>,
@@ -96,30 +96,25 @@ impl Shadows {
         if parts.len() > PARTS_MAX {
             parts = extents::gaps(&[], end);
         }
+
         let generation = pin.generation.fetch_add(1, Ordering::Relaxed) + 1;
         pin.file.set_len(end)?;
         for part in parts {
             for start in part.clone().step_by(CLONE_BYTES_MAX as usize) {
-                extents::clone_range(
-                    file,
-                    &pin.file,
-                    start..part.end.min(start + CLONE_BYTES_MAX),
-                )?;
+                let range = start..part.end.min(start + CLONE_BYTES_MAX);
+                extents::clone_range(file, &pin.file, range)?;
             }
         }
 
         let extents = extents::shared(&pin.file)?;
         let changed = extents::gaps(&extents::intersect(&unchanged, &extents), size);
-        let is_costly = former.is_some_and(|former| former.is_costly);
-        Ok((
-            Shadow {
-                pin,
-                generation,
-                extents,
-                is_costly,
-            },
-            changed,
-        ))
+        let shadow = Shadow {
+            pin,
+            generation,
+            extents,
+            is_costly: former.is_some_and(|former| former.is_costly),
+        };
+        Ok((shadow, changed))
     }
 
     fn new_pin(&self) -> io::Result<Arc<Pin>> {
@@ -146,18 +141,16 @@ impl Shadow {
         self.pin.generation.load(Ordering::Relaxed) == self.generation
     }
 
-    /// Like [`Shadows::renew`], but clones nothing, for which frozen writers would have to wait.
+    /// Like [`Shadows::renew`], but does not clone, because frozen writers would have to wait for that.
     pub(super) fn compare(&self, file: &File, size: u64) -> io::Result<Comparison> {
         let extents = self.unchanged(file)?;
         let changed = extents::gaps(&extents, size);
-        Ok((
-            Self {
-                pin: self.pin.clone(),
-                extents,
-                ..*self
-            },
-            changed,
-        ))
+        let shadow = Self {
+            pin: self.pin.clone(),
+            extents,
+            ..*self
+        };
+        Ok((shadow, changed))
     }
 
     /// Frees the blocks of the clone, for all versions of the file.

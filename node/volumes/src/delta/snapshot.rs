@@ -14,13 +14,14 @@ use xxhash_rust::xxh3::xxh3_128_with_secret;
 use super::shadow::Shadow;
 use super::{join, split};
 
-/// Upper bound on an encoded snapshot in bytes, enough for 256 GiB. Files that do not fit are left out and sent whole.
+/// Maximum size of an encoded snapshot in bytes, enough for 256 GiB. Files that do not fit are omitted and sent in
+/// full.
 const ENCODED_BYTES_MAX: usize = 256 << 20;
 
-/// What a file counts towards that bound beside its path and hashes.
+/// What a file counts towards that limit, in addition to its path and hashes.
 const FILE_OVERHEAD_BYTES: usize = 96;
 
-/// What a directory of a decoded snapshot counts beside its path, towards a second bound of the same size.
+/// What a directory of a decoded snapshot counts, in addition to its path, towards a second limit of the same size.
 const DIRECTORY_OVERHEAD_BYTES: usize = 256;
 
 pub(super) type Hash = [u8; 16];
@@ -28,7 +29,7 @@ pub(super) type Hash = [u8; 16];
 /// The key of a snapshot's hashes.
 ///
 /// The hash is XXH3 with 128 bits, because writers may be frozen while gigabytes are compared, and a cryptographic hash
-/// would take most of that time. Outsiders may choose a database's content, so the secret is random and of full
+/// would take most of that time. An attacker may choose a database's content, so the secret is random and of full
 /// length, and neither it nor any hash leaves the two daemons.
 #[derive(Clone)]
 pub(super) struct Secret(pub(super) [u8; 192]);
@@ -53,7 +54,7 @@ impl Secret {
         u128::from_le_bytes(digest) as u64
     }
 
-    /// Hashes the attributes that every file system keeps exactly: type, mode, owner, and a link's target.
+    /// Hashes the attributes that every file system preserves exactly: type, mode, owner, and a link's target.
     pub(super) fn access(&self, status: &Stat, target: &[u8]) -> u64 {
         let numbers = [status.st_mode, status.st_uid, status.st_gid].map(u32::to_le_bytes);
         self.digest([numbers.as_flattened(), target])
@@ -72,7 +73,7 @@ impl Secret {
 #[derive(Clone, Default)]
 pub(crate) struct Snapshot {
     pub(super) secret: Secret,
-    /// By path. A directory comes before those below it.
+    /// Keyed by path. A directory comes before its descendants.
     pub(super) directories: BTreeMap<Arc<[u8]>, Arc<Directory>>,
     /// The sum of the lengths of the files.
     pub(crate) bytes: u64,
@@ -82,22 +83,22 @@ pub(crate) struct Snapshot {
 
 #[derive(Clone, Default)]
 pub(super) struct Directory {
-    /// The sender's inode; 0 if it is not known.
+    /// The sender's inode; 0 if unknown.
     pub(super) inode: u64,
     pub(super) attributes: Attributes,
-    /// A hash of the extended attributes. Only a listing removes one at the receiver.
+    /// A hash of the extended attributes. Only a listing entry removes an attribute at the receiver.
     pub(super) xattrs: u64,
-    /// True if the receiver has no other names here than `entries`.
+    /// True if the receiver has no names in this directory other than `entries`.
     pub(super) is_exact: bool,
-    /// In the order of their names.
+    /// Sorted by name.
     pub(super) entries: Vec<Arc<Entry>>,
-    /// Bounds of the inodes of the entries. File systems keep those close together, so a search skips most directories.
+    /// The range of the entries' inodes. File systems keep those close together, so a search skips most directories.
     inodes: Option<(u64, u64)>,
 }
 
 pub(super) struct Entry {
     pub(super) name: Box<[u8]>,
-    /// The sender's inode; 0 if it is not known, and for a directory, which has its own.
+    /// The sender's inode; 0 if unknown, and for a directory, whose inode is in [`Directory`].
     pub(super) inode: u64,
     pub(super) kind: Kind,
 }
@@ -109,19 +110,19 @@ pub(super) enum Kind {
     Special(Attributes),
 }
 
-/// Hashes of what an archive says about a file beside its content.
+/// Hashes of what an archive records about a file apart from its content.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Attributes {
     /// See [`Secret::access`].
     pub(super) access: u64,
-    /// Of the time and the extended attributes.
+    /// A hash of the timestamp and the extended attributes.
     pub(super) others: u64,
 }
 
 /// A file as it was last sent.
 #[derive(Clone, Default)]
 pub(super) struct FileVersion {
-    /// Its change time in nanoseconds; `None` if that might not reveal a later change.
+    /// Its ctime in nanoseconds; `None` if that might not reveal a later change.
     pub(super) stamp: Option<NonZeroU64>,
     pub(super) attributes: Attributes,
     pub(super) size: u64,
@@ -130,7 +131,7 @@ pub(super) struct FileVersion {
     pub(super) shadow: Option<Arc<Shadow>>,
 }
 
-/// Tells whether the receiver's file may have other names. Those have the same inode in the snapshot.
+/// Whether the receiver's file may have other names. Those have the same inode in the snapshot.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Link {
     #[default]
@@ -220,7 +221,7 @@ impl Snapshot {
         Arc::make_mut(self.directories.entry(path.into()).or_default())
     }
 
-    /// Adds an entry, or replaces one with all that is below it.
+    /// Adds an entry, or replaces an existing one along with its descendants.
     pub(super) fn insert(&mut self, path: &[u8], inode: u64, kind: Kind) {
         let (parent, name) = split(path);
         let entry = Arc::new(Entry {
@@ -244,14 +245,13 @@ impl Snapshot {
         }
     }
 
-    /// Removes an entry with all that is below it. Returns false if there is none.
+    /// Removes an entry along with its descendants. Returns false if there is no such entry.
     pub(super) fn remove(&mut self, path: &[u8]) -> bool {
         let (parent, name) = split(path);
-        let Some(Ok(index)) = self
-            .directories
-            .get(parent)
-            .map(|directory| directory.position(name))
-        else {
+        let Some(directory) = self.directories.get(parent) else {
+            return false;
+        };
+        let Ok(index) = directory.position(name) else {
             return false;
         };
 
@@ -262,7 +262,7 @@ impl Snapshot {
         true
     }
 
-    /// Drops what belonged to an entry that is gone.
+    /// Drops the descendants of a removed entry, and subtracts their sizes and its own.
     fn discount(&mut self, path: &[u8], former: &Entry) {
         self.bytes -= former.bytes();
 
@@ -280,9 +280,9 @@ impl Snapshot {
         }
     }
 
-    /// Writes the snapshot for another node: the secret, then each file's path and hashes, each after its length.
+    /// Writes the snapshot for another node: the secret, then each file's path and hashes, each with a length prefix.
     ///
-    /// Only one name of a file is written, so the sender replaces the others and never patches them.
+    /// Only one name of each file is written, so the sender replaces the other names and never patches them.
     pub(crate) fn encode(&self, mut out: impl Write) -> io::Result<()> {
         out.write_all(&self.secret.0)?;
 
@@ -303,7 +303,7 @@ impl Snapshot {
         write_field(&mut out, &[])
     }
 
-    /// Reads what [`Snapshot::encode`] wrote. The first pass from it has to walk the whole volume.
+    /// Parses the output of [`Snapshot::encode`]. The first pass from the result must walk the whole volume.
     pub(crate) fn decode(mut from: impl Read) -> io::Result<Self> {
         let mut snapshot = Self::default();
         from.read_exact(&mut snapshot.secret.0)?;
@@ -345,13 +345,13 @@ impl Snapshot {
 }
 
 fn spend(budget: &mut usize, bytes: usize) -> io::Result<()> {
-    let too_long = || {
-        io::Error::new(
+    let Some(remaining) = budget.checked_sub(bytes) else {
+        return Err(io::Error::new(
             io::ErrorKind::InvalidData,
             "the list of a volume's blocks is too long",
-        )
+        ));
     };
-    *budget = budget.checked_sub(bytes).ok_or_else(too_long)?;
+    *budget = remaining;
     Ok(())
 }
 

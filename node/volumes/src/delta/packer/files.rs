@@ -19,29 +19,30 @@ use crate::delta::{
     BLOCK_BYTES, READ_BLOCKS, SETTLE_TIME, change_time, offset_of, open_file, split,
 };
 
-/// Upper bound on one [`PATCH`] in bytes, not counting its last blocks.
+/// Maximum size of one [`PATCH`] in bytes, not counting its last blocks.
 const PATCH_BYTES: usize = 4 << 20;
 
-/// Upper bound on the lengths of the files of a volume with a standby. Their hashes take a thousandth of that in
+/// Maximum total length of the files in a volume with a standby. Their hashes take a thousandth of that in
 /// memory, and a container can create a sparse file of any length.
 const STANDBY_BYTES_MAX: u64 = 2 << 40;
 
-/// Smaller files are read in a pause faster than they are flushed and cloned.
+/// During a pause, reading a smaller file is faster than flushing and cloning it.
 const CLONE_BYTES_MIN: u64 = 4 << 20;
 
-/// Upper bound on the clones of one pause, each of which is an open file. Further files are read at once.
+/// Maximum number of clones in one pause, each of which is an open file. Further files are read immediately.
 const CLONES_MAX: usize = 512;
 
-/// Smaller files get no shadow. That spares the segments of a write-ahead log, for whose writes commits wait.
+/// Smaller files get no shadow. This exempts the segments of a write-ahead log, whose writes block commits.
 const SHADOW_BYTES_MIN: u64 = 32 << 20;
 
 /// Files that have not changed for longer get no shadow.
 const SHADOW_AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// A file keeps no shadow between rounds if more than one of this many blocks was overwritten.
+/// A file keeps no shadow between replication cycles if more than one in this many blocks was overwritten.
 const COSTLY_SHARE: usize = 8;
 
-/// Number of files after which a pass flushes the whole file system. Each flush waits for the disk, even of a clean file.
+/// Number of files after which a pass flushes the whole file system. Each flush waits for the disk, even if the file is
+/// clean.
 const SINGLE_FLUSHES_MAX: usize = 1000;
 
 /// An open file that may differ from the receiver's.
@@ -49,10 +50,10 @@ pub(super) struct ChangedFile {
     file: File,
     path: Vec<u8>,
     metadata: Metadata,
-    /// The receiver's file at this path, if that may be changed in place.
+    /// The receiver's file at this path, if it may be modified in place.
     base: Option<FileVersion>,
     link: Link,
-    /// True if any later change will show in its change time.
+    /// True if any later change will show in its ctime.
     is_settled: bool,
 }
 
@@ -69,6 +70,16 @@ struct Patch {
     blocks: Vec<u8>,
 }
 
+impl Patch {
+    fn push_block(&mut self, index: usize, block: &[u8]) {
+        let length = block.len() as u32;
+        self.blocks
+            .extend_from_slice(&offset_of(index).to_le_bytes());
+        self.blocks.extend_from_slice(&length.to_le_bytes());
+        self.blocks.extend_from_slice(block);
+    }
+}
+
 fn stamp(status: &Stat) -> Option<NonZeroU64> {
     NonZeroU64::new(u64::try_from(change_time(status).as_nanos()).ok()?)
 }
@@ -81,7 +92,7 @@ fn age(status: &Stat) -> Duration {
 }
 
 impl<W: Write> Packer<'_, W> {
-    pub(super) fn file(
+    pub(super) fn visit_file(
         &mut self,
         directory: &OwnedFd,
         path: &[u8],
@@ -98,7 +109,7 @@ impl<W: Write> Packer<'_, W> {
             return Ok(());
         }
 
-        // What was below a directory of this name must not be visited any more.
+        // If a directory had this name, its contents must no longer be visited.
         if version.is_none() {
             self.forget(path);
         }
@@ -108,18 +119,18 @@ impl<W: Write> Packer<'_, W> {
         }
 
         match open_file(directory, split(path).1)? {
-            // It has got a second name just now. The change log has only that one, so this one must not be forgotten.
+            // It has just gained a second name. The change log has only that one, so this one must not be forgotten.
             Some((_, status)) if status.st_nlink > 1 => self.defer_linked(path, &status),
             Some((file, status)) => {
                 self.changed_file(file, status, path, version.cloned(), Link::Only)?;
             }
-            // The name has changed since it was listed, so the next pass looks at it.
+            // The name has changed since it was listed, so the next pass examines it.
             None => self.forget(path),
         }
         Ok(())
     }
 
-    /// Sends the changes of a file. One that has only this name may be sent from a clone, after the thaw.
+    /// Sends the changes of a file. A file with only one name may instead be sent from a clone, after the thaw.
     pub(super) fn changed_file(
         &mut self,
         file: File,
@@ -131,7 +142,7 @@ impl<W: Write> Packer<'_, W> {
         let is_frozen = matches!(self.purpose, Purpose::Frozen(_));
         let is_settled = !is_frozen && age(&status) > SETTLE_TIME;
         if is_settled {
-            // A write sets the change time when it begins. This seek takes the inode's lock, and so waits for its end.
+            // A write sets the ctime when it starts. This seek takes the inode's lock, and so waits for it to finish.
             let _ = seek(&file, SeekFrom::Data(0));
             self.flush(&file, &status)?;
         }
@@ -151,6 +162,7 @@ impl<W: Write> Packer<'_, W> {
             link,
             is_settled,
         };
+
         let comparison = self.compare_with_shadow(&changed);
         if is_frozen
             && comparison.is_none()
@@ -162,7 +174,7 @@ impl<W: Write> Packer<'_, W> {
         self.send_file(changed, comparison)
     }
 
-    /// Flushes a file, because a write through a memory mapping sets the change time only if its page is clean.
+    /// Flushes a file, because a write through a memory mapping updates the ctime only if its page is clean.
     fn flush(&mut self, file: &File, status: &Stat) -> io::Result<()> {
         if status.st_dev == self.device && change_time(status) < self.flushed_until {
             return Ok(());
@@ -179,7 +191,7 @@ impl<W: Write> Packer<'_, W> {
         Ok(fdatasync(file)?)
     }
 
-    /// Returns `None` if the whole file has to be read.
+    /// Returns `None` if the whole file must be read.
     fn compare_with_shadow(&self, changed: &ChangedFile) -> Option<Comparison> {
         let shadows = self.shadows?;
         if changed.size() < SHADOW_BYTES_MIN || age(&changed.metadata.status) > SHADOW_AGE_MAX {
@@ -196,7 +208,14 @@ impl<W: Write> Packer<'_, W> {
                 .compare(&changed.file, changed.size()),
             Purpose::Live | Purpose::Move => shadows.renew(former, &changed.file, changed.size()),
         };
-        compared.inspect_err(|error| tracing::debug!(%error, "failed to compare a file with its shadow; reading it")).ok()
+
+        match compared {
+            Ok(comparison) => Some(comparison),
+            Err(error) => {
+                tracing::debug!(%error, "failed to compare a file with its shadow; reading it");
+                None
+            }
+        }
     }
 
     fn clone_for_later(&self, changed: &ChangedFile) -> Option<File> {
@@ -209,7 +228,7 @@ impl<W: Write> Packer<'_, W> {
         self.shadows?.clone_file(&changed.file).ok()
     }
 
-    /// Sends what differs from the receiver's file, and notes the new version in the snapshot.
+    /// Sends what differs from the receiver's file, and records the new version in the snapshot.
     pub(super) fn send_file(
         &mut self,
         changed: ChangedFile,
@@ -250,7 +269,11 @@ impl<W: Write> Packer<'_, W> {
         let status = &changed.metadata.status;
         let is_costly = overwritten * COSTLY_SHARE > base.blocks.len();
         let version = FileVersion {
-            stamp: stamp(status).filter(|_| changed.is_settled),
+            stamp: if changed.is_settled {
+                stamp(status)
+            } else {
+                None
+            },
             attributes,
             size,
             blocks: suspects.hashes.into(),
@@ -280,16 +303,11 @@ impl<W: Write> Packer<'_, W> {
             for (index, block) in run.zip(bytes.chunks(BLOCK_BYTES)) {
                 let hash = self.snapshot.secret.hash(block);
                 if std::mem::replace(&mut suspects.hashes[index], hash) != hash {
-                    patch
-                        .blocks
-                        .extend_from_slice(&offset_of(index).to_le_bytes());
-                    patch
-                        .blocks
-                        .extend_from_slice(&(block.len() as u32).to_le_bytes());
-                    patch.blocks.extend_from_slice(block);
+                    patch.push_block(index, block);
                     overwritten += usize::from(index < suspects.known);
                 }
             }
+
             if patch.blocks.len() > PATCH_BYTES {
                 self.send_patch(changed, patch)?;
             }
@@ -318,7 +336,7 @@ impl<W: Write> Packer<'_, W> {
         Ok(())
     }
 
-    /// Returns the shadow that a file keeps. A costly one serves only until the end of its round.
+    /// Returns the shadow that a file keeps. A costly shadow is used only until the end of its replication cycle.
     fn keep_shadow(&mut self, mut shadow: Shadow, is_costly: bool) -> Option<Arc<Shadow>> {
         shadow.is_costly |= is_costly;
         if shadow.is_costly && matches!(self.purpose, Purpose::Frozen(_)) {

@@ -1,7 +1,7 @@
-//! Sends the files that have or had several names.
+//! Sends the files that have or had several names (hard links).
 //!
-//! A patch changes the receiver's file under all its names. So whenever one name of such a file has changed, all that
-//! the snapshot knows are looked at: one gets the patch, and each other one is linked to it again or removed.
+//! A patch changes the receiver's file under all its names. Whenever one name of such a file has changed, all of its
+//! names in the snapshot are therefore examined: one gets the patch, and each of the others is relinked or removed.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -17,7 +17,7 @@ use crate::delta::{absolute, join, open_file, split, unless_gone};
 use crate::error::Context;
 
 impl<W: Write> Packer<'_, W> {
-    /// Leaves a changed name for [`Packer::linked_files`].
+    /// Defers a changed name to [`Packer::linked_files`].
     pub(super) fn defer_linked(&mut self, path: &[u8], status: &Stat) {
         let inode = self.inode(status);
         let paths = self.linked.entry(inode).or_default();
@@ -42,6 +42,7 @@ impl<W: Write> Packer<'_, W> {
                     .insert(join(parent, &entry.name));
             }
         }
+
         for (inode, paths) in files {
             self.linked_file(inode, paths)?;
         }
@@ -54,7 +55,7 @@ impl<W: Write> Packer<'_, W> {
         for path in paths {
             self.keep_time()?;
             if self.pinned.contains(&path) {
-                continue; // if a writer has changed it since it was sent, the next pass looks at it
+                continue; // if a writer has changed it since it was sent, the next pass examines it
             }
             if let Some(file) = self.open_if_same(&path, inode)? {
                 opened.get_or_insert(file);
@@ -107,7 +108,8 @@ impl<W: Write> Packer<'_, W> {
         let Some(directory) = unless_gone(open_beneath(&self.root, parent))? else {
             return Ok(None);
         };
-        // It may be a device by now, and opening that could have side effects.
+
+        // It may be a device by now, and opening a device could have side effects.
         let status = unless_gone(statat(&directory, name, AtFlags::SYMLINK_NOFOLLOW))?;
         if status.is_none_or(|status| self.inode(&status) != inode) {
             return Ok(None);
@@ -115,7 +117,7 @@ impl<W: Write> Packer<'_, W> {
         Ok(open_file(&directory, name)?.filter(|(_, status)| self.inode(status) == inode))
     }
 
-    /// Returns the receiver's file at a path, unless it shares that with the names of another file.
+    /// Returns the receiver's file at a path, unless it is hard-linked to names that belong to another file.
     fn base_of(&self, path: &[u8], inode: u64) -> Option<&FileVersion> {
         let known = self.snapshot.entry(path)?;
         known

@@ -1,4 +1,4 @@
-//! Narrows down the blocks of a changed file that have to be read for its patch.
+//! Narrows down which blocks of a changed file must be read for its patch.
 
 use std::fs::File;
 use std::io;
@@ -14,23 +14,23 @@ use crate::delta::{BLOCK_BYTES, READ_BLOCKS, block_at, blocks_until, offset_of, 
 
 static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 
-/// Fewest suspect blocks for which threads are started.
+/// Minimum number of suspect blocks for which threads are started.
 const PARALLEL_BLOCKS_MIN: usize = 256;
 
 /// The blocks of a file, and which of them may differ from the receiver's.
 pub(super) struct Suspects {
-    /// What the receiver has once its file is of the new size. Blocks that it lacked are zero.
+    /// The receiver's hashes once its file has been resized. Blocks that it lacked are zero.
     pub(super) hashes: Vec<Hash>,
-    /// The number of blocks that it had.
+    /// The number of blocks that the receiver had.
     pub(super) known: usize,
     size: u64,
     is_suspect: Vec<bool>,
-    /// The blocks before this one were taken.
+    /// The blocks before this one have already been returned by [`Suspects::next_run`].
     next: usize,
 }
 
 impl Suspects {
-    /// Suspects the blocks in `parts`, or all if those are not known.
+    /// Marks the blocks in `parts` as suspect, or all blocks if `parts` is `None`.
     pub(super) fn new(
         secret: &Secret,
         base: &[Hash],
@@ -52,8 +52,9 @@ impl Suspects {
         for part in parts.into_iter().flatten() {
             is_suspect[block_at(part.start)..blocks_until(part.end)].fill(true);
         }
-        // A block that was cut or extended has another hash at the same address.
+        // A block that was truncated or extended has a different hash at the same address.
         is_suspect[known.saturating_sub(1)..].fill(true);
+
         Self {
             hashes,
             known,
@@ -88,7 +89,7 @@ impl Suspects {
     ) -> io::Result<()> {
         let comparable = &mut self.is_suspect[..self.known];
         let count = comparable.iter().filter(|is_suspect| **is_suspect).count();
-        // If a shadow has picked few of them, those do differ.
+        // If a shadow has selected only a few blocks, those really do differ.
         if count < PARALLEL_BLOCKS_MIN.max(self.known / 2) {
             return Ok(());
         }
@@ -100,13 +101,16 @@ impl Suspects {
             hashes: &self.hashes,
             deadline,
         };
-        let share = self.known.div_ceil(reader_threads());
+        let blocks_per_thread = self.known.div_ceil(reader_threads());
         std::thread::scope(|scope| {
             let mut threads = Vec::new();
-            for (index, part) in comparable.chunks_mut(share).enumerate() {
-                let work = move || reader.clear_equal(index * share, part);
-                threads.push(std::thread::Builder::new().spawn_scoped(scope, work)?);
+            for (index, part) in comparable.chunks_mut(blocks_per_thread).enumerate() {
+                let first = index * blocks_per_thread;
+                let thread = std::thread::Builder::new()
+                    .spawn_scoped(scope, move || reader.clear_equal(first, part))?;
+                threads.push(thread);
             }
+
             for thread in threads {
                 thread
                     .join()
@@ -116,7 +120,7 @@ impl Suspects {
         })
     }
 
-    /// Takes the next suspect blocks that can be read at once.
+    /// Returns the next run of suspect blocks that can be read at once.
     pub(super) fn next_run(&mut self) -> Option<Range<usize>> {
         let run = find_run(&self.is_suspect, self.next)?;
         self.next = run.end;
@@ -134,7 +138,7 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// `is_suspect` is about the blocks from `first` on.
+    /// `is_suspect` covers the blocks starting at `first`.
     fn clear_equal(self, first: usize, is_suspect: &mut [bool]) -> io::Result<()> {
         let mut buffer = vec![0; READ_BLOCKS * BLOCK_BYTES];
         let mut next = 0;
@@ -155,12 +159,16 @@ impl Reader<'_> {
 }
 
 fn find_run(is_suspect: &[bool], from: usize) -> Option<Range<usize>> {
-    let start = from
-        + is_suspect[from..]
-            .iter()
-            .position(|is_suspect| *is_suspect)?;
-    let candidates = is_suspect[start..].iter().take(READ_BLOCKS);
-    Some(start..start + candidates.take_while(|is_suspect| **is_suspect).count())
+    let skipped = is_suspect[from..]
+        .iter()
+        .position(|is_suspect| *is_suspect)?;
+    let start = from + skipped;
+    let length = is_suspect[start..]
+        .iter()
+        .take(READ_BLOCKS)
+        .take_while(|is_suspect| **is_suspect)
+        .count();
+    Some(start..start + length)
 }
 
 /// Returns the offset of the next hole or data, or `size` if none comes before that.

@@ -1,21 +1,21 @@
 //! Moves named volumes from one node to another.
 //!
-//! The destination copies the volume while its containers run, repeatedly until little is left, and a last time after
-//! they have ended. Then it asks the source to hand the volume over. The source records that on its disk, and this
-//! record alone decides which node owns the volume: until then the copy is invalid, afterwards the original is. So
-//! exactly one node has the complete volume, even if either node crashes at any point. The invalid one is hidden from
+//! The destination copies the volume while its containers run, repeatedly until little is left, and one last time after
+//! they have exited. Then it asks the source to hand the volume over. The source records that on its disk, and this
+//! record alone decides which node owns the volume: until then the copy is invalid, afterwards the original is. Exactly
+//! one node therefore has the complete volume, even if either node crashes at any point. The invalid one is hidden from
 //! listings, and no task uses it.
 //!
 //! Volumes that the same tasks use move together or not at all. The destination asks for them once it has complete
-//! copies of all, and owns none before the source has handed over all. If one cannot be handed over, it returns the
-//! others.
+//! copies of all, and owns none before the source has handed over all. If one cannot be handed over, the destination
+//! returns the others.
 //!
-//! This module keeps the records of all moves of a node. [`source`] is the part of the node that has the volume,
-//! [`destination`] that of the node that gets it. A backup copies a volume in the same way, within its node: see
+//! This module keeps the records of all moves of a node. [`source`] implements the node that has the volume, and
+//! [`destination`] the node that receives it. A backup copies a volume in the same way, within its node: see
 //! [`backup`].
 //!
-//! The destination asks the source until it has an answer, and tasks wait meanwhile. If one of the two is removed from
-//! the cluster, the other gets the volume.
+//! The destination retries until the source responds, and tasks wait meanwhile. If one of the two is removed from the
+//! cluster, the other gets the volume.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -67,7 +67,7 @@ mod tests;
 /// Directory with the records of moves, below the data directory.
 const DIRECTORY: &str = "moves";
 
-/// Longest time between two listings of the node's volumes. Containers and operators create volumes without telling
+/// Maximum time between two listings of the node's volumes. Containers and operators create volumes without notifying
 /// this module.
 pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -90,13 +90,13 @@ pub trait SourceClient: Send + Sync + 'static {
         pass: Pass,
     ) -> Result<(u64, TarStream), VolumeError>;
 
-    /// Asks the node to hand the volume over to this one. Idempotent: once it has succeeded, it succeeds each time.
+    /// Asks the node to hand the volume over to this one. Idempotent: once it has succeeded, it always succeeds.
     async fn hand_over(&self, node: NodeId, ticket: &str) -> Result<(), VolumeError>;
 
     /// Tells the node that this one owns the volume now, so that the files there can be removed.
     async fn confirm(&self, node: NodeId, ticket: &str) -> Result<(), VolumeError>;
 
-    /// Tells the node that this one does not take the volume and discards its copy.
+    /// Tells the node that this one declines the volume and discards its copy.
     async fn decline(&self, node: NodeId, ticket: &str) -> Result<(), VolumeError>;
 
     /// Tells the node what this one has of the volume before the first copy, as an encoded snapshot.
@@ -110,13 +110,13 @@ pub trait SourceClient: Send + Sync + 'static {
     /// Returns the identity of the volume, if it has one.
     async fn identity(&self, node: NodeId, ticket: &str) -> Result<Option<Identity>, VolumeError>;
 
-    /// Asks the node whether it has a volume at this moment.
+    /// Asks the node whether it currently has a volume.
     async fn has_volume(&self, node: NodeId, name: &str) -> Result<bool, VolumeError>;
 
-    /// Asks the node for a round of changes for this one's standby copies.
+    /// Asks the node for one replication cycle of changes for this node's standby copies.
     async fn round(&self, node: NodeId, request: TarStream) -> Result<TarStream, VolumeError>;
 
-    /// Asks a standby of this node to fetch a round now, and waits until it has committed that.
+    /// Asks a standby of this node to run a replication cycle now, and waits until it has committed the cycle.
     async fn flush(&self, node: NodeId) -> Result<(), VolumeError>;
 }
 
@@ -130,7 +130,7 @@ struct Record {
     /// The moves of the volumes that come to this node together with this one. Records of version 0.1 have none.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     with: BTreeSet<Ticket>,
-    /// True once the files of a volume in [`Stage::Obsolete`] were removed. Files that appear there later are new data.
+    /// True once the files of a volume in [`Stage::Obsolete`] were removed. Files that appear later are new data.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_emptied: bool,
 }
@@ -147,22 +147,22 @@ impl Record {
     }
 }
 
-/// The stage of a move that has to survive a restart of the daemon.
+/// The stage of a move, which must survive a restart of the daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum Stage {
     /// This node is copying the volume. The files so far are useless after a restart.
     #[serde(rename = "Coming")]
     Receiving,
-    /// This node has a complete copy. The other node may have handed the volume over already.
+    /// This node has a complete copy. The other node may already have handed the volume over.
     #[serde(rename = "Whole")]
     Complete,
-    /// The volume is this node's, but the other node may not know that yet. This record does not hide the volume.
+    /// This node owns the volume, but the other node may not know that yet. This record does not hide the volume.
     #[serde(rename = "Taken")]
     Owned,
     /// This node handed the volume over. Its files stay until the other node has confirmed that it owns the volume.
     #[serde(rename = "Given")]
     HandedOver,
-    /// The volume is not this node's, and its files here have to be removed.
+    /// This node does not own the volume, and its files here must be removed.
     #[serde(rename = "Gone")]
     Obsolete,
 }
@@ -170,7 +170,7 @@ enum Stage {
 /// Volumes as a node reports them: see [`shoal_protocol::value::NodeStatus::volumes`].
 pub type ReportedVolumes = BTreeMap<String, Option<NodeId>>;
 
-/// The moves of a node. As [`Volumes`], it shows the node's volumes without those that are being moved or belong to
+/// The moves of a node. As [`Volumes`], it lists the node's volumes except those that are being moved or belong to
 /// another node.
 pub struct Moves {
     pub(crate) me: NodeId,
@@ -182,9 +182,9 @@ pub struct Moves {
     pub(crate) changed: watch::Sender<()>,
     /// Held while the files of a moved volume are removed, so that no volume of the same name arrives meanwhile.
     clearing: tokio::sync::Mutex<()>,
-    /// Cancelled when the node leaves the cluster or its daemon ends.
+    /// Cancelled when the node leaves the cluster or its daemon exits.
     pub(crate) shutdown: CancellationToken,
-    /// `None` until this node has heard from the managers.
+    /// `None` until this node has received the state from the managers.
     plan: Mutex<Option<Arc<Plan>>>,
 }
 
@@ -193,40 +193,40 @@ struct State {
     records: BTreeMap<Ticket, Record>,
     offers: BTreeMap<Ticket, Offer>,
     incoming: BTreeMap<Ticket, IncomingMove>,
-    /// Directories of the finished copies for backups that nobody has begun to read.
+    /// Directories of the finished backup copies that no client has started to read.
     copies: BTreeMap<Ticket, PathBuf>,
-    /// By volume, the number of containers that are being created with it. Volumes without any are absent.
+    /// The number of containers that are being created with each volume. Volumes without any are absent.
     preparing: BTreeMap<String, usize>,
-    /// Moves whose volume is empty here but could not be removed, because ended containers still refer to it.
+    /// Moves whose volume is empty here but could not be removed, because exited containers still refer to it.
     emptied: BTreeMap<Ticket, Emptied>,
-    /// The volume whose old files are being removed. It is not used again before that has ended.
+    /// The volume whose old files are being removed. It is not reused until the removal has finished.
     clearing: Option<String>,
     /// True if a task waits for that removal.
     is_clearing_awaited: bool,
-    /// Volumes that another node has taken, with the time and that node, until their records have followed.
+    /// Volumes that have moved to another node, with the time and that node, until their replicated records catch up.
     departed: BTreeMap<String, (Instant, NodeId)>,
-    /// Volumes that failed to arrive here, with the time and the reason. They are refused to tasks for a while.
+    /// Volumes that failed to arrive here, with the time and the reason. Tasks that use them are refused for a while.
     failed: BTreeMap<String, (Instant, String)>,
 }
 
-/// What becomes of a volume that a move has left empty on this node.
+/// What happens to a volume that a move has left empty on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Emptied {
     /// It is removed once no container refers to it.
     Unwanted,
-    /// It is about to be used again, so its files are not touched any more.
+    /// It is about to be reused, so its files are no longer touched.
     Reused,
 }
 
 impl State {
-    /// Reads the records of an earlier daemon. Also returns the moves that its end has interrupted, each with the node
-    /// that has to be told to keep the volume.
+    /// Reads the records of a previous daemon. Also returns the moves that its exit interrupted, each with the node
+    /// that must be told to keep the volume.
     fn load(directory: &Path) -> io::Result<(Self, Vec<(Ticket, NodeId)>)> {
         let mut state = Self::default();
         let mut interrupted = Vec::new();
         for entry in fs::read_dir(directory)? {
             let path = entry?.path();
-            let extension = path.extension().and_then(|end| end.to_str());
+            let extension = path.extension().and_then(|extension| extension.to_str());
             let (Some(ticket), Some("json")) = (path.file_stem(), extension) else {
                 continue;
             };
@@ -276,7 +276,7 @@ impl State {
 }
 
 impl Moves {
-    /// Reads the records of an earlier daemon and continues its moves. Removes volumes that were not copied completely.
+    /// Reads the records of a previous daemon and resumes its moves. Removes volumes that were not copied completely.
     pub fn open(
         me: NodeId,
         data_dir: &Path,
@@ -305,7 +305,9 @@ impl Moves {
             .into_iter()
             .map(|(ticket, record)| moves.resume(ticket, record))
             .collect();
-        resumed.into_iter().for_each(ReceiveJob::spawn);
+        for job in resumed {
+            job.spawn();
+        }
 
         for (ticket, other) in interrupted {
             moves.decline(ticket, other);
@@ -313,12 +315,12 @@ impl Moves {
         Ok(moves)
     }
 
-    /// Stops all moves, because the node leaves the cluster or its daemon ends. Their records stay on the disk.
+    /// Stops all moves, because the node leaves the cluster or its daemon exits. Their records stay on disk.
     pub fn close(&self) {
         self.shutdown.cancel();
     }
 
-    /// Replaces what the replicated state says about volumes.
+    /// Replaces the plan, which holds what the replicated state says about volumes.
     pub fn set_plan(&self, plan: Plan) {
         *self.plan.lock() = Some(Arc::new(plan));
         self.refresh();
@@ -328,13 +330,13 @@ impl Moves {
         self.plan.lock().clone()
     }
 
-    /// Returns true if a volume may hold the data of an existing service, so that no pruning removes it. That may be
-    /// any until this node has heard from the managers.
+    /// Returns true if a volume may hold the data of an existing service, so that pruning must not remove it. Until
+    /// this node has received the state from the managers, that is true of every volume.
     pub fn is_needed(&self, volume: &str) -> bool {
         self.plan().is_none_or(|plan| plan.is_needed(volume))
     }
 
-    /// Returns the volumes of an image that have a record or are being moved. A task has to be admitted to them, although
+    /// Returns the volumes of an image that have a record or are being moved. A task must be admitted to them, although
     /// its spec does not name them.
     pub fn guarded_image_volumes(&self, owner: &Owner) -> BTreeSet<String> {
         let mut names: BTreeSet<String> = BTreeSet::new();
@@ -362,17 +364,17 @@ impl Moves {
         self.state.lock()
     }
 
-    /// Lists the node's volumes again soon. To be called after a container was started, since that creates the volumes
-    /// that it lacks.
+    /// Schedules another listing of the node's volumes. Call this after starting a container, since that creates any
+    /// volumes that it lacks.
     pub fn refresh(&self) {
         self.changed.send_replace(());
     }
 
-    /// Returns a receiver of the node's volumes, each with the node to which it is leaving, if any. It stays as it is
-    /// if `moves` is `None`.
+    /// Returns a receiver of the node's volumes, each with the node to which it is moving, if any. The value never
+    /// changes if `moves` is `None`.
     ///
-    /// It begins with what the node had reported before a restart. Without that, a task could begin elsewhere without
-    /// its data, before the volumes are listed: an engine may take long to start.
+    /// The initial value is what the node had reported before a restart. Otherwise a task could start elsewhere without
+    /// its data before the volumes are listed, as an engine may be slow to start.
     pub fn watch(
         moves: Option<&Arc<Self>>,
         reported: ReportedVolumes,
@@ -416,7 +418,7 @@ impl Moves {
         }
     }
 
-    /// Returns the time until the next listing. It is due when a volume stops to count as leaving, and after
+    /// Returns the time until the next listing. It is due when a volume stops counting as leaving, and after
     /// [`REFRESH_INTERVAL`] at the latest.
     fn next_refresh(&self) -> Duration {
         let state = self.lock();
@@ -436,7 +438,7 @@ impl Moves {
         let mut state = self.lock();
         let now = Instant::now();
 
-        // A volume that has left is reported until its record has followed it.
+        // A volume that has left is reported until its replicated record has caught up.
         state.departed.retain(|name, (since, _)| {
             let is_back = volumes.iter().any(|volume| volume.name == *name);
             !is_back
@@ -457,14 +459,14 @@ impl Moves {
         }
 
         // A volume that was handed over counts until the other node has confirmed that it owns it. Otherwise there
-        // would be a moment at which no node has it, and a task could begin anywhere with an empty one.
-        let given = state
+        // would be a moment at which no node has it, and a task could start anywhere with an empty one.
+        let handed_over = state
             .records
             .values()
-            .filter(|record| record.stage == Stage::HandedOver);
-        let given = given.map(|record| (record.volume.clone(), Some(record.other)));
+            .filter(|record| record.stage == Stage::HandedOver)
+            .map(|record| (record.volume.clone(), Some(record.other)));
 
-        // A volume with mount options has its files on a server, so it ties its tasks to no node.
+        // A volume with mount options has its files on a server, so it does not tie its tasks to a node.
         volumes.retain(|volume| volume.settings.options.is_empty());
         // If there are too many to report, anonymous ones are left out.
         volumes.sort_by_key(|volume| volume.settings.labels.contains_key(LABEL_ANONYMOUS));
@@ -474,7 +476,7 @@ impl Moves {
         });
 
         present
-            .chain(given)
+            .chain(handed_over)
             .chain(departed)
             .take(VOLUMES_MAX)
             .collect()
@@ -491,14 +493,18 @@ impl Moves {
         ended.retain(|(_, record)| gone.contains(&record.other));
 
         for (ticket, record) in ended {
-            tracing::debug!(volume = record.volume, other = %record.other, "keeping a volume, as the other node of its move was removed");
+            tracing::debug!(
+                volume = record.volume,
+                other = %record.other,
+                "keeping a volume, as the other node of its move was removed"
+            );
             if let Err(error) = self.delete_record(&ticket) {
                 tracing::error!(%error, "failed to record the end of a volume's move");
             }
         }
     }
 
-    /// Records the stage of a move: durably on the disk first, then in memory.
+    /// Records the stage of a move: durably on disk first, then in memory.
     fn store_record(&self, ticket: &Ticket, record: Record) -> io::Result<()> {
         let path = self.directory.join(format!("{ticket}.json"));
         block_in_place(|| write_json_durably(&path, &record)).context("write", &path)?;
@@ -517,6 +523,7 @@ impl Moves {
         }
         block_in_place(|| fs::File::open(&self.directory)?.sync_all())
             .context("sync", &self.directory)?;
+
         let mut state = self.lock();
         state.records.remove(ticket);
         state.emptied.remove(ticket);
@@ -526,24 +533,25 @@ impl Moves {
     }
 
     /// Marks an incomplete copy for removal. Returns false if that could not be recorded. If the record is still in
-    /// [`Stage::Receiving`], this works with a full disk, too: a restarted daemon removes such a copy anyway.
+    /// [`Stage::Receiving`], this also works on a full disk: a restarted daemon removes such a copy anyway.
     fn discard(&self, ticket: &Ticket) -> bool {
         let Some(record) = self.lock().records.get(ticket).cloned() else {
             return true;
         };
-        let gone = Record {
+        let obsolete = Record {
             stage: Stage::Obsolete,
             ..record
         };
-        match self.store_record(ticket, gone.clone()) {
+
+        match self.store_record(ticket, obsolete.clone()) {
             Ok(()) => true,
             Err(_) if record.stage == Stage::Receiving => {
-                self.lock().records.insert(ticket.clone(), gone);
+                self.lock().records.insert(ticket.clone(), obsolete);
                 self.changed.send_replace(());
                 true
             }
             Err(error) => {
-                tracing::error!(volume = gone.volume, %error, "failed to record that a volume did not arrive");
+                tracing::error!(volume = obsolete.volume, %error, "failed to record that a volume did not arrive");
                 false
             }
         }
@@ -584,6 +592,7 @@ impl Volumes for Moves {
                 "volume {name} is being moved"
             )));
         }
+
         let created = self.volumes.create_volume(name, settings).await;
         self.changed.send_replace(());
         created

@@ -1,5 +1,5 @@
-//! Decides when a task's container may be created: once all volumes of the task are here, and nothing copies them for
-//! the last time.
+//! Decides when a task's container may be created: once all volumes of the task are here, and no final copy of them is
+//! in progress.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use super::{Moves, Stage, State, VolumeError};
 /// volume.
 const FAILED_MOVE_TTL: Duration = Duration::from_secs(60);
 
-/// Longest time for which [`Moves::admit`] waits for a volume. The task then reports the reason and tries again.
+/// Maximum time for which [`Moves::admit`] waits for a volume. The task then reports the reason and retries.
 pub(crate) const ADMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Permission to create a task's container. While it exists, none of the container's volumes is handed over to another
@@ -42,7 +42,7 @@ impl Drop for Admission {
 }
 
 impl State {
-    /// Returns whether a volume is being copied for a backup, for which no container may change it.
+    /// Returns whether a volume is being copied for a backup, during which no container may change it.
     fn is_being_backed_up(&self, volume: &str, me: NodeId) -> bool {
         let now = Instant::now();
         self.offers.values().any(|offer| {
@@ -50,8 +50,8 @@ impl State {
         })
     }
 
-    /// Fails if one of a task's volumes is being moved or copied, or failed to arrive. A move to this node learns that
-    /// a task waits for it.
+    /// Fails if one of a task's volumes is being moved or copied, or failed to arrive. A move to this node is notified
+    /// that a task is waiting for it.
     pub(super) fn check_moves(
         &mut self,
         volumes: &BTreeSet<String>,
@@ -59,6 +59,7 @@ impl State {
     ) -> Result<(), AccessError> {
         self.failed
             .retain(|_, (since, _)| since.elapsed() < FAILED_MOVE_TTL);
+
         for volume in volumes {
             if let Some((_, reason)) = self.failed.get(volume) {
                 return Err(AccessError::Refused(format!(
@@ -70,6 +71,7 @@ impl State {
                     "volume {volume} is being copied for a backup"
                 )));
             }
+
             let Some((ticket, record)) = self.hiding_record(volume) else {
                 continue;
             };
@@ -95,8 +97,8 @@ impl State {
 }
 
 impl Moves {
-    /// Waits until all `volumes` of a task can be used here, for `ADMIT_TIMEOUT` at most. Fails with
-    /// [`AccessError::NotYet`] if the task has to try again, and with [`AccessError::Refused`] if one of them failed to
+    /// Waits until all `volumes` of a task can be used here, for at most `ADMIT_TIMEOUT`. Fails with
+    /// [`AccessError::NotYet`] if the task must retry, and with [`AccessError::Refused`] if one of them failed to
     /// arrive.
     pub async fn admit(
         self: &Arc<Self>,
@@ -104,6 +106,7 @@ impl Moves {
     ) -> Result<Admission, AccessError> {
         let deadline = tokio::time::Instant::now() + ADMIT_TIMEOUT;
         let mut changes = self.changed.subscribe();
+
         loop {
             let reason = match self.try_admit(&volumes) {
                 Ok(()) => {
@@ -115,6 +118,7 @@ impl Moves {
                 Err(AccessError::NotYet(reason)) => reason,
                 Err(refused) => return Err(refused),
             };
+
             if tokio::time::timeout_at(deadline, changes.changed())
                 .await
                 .is_err()
@@ -124,8 +128,8 @@ impl Moves {
         }
     }
 
-    /// Ends the moves of `volumes` to this node, because a task that uses them cannot start here. Its containers still
-    /// run on the other node, where the volumes stay.
+    /// Aborts the moves of `volumes` to this node, because a task that uses them cannot start here. Its containers
+    /// still run on the other node, where the volumes stay.
     pub fn refuse(&self, volumes: BTreeSet<String>, reason: &str) {
         let mut state = self.lock();
         for volume in volumes {
@@ -140,7 +144,7 @@ impl Moves {
         }
     }
 
-    /// Fails if the volume of a move was refused since the move began.
+    /// Fails if the volume of a move has been refused since the move started.
     pub(super) fn check_not_refused(&self, ticket: &str) -> Result<(), VolumeError> {
         let state = self.lock();
         if let Some(record) = state.records.get(ticket)
@@ -151,7 +155,7 @@ impl Moves {
         Ok(())
     }
 
-    /// Lets tasks use a volume that failed to arrive, because it has come here in another way.
+    /// Lets tasks use a volume that failed to arrive, because it has since arrived in another way.
     pub(crate) fn forget_failed_move(&self, volume: &str) {
         self.lock().failed.remove(volume);
     }
@@ -166,7 +170,7 @@ impl Moves {
         self.lock().check_moves(volumes, self.me)?;
         self.reuse_emptied(volumes);
 
-        // A move may have begun while the lock was free.
+        // A move may have started while the lock was released.
         let mut state = self.lock();
         state.check_moves(volumes, self.me)?;
         if let Some(volume) = volumes

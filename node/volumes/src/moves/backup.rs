@@ -1,9 +1,8 @@
-//! Backup of volumes: takes a consistent local copy, and exports it as a tar archive.
+//! Backs up volumes: takes a consistent local copy, and exports it as a tar archive.
 //!
-//! A copy is a volume itself. Its record in [`Stage::Receiving`] hides it, and has it removed after a failure or a
-//! restart. So nothing but the last copy waits for the volume's tasks to end, however slowly the archive is read.
+//! A copy is itself a volume. Its record in [`Stage::Receiving`] hides it, and ensures that it is removed after a
+//! failure or a restart. The volume's tasks thus stop only for the final copy, however slowly the archive is read.
 
-use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,28 +18,32 @@ use crate::blocking;
 use crate::error::Context;
 use shoal_containers::driver::volumes::{VolumeSettings, tree_bytes};
 
-/// Name prefix of copies. The ticket of the offer follows.
+/// Name prefix of copies, followed by the ticket of the offer.
 const COPY_PREFIX: &str = "backup-";
 
-/// Time within which a client has to begin to read a finished copy. Then the copy is removed.
+/// Time within which a client must start reading a finished copy. After that, the copy is removed.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Space that has to stay free beside a copy, in bytes, together with a tenth of the volume's size. A full disk would
-/// stop the tasks that write to it.
+/// Bytes that must stay free after a copy is made, in addition to a tenth of the volume's size. A full disk would stop
+/// the tasks that write to it.
 const SPARE_BYTES: u64 = 256 << 20;
 
 impl Moves {
-    /// Starts to copy a volume within this node for a backup. The tasks that use the volume end for the last changes
-    /// only. Returns the progress, which ends with the name under which [`Moves::archive`] finds the copy. The copy is
-    /// given up if the progress is dropped before.
+    /// Starts copying a volume within this node for a backup. The tasks that use the volume stop only for the last
+    /// changes.
+    ///
+    /// Returns the progress, whose final value has the name under which [`Moves::archive`] finds the copy. The copy is
+    /// aborted if the receiver is dropped before that.
     pub async fn copy(
         self: &Arc<Self>,
         name: &str,
     ) -> Result<watch::Receiver<MoveProgress>, VolumeError> {
-        let users = self.volumes.volume_users().await?.into_iter();
-        let others = users
-            .filter(|user| user.task.is_none() && !user.has_ended && user.volumes.contains(name));
-        let others: Vec<String> = others.map(|user| user.name).collect();
+        let users = self.volumes.volume_users().await?;
+        let others: Vec<String> = users
+            .into_iter()
+            .filter(|user| user.task.is_none() && !user.has_ended && user.volumes.contains(name))
+            .map(|user| user.name)
+            .collect();
         if !others.is_empty() {
             let others = others.join(", ");
             let text = format!(
@@ -48,8 +51,10 @@ impl Moves {
             );
             return Err(VolumeError::Refused(text));
         }
+
         let ticket = self.offer(name, self.me).await?;
         let (progress, receiver) = watch::channel(progress(name, MoveStage::Copying));
+
         let moves = self.clone();
         let name = name.to_owned();
         tokio::spawn(async move {
@@ -61,7 +66,7 @@ impl Moves {
         Ok(receiver)
     }
 
-    /// Copies an offered volume, and keeps the copy until it was read or [`READ_TIMEOUT`] has passed.
+    /// Copies an offered volume, and keeps the copy until it has been read or [`READ_TIMEOUT`] has passed.
     async fn back_up(
         self: &Arc<Self>,
         name: &str,
@@ -69,9 +74,9 @@ impl Moves {
         progress: watch::Sender<MoveProgress>,
     ) {
         let copied = self.copy_offered(name, ticket, progress.clone()).await;
-        // Ends the offer, so that the volume's tasks begin again. It was not handed over, so there is nothing to
-        // record.
+        // End the offer, so that the volume's tasks start again. It was not handed over, so there is nothing to record.
         let _ = self.handle_decline(ticket, self.me);
+
         match copied {
             Ok(path) => {
                 self.lock().copies.insert(ticket.clone(), path);
@@ -79,10 +84,15 @@ impl Moves {
                     progress.stage = MoveStage::Ready;
                     progress.copy = format!("{COPY_PREFIX}{ticket}");
                 });
+
                 tokio::time::sleep(READ_TIMEOUT).await;
                 if self.lock().copies.remove(ticket).is_none() {
                     return; // `archive` has taken it
                 }
+                tracing::debug!(
+                    volume = name,
+                    "discarding a backup copy that no client has read"
+                );
             }
             Err(error) => {
                 tracing::warn!(volume = name, %error, "failed to copy a volume for a backup");
@@ -92,6 +102,7 @@ impl Moves {
                 });
             }
         }
+
         self.discard(ticket);
     }
 
@@ -110,25 +121,25 @@ impl Moves {
             .await?
             .path;
         check_disk_space(name, self.find(name).await?.path, path.clone()).await?;
-        let moves = self.clone();
-        let ticket = ticket.clone();
+
         let copier = Copier {
-            moves,
-            ticket,
+            moves: self.clone(),
+            ticket: ticket.clone(),
             from: self.me,
             path: path.clone(),
             progress,
         };
         let base_copy = copier.precopy().await?;
         copier.final_copy(base_copy).await?;
+
         // Files may be missing if the volume was moved or removed meanwhile.
         self.find(name).await?;
         Ok(path)
     }
 
     /// Returns the files of a volume as an archive that any tar can read. Containers may change them meanwhile, unless
-    /// `name` is that of a copy which [`Moves::copy`] made. That copy is removed once it was read, or when the archive
-    /// is dropped.
+    /// `name` is that of a copy that [`Moves::copy`] made. That copy is removed once it has been read, or when the
+    /// archive is dropped.
     pub async fn archive(self: &Arc<Self>, name: &str) -> Result<TarStream, VolumeError> {
         let copy = name
             .strip_prefix(COPY_PREFIX)
@@ -137,6 +148,7 @@ impl Moves {
             let volume = self.find(name).await?;
             return Ok(stream_from_writer(move |out| pack(&volume.path, out)));
         };
+
         let moves = self.clone();
         Ok(stream_from_writer(move |out| {
             let packed = pack(&path, out);
@@ -146,20 +158,19 @@ impl Moves {
     }
 }
 
-/// Fails if there is too little room in the directory `copy` for a copy of a volume's files.
+/// Fails if the directory `copy` has too little disk space for a copy of a volume's files.
 async fn check_disk_space(name: &str, volume: PathBuf, copy: PathBuf) -> Result<(), VolumeError> {
-    let measure = move || {
+    let (size, free, copy) = blocking(move || {
         let space = rustix::fs::statvfs(&copy).context("find the free space of", &copy)?;
-        Ok::<_, io::Error>((
-            tree_bytes(&volume).context("measure", &volume)?,
-            space.f_bavail.saturating_mul(space.f_frsize),
-            copy,
-        ))
-    };
-    let (size, free, copy) = blocking(measure).await?;
+        let size = tree_bytes(&volume).context("measure", &volume)?;
+        let free = space.f_bavail.saturating_mul(space.f_frsize);
+        Ok((size, free, copy))
+    })
+    .await?;
     if fits(size, free) {
         return Ok(());
     }
+
     let size = human_size(size);
     let free = human_size(free);
     let copy = copy.display();

@@ -1,7 +1,7 @@
 //! Cleans up the files that moved volumes left on this node, and frees their names for reuse.
 //!
-//! Ended containers still refer to most of these volumes, so they remain for a while without files. What is in their
-//! directories later was written since, and is never removed.
+//! Exited containers still refer to most of these volumes, so the volumes remain for a while without files. Anything
+//! that appears in their directories later is new data, and is never removed.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ use shoal_containers::driver::volumes::VolumeRemoval;
 enum Cleared {
     /// Nothing of the move is left.
     Done,
-    /// The volume is empty but remains, because ended containers still refer to it.
+    /// The volume is empty but remains, because exited containers still refer to it.
     StillReferenced,
 }
 
@@ -44,8 +44,7 @@ impl State {
 }
 
 impl Moves {
-    /// Makes the empty volumes that remained here after a move usable again, except one that is being removed at this
-    /// moment.
+    /// Makes the empty volumes that remained here after a move usable again, except one that is being removed.
     pub(super) fn reuse_emptied(&self, volumes: &BTreeSet<String>) {
         let reused = self.lock().mark_reused(volumes);
         for ticket in reused {
@@ -55,7 +54,7 @@ impl Moves {
         }
     }
 
-    /// Keeps the remains of moves away from a volume's name until the result is dropped.
+    /// Keeps the cleanup of moves from touching a volume with this name until the guard is dropped.
     pub(crate) async fn claim_name(&self, name: &str) -> Result<MutexGuard<'_, ()>, VolumeError> {
         let clearing = self.clearing.lock().await;
         self.reuse_emptied(&[name.to_owned()].into());
@@ -66,7 +65,7 @@ impl Moves {
         Ok(clearing)
     }
 
-    /// Hides an empty volume until no ended container refers to it, and removes it then. This never removes a file.
+    /// Hides an empty volume until no exited container refers to it, and then removes it. This never removes a file.
     pub(crate) fn remove_emptied(&self, name: &str) -> Result<(), VolumeError> {
         let ticket = format!("{:032x}", rand::random::<u128>());
         self.record_emptied(&ticket, Record::new(name, NO_PEER, Stage::Obsolete))
@@ -138,7 +137,7 @@ impl Moves {
             self.check_unused(name).await?;
             blocking(move || marker::remove(&path).and_then(|()| remove_files(&path))).await?;
         } else if !is_empty(&path)? {
-            // A container that is no task has begun to use it.
+            // A container that is not a task has started using it.
             tracing::debug!(
                 volume = name,
                 "keeping an emptied volume that has new files"

@@ -1,5 +1,5 @@
-//! Copies a volume that a node offers into a directory of this node: repeatedly while its containers run, and a last
-//! time after they have ended.
+//! Copies a volume that a node offers into a directory of this node: repeatedly while its containers run, and one last
+//! time after they have exited.
 
 use std::io;
 use std::path::PathBuf;
@@ -15,27 +15,27 @@ use tokio::sync::watch;
 use super::{Moves, TarStream, Ticket, VolumeError};
 use crate::{blocking, delta};
 
-/// The volume is copied repeatedly while its containers run, until one copy took less than `CONVERGED_COPY_TIME` or
-/// there were `PRECOPY_ROUNDS_MAX`. More copies would not shorten the last one, for which the containers have to stop.
+/// The volume is copied repeatedly while its containers run, until a copy takes less than `CONVERGED_COPY_TIME`, at
+/// most `PRECOPY_ROUNDS_MAX` times. More copies would not shorten the final one, for which the containers must stop.
 const CONVERGED_COPY_TIME: Duration = Duration::from_secs(1);
 const PRECOPY_ROUNDS_MAX: usize = 5;
 
-/// Upper bound on the time in which the volume's containers have to end.
+/// Time within which the volume's containers must exit.
 const QUIESCE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
-/// Interval between requests for the last copy while containers end.
+/// Interval between requests for the final copy while containers are exiting.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The two kinds of copies of a move.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pass {
-    /// The volume's containers may run.
+    /// The volume's containers may be running.
     Live,
-    /// They have ended.
+    /// They have exited.
     Final,
 }
 
-/// A copy in progress. It fails once nobody receives its progress any more.
+/// A copy in progress. It fails once all receivers of its progress have been dropped.
 pub(super) struct Copier {
     pub(super) moves: Arc<Moves>,
     /// The ticket of the offer.
@@ -65,7 +65,7 @@ impl Copier {
         Ok(base_copy)
     }
 
-    /// Waits until the volume's containers have ended, and copies what changed since the copy numbered `base_copy`.
+    /// Waits until the volume's containers have exited, and copies what changed since the copy numbered `base_copy`.
     /// Returns the number of this copy.
     pub(super) async fn final_copy(&self, base_copy: u64) -> Result<u64, VolumeError> {
         self.report(MoveStage::Waiting);
@@ -99,6 +99,7 @@ impl Copier {
         if pass == Pass::Final {
             self.report(MoveStage::Finishing);
         }
+
         let progress = self.progress.clone();
         let files = files.map(move |chunk| {
             if progress.is_closed() {
@@ -109,7 +110,7 @@ impl Copier {
             })
         });
 
-        // The original is given up after the final pass of a move.
+        // The original is discarded after the final pass of a move.
         let durably = pass == Pass::Final && !is_backup;
         unpack(files.boxed(), self.path.clone(), durably).await?;
         Ok(copy)

@@ -1,6 +1,6 @@
 //! The destination of a move: copies a volume from the node that offers it, and asks that node to hand it over.
 //!
-//! Each volume has a job of its own. Those of volumes that move together wait for each other at every [`Step`], so that
+//! Each volume has its own job. The jobs of volumes that move together wait for each other at every [`Step`], so that
 //! all of them arrive or none.
 
 use std::collections::BTreeSet;
@@ -19,14 +19,14 @@ use super::{Moves, Record, Stage, Ticket, VolumeError, progress};
 use crate::{blocking, sync_file_system};
 use shoal_containers::driver::volumes::{VolumeSettings, Volumes};
 
-/// Longest time that a finished copy waits until a task or [`Moves::finish`] asks for the volume here.
+/// Maximum time that a finished copy waits for a task or [`Moves::finish`] to ask for the volume here.
 const DEMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Time after which the last copy is repeated while other volumes of the same tasks are still being copied, so that the
-/// other node goes on to treat this one as leaving.
+/// Time after which the final copy is repeated while other volumes of the same tasks are still being copied, so that
+/// the other node continues to treat this volume as leaving.
 const RECOPY_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Interval between retries while the other node does not answer.
+/// Interval between retries while the other node does not respond.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The progress of a move to this node.
@@ -36,13 +36,13 @@ enum Step {
     Copying,
     /// Little is left to copy.
     Copied,
-    /// It was copied after its containers had ended.
+    /// It was copied after its containers had exited.
     Quiesced,
     /// The copy here is complete, and recorded as such.
     Complete,
     /// The other node has handed it over, and takes it back if this one asks for that.
     HandedOver,
-    /// It is this node's.
+    /// This node owns it.
     Owned,
 }
 
@@ -62,8 +62,8 @@ pub(super) struct ReceiveJob {
 }
 
 impl Moves {
-    /// Starts to copy a volume that another node offers. `with` has the tickets of the volumes that move together with
-    /// it. Returns the progress of the whole move. Fails if this node has a volume of that name.
+    /// Starts copying a volume that another node offers. `with` holds the tickets of the volumes that move together
+    /// with it. Returns the progress of the whole move. Fails if this node has a volume of that name.
     pub async fn receive_volume(
         self: &Arc<Self>,
         name: &str,
@@ -103,7 +103,7 @@ impl Moves {
         Ok(progress)
     }
 
-    /// Stores the first record of a move to this node, in the place of one that an earlier move has left for cleanup.
+    /// Stores the first record of a move to this node, replacing any record that an earlier move left for cleanup.
     fn record_incoming(&self, ticket: &Ticket, record: &Record) -> Result<(), VolumeError> {
         let name = &record.volume;
         let mut state = self.lock();
@@ -116,7 +116,7 @@ impl Moves {
             }
         };
 
-        // The new record comes before the old one is deleted below. Otherwise the old files would be visible in between.
+        // Add the new record before deleting the old one. Otherwise the old files would be visible in between.
         state.failed.remove(name);
         state.records.insert(ticket.clone(), record.clone());
         drop(state);
@@ -131,7 +131,7 @@ impl Moves {
         Ok(())
     }
 
-    /// Continues the move of a volume that an earlier daemon had copied completely. The job has to be spawned.
+    /// Resumes the move of a volume that a previous daemon had copied completely. The caller must spawn the job.
     pub(super) fn resume(self: &Arc<Self>, ticket: Ticket, record: Record) -> ReceiveJob {
         let step = if record.stage == Stage::Owned {
             Step::Owned
@@ -155,12 +155,14 @@ impl Moves {
         };
         let wanted = Arc::new(Notify::new());
         let (progress, receiver) = watch::channel(progress(&record.volume, stage));
+
         let incoming = IncomingMove {
             wanted: wanted.clone(),
             progress: receiver.clone(),
             step,
         };
         self.lock().incoming.insert(ticket.clone(), incoming);
+
         let copier = Copier {
             moves: self.clone(),
             ticket,
@@ -168,14 +170,12 @@ impl Moves {
             path,
             progress,
         };
-        (
-            ReceiveJob {
-                copier,
-                record,
-                wanted,
-            },
-            receiver,
-        )
+        let job = ReceiveJob {
+            copier,
+            record,
+            wanted,
+        };
+        (job, receiver)
     }
 
     /// Tells a copied volume's job to complete the move without waiting for a task that needs the volume. Returns the
@@ -187,9 +187,9 @@ impl Moves {
         Ok(incoming.progress.clone())
     }
 
-    /// Tells the node that gave a volume away that this one has it, so that the files there can be removed. Retries
-    /// until that node has answered or was removed from the cluster. The record in [`Stage::Owned`] makes a restarted
-    /// daemon resume this.
+    /// Tells the node that handed a volume over that this one has it, so that the files there can be removed. Retries
+    /// until that node responds or is removed from the cluster. The record in [`Stage::Owned`] makes a restarted daemon
+    /// resume this.
     pub(super) fn confirm(self: &Arc<Self>, ticket: Ticket, other: NodeId) {
         let moves = self.clone();
         tokio::spawn(async move {
@@ -207,7 +207,7 @@ impl Moves {
     }
 
     /// Tells the node that offered a volume that it keeps the volume, so that the volume's tasks return there at once.
-    /// Gives up after [`LEAVING_TIMEOUT`], since the other node then stops to treat the volume as leaving by itself.
+    /// Gives up after [`LEAVING_TIMEOUT`], since the other node then stops treating the volume as leaving anyway.
     pub(super) fn decline(self: &Arc<Self>, ticket: Ticket, other: NodeId) {
         let moves = self.clone();
         tokio::spawn(async move {
@@ -225,9 +225,9 @@ impl Moves {
         });
     }
 
-    /// Rolls back a move whose source may have handed the volume over already. The copy here is kept until that node
-    /// has answered, or was removed from the cluster: then the volume is this node's. The record in [`Stage::Complete`]
-    /// makes a restarted daemon resume this.
+    /// Rolls back a move whose source may already have handed the volume over. The copy here is kept until that node
+    /// responds. If that node is removed from the cluster instead, this node owns the volume. The record in
+    /// [`Stage::Complete`] makes a restarted daemon resume this.
     fn roll_back(self: &Arc<Self>, ticket: Ticket, other: NodeId) {
         let moves = self.clone();
         tokio::spawn(async move {
@@ -261,6 +261,7 @@ impl ReceiveJob {
                 }
                 self.barrier(Step::Owned).await
             };
+
             let Some(result) = shutdown.run_until_cancelled(work).await else {
                 return;
             };
@@ -273,8 +274,8 @@ impl ReceiveJob {
         self.copier.seed(&self.record.volume).await?;
         let mut base_copy = self.copier.precopy().await?;
 
-        // This waits for all writes to the file system, also those of other programs. So it is done while the
-        // containers still run. After their end only the changed files have to be synced, one by one.
+        // This waits for all writes to the file system, including those of other processes, so it is done while the
+        // containers are still running. After they exit, only the changed files must be synced, one by one.
         sync(self.copier.path.clone()).await?;
         self.copier.report(MoveStage::Copied);
         self.advance(Step::Copied);
@@ -283,7 +284,7 @@ impl ReceiveJob {
         self.demand_others();
         self.barrier(Step::Copied).await?;
 
-        // The last copy is repeated until the other volumes have had theirs.
+        // The final copy is repeated until the other volumes have had theirs.
         loop {
             base_copy = self.copier.final_copy(base_copy).await?;
             let barrier = self.barrier(Step::Quiesced);
@@ -325,8 +326,8 @@ impl ReceiveJob {
         }
     }
 
-    /// Asks the other node to hand the volume over, and retries until that node has answered and this one has recorded
-    /// it.
+    /// Asks the other node to hand the volume over, and retries until that node has responded and this one has recorded
+    /// the handover.
     async fn commit_handover(&self) -> Result<(), VolumeError> {
         let Copier { moves, ticket, .. } = &self.copier;
 
@@ -349,7 +350,7 @@ impl ReceiveJob {
         Ok(())
     }
 
-    /// The record is deleted if the other node is removed from the cluster: the copy here is the volume then.
+    /// The record is deleted if the other node is removed from the cluster. The copy here then becomes the volume.
     fn is_source_removed(&self) -> bool {
         let Copier { moves, ticket, .. } = &self.copier;
         !moves.lock().records.contains_key(ticket)
@@ -397,7 +398,7 @@ impl ReceiveJob {
     fn have_others_reached(&self, step: Step, started: Instant) -> Result<bool, VolumeError> {
         let state = self.copier.moves.lock();
         if !state.records.contains_key(&self.copier.ticket) {
-            // The source was removed from the cluster, so this volume stays here whatever becomes of the others.
+            // The source was removed from the cluster, so this volume stays here regardless of the others.
             return Ok(true);
         }
 
@@ -408,13 +409,13 @@ impl ReceiveJob {
                 continue;
             }
 
-            // Once this node owns the volume, it owns the others too; their records may be deleted already.
+            // Once this node owns the volume, it owns the others too; their records may already be deleted.
             let stage = state.records.get(other).map(|record| record.stage);
             if stage == Some(Stage::Owned) || step == Step::Owned {
                 continue;
             }
 
-            // The manager may not have told this node of it yet.
+            // The manager may not have told this node about it yet.
             let may_still_begin =
                 stage.is_none() && step == Step::Copied && started.elapsed() < DEMAND_TIMEOUT;
             if !may_still_begin {
@@ -439,13 +440,19 @@ impl ReceiveJob {
             record,
             ..
         } = self;
+
         match &result {
             Ok(()) => {
                 tracing::info!(volume = record.volume, from = %record.other, "volume was moved to this node");
                 moves.confirm(ticket.clone(), record.other);
             }
             Err(error) => {
-                tracing::warn!(volume = record.volume, from = %record.other, %error, "failed to move a volume to this node");
+                tracing::warn!(
+                    volume = record.volume,
+                    from = %record.other,
+                    %error,
+                    "failed to move a volume to this node"
+                );
                 let stage = {
                     let mut state = moves.lock();
                     state

@@ -1,7 +1,7 @@
 //! Creates a volume from an archive, or from other files of the same node.
 //!
-//! A record in [`Stage::Receiving`] hides the volume until it is complete, and has it removed after a failure or a
-//! restart. So a volume that is listed has all of its files.
+//! A record in [`Stage::Receiving`] hides the volume until it is complete, and ensures that it is removed after a
+//! failure or a restart. A volume that is listed therefore has all of its files.
 
 use std::future::ready;
 use std::io;
@@ -26,7 +26,7 @@ impl Moves {
         name: &str,
         archive: TarStream,
     ) -> Result<(), VolumeError> {
-        // The end has to be recorded even if the client disconnects and nobody waits for the result any more.
+        // The result must be recorded even if the client disconnects and this future is dropped.
         let moves = self.clone();
         let name = name.to_owned();
         tokio::spawn(async move { moves.run_restore(&name, archive, 0).await })
@@ -34,8 +34,8 @@ impl Moves {
             .map_err(io::Error::other)?
     }
 
-    /// Starts to create a volume with a copy of other files of this node, which stay as they are. Returns the progress;
-    /// the volume is discarded if that is dropped before the end.
+    /// Starts creating a volume from a copy of other files on this node, which are not modified. Returns the progress;
+    /// the volume is discarded if the receiver is dropped before the copy completes.
     pub async fn clone_files(
         self: &Arc<Self>,
         name: &str,
@@ -58,9 +58,13 @@ impl Moves {
                 .copy_directory(&name, directory, progress.clone())
                 .await;
             progress.send_modify(|progress| match copied {
-                Ok(bytes) => (progress.stage, progress.bytes) = (MoveStage::Ready, bytes),
+                Ok(bytes) => {
+                    progress.stage = MoveStage::Ready;
+                    progress.bytes = bytes;
+                }
                 Err(error) => {
-                    (progress.stage, progress.error) = (MoveStage::Failed, error.to_string())
+                    progress.stage = MoveStage::Failed;
+                    progress.error = error.to_string();
                 }
             });
         });
@@ -90,7 +94,7 @@ impl Moves {
         Ok(bytes)
     }
 
-    /// `bytes` is the size of the files if that is known, and else 0.
+    /// `bytes` is the size of the files, or 0 if unknown.
     async fn run_restore(
         &self,
         name: &str,
@@ -103,7 +107,7 @@ impl Moves {
             Err(error) => {
                 tracing::warn!(volume = name, %error, "discarding a volume that was not restored completely");
                 self.discard(&ticket);
-                // The user may try again at once.
+                // Free the name now, as the user may retry immediately.
                 self.sweep().await;
                 Err(error)
             }
@@ -115,7 +119,7 @@ impl Moves {
         let _clearing = self.clearing.lock().await;
         let existing = self.path_of(name).await?;
 
-        // After a move, an empty volume remains hidden here for as long as ended containers refer to it.
+        // After a move, an empty volume remains hidden here for as long as exited containers refer to it.
         let is_leftover = self.hidden().contains(name);
         self.reuse_emptied(&[name.to_owned()].into());
         if self.hidden().contains(name) {
@@ -131,7 +135,7 @@ impl Moves {
             )));
         }
 
-        // This record hides the volume until it is complete, and has it removed after a failure or a restart.
+        // This record hides the volume until it is complete, and causes its removal after a failure or a restart.
         let ticket = format!("{:032x}", rand::random::<u128>());
         self.store_record(&ticket, Record::new(name, NO_PEER, Stage::Receiving))?;
         Ok(ticket)
@@ -149,7 +153,7 @@ impl Moves {
             space::check(&path, bytes)?;
         }
 
-        // An empty archive is refused, or a service would start with an empty volume in the place of its data.
+        // Refuse an empty archive. Otherwise a service would start with an empty volume instead of its data.
         let mut archive = Box::pin(
             archive
                 .try_filter(|chunk| ready(!chunk.is_empty()))

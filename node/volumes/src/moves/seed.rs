@@ -1,7 +1,7 @@
 //! Fills a new volume or copy from similar files of the same node, so that only the differences cross the network, and
 //! carries a volume's identity along when it moves.
 //!
-//! The files are hashed after they were copied, so a seed may be old or inconsistent.
+//! The files are hashed after they have been copied, so a seed may be stale or inconsistent.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,22 +19,32 @@ use crate::marker::{self, Marker, copy_name};
 use crate::{blocking, is_empty, space};
 
 impl Moves {
-    /// Fills an empty copy from the volume that this node set aside last, if there is one.
+    /// Fills an empty copy from the volume that this node most recently set aside, if there is one.
     pub(crate) async fn seed_from_set_aside(
         &self,
         name: &String,
         data: &Path,
     ) -> Result<(), VolumeError> {
-        let volumes = self.volumes.volumes(false).await?.into_iter();
-        let aside =
-            volumes.filter(|volume| volume.settings.labels.get(LABEL_SET_ASIDE) == Some(name));
-        match aside.max_by_key(|volume| volume.created) {
-            Some(aside) if is_empty(data)? => copy_files(aside.path, data).await,
+        let volumes = self.volumes.volumes(false).await?;
+        let latest = volumes
+            .into_iter()
+            .filter(|volume| volume.settings.labels.get(LABEL_SET_ASIDE) == Some(name))
+            .max_by_key(|volume| volume.created);
+
+        match latest {
+            Some(aside) if is_empty(data)? => {
+                tracing::debug!(
+                    volume = name,
+                    aside = aside.name,
+                    "seeding a standby copy from a set-aside volume"
+                );
+                copy_files(aside.path, data).await
+            }
             Some(_) | None => Ok(()),
         }
     }
 
-    /// Takes the snapshot of what the destination of a move has before the first copy.
+    /// Receives the snapshot of what the destination of a move has before the first copy.
     pub async fn set_move_base(
         &self,
         ticket: &str,
@@ -53,37 +63,39 @@ impl Moves {
         ticket: &str,
         requester: NodeId,
     ) -> Result<Option<Identity>, VolumeError> {
-        Ok(marker::read(&self.find(&self.offered(ticket, requester)?).await?.path)?.identity)
+        let name = self.offered(ticket, requester)?;
+        let volume = self.find(&name).await?;
+        Ok(marker::read(&volume.path)?.identity)
     }
 }
 
 impl Copier {
-    /// Begins a move with this node's standby copy of the volume, if it has one. That copy stays as it is.
+    /// Seeds a move from this node's standby copy of the volume, if it has one. That copy is not modified.
     pub(super) async fn seed(&self, name: &str) -> Result<(), VolumeError> {
         let Some(copy) = self.moves.path_of(&copy_name(name)).await? else {
             return Ok(());
         };
+        tracing::debug!(volume = name, "seeding a move from the standby copy");
         copy_files(copy, &self.path).await?;
+
         let data = self.path.clone();
         let snapshot = blocking(move || delta::scan(&data)).await?;
+        let encoded = stream_from_writer(move |out| snapshot.encode(out));
         self.moves
             .sources
-            .set_base(
-                self.from,
-                &self.ticket,
-                stream_from_writer(move |out| snapshot.encode(out)),
-            )
+            .set_base(self.from, &self.ticket, encoded)
             .await
     }
 
-    /// Gives the moved volume the next generation of the original. It counts once the volume is no longer hidden.
+    /// Gives the moved volume the next generation of the original. This takes effect once the volume is no longer
+    /// hidden.
     pub(super) async fn copy_identity(&self) -> Result<(), VolumeError> {
         let data = self.path.clone();
         match self.moves.sources.identity(self.from, &self.ticket).await {
             Ok(Some(identity)) => {
                 blocking(move || marker::write(&data, Marker::of_volume(identity.next()))).await
             }
-            // An earlier version does not know the request. If the offer has ended, the handover fails.
+            // An earlier version does not support the request. If the offer has ended instead, the handover fails.
             Ok(None) | Err(VolumeError::Unknown) => blocking(move || marker::remove(&data)).await,
             Err(error) => Err(error),
         }
@@ -93,9 +105,12 @@ impl Copier {
 async fn copy_files(from: PathBuf, to: &Path) -> Result<(), VolumeError> {
     let target = to.to_owned();
     let from = blocking(move || {
-        space::check(&target, tree_bytes(&from).context("measure", &from)?).map(|()| from)
+        let bytes = tree_bytes(&from).context("measure", &from)?;
+        space::check(&target, bytes)?;
+        Ok(from)
     })
     .await?;
+
     let files =
         stream_from_writer(move |out| pack_changes(&from, &Snapshot::default(), out).map(drop));
     unpack(files, to.to_owned(), false).await

@@ -11,7 +11,7 @@ use super::{Moves, Pass, Record, Stage, TarStream, Ticket, VolumeError};
 use crate::delta::{Snapshot, pack_changes};
 use shoal_containers::driver::volumes::{VolumeInfo, Volumes};
 
-/// Upper bound on the volumes that a node offers at a time. A new offer beyond it replaces an idle one.
+/// Maximum number of volumes that a node offers at a time. Beyond that, a new offer replaces an idle one.
 const OFFERS_MAX: usize = 16;
 
 /// Time for which a volume counts as leaving after the last request of the other node, which may have crashed.
@@ -25,14 +25,14 @@ pub(super) struct Offer {
     /// The files as the other node has them after the copy numbered `copy`.
     pub(super) snapshot: Arc<Snapshot>,
     copy: u64,
-    /// True if no container was created with the volume since the final copy was requested. Only then the volume may be
-    /// handed over.
+    /// True if no container has been created with the volume since the final copy was requested. Only then may the
+    /// volume be handed over.
     pub(super) is_quiesced: bool,
-    /// True once the other node waits for the volume's containers to end.
+    /// True once the other node is waiting for the volume's containers to exit.
     is_leaving: bool,
     /// Time of the latest request for the final copy, or of the end of the latest copy that was sent.
     last_request: Instant,
-    /// True while files are sent to the other node.
+    /// True while files are being sent to the other node.
     is_sending: bool,
     /// Sequence number of the offer: the lowest is the oldest.
     number: u64,
@@ -45,7 +45,7 @@ impl Offer {
     }
 
     /// Returns the time for which the volume still counts as leaving if the other node sends no more requests; `None`
-    /// if it is not leaving. The scheduler places the tasks of a leaving volume on the node to which it goes.
+    /// if it is not leaving. The scheduler places the tasks of a leaving volume on its destination node.
     pub(super) fn leaving_time_left(&self, now: Instant) -> Option<Duration> {
         if !self.is_leaving || self.is_idle(now) {
             return None;
@@ -58,11 +58,12 @@ impl Offer {
 }
 
 impl Moves {
-    /// Offers a volume to another node, or to this one for a backup. Returns the ticket that the node has to present.
+    /// Offers a volume to another node, or to this one for a backup. Returns the ticket that the node must present.
     /// Fails for a volume that is a mount of other storage.
     pub async fn offer(&self, name: &str, to: NodeId) -> Result<Ticket, VolumeError> {
         self.find(name).await?;
         let ticket = format!("{:032x}", rand::random::<u128>());
+
         let mut state = self.lock();
         let now = Instant::now();
         let number = state
@@ -71,19 +72,28 @@ impl Moves {
             .map(|offer| offer.number + 1)
             .max()
             .unwrap_or_default();
+
         if state.offers.len() >= OFFERS_MAX {
-            let idle = state.offers.iter().filter(|(_, offer)| offer.is_idle(now));
-            let Some(oldest) = idle
-                .min_by_key(|(_, offer)| offer.number)
-                .map(|(ticket, _)| ticket.clone())
-            else {
+            let oldest_idle = state
+                .offers
+                .iter()
+                .filter(|(_, offer)| offer.is_idle(now))
+                .min_by_key(|(_, offer)| offer.number);
+            let Some((oldest, offer)) = oldest_idle else {
                 let error = format!(
                     "{OFFERS_MAX} volumes of this node are being copied; try again when one has arrived"
                 );
                 return Err(VolumeError::Refused(error));
             };
+
+            tracing::debug!(
+                volume = offer.volume,
+                "evicting the oldest idle offer of a volume"
+            );
+            let oldest = oldest.clone();
             state.offers.remove(&oldest);
         }
+
         let offer = Offer {
             volume: name.to_owned(),
             to,
@@ -108,6 +118,7 @@ impl Moves {
             .find(|volume| volume.name == name);
         let found =
             found.ok_or_else(|| VolumeError::Refused(format!("get {name}: no such volume")))?;
+
         match found.settings.options.get("device") {
             Some(device) => Err(VolumeError::Refused(format!(
                 "volume {name} is a mount of {device}: it has no files on this node"
@@ -119,28 +130,27 @@ impl Moves {
     /// Returns the name of the offered volume. Fails if the offer does not exist or is not for `requester`.
     pub(super) fn offered(&self, ticket: &str, requester: NodeId) -> Result<String, VolumeError> {
         let state = self.lock();
-        let offer = state
-            .offers
-            .get(ticket)
-            .filter(|offer| offer.to == requester);
-        offer
-            .map(|offer| offer.volume.clone())
-            .ok_or(VolumeError::Unknown)
+        match state.offers.get(ticket) {
+            Some(offer) if offer.to == requester => Ok(offer.volume.clone()),
+            Some(_) | None => Err(VolumeError::Unknown),
+        }
     }
 
     /// Fails while a container uses a volume or is being created with it.
     pub(crate) async fn check_unused(&self, name: &str) -> Result<(), VolumeError> {
-        // In this order, because a container is listed once it is no longer being created.
+        // Check in this order, because a container is listed by the time it is no longer being created.
         if self.lock().preparing.contains_key(name) {
             return Err(VolumeError::InUse(
                 "a task that is about to start".to_owned(),
             ));
         }
+
         let users = self.volumes.volume_users().await?;
-        let users = users
+        let users: Vec<String> = users
             .into_iter()
-            .filter(|user| !user.has_ended && user.volumes.contains(name));
-        let users: Vec<String> = users.map(|user| user.name).collect();
+            .filter(|user| !user.has_ended && user.volumes.contains(name))
+            .map(|user| user.name)
+            .collect();
         if users.is_empty() {
             Ok(())
         } else {
@@ -149,8 +159,7 @@ impl Moves {
     }
 
     /// Returns the number of a new copy and the files that changed since the copy numbered `base_copy`; all files if
-    /// that was not the last copy. The final pass marks the volume as leaving and
-    /// fails while a container uses it.
+    /// that was not the last copy. The final pass marks the volume as leaving, and fails while a container uses it.
     pub async fn files(
         self: &Arc<Self>,
         ticket: &str,
@@ -197,7 +206,7 @@ impl Moves {
         Ok((copy, files))
     }
 
-    /// Notes what the other node has after a copy, unless the offer has ended or a newer copy has begun.
+    /// Records what the other node has after a copy, unless the offer has ended or a newer copy has started.
     fn end_copy(&self, ticket: &str, copy: u64, sent: Snapshot) {
         let mut state = self.lock();
         if let Some(offer) = state.offers.get_mut(ticket)
@@ -240,8 +249,8 @@ impl Moves {
         self.close_offer(ticket, &record)?;
 
         if let Err(error) = self.store_record(&ticket.to_owned(), record) {
-            // The record may be on the disk or not. So neither node uses the volume until the record was written or the
-            // daemon restarted.
+            // The record may or may not be on disk, so neither node uses the volume until the record has been written
+            // or the daemon restarts.
             tracing::error!(volume, %error, "failed to record that a volume was handed over to another node");
             return Err(record_error(&error));
         }
@@ -249,8 +258,8 @@ impl Moves {
         Ok(())
     }
 
-    /// Replaces an offer by the record of its handover, unless a task has begun since the final copy. The record in
-    /// memory makes tasks that need the volume wait, so that none starts while the record is written to the disk.
+    /// Replaces an offer with the record of its handover, unless a task has started since the final copy. The in-memory
+    /// record makes tasks that need the volume wait, so that none starts while the record is being written to disk.
     fn close_offer(&self, ticket: &str, record: &Record) -> Result<(), VolumeError> {
         let mut state = self.lock();
         let offer = state.offers.get(ticket).ok_or(VolumeError::Unknown)?;
@@ -295,14 +304,14 @@ impl Moves {
         state
             .offers
             .retain(|other, offer| other != ticket || offer.to != requester);
-        let is_given = state
+        let is_handed_over = state
             .records
             .get(ticket)
             .is_some_and(|record| record.other == requester && record.stage == Stage::HandedOver);
         drop(state);
         self.changed.send_replace(());
 
-        if is_given {
+        if is_handed_over {
             tracing::debug!(node = %requester, "taking back a volume that was handed over");
             self.delete_record(ticket)
                 .map_err(|error| record_error(&error))
@@ -312,8 +321,7 @@ impl Moves {
     }
 }
 
-/// Returns the error for a record that may or may not be on the disk: the other node has to keep its copy and ask
-/// again.
+/// Returns the error for a record that may or may not be on disk: the other node must keep its copy and retry.
 pub(super) fn record_error(error: &io::Error) -> VolumeError {
     VolumeError::Unreachable(format!("failed to write to its disk: {error}"))
 }

@@ -1,4 +1,4 @@
-//! The error of operations on volumes.
+//! The error type of volume operations.
 
 use std::error::Error;
 use std::io;
@@ -9,23 +9,23 @@ use shoal_containers::driver::DriverError;
 use shoal_images::ImageError;
 use shoal_protocol::spec::standby::MAX_PAUSE;
 
-/// The reason why a step of a move, a backup or a round failed. Its text includes the cause, as that is all that
-/// reaches another node.
+/// The reason why a step of a move, a backup or a replication cycle failed. The message includes the cause, as only the
+/// message reaches another node.
 #[derive(Debug, thiserror::Error)]
 pub enum VolumeError {
-    /// The other node does not know the move or the last round: it ended the move, or was restarted.
+    /// The other node does not know the move or the last replication cycle: it ended the move, or was restarted.
     #[error("the other node does not know this move any more: start the move again")]
     Unknown,
-    /// Containers use the volume. The text names them.
+    /// Containers are using the volume. The string names them.
     #[error("volume is in use by {0}")]
     InUse(String),
-    /// The other node does not answer. The caller may try again.
+    /// The other node does not respond. The caller may retry.
     #[error("{0}")]
     Unreachable(String),
-    /// This node or the other one refuses the step for the reason in the text.
+    /// This node or the other one refuses the step, for the given reason.
     #[error("{0}")]
     Refused(String),
-    /// The writers were thawed before a round had captured their last changes. The former copy stays.
+    /// The writers were thawed before a replication cycle had captured their last changes. The previous copy is kept.
     #[error(
         "the last changes took more than the pause of {0:?}; raise the label {MAX_PAUSE}, or use a file system with reflinks"
     )]
@@ -37,13 +37,13 @@ pub enum VolumeError {
         path: PathBuf,
         source: io::Error,
     },
-    /// An archive could not be unpacked. The directory `path` has some of its files.
+    /// Unpacking an archive failed. The directory `path` contains some of its files.
     #[error("{}", with_cause(source))]
     Unpack { path: PathBuf, source: ImageError },
     /// The driver failed to list, create or remove a volume.
     #[error("{}", with_cause(.0))]
     Driver(#[from] DriverError),
-    /// A stream between two nodes, threads or processes broke off or was malformed.
+    /// A stream between two nodes, threads or processes was interrupted or malformed.
     #[error(transparent)]
     Stream(io::Error),
 }

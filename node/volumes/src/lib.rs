@@ -1,11 +1,12 @@
-//! Named volumes between nodes. [`shoal_control::volumes`] decides which one is the data; this package acts on disks.
+//! Moves and replicates named volumes between nodes. [`shoal_control::volumes`] decides which volume holds the current
+//! data; this package does the disk I/O.
 //!
 //! | module | subject |
 //! | --- | --- |
 //! | [`moves`] | moves a volume to another node, backs it up and restores it |
-//! | [`standby`] | keeps copies on a second node, promotes them, and stops a primary that is cut off |
+//! | [`standby`] | keeps copies on a second node, promotes them, and fences a primary that is cut off |
 //! | `delta` | finds what has changed in a volume |
-//! | `marker` | the identity of a volume and the state of a copy, on the disk |
+//! | `marker` | the on-disk identity of a volume and state of a copy |
 //! | `space` | keeps copies from filling a disk |
 
 use std::fs::{self, File};
@@ -44,7 +45,7 @@ fn block_in_place<T>(write: impl FnOnce() -> T) -> T {
     }
 }
 
-/// Waits until the file system of a volume has all its writes on the disk.
+/// Waits until all writes to the file system of a volume are on disk.
 fn sync_file_system(data: &Path) -> io::Result<()> {
     let directory = File::open(data).context("open", data)?;
     rustix::fs::syncfs(directory).context("sync the file system of", data)

@@ -1,4 +1,4 @@
-//! The marker of a volume: a file beside its `_data` directory, which no container sees.
+//! The marker of a volume: a file next to its `_data` directory, which no container sees.
 //!
 //! Both drivers remove the directory above `_data` with the volume, so a new volume of the same name has no marker.
 
@@ -21,23 +21,24 @@ const FILE: &str = "shoal-identity.json";
 /// Label of the hidden volume that holds a copy. Its value is the name of the original.
 pub(crate) const LABEL_COPY: &str = "shoal.standby-copy";
 
-/// What the files of a volume are. The default says nothing about them.
+/// Describes the files of a volume. The default says nothing about them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Marker {
     /// The identity of an ordinary volume.
     pub(crate) identity: Option<Identity>,
-    /// For a standby copy, what its files and its journal add up to.
+    /// For a standby copy, the state of its files once its journal is applied.
     pub(crate) copy: Option<StandbyCopy>,
-    /// Number of the generation's last round. A volume with a lower one than its copy was put back in time.
+    /// Number of the generation's last replication cycle. A volume with a lower number than its copy was rolled back.
     pub(crate) sequence: u64,
     /// During a promotion: the inode of the copy's directory, and the volume's identity once that is its `_data`.
     pub(crate) promoting: Option<(u64, Identity)>,
-    /// While the files are set aside: the inode of their directory. The marker is void once `_data` is another one.
+    /// While the files are being set aside: the inode of their directory. The marker is invalid once `_data` has a
+    /// different inode.
     pub(crate) leaving: Option<u64>,
     /// For a standby copy, the time of its files while its journal is not applied.
     pub(crate) applied: Option<WallTime>,
-    /// For a standby copy, the node that received it. A machine is another node in each cluster.
+    /// For a standby copy, the node that received it. A machine has a different node ID in each cluster.
     pub(crate) keeper: Option<NodeId>,
     /// The time at which a promotion gave the volume its files.
     pub(crate) promoted: Option<WallTime>,
@@ -52,7 +53,8 @@ impl Marker {
     }
 }
 
-/// Returns the name of the hidden volume that holds the copy of a volume, whose own name may be of the greatest length.
+/// Returns the name of the hidden volume that holds a volume's copy. It is a hash, because the original name may
+/// already have the maximum length.
 pub fn copy_name(name: &str) -> String {
     format!("standby-{}", hex::encode(&Sha256::digest(name)[..16]))
 }
@@ -66,42 +68,48 @@ pub(crate) fn original_of(volume: &VolumeInfo) -> Option<&String> {
         .filter(|name| volume.name == copy_name(name))
 }
 
-/// Returns the directory that belongs to the volume with the files `data`. Plugins' volumes have none.
+/// Returns the directory that belongs to the volume whose files are in `data`. Volumes of plugins have none.
 pub(crate) fn home(data: &Path) -> io::Result<&Path> {
-    let home = data.parent().filter(|_| data.ends_with("_data"));
-    home.ok_or_else(|| {
-        io::Error::other(format!(
+    match data.parent() {
+        Some(home) if data.ends_with("_data") => Ok(home),
+        Some(_) | None => Err(io::Error::other(format!(
             "{} is not a volume of the local driver",
             data.display()
-        ))
-    })
+        ))),
+    }
 }
 
-/// Reads a marker. A corrupt one vouches for nothing, like a missing one. A failed disk is an error, or its volumes
-/// would count as removed.
+/// Reads a marker. A corrupt marker is treated as missing. A disk failure is an error, because otherwise the disk's
+/// volumes would count as removed.
 pub(crate) fn read(data: &Path) -> io::Result<Marker> {
-    match home(data).map_or(Ok(None), |home| read_json(&home.join(FILE))) {
-        Err(error) if is_corrupt(&error) && !is_disk_failure(&error) => Ok(Marker::default()),
-        Ok(Some(Marker {
-            leaving: Some(inode),
-            ..
-        })) if fs::metadata(data)?.ino() != inode => Ok(Marker::default()),
-        marker => marker
-            .map(Option::unwrap_or_default)
-            .context("read the marker of", data),
+    let Ok(home) = home(data) else {
+        return Ok(Marker::default());
+    };
+    let marker: Marker = match read_json(&home.join(FILE)) {
+        Err(error) if is_corrupt(&error) && !is_disk_failure(&error) => Marker::default(),
+        result => result
+            .context("read the marker of", data)?
+            .unwrap_or_default(),
+    };
+
+    if let Some(inode) = marker.leaving
+        && fs::metadata(data)?.ino() != inode
+    {
+        return Ok(Marker::default());
     }
+    Ok(marker)
 }
 
 pub(crate) fn write(data: &Path, marker: Marker) -> io::Result<()> {
     write_json_durably(&home(data)?.join(FILE), &marker).context("write the marker of", data)
 }
 
-/// Replaces a marker, as each round does. That works on a full disk, when a current copy matters most.
+/// Replaces a marker, as each replication cycle does. This works on a full disk, when a current copy matters most.
 pub(crate) fn replace(data: &Path, marker: Marker) -> io::Result<()> {
     swap_json_durably(&home(data)?.join(FILE), &marker).context("write the marker of", data)
 }
 
-/// Removes a marker durably. This has to come before the files are removed, and works on a full disk.
+/// Removes a marker durably. Call this before removing the files. It works on a full disk.
 pub(crate) fn remove(data: &Path) -> io::Result<()> {
     let Ok(home) = home(data) else { return Ok(()) };
     match fs::remove_file(home.join(FILE)) {

@@ -1,4 +1,4 @@
-//! Keeps copies from filling a disk that tasks use too.
+//! Keeps copies from filling a disk that tasks also use.
 
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use crate::error::{Context, VolumeError};
 const RESERVE_MIN: u64 = 256 << 20;
 const RESERVE_MAX: u64 = 2 << 30;
 
-/// Inodes that stay free. More than the entries that fit between two checks.
+/// Number of inodes that stay free. It exceeds the number of entries that can be created between two checks.
 const RESERVE_INODES: u64 = 4096;
 
 /// Bytes between two checks of a stream.
@@ -26,7 +26,8 @@ fn free_and_reserve(space: &StatVfs) -> (u64, u64) {
     )
 }
 
-/// Returns true if less than twice the reserve is free below `path`, so that rounds and tasks may soon lack room.
+/// Returns true if less than twice the reserve is free below `path`, so that replication and tasks may soon run out of
+/// disk space.
 pub(crate) fn is_short(path: &Path) -> bool {
     rustix::fs::statvfs(path).is_ok_and(|space| {
         let (free, reserve) = free_and_reserve(&space);
@@ -34,11 +35,11 @@ pub(crate) fn is_short(path: &Path) -> bool {
     })
 }
 
-/// Fails unless the reserve stays free if `bytes` are written below `path`.
+/// Fails if writing `bytes` below `path` would cut into the reserve.
 pub(crate) fn check(path: &Path, bytes: u64) -> io::Result<()> {
     let space = rustix::fs::statvfs(path).context("find the free space of", path)?;
     let (free, reserve) = free_and_reserve(&space);
-    let lack = if free < reserve.saturating_add(bytes) {
+    let reason = if free < reserve.saturating_add(bytes) {
         let [free, bytes, reserve] = [free, bytes, reserve].map(human_size);
         format!("{free} are free, {bytes} are needed, and {reserve} are left to tasks")
     } else if space.f_files > 0 && space.f_favail < RESERVE_INODES {
@@ -46,14 +47,15 @@ pub(crate) fn check(path: &Path, bytes: u64) -> io::Result<()> {
     } else {
         return Ok(());
     };
+
     let volumes = path.ancestors().nth(2).unwrap_or(path).display();
     Err(io::Error::new(
         io::ErrorKind::StorageFull,
-        format!("no room in {volumes}: {lack}; make room there"),
+        format!("no room in {volumes}: {reason}; make room there"),
     ))
 }
 
-/// Returns true if an operation has failed for lack of space on this node.
+/// Returns true if an operation failed for lack of disk space on this node.
 pub(crate) fn is_the_cause(error: &VolumeError) -> bool {
     match error {
         VolumeError::Io { source, .. } | VolumeError::Stream(source) => {
@@ -85,7 +87,7 @@ impl Shortage {
         }
     }
 
-    /// Returns true until enough space was freed that another attempt is worth it.
+    /// Returns true until enough space has been freed to make another attempt worthwhile.
     pub(crate) fn lasts(&self) -> bool {
         free_bytes(&self.directory) < self.free.saturating_add(RESERVE_MIN)
     }
@@ -95,7 +97,7 @@ fn free_bytes(path: &Path) -> u64 {
     rustix::fs::statvfs(path).map_or(0, |space| free_and_reserve(&space).0)
 }
 
-/// A stream whose bytes end up on the disk of a volume. It fails once they would take from the reserve.
+/// A stream whose bytes end up on the disk of a volume. It fails once they would cut into the reserve.
 pub(crate) struct Guarded<'a, T> {
     stream: T,
     volume: &'a Path,

@@ -1,17 +1,18 @@
 //! Keeps standby copies of volumes, and promotes them. [`shoal_control::volumes::plan`] decides what is due.
 //!
-//! A copy is a hidden volume of the standby node, which asks the primary for a round of changes after each interval.
+//! A copy is a hidden volume on the standby node, which asks the primary for the latest changes after each interval.
+//! One such update is a *replication cycle*, called `round` in identifiers, in stored data and on the wire.
 //!
 //! | module | subject |
 //! | --- | --- |
 //! | `worker`, `inventory` | runs the steps of the plan, and reports what the node has |
-//! | `sender`, `freezer` | a round at the primary |
-//! | `receiver`, `journal` | a round at the standby |
-//! | `frames` | a round between the two |
-//! | `replication` | when the standby fetches, applies and verifies rounds |
+//! | `sender`, `freezer` | the primary's side of a cycle |
+//! | `receiver`, `journal` | the standby's side of a cycle |
+//! | `frames` | the wire format of a cycle |
+//! | `replication` | when the standby fetches, applies and verifies cycles |
 //! | `promotion` | turns copies into volumes, and sets volumes aside |
 //! | `mounts` | admits tasks to volumes and copies |
-//! | `fence`, `watchdog` | stops the writers of a primary whose lease has run out |
+//! | `fence`, `watchdog` | stops the writers of a primary whose lease has expired |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -48,14 +49,14 @@ mod tests;
 pub mod watchdog;
 mod worker;
 
-/// The standby copies of a node, and its part as a primary. As [`Volumes`], it also removes a copy by its name.
+/// The standby copies of a node, and its role as a primary. As [`Volumes`], it can also remove a copy by name.
 pub struct Standby {
     moves: Arc<Moves>,
-    /// By volume, what its standby has.
+    /// What the standby of each volume has.
     sent: Mutex<BTreeMap<String, (Identity, sender::SharedHistory)>>,
     change_logs: ChangeLogs,
     host_mappings: HostMappings,
-    /// The groups that this node copies.
+    /// The groups of volumes that this node replicates.
     replications: Mutex<Vec<replication::Trigger>>,
     findings: Mutex<Findings>,
     fence: fence::Fencing,
@@ -65,24 +66,24 @@ pub struct Standby {
     freeze: tokio::sync::Mutex<()>,
 }
 
-/// What a node reports of volumes beside the state of its disk, by their names.
+/// What a node reports about volumes apart from the state of its disk, keyed by volume name.
 #[derive(Default)]
 struct Findings {
     /// The reason why the last step failed.
     errors: BTreeMap<String, String>,
-    /// The copies whose rounds wait only for the end of a reader.
+    /// The copies whose committed cycles are only waiting for a reader to finish.
     held_by_reader: BTreeSet<String>,
     /// The reason why this node could not start a service of the volume.
     obstacles: BTreeMap<String, String>,
-    /// The copies that did not fit on the disk. They stay here after another node has become their standby.
+    /// The copies that did not fit on the disk. They stay listed after another node has become their standby.
     oversized: BTreeMap<String, Shortage>,
-    /// The terms that the watchdog has.
+    /// The lease terms that the watchdog has received.
     fences: BTreeMap<String, Fence>,
     recalls: BTreeMap<String, Recall>,
 }
 
 impl Standby {
-    /// Thaws the containers that an earlier daemon has left frozen. Nothing else happens before [`Standby::watch`].
+    /// Thaws the containers that a previous daemon left frozen. Nothing else happens before [`Standby::watch`].
     pub fn open(moves: Arc<Moves>) -> Arc<Self> {
         freezer::thaw_listed(&moves.directory);
         Arc::new(Self {
@@ -116,12 +117,12 @@ impl Standby {
         }
     }
 
-    /// Waits for the end of a freeze in progress, during which no program can be started in a container.
+    /// Waits for the end of a freeze in progress, during which no process can be started in a container.
     pub async fn wait_for_thaw(&self) {
         drop(self.freeze.lock().await);
     }
 
-    /// Estimates for how long the large files of a volume would keep its writers frozen in each round.
+    /// Estimates how long the large files of a volume would keep its writers frozen in each replication cycle.
     pub async fn estimate_pause(&self, name: &str) -> Result<PauseEstimate, VolumeError> {
         let data = self.moves.find(name).await?.path;
         blocking(move || match Shadows::new(marker::home(&data)?) {

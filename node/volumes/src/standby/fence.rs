@@ -1,4 +1,4 @@
-//! Keeps the [`watchdog`] supplied with this node's leases and writers, and starts no writer that it does not know.
+//! Sends this node's leases and writers to the [`watchdog`], and lets no writer start that the watchdog does not know.
 //! [`shoal_control::volumes::fence`] decides on the leases.
 
 use std::collections::BTreeSet;
@@ -26,28 +26,28 @@ use super::watchdog::{self, Order};
 use crate::error::{Context, VolumeError};
 use crate::moves::ADMIT_TIMEOUT;
 
-/// The watchdog's socket, beside the records of moves.
+/// The watchdog's socket, next to the records of moves.
 const SOCKET: &str = "watchdog.sock";
 
-/// Longest time between two orders, by which the daemon also notices that the watchdog has died.
+/// Maximum time between two orders. Sending one is also how the daemon notices that the watchdog has died.
 const ORDER_INTERVAL: Duration = Duration::from_secs(1);
 
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Interval at which writers are listed. It finds the containers that users start outside of services.
+/// Interval at which writers are listed, to find the containers that users start outside of services.
 const LIST_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The daemon's side of the watchdog.
 #[derive(Default)]
 pub(super) struct Fencing {
     leases: watch::Sender<VolumeLeases>,
-    /// The latest list of writers, with the time at which it was begun.
+    /// The latest list of writers, with the time at which the listing started.
     writers: Mutex<Option<(Instant, Vec<VolumeWriter>)>>,
     /// `None` while no volume has a deadline.
     watchdog: tokio::sync::Mutex<Option<UnixStream>>,
 }
 
-fn has_own(leases: &VolumeLeases) -> bool {
+fn has_own_lease(leases: &VolumeLeases) -> bool {
     leases
         .volumes
         .values()
@@ -59,29 +59,32 @@ impl Standby {
     pub fn set_leases(&self, leases: VolumeLeases) {
         let now = watchdog::now();
         let before = self.fence.leases.send_replace(leases.clone());
-        let mut volumes = before.volumes.keys();
-        if volumes
-            .any(|volume| !before.allows_start(volume, now) && leases.allows_start(volume, now))
-        {
-            self.moves.refresh(); // a task may wait for it
+
+        let is_newly_allowed = before
+            .volumes
+            .keys()
+            .any(|volume| !before.allows_start(volume, now) && leases.allows_start(volume, now));
+        if is_newly_allowed {
+            self.moves.refresh(); // a task may be waiting for it
         }
     }
 
-    /// Has to succeed before the container of a task is started, which may be long after its creation.
+    /// Must succeed before the container of a task is started, which may be long after its creation.
     pub async fn admit_start(&self, task: TaskId) -> Result<(), VolumeError> {
         let mut leases = self.fence.leases.subscribe();
-        if !has_own(&leases.borrow()) {
+        if !has_own_lease(&leases.borrow()) {
             return Ok(());
         }
+
         let mut writers = self.list_writers().await?.into_iter();
         let Some(writer) = writers.find(|writer| writer.task == Some(task)) else {
             return Ok(());
         };
-        if !writer
+        let needs_lease = writer
             .volumes
             .iter()
-            .any(|volume| leases.borrow().volumes.contains_key(volume))
-        {
+            .any(|volume| leases.borrow().volumes.contains_key(volume));
+        if !needs_lease {
             return Ok(());
         }
 
@@ -90,6 +93,7 @@ impl Standby {
         {
             let _ = tokio::time::timeout_at(deadline, leases.changed()).await;
         }
+
         self.instruct_watchdog().await?;
         self.check_leases(&writer.volumes)
     }
@@ -108,7 +112,7 @@ impl Standby {
         }
     }
 
-    /// Runs for as long as the node is a member. An engine that is slow to list its containers delays no renewal.
+    /// Runs for as long as the node is a member. An engine that is slow to list its containers does not delay renewals.
     pub(super) async fn keep_leases(&self) {
         tokio::join!(self.forward_leases(), self.follow_writers());
     }
@@ -121,7 +125,10 @@ impl Standby {
             if let Err(error) = &result
                 && !has_failed
             {
-                tracing::error!(%error, "no copy of this node's volumes is promoted without an operator; retrying");
+                tracing::error!(
+                    %error,
+                    "no copy of this node's volumes is promoted without an operator; retrying"
+                );
                 self.findings.lock().fences.clear();
                 self.moves.refresh();
             }
@@ -137,34 +144,38 @@ impl Standby {
 
     async fn follow_writers(&self) {
         let mut leases = self.fence.leases.subscribe();
-        while leases.wait_for(has_own).await.is_ok() {
+        while leases.wait_for(has_own_lease).await.is_ok() {
             match self.list_writers().await {
                 Ok(_) => self.fence.leases.send_modify(|_| ()),
                 Err(error) => tracing::debug!(%error, "failed to list the writers of volumes"),
             }
 
-            // Without a lease, tasks start unlisted.
-            let has_ended = timeout(LIST_INTERVAL, leases.wait_for(|leases| !has_own(leases)))
-                .await
-                .is_ok();
+            // While no lease is held, tasks start without being listed, so the list would go stale.
+            let has_ended = timeout(
+                LIST_INTERVAL,
+                leases.wait_for(|leases| !has_own_lease(leases)),
+            )
+            .await
+            .is_ok();
             if has_ended {
                 *self.fence.writers.lock() = None;
             }
         }
     }
 
-    /// Returns the containers that can write to any volume, and notes them for the next order.
+    /// Returns the containers that can write to any volume, and records them for the next order.
     pub async fn list_writers(&self) -> Result<Vec<VolumeWriter>, VolumeError> {
-        let began = Instant::now();
+        let started = Instant::now();
         let writers = self.moves.volumes.volume_writers().await?;
+
         let mut latest = self.fence.writers.lock();
-        if latest.as_ref().is_none_or(|(at, _)| *at <= began) {
-            *latest = Some((began, writers.clone()));
+        if latest.as_ref().is_none_or(|(at, _)| *at <= started) {
+            *latest = Some((started, writers.clone()));
         }
         Ok(writers)
     }
 
-    /// Sends an order, to a new watchdog if one is needed and none runs.
+    /// Sends an order to the watchdog. Starts a new watchdog if one is needed and none is running.
     async fn instruct_watchdog(&self) -> Result<(), VolumeError> {
         let mut watchdog = self.fence.watchdog.lock().await;
         let order = Order {
@@ -180,7 +191,7 @@ impl Standby {
         let directory = &self.moves.directory;
         let mut sent = send(watchdog.take(), directory, &order).await;
         if sent.is_err() {
-            // It may have ended just now.
+            // The watchdog may have just exited.
             sent = send(None, directory, &order).await;
         }
         *watchdog = sent.context("reach the watchdog at", &directory.join(SOCKET))?;
@@ -189,7 +200,7 @@ impl Standby {
         Ok(())
     }
 
-    /// Tells the managers which terms the watchdog has.
+    /// Reports to the managers which lease terms the watchdog has received.
     fn report_fences(&self, order: &Order) {
         let Order { leases, writers } = order;
         let fences = &mut self.findings.lock().fences;
@@ -214,7 +225,7 @@ impl Standby {
     }
 }
 
-/// Returns the connection if the watchdog has a deadline after the order.
+/// Sends an order. Returns the connection if the watchdog has a deadline afterwards.
 async fn send(
     connection: Option<UnixStream>,
     directory: &Path,
@@ -229,12 +240,12 @@ async fn send(
     };
 
     let line = serde_json::to_string(order)? + "\n";
-    timeout(ANSWER_TIMEOUT, connection.write_all(line.as_bytes())).await??;
-    let is_armed = timeout(ANSWER_TIMEOUT, connection.read_u8()).await?? != 0;
+    timeout(RESPONSE_TIMEOUT, connection.write_all(line.as_bytes())).await??;
+    let is_armed = timeout(RESPONSE_TIMEOUT, connection.read_u8()).await?? != 0;
     Ok(is_armed.then_some(connection))
 }
 
-/// Connects to the watchdog. If none runs, it starts one only for an order that needs it.
+/// Connects to the watchdog. If none is running, starts one, but only if the order needs it.
 async fn connect(directory: &Path, order: &Order) -> io::Result<Option<UnixStream>> {
     // The path of the data directory may be too long for a socket.
     let opened = File::open(directory)?;
@@ -244,13 +255,15 @@ async fn connect(directory: &Path, order: &Order) -> io::Result<Option<UnixStrea
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         connected => return connected.map(Some),
     }
-    if !has_own(&order.leases) {
+    if !has_own_lease(&order.leases) {
         return Ok(None);
     }
 
     let listener = UnixListener::bind(&socket)?;
     fs::set_permissions(&socket, fs::Permissions::from_mode(0o600))?;
-    // The directory is an argument so that `ps` shows whose watchdog it is.
+
+    tracing::debug!("starting the watchdog for volume leases");
+    // The directory is an argument so that `ps` shows which daemon the watchdog belongs to.
     Command::new("/proc/self/exe")
         .arg0("shoald")
         .arg(watchdog::SUBCOMMAND)

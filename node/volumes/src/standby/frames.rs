@@ -1,14 +1,16 @@
-//! The format of a round between two nodes.
+//! The wire format of a replication cycle between two nodes.
 //!
-//! A frame is a byte for its kind, a length in four bytes, little-endian, and a payload: a [`Message`] as JSON, or a
-//! part of a segment. A segment is a Zstandard stream with a checksum, between [`Message::Begin`] and [`Message::End`].
+//! A frame consists of one byte for its kind, a four-byte little-endian length, and a payload: a [`Message`] as JSON,
+//! or a part of a segment. A segment is a Zstandard stream with a checksum, between [`Message::Begin`] and
+//! [`Message::End`].
 //!
 //! ```text
 //! request:   Request, then a segment with a snapshot for each volume, if the primary asked for them
 //! response:  Size after snapshots, segments with archives of changes, then Commit or Failed
 //! ```
 //!
-//! From [`Level::CHECKED_STANDBY`] on, a response also has a Checkpoint after each live pass, and a Sample of each volume.
+//! From [`Level::CHECKED_STANDBY`] on, a response also has a Checkpoint after each live pass, and a Sample of each
+//! volume.
 
 use std::io::{self, BufWriter, Read, Write};
 use std::time::Duration;
@@ -26,27 +28,27 @@ const MESSAGE: u8 = 0;
 const DATA: u8 = 1;
 const KEEPALIVE: u8 = 2;
 
-/// Upper bound on a payload in bytes.
+/// Maximum size of a payload in bytes.
 const PAYLOAD_BYTES_MAX: usize = 256 << 10;
 
-/// Upper bound on the frames that wait to be sent.
+/// Maximum number of frames that are queued for sending.
 const FRAMES_MAX: usize = 8;
 
-/// Longest silence of a sender, which may read unchanged files for a long time.
+/// Maximum idle time of a sender, which may spend a long time reading unchanged files.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Time after which a sender gives up on a receiver that takes nothing.
+/// Time after which a sender gives up on a receiver that does not read.
 const SEND_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Time that a sender may make up for after it was slower than its rate.
+/// How much time a sender may catch up on after it was slower than its rate.
 const BURST: Duration = Duration::from_millis(20);
 
-/// The fastest of the ordinary levels: the primary's processor belongs to its tasks.
+/// The fastest of the regular levels, to leave the primary's CPU to its tasks.
 const COMPRESSION_LEVEL: i32 = 1;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Message {
-    /// Asks for a round. Other messages name a volume by its position here.
+    /// Requests a replication cycle. Other messages identify a volume by its index in `volumes`.
     Request {
         volumes: Vec<Wanted>,
         has_snapshots: bool,
@@ -54,21 +56,21 @@ pub(super) enum Message {
         #[serde(default)]
         level: Level,
     },
-    /// The disk space of all volumes.
+    /// The disk usage of all volumes.
     Size {
         bytes: u64,
     },
     Begin {
         volume: usize,
     },
-    /// Ends a segment that has this many bytes without compression.
+    /// Ends a segment whose uncompressed size is this many bytes.
     End {
         bytes: u64,
     },
-    /// If the round fails, the standby may keep the segments so far and ask for the changes since this `round`.
+    /// If the cycle fails, the standby may keep the segments so far and ask for the changes since this `round`.
     Checkpoint {
         round: u64,
-        /// The length of all files. Segments beyond that are not worth keeping.
+        /// The total length of all files. Segments beyond that are not worth keeping.
         bytes: u64,
     },
     /// Begins a segment with a [`crate::delta::Sample`] as JSON.
@@ -86,23 +88,23 @@ pub(super) enum Message {
 pub(super) struct Wanted {
     pub(super) name: String,
     pub(super) identity: Identity,
-    /// The round or the checkpoint that the standby has, if any.
+    /// The cycle or the checkpoint that the standby has, if any.
     pub(super) round: Option<u64>,
-    /// The number of its copy's round; 0 if it is of an earlier generation.
+    /// The sequence number of its copy's cycle; 0 if the copy is of an earlier generation.
     pub(super) sequence: u64,
 }
 
-/// The end of a round: its segments add up to the volumes at one moment.
+/// The end of a replication cycle: together, its segments reproduce the volumes at one point in time.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Commit {
     pub(super) sequence: u64,
     pub(super) round: u64,
-    /// Time from the request to that moment, so that the standby needs no other clock than its own.
+    /// Time from the request to that point, so that the standby needs no clock but its own.
     pub(super) taken_after: Duration,
     pub(super) pause: Duration,
 }
 
-/// Runs `write` on a blocking thread, and returns its frames at no more than `rate` bytes a second.
+/// Runs `write` on a blocking thread, and returns its frames at no more than `rate` bytes per second.
 pub(super) fn stream(
     rate: u64,
     write: impl FnOnce(&FrameWriter) -> io::Result<()> + Send + 'static,
@@ -114,29 +116,38 @@ pub(super) fn stream(
     };
     tokio::task::spawn_blocking(move || {
         if let Err(error) = write(&out) {
-            let _ = out.message(&Message::Failed {
+            let failed = Message::Failed {
                 reason: error.to_string(),
-            }); // the receiver may be gone
+            };
+            let _ = out.message(&failed); // the receiver may be gone
         }
     });
 
+    throttle(receiver, rate)
+}
+
+/// Returns the frames at no more than `rate` bytes per second, and adds keep-alives while none arrive.
+fn throttle(frames: mpsc::Receiver<Bytes>, rate: u64) -> TarStream {
     // `due` is the time at which the frames so far would have been sent at exactly `rate`.
-    let next = move |(mut receiver, due): (mpsc::Receiver<Bytes>, Instant)| async move {
-        if due > Instant::now() + BURST {
-            sleep_until(due - BURST).await;
-        }
+    stream::unfold(
+        (frames, Instant::now()),
+        move |(mut frames, due)| async move {
+            if due > Instant::now() + BURST {
+                sleep_until(due - BURST).await;
+            }
 
-        let frame = match timeout(KEEPALIVE_INTERVAL, receiver.recv()).await {
-            Ok(Some(frame)) => frame,
-            Ok(None) => return None,
-            Err(_) => frame(KEEPALIVE, &[]),
-        };
+            let frame = match timeout(KEEPALIVE_INTERVAL, frames.recv()).await {
+                Ok(Some(frame)) => frame,
+                Ok(None) => return None,
+                Err(_) => frame(KEEPALIVE, &[]),
+            };
 
-        let cost = Duration::from_secs_f64(frame.len() as f64 / rate as f64);
-        let due = due.max(Instant::now()) + cost;
-        Some((Ok(frame), (receiver, due)))
-    };
-    stream::unfold((receiver, Instant::now()), next).boxed()
+            let cost = Duration::from_secs_f64(frame.len() as f64 / rate as f64);
+            let due = due.max(Instant::now()) + cost;
+            Some((Ok(frame), (frames, due)))
+        },
+    )
+    .boxed()
 }
 
 fn frame(kind: u8, payload: &[u8]) -> Bytes {
@@ -145,7 +156,7 @@ fn frame(kind: u8, payload: &[u8]) -> Bytes {
         .into()
 }
 
-/// The sending end. As a [`Write`], it takes the compressed bytes of a segment.
+/// The sending end. As a [`Write`], it accepts the compressed bytes of a segment.
 pub(super) struct FrameWriter {
     sender: mpsc::Sender<Bytes>,
     runtime: tokio::runtime::Handle,
@@ -156,7 +167,7 @@ impl FrameWriter {
         self.send(frame(MESSAGE, &serde_json::to_vec(message)?))
     }
 
-    /// Sends the output of `write` as a segment that this message begins.
+    /// Sends the output of `write` as a segment that starts with the message `begin`.
     pub(super) fn segment<T>(
         &self,
         begin: &Message,
@@ -234,7 +245,7 @@ impl<R: Read> FrameReader<R> {
         }
     }
 
-    /// Passes the compressed bytes of a segment that has begun to `read`. Returns its result, and the segment's size.
+    /// Passes the compressed bytes of the current segment to `read`. Returns its result, and the segment's size.
     pub(super) fn segment<T>(
         &mut self,
         read: impl FnOnce(&mut dyn Read) -> io::Result<T>,
@@ -286,7 +297,7 @@ impl<R: Read> FrameReader<R> {
     }
 }
 
-/// The bytes of a segment with and without compression.
+/// The compressed and uncompressed size of a segment, in bytes.
 pub(super) struct SegmentSize {
     pub(super) compressed: u64,
     pub(super) plain: u64,

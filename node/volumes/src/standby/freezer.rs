@@ -20,23 +20,22 @@ use crate::error::Context;
 /// The daemon's subcommand for the helper. Its arguments are the limit in milliseconds, and the cgroups.
 pub const SUBCOMMAND: &str = "freeze";
 
-/// The file that lists the frozen cgroups, one on each line. A power failure thaws them, so it is not synced.
+/// The file that lists the frozen cgroups, one per line. It is not synced, as nothing stays frozen after a power loss.
 const FILE: &str = "frozen";
 
-/// The helper's exit code if the time was up before the daemon had finished.
+/// The helper's exit code if the time limit expired before the daemon had finished.
 const EXPIRED: u8 = 3;
 
-/// Runs the helper: freezes, writes a byte, and thaws when its input ends or the time is up.
+/// Runs the helper: freezes, writes a byte, and thaws when its input is closed or the time limit expires.
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let Some(limit) = arguments.next().and_then(|limit| limit.parse::<u32>().ok()) else {
         eprintln!("shoald: {SUBCOMMAND} is for the daemon's own use");
         return ExitCode::from(2);
     };
     let groups: Vec<String> = arguments.collect();
-    let held = hold(
-        &groups,
-        Instant::now() + Duration::from_millis(limit.into()),
-    );
+
+    let deadline = Instant::now() + Duration::from_millis(limit.into());
+    let held = hold(&groups, deadline);
     match thaw(groups.iter().map(String::as_str)).and(held) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if error.kind() == io::ErrorKind::TimedOut => ExitCode::from(EXPIRED),
@@ -53,7 +52,7 @@ fn hold(groups: &[String], deadline: Instant) -> io::Result<()> {
         signal_hook::flag::register(signal, Arc::default())?;
     }
 
-    // The input ends when the daemon has finished, or has died.
+    // The input is closed when the daemon has finished, or has died.
     let (sender, released) = std::sync::mpsc::channel();
     std::thread::Builder::new()
         .spawn(move || sender.send(io::stdin().read_to_end(&mut Vec::new())))?;
@@ -69,17 +68,20 @@ fn hold(groups: &[String], deadline: Instant) -> io::Result<()> {
     }
 }
 
-/// Thaws all groups, also after a failure. Returns the first error.
+/// Thaws all groups, even after a failure. Returns the first error.
 fn thaw<'a>(groups: impl Iterator<Item = &'a str>) -> io::Result<()> {
-    groups
-        .map(cgroup::thaw)
-        .reduce(Result::and)
-        .unwrap_or(Ok(()))
+    let mut result = Ok(());
+    for group in groups {
+        let thawed = cgroup::thaw(group);
+        result = result.and(thawed);
+    }
+    result
 }
 
-/// Thaws the containers that the list in `directory` names.
+/// Thaws the containers that are listed in the file in `directory`.
 pub(super) fn thaw_listed(directory: &Path) {
     if let Ok(groups) = fs::read_to_string(directory.join(FILE)) {
+        tracing::debug!("thawing the containers that a previous daemon left frozen");
         thaw_and_forget(groups.lines(), directory);
     }
 }
@@ -89,7 +91,7 @@ fn thaw_and_forget<'a>(groups: impl Iterator<Item = &'a str>, directory: &Path) 
         tracing::error!(%error, "failed to thaw containers after a standby copy; use 'docker unpause'");
         return;
     }
-    let _ = fs::remove_file(directory.join(FILE)); // a full disk has none
+    let _ = fs::remove_file(directory.join(FILE)); // the file is missing if the disk was full
 }
 
 /// Frozen containers. They are thawed when this is dropped.
@@ -117,8 +119,8 @@ impl Frozen {
             return Ok(frozen);
         }
 
-        // The list comes first, so that the next daemon can thaw whatever was frozen. On a full disk a current copy
-        // matters more than that last safeguard.
+        // Write the list first, so that the next daemon can thaw whatever was frozen. On a full disk, a current copy
+        // matters more than this last safeguard.
         match fs::write(directory.join(FILE), frozen.groups.join("\n")) {
             Err(error) if error.kind() == io::ErrorKind::StorageFull => {}
             listed => listed.context("list the frozen containers in", directory)?,
@@ -132,28 +134,33 @@ impl Frozen {
             return Ok(frozen);
         }
 
-        // It has ended instead, and its exit code tells why.
+        // The helper has exited instead, and its exit code gives the reason.
         frozen.end()?;
         Err(io::ErrorKind::BrokenPipe.into())
     }
 
-    /// Returns true if any container waits for the thaw.
+    /// Returns true if any container is frozen.
     pub(super) fn has_writers(&self) -> bool {
         self.helper.is_some()
     }
 
-    /// Thaws the containers. Fails with [`io::ErrorKind::TimedOut`] if the helper had done that already.
+    /// Thaws the containers. Fails with [`io::ErrorKind::TimedOut`] if the helper had already done that.
     pub(super) fn end(mut self) -> io::Result<()> {
+        let Some(helper) = &mut self.helper else {
+            return Ok(());
+        };
+
         // `wait` closes the helper's input first.
-        match self.helper.as_mut().map(Child::wait).transpose()? {
-            Some(status) if status.code() == Some(EXPIRED.into()) => {
-                Err(io::ErrorKind::TimedOut.into())
-            }
-            Some(status) if !status.success() => Err(io::Error::other(format!(
-                "failed to freeze the writers ({status}); see the log of their node"
-            ))),
-            Some(_) | None => Ok(()),
+        let status = helper.wait()?;
+        if status.code() == Some(EXPIRED.into()) {
+            return Err(io::ErrorKind::TimedOut.into());
         }
+        if !status.success() {
+            return Err(io::Error::other(format!(
+                "failed to freeze the writers ({status}); see the log of their node"
+            )));
+        }
+        Ok(())
     }
 }
 

@@ -1,4 +1,4 @@
-//! Reads what the node's disk has of volumes and copies, and puts its reports together.
+//! Reads which volumes and copies are on the node's disk, and assembles the node's reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -19,10 +19,10 @@ use crate::error::VolumeError;
 use crate::marker::{self, original_of};
 use crate::{blocking, space};
 
-/// Upper bound on the volumes whose identity or copy a node reports.
+/// Maximum number of volumes whose identity or copy a node reports.
 const REPORTS_MAX: usize = STANDBY_VOLUMES_MAX * 3 / 2;
 
-/// Upper bound on a reason in a [`VolumeCheck`], in bytes.
+/// Maximum length of a reason in a [`VolumeCheck`], in bytes.
 const REASON_BYTES_MAX: usize = 240;
 
 /// The parts of a node's status that are about standby copies.
@@ -35,26 +35,23 @@ pub struct Reported {
 }
 
 impl Standby {
-    /// Lists the whole copies of this node, each under the name with which it is mounted.
+    /// Lists the complete copies on this node, each under the name by which it is mounted.
     pub async fn copies(&self, sizes: bool) -> Result<Vec<(VolumeInfo, StandbyCopy)>, VolumeError> {
         let volumes = self.moves.volumes.volumes(false).await?;
         let reader = self.reader();
-        let describe = move |mut volume: VolumeInfo| {
-            let original = original_of(&volume)?;
-            let copy = reader.usable_copy(original, &volume.path).ok()??;
-            volume.name = format!("{original}{COPY_SUFFIX}");
-            if sizes {
-                volume = volume.clone().measured().unwrap_or(volume);
-            }
-            Some((volume, copy))
-        };
-        blocking(move || Ok(volumes.into_iter().filter_map(describe).collect())).await
+        blocking(move || {
+            let copies = volumes
+                .into_iter()
+                .filter_map(|volume| reader.describe_copy(volume, sizes));
+            Ok(copies.collect())
+        })
+        .await
     }
 
-    /// Completes the commits and promotions that were interrupted, and returns what the disk has then.
+    /// Completes any interrupted commits and promotions, and then returns what is on the disk.
     pub(super) async fn inventory(&self) -> Result<Inventory, VolumeError> {
         let _markers = self.markers.lock().await;
-        // A move may begin or end meanwhile.
+        // A move may start or end during the listing, so check for hidden volumes both before and after.
         let mut hidden = self.moves.hidden();
         let volumes = self.moves.volumes.volumes(false).await?;
         let reader = self.reader();
@@ -78,7 +75,7 @@ struct Reader {
     held_by_reader: BTreeSet<String>,
 }
 
-/// The directories of a volume and of the copy of that name.
+/// The directories of a volume and of the copy with the same name.
 #[derive(Default)]
 struct Directories<'a> {
     volume: Option<&'a Path>,
@@ -86,7 +83,7 @@ struct Directories<'a> {
 }
 
 impl Reader {
-    /// Reads the state of each volume and copy. One that cannot be read does not hold up the others.
+    /// Reads the state of each volume and copy. One that is unreadable does not block the others.
     fn read_all(&self, all: &[VolumeInfo]) -> Inventory {
         let mut by_name: BTreeMap<&str, Directories<'_>> = BTreeMap::new();
         for volume in all {
@@ -134,6 +131,7 @@ impl Reader {
                 .volumes
                 .insert(name.to_owned(), marker::read(volume)?.identity);
         }
+
         let Some(data) = directories.copy else {
             return Ok(());
         };
@@ -154,7 +152,23 @@ impl Reader {
         Ok(())
     }
 
-    /// Returns a copy with the time of the last round that was applied, or that waits only for a reader.
+    /// Returns a volume under the name by which it is mounted, with its copy; `None` unless it holds a complete copy.
+    fn describe_copy(
+        &self,
+        mut volume: VolumeInfo,
+        sizes: bool,
+    ) -> Option<(VolumeInfo, StandbyCopy)> {
+        let original = original_of(&volume)?;
+        let copy = self.usable_copy(original, &volume.path).ok()??;
+
+        volume.name = format!("{original}{COPY_SUFFIX}");
+        if sizes {
+            volume = volume.clone().measured().unwrap_or(volume);
+        }
+        Some((volume, copy))
+    }
+
+    /// Returns a copy with the time of the last cycle that was applied, or that is only waiting for a reader.
     fn usable_copy(&self, name: &str, data: &Path) -> io::Result<Option<StandbyCopy>> {
         let marker = marker::read(data)?;
         let (Some(copy), Some(taken)) = (marker.copy, marker.applied) else {
@@ -168,11 +182,12 @@ impl Reader {
 }
 
 impl Findings {
-    /// Takes over what an earlier daemon has reported, until this one has checked for itself.
+    /// Restores what a previous daemon reported. It applies until this daemon has checked for itself.
     pub(super) fn restore(&mut self, checks: &VolumeChecks) {
         for (name, check) in checks {
-            self.fences
-                .extend(check.fence.map(|fence| (name.clone(), fence)));
+            if let Some(fence) = check.fence {
+                self.fences.insert(name.clone(), fence);
+            }
             if !check.obstacle.is_empty() {
                 self.obstacles.insert(name.clone(), check.obstacle.clone());
             }
@@ -196,18 +211,18 @@ impl Findings {
         self.oversized
             .retain(|name, shortage| is_watched(name) && shortage.lasts());
 
-        // Of more than a status has room for, those stay that the managers may rely on already.
+        // If there are more than fit into a status, keep those that the managers may already rely on.
         let mut reports = Vec::from_iter(self.volume_reports(&last.reports, inventory));
         reports.sort_by_key(|(name, _)| (!is_watched(name), !last.reports.contains_key(name)));
         reports.truncate(REPORTS_MAX);
 
         let checks = reports
             .iter()
-            .map(|(name, _)| (name.clone(), self.check(name, inventory)));
+            .map(|(name, _)| (name.clone(), self.check(name, inventory)))
+            .filter(|(_, check)| *check != VolumeCheck::default())
+            .collect();
         Reported {
-            checks: checks
-                .filter(|(_, check)| *check != VolumeCheck::default())
-                .collect(),
+            checks,
             reports: reports.into_iter().collect(),
             oversized: self
                 .oversized
@@ -231,7 +246,7 @@ impl Findings {
         }
         reports.retain(|_, report| *report != VolumeReport::default());
 
-        // The managers would take a volume that is no longer reported for lost.
+        // The managers would consider a volume lost if it were no longer reported.
         for (name, reason) in &inventory.unreadable {
             let mut report = last.get(name).cloned().unwrap_or_default();
             report.error = ellipsize(reason, ERROR_BYTES_MAX);
@@ -241,18 +256,18 @@ impl Findings {
     }
 
     fn check(&self, name: &str, inventory: &Inventory) -> VolumeCheck {
-        let reason = |reasons: &BTreeMap<String, String>| {
-            ellipsize(
-                reasons.get(name).map_or("", String::as_str),
-                REASON_BYTES_MAX,
-            )
-        };
         VolumeCheck {
             fence: self.fences.get(name).copied(),
-            damage: reason(&inventory.damaged),
-            obstacle: reason(&self.obstacles),
+            damage: short_reason(&inventory.damaged, name),
+            obstacle: short_reason(&self.obstacles, name),
             is_inherited: inventory.inherited.contains(name),
             recall: self.recalls.get(name).copied(),
         }
     }
+}
+
+/// Returns the reason for a volume, shortened to fit into a [`VolumeCheck`]; empty if there is none.
+fn short_reason(reasons: &BTreeMap<String, String>, name: &str) -> String {
+    let reason = reasons.get(name).map_or("", String::as_str);
+    ellipsize(reason, REASON_BYTES_MAX)
 }

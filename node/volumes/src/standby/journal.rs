@@ -1,17 +1,17 @@
-//! The redo journal of a standby copy, by which the copy is whole whenever either node dies.
+//! The redo journal of a standby copy, which keeps the copy consistent whenever either node crashes.
 //!
-//! A round is stored beside the copy's files, and changes them only after it was committed:
+//! A replication cycle is stored next to the copy's files, and changes them only after it has been committed:
 //!
 //! | step | on the disk | after a crash |
 //! | --- | --- | --- |
 //! | receive | segments in `incoming/` | dropped |
 //! | prepare, for all volumes | `incoming/marker.json`, the file system synced | dropped |
-//! | commit | the first copy's marker names the round | the other copies follow |
+//! | commit | the first copy's marker names the cycle | the other copies follow |
 //! | queue | `incoming/` becomes `journal/N/` | applied |
-//! | apply | each segment is unpacked, synced, removed | the first one left is unpacked again |
+//! | apply | each segment is unpacked, synced, removed | the first remaining one is unpacked again |
 //!
-//! A round that is *rebased* was computed from the files as they are, whatever that is. So its commit drops the rounds
-//! that were not applied, and ends any damage.
+//! A *rebased* cycle was computed from the files as they actually are. Its commit therefore drops the cycles that were
+//! not applied, and repairs any damage.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -30,14 +30,14 @@ const JOURNAL: &str = "journal";
 const PREPARED: &str = "marker.json";
 const REBASED: &str = "rebased";
 
-/// The file with the reason why a copy is damaged: beside the journal if its files are wrong, and in the directory of
-/// a round that cannot be applied.
+/// The file with the reason why a copy is damaged. It is next to the journal if the copy's files are wrong, and in the
+/// directory of a cycle if that cycle cannot be applied.
 const DAMAGE: &str = "damage";
 
-/// Upper bound on the rounds that wait for the readers of a copy. Further rounds fail.
+/// Maximum number of cycles that wait for the readers of a copy. Further cycles fail.
 const QUEUED_MAX: usize = 10_000;
 
-/// Begins a round for the copy with the files `data`.
+/// Begins a cycle for the copy whose files are in `data`.
 pub(super) fn begin(data: &Path) -> io::Result<()> {
     let home = home(data)?;
     if numbered(&home.join(JOURNAL))?.len() >= QUEUED_MAX {
@@ -53,57 +53,59 @@ pub(super) fn begin(data: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Marks the incoming round as rebased. No round may be applied from the scan of the files until its end.
+/// Marks the incoming cycle as rebased. No cycle may be applied between the scan of the files and the end of this one.
 pub(super) fn rebase(data: &Path) -> io::Result<()> {
     let path = home(data)?.join(INCOMING).join(REBASED);
     fs::write(&path, "").context("create", &path)
 }
 
-/// Drops a round that was not committed. [`recover`] has to come first.
+/// Drops a cycle that was not committed. Call [`recover`] first.
 pub(super) fn abort(data: &Path) -> io::Result<()> {
     remove(&home(data)?.join(INCOMING))
 }
 
-/// Drops all but the first segments of the incoming round.
+/// Drops all but the first `segments` segments of the incoming cycle.
 pub(super) fn truncate(data: &Path, segments: usize) -> io::Result<()> {
     let all = numbered(&home(data)?.join(INCOMING))?;
-    all.iter()
-        .skip(segments)
-        .try_for_each(|(_, segment)| remove(segment))
+    for (_, segment) in all.iter().skip(segments) {
+        remove(segment)?;
+    }
+    Ok(())
 }
 
-/// Returns true if a round has begun, and was neither committed nor dropped.
+/// Returns true if a cycle has begun, and has been neither committed nor dropped.
 pub(super) fn has_incoming(data: &Path) -> bool {
     home(data).is_ok_and(|home| home.join(INCOMING).exists())
 }
 
-/// Stores a compressed segment of the incoming round.
+/// Stores a compressed segment of the incoming cycle.
 pub(super) fn append(data: &Path, segment: &mut dyn Read) -> io::Result<()> {
     let path = next_number(&home(data)?.join(INCOMING))?;
     let file = File::create_new(&path).context("create", &path)?;
     io::copy(segment, &mut Guarded::new(file, data)).map(drop)
 }
 
-/// Makes the incoming round durable, with the marker that the copy gets if it is committed.
+/// Makes the incoming cycle durable, along with the marker that the copy gets if the cycle is committed.
 pub(super) fn prepare(data: &Path, marker: Marker) -> io::Result<()> {
     let path = home(data)?.join(INCOMING).join(PREPARED);
     write_json(&path, &marker).context("write", &path)?;
     sync_file_system(data)
 }
 
-/// Commits a round that all its copies have prepared.
+/// Commits a cycle that all of its copies have prepared.
 pub(super) fn commit(data: &Path, marker: Marker) -> io::Result<()> {
     let home = home(data)?;
     let incoming = home.join(INCOMING);
     let journal = home.join(JOURNAL);
+
     // A user may have removed the copy meanwhile.
     fs::metadata(incoming.join(PREPARED)).context("commit", &incoming)?;
     marker::write(data, marker)?;
 
     if fs::exists(incoming.join(REBASED)).context("commit", &incoming)? {
-        numbered(&journal)?
-            .iter()
-            .try_for_each(|(_, round)| remove(round))?;
+        for (_, round) in numbered(&journal)? {
+            remove(&round)?;
+        }
         remove(&home.join(DAMAGE))?;
         sync_directory(&journal)?;
     }
@@ -113,12 +115,12 @@ pub(super) fn commit(data: &Path, marker: Marker) -> io::Result<()> {
     sync_directory(home)
 }
 
-/// Completes a commit that was interrupted. `committed` are the rounds that the markers of this node's copies name.
+/// Completes an interrupted commit. `committed` holds the cycles that the markers of this node's copies name.
 pub(super) fn recover(data: &Path, committed: &BTreeSet<u64>) -> io::Result<()> {
     let marker = match read_json::<Marker>(&home(data)?.join(INCOMING).join(PREPARED)) {
         Ok(Some(marker)) => marker,
         Ok(None) => return Ok(()),
-        // The round was not fully prepared, so no copy has committed it.
+        // The cycle was not fully prepared, so no copy has committed it.
         Err(error) if is_corrupt(&error) => return Ok(()),
         Err(error) => return Err(error),
     };
@@ -132,12 +134,12 @@ pub(super) fn recover(data: &Path, committed: &BTreeSet<u64>) -> io::Result<()> 
     Ok(())
 }
 
-/// Returns true if the files of a copy are those of its last round.
+/// Returns true if the files of a copy reflect its last cycle.
 pub(super) fn is_applied(data: &Path) -> io::Result<bool> {
     Ok(numbered(&home(data)?.join(JOURNAL))?.is_empty())
 }
 
-/// Returns the reason why a copy is not what its primary sent, or cannot become that.
+/// Returns the reason why a copy differs from what its primary sent, or cannot be updated to match it.
 pub(super) fn damage(data: &Path) -> io::Result<Option<String>> {
     let home = home(data)?;
     if let Some((_, next_round)) = numbered(&home.join(JOURNAL))?.pop_first()
@@ -155,22 +157,22 @@ fn read_damage(directory: &Path) -> io::Result<Option<String>> {
         result => result.context("read", &path)?,
     };
 
-    // A full disk may have taken the file but not its text.
+    // On a full disk, the file may have been created without its content.
     if reason.is_empty() {
         return Ok(Some("see the node's log".to_owned()));
     }
     Ok(Some(String::from_utf8_lossy(&reason).into_owned()))
 }
 
-/// Records that the files of a copy are wrong, until a rebased round is committed.
+/// Records that the files of a copy are wrong, until a rebased cycle is committed.
 pub(super) fn mark_damaged(data: &Path, reason: &str) -> io::Result<()> {
     let path = home(data)?.join(DAMAGE);
     fs::write(&path, reason).context("write", &path)?;
     sync_directory(home(data)?)
 }
 
-/// Applies the committed rounds with [`unpack`] or [`unpack_into_reserve`]. No container may use the copy. After a
-/// failure it has [`damage`], until another attempt succeeds.
+/// Applies the committed cycles with [`unpack`] or [`unpack_into_reserve`]. No container may be using the copy. After a
+/// failure, the copy has [`damage`] until another attempt succeeds.
 pub(super) fn apply(
     data: &Path,
     unpack: fn(&mut dyn Read, &Path) -> io::Result<()>,
@@ -178,13 +180,13 @@ pub(super) fn apply(
     for (_, round) in numbered(&home(data)?.join(JOURNAL))? {
         for (_, segment) in numbered(&round)? {
             if let Err(error) = unpack(&mut File::open(&segment).context("open", &segment)?, data) {
-                // If the disk refuses this too, the age of the copy still shows that the round is missing.
+                // If this write fails too, the age of the copy still shows that the cycle is missing.
                 let _ = fs::write(round.join(DAMAGE), error.to_string());
                 return Err(error);
             }
             sync_file_system(data)?;
 
-            // A segment can be repeated, but not once the next one has begun.
+            // A segment can be applied twice, but not once the next one has been started.
             remove(&segment)?;
             sync_directory(&round)?;
         }
@@ -193,24 +195,22 @@ pub(super) fn apply(
     Ok(())
 }
 
-/// Drops all rounds of a copy that has no marker any more.
+/// Drops all cycles of a copy that no longer has a marker.
 pub(super) fn clear(data: &Path) -> io::Result<()> {
     let home = home(data)?;
-    [INCOMING, JOURNAL, DAMAGE]
-        .into_iter()
-        .try_for_each(|name| remove(&home.join(name)))
+    for name in [INCOMING, JOURNAL, DAMAGE] {
+        remove(&home.join(name))?;
+    }
+    Ok(())
 }
 
 /// Unpacks a compressed segment into the files of a copy.
 pub(super) fn unpack(segment: &mut dyn Read, data: &Path) -> io::Result<()> {
-    delta::unpack(
-        Guarded::new(zstd::Decoder::new(segment)?, data),
-        data,
-        false,
-    )
+    let archive = Guarded::new(zstd::Decoder::new(segment)?, data);
+    delta::unpack(archive, data, false)
 }
 
-/// Like [`unpack`], but may use the space that is left to tasks: for a copy that becomes a task's volume.
+/// Like [`unpack`], but may use the disk space that is reserved for tasks. For a copy that becomes a task's volume.
 pub(super) fn unpack_into_reserve(segment: &mut dyn Read, data: &Path) -> io::Result<()> {
     delta::unpack(zstd::Decoder::new(segment)?, data, false)
 }
@@ -225,7 +225,7 @@ fn sync_directory(path: &Path) -> io::Result<()> {
         .context("sync", path)
 }
 
-/// Lists the entries of a directory whose names are numbers, in their order.
+/// Lists the entries of a directory whose names are numbers, in numerical order.
 fn numbered(directory: &Path) -> io::Result<BTreeSet<(u64, PathBuf)>> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
@@ -239,11 +239,10 @@ fn numbered(directory: &Path) -> io::Result<BTreeSet<(u64, PathBuf)>> {
         .collect())
 }
 
+/// Returns the path of the next numbered entry in a directory.
 fn next_number(directory: &Path) -> io::Result<PathBuf> {
-    Ok(directory.join(
-        numbered(directory)?
-            .last()
-            .map_or(0, |(number, _)| number + 1)
-            .to_string(),
-    ))
+    let next = numbered(directory)?
+        .last()
+        .map_or(0, |(number, _)| number + 1);
+    Ok(directory.join(next.to_string()))
 }

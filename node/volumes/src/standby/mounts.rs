@@ -22,16 +22,18 @@ use crate::moves::{ADMIT_TIMEOUT, Admission};
 struct Wanted {
     service: ServiceId,
     volumes: BTreeSet<String>,
-    /// Those of the volumes that it writes to.
+    /// The subset of `volumes` that it writes to.
     written: BTreeSet<String>,
     /// The volumes whose copies it reads.
     copies: BTreeSet<String>,
 }
 
 impl Standby {
-    /// Like [`crate::moves::Moves::admit`], and waits until this node's `volumes` are those that their records name,
-    /// and the copies that the container mounts are whole. Points those mounts to the hidden volumes, which do not
-    /// change while the task uses them, and tells the container their time.
+    /// Like [`crate::moves::Moves::admit`], but also waits until this node's `volumes` are the ones that their records
+    /// name, and the copies that the container mounts are complete.
+    ///
+    /// Redirects those mounts to the hidden volumes, which do not change while the task uses them, and passes the time
+    /// of the copies to the container.
     pub async fn admit_task(
         &self,
         service: ServiceId,
@@ -55,7 +57,7 @@ impl Standby {
         Ok(admission)
     }
 
-    /// Returns the reason why a run of a scheduled job has to fail, if it mounts a copy that is late or damaged.
+    /// Returns the reason why a run of a scheduled job must fail, if it mounts a copy that is stale or damaged.
     pub async fn refuses_backup(
         &self,
         service: ServiceId,
@@ -67,17 +69,17 @@ impl Standby {
         }
 
         let plan = self.moves.plan()?;
-        // A disk that cannot be read is no reason to fail the job: its admission waits for the disk.
+        // An unreadable disk is no reason to fail the job: its admission waits for the disk.
         let inventory = self.inventory().await.ok()?;
         copies
             .iter()
             .find_map(|name| plan.refuses_backup(service, name, &inventory, wall_now()))
     }
 
-    /// Returns the copy of a volume as an archive that any tar can read. That needs no other node.
+    /// Returns the copy of a volume as an archive that any tar can read. This needs no other node.
     pub async fn archive(&self, name: &str) -> Result<TarStream, VolumeError> {
         if self.moves.plan().is_none() {
-            // Without a plan no job applies the round that a restart has interrupted, and none starts meanwhile.
+            // Without a plan, no job applies a cycle that a restart has interrupted, and no job starts meanwhile.
             let _markers = self.markers.lock().await;
             self.apply_journal(name).await?;
         }
@@ -104,7 +106,8 @@ impl Standby {
     async fn admit(&self, wanted: &Wanted) -> Result<(Admission, Option<WallTime>), AccessError> {
         let deadline = Instant::now() + ADMIT_TIMEOUT;
         let mut changes = self.moves.changed.subscribe();
-        // The wait comes before the admission, which would hold up the promotion or the journal that it waits for.
+
+        // Wait before taking the admission, which would block the very promotion or journal that this waits for.
         while let Err(error) = self.check(wanted).await {
             if matches!(error, AccessError::Refused(_)) || Instant::now() >= deadline {
                 return Err(error);
@@ -123,6 +126,7 @@ impl Standby {
     async fn check(&self, wanted: &Wanted) -> Result<Option<WallTime>, AccessError> {
         self.moves.check_moves(&wanted.volumes)?;
         self.check_leases(&wanted.written).map_err(not_yet)?;
+
         let plan = self.moves.plan();
         let is_bound = plan
             .as_ref()
@@ -147,7 +151,7 @@ impl Standby {
         Ok(times.into_iter().min())
     }
 
-    /// Returns the time of a copy whose files are those of its last round.
+    /// Returns the time of a copy whose files reflect its last replication cycle.
     async fn check_copy(&self, name: &str, inventory: &Inventory) -> Result<WallTime, AccessError> {
         let data = self
             .moves
@@ -161,12 +165,13 @@ impl Standby {
             return Ok(copy.taken);
         }
 
-        Err(AccessError::NotYet(match inventory.damaged.get(name) {
+        let reason = match inventory.damaged.get(name) {
             Some(damage) => damaged(name, damage),
             None => format!(
                 "the copy of volume {name} is being updated, or waits for another reader to end"
             ),
-        }))
+        };
+        Err(AccessError::NotYet(reason))
     }
 }
 
@@ -176,18 +181,15 @@ fn check_against_plan(
     inventory: &Inventory,
 ) -> Result<(), AccessError> {
     for name in &wanted.volumes {
-        if !plan.admits(
-            wanted.service,
-            name,
-            inventory.volumes.get(name).copied().flatten(),
-        ) {
+        let identity = inventory.volumes.get(name).copied().flatten();
+        if !plan.admits(wanted.service, name, identity) {
             return Err(AccessError::NotYet(format!(
                 "this node does not have the current data of volume {name}"
             )));
         }
     }
 
-    // Any step but replication may take the copy away.
+    // Any step other than replication may remove the copy.
     let mut steps = plan.steps(inventory, wall_now());
     steps.retain(|step| !matches!(step, Step::Replicate(_)));
     for name in &wanted.copies {
@@ -210,7 +212,7 @@ fn damaged(name: &str, damage: &str) -> String {
     format!("the copy of volume {name} is damaged: {damage}")
 }
 
-/// Points the mount of a copy to its hidden volume. Returns the name of the original.
+/// Redirects the mount of a copy to its hidden volume. Returns the name of the original.
 fn redirect(mount: &mut Mount) -> Option<String> {
     let name = mount.copy_of()?.to_owned();
     let subpath = mount.volume_options.take().unwrap_or_default().subpath;

@@ -1,7 +1,7 @@
 //! Turns copies into volumes, sets volumes aside and takes them back, and removes copies.
 //!
-//! Files change their volume by one atomic exchange of two `_data` directories, of which one is empty. So a promotion
-//! takes the same time at any size, and no crash finds the files in neither place.
+//! Files move between volumes by one atomic exchange of two `_data` directories, one of which is empty. A promotion
+//! therefore takes the same time at any size, and after a crash the files are always in one of the two places.
 
 use std::fs::{self, File};
 use std::io;
@@ -22,7 +22,7 @@ use crate::error::{Context, VolumeError};
 use crate::marker::{self, Marker, copy_name, home};
 use crate::{block_in_place, blocking, is_empty, remove_files};
 
-/// Upper bound on the search for a write since a promotion.
+/// Time limit of the search for a write since a promotion.
 const RECALL_SEARCH_MAX: Duration = Duration::from_secs(45);
 
 impl Standby {
@@ -56,6 +56,7 @@ impl Standby {
                 other => other?,
             }
         }
+
         let _clearing = self.moves.claim_name(name).await?;
         let _markers = self.markers.lock().await;
 
@@ -78,16 +79,13 @@ impl Standby {
         let Some(plan) = self.moves.plan() else {
             return false;
         };
-        let record = plan.records.get(name);
-        record.is_some_and(|record| {
-            record
-                .promoted
-                .as_ref()
-                .is_some_and(|promoted| promoted.accepts_damage)
-        })
+        plan.records
+            .get(name)
+            .and_then(|record| record.promoted.as_ref())
+            .is_some_and(|promoted| promoted.accepts_damage)
     }
 
-    /// Finds out whether anything was written to a volume since its promotion. The plan admits no task meanwhile.
+    /// Determines whether anything was written to a volume since its promotion. The plan admits no task meanwhile.
     pub(super) async fn answer_recall(&self, name: &str, at: WallTime) -> Result<(), VolumeError> {
         self.moves.check_unused(name).await?;
         let is_written = match self.moves.path_of(name).await? {
@@ -107,7 +105,7 @@ impl Standby {
         Ok(())
     }
 
-    /// Makes the volume `chosen` the volume `name` with this identity.
+    /// Turns the volume `chosen` into the volume `name`, with this identity.
     pub(super) async fn adopt(
         &self,
         name: &str,
@@ -116,6 +114,7 @@ impl Standby {
     ) -> Result<(), VolumeError> {
         let _clearing = self.moves.claim_name(name).await?;
         let _markers = self.markers.lock().await;
+
         let files = self.moves.find(chosen).await?.path;
         if chosen == name {
             blocking(move || marker::write(&files, Marker::of_volume(identity))).await?;
@@ -124,6 +123,7 @@ impl Standby {
             self.replace_files(name, files, identity).await?;
             self.moves.remove_emptied(chosen)?;
         }
+
         tracing::info!(
             volume = name,
             chosen,
@@ -145,24 +145,23 @@ impl Standby {
             .await?;
         let data = self.moves.find(name).await?.path;
         self.move_files_aside(name, name, &data).await?;
+
         blocking(move || {
-            let promoting = Some((inode_of(&files)?, identity));
-            marker::write(
-                &data,
-                Marker {
-                    promoting,
-                    ..Marker::default()
-                },
-            )?;
+            let marker = Marker {
+                promoting: Some((inode_of(&files)?, identity)),
+                ..Marker::default()
+            };
+            marker::write(&data, marker)?;
             exchange(&files, &data)?;
             complete(&data, Some(&files))
         })
         .await?;
+
         self.moves.forget_failed_move(name); // the primary may have died during a move to this node
         Ok(())
     }
 
-    /// Gives the files of a superseded volume another name.
+    /// Moves the files of a superseded volume to a volume with another name.
     pub(super) async fn set_aside(&self, name: &str) -> Result<(), VolumeError> {
         let _markers = self.markers.lock().await;
         let data = self.moves.find(name).await?.path;
@@ -170,15 +169,16 @@ impl Standby {
         self.moves.remove_emptied(name)
     }
 
-    /// Turns a copy into a volume of another name.
+    /// Turns a copy into a volume with another name.
     pub(super) async fn set_copy_aside(&self, name: &str) -> Result<(), VolumeError> {
         match self.apply_journal(name).await {
-            // What it has may be the last of the data.
+            // It may be the only remaining copy of the data.
             Err(error @ VolumeError::Unpack { .. }) if !self.inventory().await?.needs_room => {
                 tracing::warn!(volume = name, %error, "setting a damaged copy aside");
             }
             other => other?,
         }
+
         let _markers = self.markers.lock().await;
         let copy = copy_name(name);
         let Some(data) = self.moves.path_of(&copy).await? else {
@@ -219,12 +219,12 @@ impl Standby {
 
     /// Creates the volume `NAME.aside-N` with the lowest free number. Returns its name and its directory.
     async fn create_aside_volume(&self, name: &str) -> Result<(String, PathBuf), VolumeError> {
-        let taken = self.moves.volumes.volumes(false).await?;
+        let existing = self.moves.volumes.volumes(false).await?;
         let stem_length = name.floor_char_boundary(VOLUME_NAME_CHARS_MAX - ".aside-1000000".len());
         let stem = &name[..stem_length];
-        let aside = (1..=taken.len() + 1)
+        let aside = (1..=existing.len() + 1)
             .map(|number| format!("{stem}{SET_ASIDE_INFIX}{number}"))
-            .find(|aside| taken.iter().all(|volume| volume.name != *aside))
+            .find(|aside| existing.iter().all(|volume| volume.name != *aside))
             .expect("there are more names than volumes");
 
         let settings = VolumeSettings {
@@ -235,7 +235,7 @@ impl Standby {
         Ok((aside, created.path))
     }
 
-    /// Makes the copy of a volume invalid, so that its files are removed or copied again.
+    /// Invalidates the copy of a volume, so that its files are removed or copied again.
     pub(super) async fn invalidate_copy(&self, name: &str) -> Result<VolumeRemoval, VolumeError> {
         let _markers = self.markers.lock().await;
         let copy = copy_name(name);
@@ -243,12 +243,14 @@ impl Standby {
             return Ok(VolumeRemoval::Missing);
         };
         self.moves.check_unused(&copy).await?;
-        // Without its directory, a round that is under way cannot be committed.
+
+        // Without its directory, a replication cycle in progress cannot be committed.
         blocking(move || marker::remove(&data).and_then(|()| journal::abort(&data))).await?;
         Ok(VolumeRemoval::Removed)
     }
 
-    /// Removes a whole copy if its primary answers that it has the volume. Its last status may be from before its death.
+    /// Removes a complete copy if its primary confirms that it has the volume. The primary's last status is not enough,
+    /// as it may have died since.
     pub(super) async fn remove_spare_copy(
         &self,
         name: &str,
@@ -263,6 +265,7 @@ impl Standby {
             let text = format!("node {primary} lacks the volume, so its copy is kept");
             return Err(VolumeError::Refused(text));
         }
+
         tracing::info!(
             volume = name,
             "removing a standby copy that is no longer needed"
@@ -270,23 +273,25 @@ impl Standby {
         self.remove_copy(name).await
     }
 
-    /// Removes the copy of a volume. Its empty volume remains while ended containers refer to it.
+    /// Removes the copy of a volume. Its empty volume remains while exited containers refer to it.
     pub(super) async fn remove_copy(&self, name: &str) -> Result<(), VolumeError> {
         self.invalidate_copy(name).await?;
         let copy = copy_name(name);
         let Some(data) = self.moves.path_of(&copy).await? else {
             return Ok(());
         };
+
         blocking(move || {
             journal::clear(&data)?;
             remove_files(&data)
         })
         .await?;
-        Ok(self.moves.volumes.remove_volume(&copy).await.map(drop)?)
+        self.moves.volumes.remove_volume(&copy).await?;
+        Ok(())
     }
 }
 
-/// Applies the last rounds to a copy. Fails if it is damaged.
+/// Applies the remaining replication cycles to a copy. Fails if the copy is damaged.
 fn make_whole(copy: &Path) -> io::Result<()> {
     journal::apply(copy, journal::unpack_into_reserve)?;
     match journal::damage(copy)? {
@@ -304,7 +309,8 @@ fn is_written_since_promotion(data: &Path) -> io::Result<bool> {
     Ok(changed.context("search", data)?.is_some())
 }
 
-/// Notes in a marker which directory is about to be set aside, so that it shows after a crash whether that happened.
+/// Records in a marker which directory is about to be set aside, so that a crash leaves evidence of whether that
+/// happened.
 fn mark_leaving(data: &Path) -> io::Result<()> {
     let marker = Marker {
         leaving: Some(inode_of(data)?),
@@ -327,8 +333,8 @@ pub(super) fn complete(data: &Path, copy: Option<&Path>) -> io::Result<()> {
         return Ok(());
     }
 
-    // The copy's directory is empty now, and its marker would still call it whole. If it has files, the exchange was
-    // with another volume that a user chose.
+    // The copy's directory is now empty, but its marker would still describe a complete copy. If it has files, the
+    // exchange was with another volume that a user chose.
     if let Some(copy) = copy
         && is_empty(copy)?
     {
@@ -344,10 +350,14 @@ pub(super) fn complete(data: &Path, copy: Option<&Path>) -> io::Result<()> {
 
 pub(super) fn exchange(one: &Path, other: &Path) -> io::Result<()> {
     renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE).context("exchange", one)?;
-    [one, other]
-        .into_iter()
-        .try_for_each(|data| File::open(home(data)?)?.sync_all())
-        .context("sync the exchange of", one)
+
+    for data in [one, other] {
+        home(data)
+            .and_then(File::open)
+            .and_then(|directory| directory.sync_all())
+            .context("sync the exchange of", one)?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

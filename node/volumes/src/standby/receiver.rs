@@ -1,4 +1,5 @@
-//! One round at the standby: asks the primary for the changes of a group of volumes, and commits them together.
+//! The standby's side of a replication cycle: asks the primary for the changes of a group of volumes, and commits them
+//! together.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufReader, Read};
@@ -21,42 +22,42 @@ use crate::error::{Context, VolumeError};
 use crate::marker::{self, LABEL_COPY, Marker, copy_name};
 use crate::{blocking, space};
 
-/// Upper bound on the messages of a round, for each volume.
+/// Maximum number of messages in a cycle, per volume.
 const MESSAGES_MAX: usize = 16;
 
-/// Upper bound on the segments of a volume that failed rounds keep.
+/// Maximum number of segments per volume that are kept from failed cycles.
 const KEPT_SEGMENTS_MAX: usize = 256;
 
-/// Failed rounds may keep segments of this many bytes, however small the volumes are.
+/// Segments of up to this many bytes may be kept from failed cycles, however small the volumes are.
 const KEPT_BYTES_MIN: u64 = 64 << 20;
 
-/// Upper bound on the JSON of a sample in bytes.
+/// Maximum size of a sample's JSON in bytes.
 const SAMPLE_BYTES_MAX: u64 = 96 << 20;
 
-/// A copy during a round.
+/// A copy during a cycle.
 #[derive(Clone)]
 struct Target {
     wanted: Wanted,
     data: PathBuf,
-    /// The time of its files; `None` before its first commit, when segments are unpacked at once.
+    /// The time of its files; `None` before its first commit, when segments are unpacked immediately.
     applied: Option<WallTime>,
     is_damaged: bool,
-    /// The segments so far, and their compressed size.
+    /// The number of segments so far, and their compressed size.
     segments: usize,
     sent_bytes: u64,
 }
 
-/// What has arrived of a round. After a failure, the next round goes on from its last checkpoint.
+/// What has been received of a cycle. After a failure, the next cycle resumes from its last checkpoint.
 #[derive(Clone)]
 pub(super) struct Progress {
     targets: Vec<Target>,
     /// Upper bound on what the segments add to the copies when they are applied.
     growth: u64,
-    /// False if rounds that wait for a reader could change the files from which this one was computed.
+    /// False if cycles that are waiting for a reader could change the files from which this one was computed.
     is_resumable: bool,
 }
 
-/// A round that is being received.
+/// A cycle that is being received.
 struct Reception {
     me: NodeId,
     requested: WallTime,
@@ -66,8 +67,8 @@ struct Reception {
 }
 
 impl Standby {
-    /// Receives and commits one round, and returns the samples by which it can be verified. `kept` has the progress of
-    /// the failed rounds before, and after a failure that of this one.
+    /// Receives and commits one cycle, and returns the samples with which it can be verified. `kept` holds the progress
+    /// of earlier failed cycles and, after a failure, the progress of this one.
     pub(super) async fn receive_round(
         self: &Arc<Self>,
         job: &Replication,
@@ -75,7 +76,7 @@ impl Standby {
         stop: &CancellationToken,
     ) -> Result<BTreeMap<String, Sample>, VolumeError> {
         let targets = self.find_targets(job).await?;
-        kept.take_if(|kept| !kept.fits(&targets));
+        kept.take_if(|kept| !kept.is_valid_for(&targets));
         let mut progress = match kept {
             Some(kept) => kept.clone(),
             None => Progress::begin(targets.clone()).await?,
@@ -102,9 +103,8 @@ impl Standby {
                 .await;
         }
 
-        let frames = FrameReader(blocking_reader(
-            response?.take_until(stop.clone().cancelled_owned()).boxed(),
-        ));
+        let response = response?.take_until(stop.clone().cancelled_owned());
+        let frames = FrameReader(blocking_reader(response.boxed()));
         let mut reception = Reception {
             me: self.moves.me,
             requested,
@@ -123,11 +123,13 @@ impl Standby {
 
     async fn find_targets(&self, job: &Replication) -> Result<Vec<Target>, VolumeError> {
         let mut inventory = self.inventory().await?; // completes a commit that failed halfway
+
         let mut targets = Vec::new();
         for (name, &identity) in &job.volumes {
             if let Some(reason) = inventory.unreadable.remove(name) {
                 return Err(VolumeError::Refused(reason));
             }
+
             let labels = [(LABEL_COPY.to_owned(), name.clone())].into();
             let settings = VolumeSettings {
                 labels,
@@ -143,7 +145,7 @@ impl Standby {
         Ok(targets)
     }
 
-    /// Hashes the files of the copies as they are, so that the round brings all that they lack.
+    /// Hashes the files of the copies as they actually are, so that the cycle transfers everything that they lack.
     async fn rebase(
         &self,
         progress: &mut Progress,
@@ -158,7 +160,7 @@ impl Standby {
                     .await?;
             }
 
-            // The primary must not remember damaged or outdated files under the number of the copy's last round.
+            // The primary must not remember damaged or outdated files under the number of the copy's last cycle.
             let is_applied = journal::is_applied(&data)?;
             if target.is_damaged || !is_applied {
                 target.wanted.round = None;
@@ -265,14 +267,13 @@ impl Progress {
     }
 
     /// Returns false if a copy was removed or found damaged since this progress was made.
-    fn fits(&self, targets: &[Target]) -> bool {
-        let mut pairs = self.targets.iter().zip(targets);
-        pairs.all(|(then, now)| {
-            journal::has_incoming(&now.data) && then.is_damaged == now.is_damaged
+    fn is_valid_for(&self, targets: &[Target]) -> bool {
+        self.targets.iter().zip(targets).all(|(before, now)| {
+            journal::has_incoming(&now.data) && before.is_damaged == now.is_damaged
         })
     }
 
-    /// Returns what the next round could go on from, if that is worth keeping for files of this many bytes.
+    /// Returns the state from which the next cycle could resume, if that is worth keeping for files of this total size.
     fn checkpoint(&self, round: u64, bytes: u64) -> Option<Self> {
         let is_small = self.growth <= bytes.saturating_mul(2).max(KEPT_BYTES_MIN)
             && self
@@ -317,7 +318,7 @@ impl Reception {
     fn receive(&mut self, mut frames: FrameReader<impl Read>) -> io::Result<Commit> {
         for _ in 0..MESSAGES_MAX * self.progress.targets.len() {
             match frames.message()? {
-                Message::Size { bytes } => self.check_room(bytes)?,
+                Message::Size { bytes } => self.check_disk_space(bytes)?,
                 Message::Begin { volume } => self.receive_segment(volume, &mut frames)?,
                 Message::Checkpoint { round, bytes } => {
                     self.checkpoint = self.progress.checkpoint(round, bytes)
@@ -330,7 +331,7 @@ impl Reception {
         Err(malformed())
     }
 
-    fn check_room(&self, bytes: u64) -> io::Result<()> {
+    fn check_disk_space(&self, bytes: u64) -> io::Result<()> {
         let mut missing = bytes;
         for Target { data, .. } in &self.progress.targets {
             missing = missing.saturating_sub(tree_bytes(data).context("measure", data)?);
@@ -348,6 +349,7 @@ impl Reception {
             .targets
             .get_mut(volume)
             .ok_or_else(malformed)?;
+
         let size = if target.applied.is_some() {
             let ((), size) = frames.segment(|segment| journal::append(&target.data, segment))?;
             self.progress.growth = self.progress.growth.saturating_add(size.plain);
@@ -355,9 +357,8 @@ impl Reception {
         } else {
             // Before the first commit there is no copy to protect, and a journal would double the space.
             self.checkpoint = None;
-            frames
-                .segment(|segment| journal::unpack(segment, &target.data))?
-                .1
+            let ((), size) = frames.segment(|segment| journal::unpack(segment, &target.data))?;
+            size
         };
 
         target.segments += 1;
@@ -385,7 +386,7 @@ impl Reception {
         Ok(())
     }
 
-    /// Drops what has arrived after the last checkpoint, or everything if the disk needs the room.
+    /// Drops what was received after the last checkpoint, or everything if the disk is full.
     fn roll_back(&mut self, error: &io::Error) {
         if let Some(checkpoint) = &self.checkpoint
             && error.kind() != io::ErrorKind::StorageFull
@@ -402,7 +403,7 @@ impl Reception {
 
         self.checkpoint = None;
         for target in &self.progress.targets {
-            // This only frees the space early: the next round begins with the same.
+            // This only frees the space early: the next cycle starts by doing the same.
             let _ = journal::abort(&target.data);
         }
     }

@@ -1,5 +1,5 @@
-//! The life of a group's copies at the standby: fetches a round after each interval or when the primary asks for one,
-//! applies it once no task reads the copy, and verifies a part of the files.
+//! The replication loop of a group of copies on the standby: fetches a cycle after each interval or when the primary
+//! asks for one, applies it once no task is reading the copy, and verifies a part of the files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,33 +19,33 @@ use crate::error::VolumeError;
 use crate::marker::{self, copy_name};
 use crate::space::{self, Shortage};
 
-/// Backoff after a failed round. It doubles up to the interval, as each attempt may freeze the writers.
+/// Backoff after a failed cycle. It doubles up to the interval, as each attempt may freeze the writers.
 const RETRY_MIN: Duration = Duration::from_secs(2);
 
-/// Interval of checks whether the readers of a copy have ended.
+/// Interval at which to check whether the readers of a copy have exited.
 const READER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Takes the result of a round that a primary has asked for.
+/// Carries the result of a cycle that a primary has asked for.
 type Reply = oneshot::Sender<Result<(), String>>;
 
-/// Starts a round of one group before its time.
+/// Starts a cycle of one group ahead of schedule.
 #[derive(Clone)]
 pub(super) struct Trigger {
     primary: NodeId,
     requests: mpsc::Sender<Reply>,
 }
 
-/// What a job remembers between its cycles.
+/// The state that a job keeps between iterations.
 #[derive(Default)]
-struct Cycles {
+struct JobState {
     has_run: bool,
-    /// The progress of failed rounds of all volumes.
+    /// The progress of failed cycles that cover all volumes.
     joint: Option<Progress>,
-    /// That of each part while the parts are copied on their own; empty otherwise.
+    /// The progress of each part while the parts are replicated separately; empty otherwise.
     parts: Vec<Option<Progress>>,
 }
 
-/// The result of a cycle.
+/// The result of an iteration.
 struct Outcome {
     /// Whether the changes of all volumes have arrived.
     received: Result<(), String>,
@@ -58,18 +58,18 @@ fn is_unreachable(result: &Result<(), VolumeError>) -> bool {
 }
 
 impl Standby {
-    /// Returns the volumes of this node that another one copies, by that standby.
+    /// Returns the volumes of this node that are replicated to other nodes, keyed by standby.
     pub fn copied_volumes(&self) -> BTreeMap<NodeId, BTreeSet<String>> {
         let mut copied: BTreeMap<NodeId, BTreeSet<String>> = BTreeMap::new();
         let Some(plan) = self.moves.plan() else {
             return copied;
         };
-        for record in plan
-            .records
-            .values()
-            .filter(|record| record.primary == plan.me)
-        {
-            if let Some(standby) = record.standby.filter(|standby| *standby != plan.me) {
+
+        for record in plan.records.values() {
+            if record.primary == plan.me
+                && let Some(standby) = record.standby
+                && standby != plan.me
+            {
                 copied
                     .entry(standby)
                     .or_default()
@@ -79,12 +79,12 @@ impl Standby {
         copied
     }
 
-    /// Returns once a standby has all that was written on this node so far.
+    /// Returns once a standby has everything that was written on this node so far.
     pub async fn flush_to(&self, standby: NodeId) -> Result<(), VolumeError> {
         self.moves.sources.flush(standby).await
     }
 
-    /// Answers [`Standby::flush_to`]: fetches a round of each group of that primary.
+    /// Handles [`Standby::flush_to`]: fetches a cycle for each group of that primary.
     pub async fn flush_from(&self, primary: NodeId) -> Result<(), VolumeError> {
         let mut triggers = self.replications.lock().clone();
         triggers.retain(|trigger| trigger.primary == primary && !trigger.requests.is_closed());
@@ -92,7 +92,7 @@ impl Standby {
         let mut results = Vec::new();
         for trigger in triggers {
             let (reply, result) = oneshot::channel();
-            // If the group has ended, so does the wait for its result.
+            // If the group's job has ended, the wait for its result ends too.
             let _ = trigger.requests.send(reply).await;
             results.push(result);
         }
@@ -104,16 +104,16 @@ impl Standby {
         Ok(())
     }
 
-    /// Runs rounds until `stop` is cancelled. Returns only when nothing writes to the copies any more.
+    /// Runs replication cycles until `stop` is cancelled. Returns only when nothing writes to the copies any more.
     pub(super) async fn replicate(self: &Arc<Self>, job: &Replication, stop: &CancellationToken) {
         let mut requests = self.add_trigger(job.primary);
         let mut reply: Option<Reply> = None;
-        let mut cycles = Cycles::default();
+        let mut state = JobState::default();
         let mut failures = 0;
 
         while !stop.is_cancelled() {
-            let began = Instant::now();
-            let Some(outcome) = self.run_cycle(job, &mut cycles, stop).await else {
+            let started = Instant::now();
+            let Some(outcome) = self.run_iteration(job, &mut state, stop).await else {
                 return;
             };
             if let Some(reply) = reply.take() {
@@ -125,24 +125,26 @@ impl Standby {
                 failures + 1
             };
 
-            let due = Instant::now() + delay(job.policy.interval, began.elapsed(), failures);
-            reply = self.wait_for_turn(job, due, &mut requests, stop).await;
+            let due = Instant::now() + delay(job.policy.interval, started.elapsed(), failures);
+            reply = self.wait_until_due(job, due, &mut requests, stop).await;
         }
     }
 
-    /// Runs a round of all volumes or, if that fails, one of each part. So a volume that does not fit or freezes its
-    /// writers for too long does not hold up other services. Returns `None` if the job was stopped.
-    async fn run_cycle(
+    /// Runs one cycle for all volumes or, if that fails, one for each part. That way, a volume that does not fit or
+    /// that freezes its writers for too long does not block other services. Returns `None` if the job was stopped.
+    async fn run_iteration(
         self: &Arc<Self>,
         job: &Replication,
-        cycles: &mut Cycles,
+        state: &mut JobState,
         stop: &CancellationToken,
     ) -> Option<Outcome> {
         // The first request may reach the primary before the record that makes this node its standby, so its failure is
         // not reported.
-        let is_first = !std::mem::replace(&mut cycles.has_run, true);
-        if cycles.parts.is_empty() {
-            let (received, result) = self.run_round(job, &mut cycles.joint, stop).await?;
+        let is_first = !state.has_run;
+        state.has_run = true;
+
+        if state.parts.is_empty() {
+            let (received, result) = self.run_round(job, &mut state.joint, stop).await?;
             let has_succeeded = result.is_ok();
             if has_succeeded || is_first || job.parts.len() < 2 || is_unreachable(&result) {
                 if has_succeeded || !is_first {
@@ -154,9 +156,12 @@ impl Standby {
                 });
             }
 
-            tracing::info!(volumes = ?job.volumes.keys(), "a round of several volumes has failed; copying them in parts");
-            cycles.joint = None;
-            cycles.parts = vec![None; job.parts.len()];
+            tracing::info!(
+                volumes = ?job.volumes.keys(),
+                "a round of several volumes has failed; copying them in parts"
+            );
+            state.joint = None;
+            state.parts = vec![None; job.parts.len()];
         }
 
         let mut outcome = Outcome {
@@ -164,7 +169,7 @@ impl Standby {
             has_succeeded: false,
         };
         let mut stays_split = false;
-        for (names, progress) in job.parts.iter().zip(&mut cycles.parts) {
+        for (names, progress) in job.parts.iter().zip(&mut state.parts) {
             let part = job.only(names);
             let (received, result) = self.run_round(&part, progress, stop).await?;
             outcome.received = outcome.received.and(received);
@@ -172,13 +177,14 @@ impl Standby {
             stays_split |= result.is_err() && !is_unreachable(&result);
             self.record_round(&part, result).await;
         }
+
         if !stays_split {
-            cycles.parts.clear();
+            state.parts.clear();
         }
         Some(outcome)
     }
 
-    /// Fetches, applies and verifies one round. Returns whether it has arrived, and the result of all three steps.
+    /// Fetches, applies and verifies one cycle. Returns whether it was received, and the result of all three steps.
     async fn run_round(
         self: &Arc<Self>,
         job: &Replication,
@@ -199,7 +205,7 @@ impl Standby {
         Some((arrival, result))
     }
 
-    /// Notes the result of a round for the next report, and whether the disk was too small for it.
+    /// Records the result of a cycle for the next report, and whether the disk was too small for it.
     async fn record_round(&self, job: &Replication, result: Result<(), VolumeError>) {
         for name in job.volumes.keys() {
             if result.is_ok() {
@@ -225,8 +231,8 @@ impl Standby {
         receiver
     }
 
-    /// Waits until the next round is due or asked for. Meanwhile it applies the rounds that readers have held up.
-    async fn wait_for_turn(
+    /// Waits until the next cycle is due or requested. Meanwhile, applies the cycles that readers have held up.
+    async fn wait_until_due(
         &self,
         job: &Replication,
         due: Instant,
@@ -244,13 +250,14 @@ impl Standby {
                 Some(reply) = requests.recv() => return Some(reply),
                 () = tokio::time::sleep(READER_POLL_INTERVAL), if is_held => {}
             }
+
             if let Err(error) = self.apply_journals(job).await {
                 self.record_outcome(job.volumes.keys(), Err(error));
             }
         }
     }
 
-    /// Applies the committed rounds to each copy that has no reader. Returns the first failure.
+    /// Applies the committed cycles to each copy that has no reader. Returns the first failure.
     pub(super) async fn apply_journals(&self, job: &Replication) -> Result<(), VolumeError> {
         let mut result = Ok(());
         for name in job.volumes.keys() {
@@ -267,7 +274,8 @@ impl Standby {
         result
     }
 
-    /// Compares the copies with samples of their primary. One that differs is marked, so the next round repairs it.
+    /// Compares the copies with samples from their primary. A copy that differs is marked, so that the next cycle
+    /// repairs it.
     pub(super) async fn verify(
         &self,
         samples: BTreeMap<String, Sample>,
@@ -289,6 +297,7 @@ impl Standby {
             else {
                 break;
             };
+
             if let Some(path) = mismatch? {
                 let reason = format!("{path} differs from what was sent; check the node's disk");
                 tracing::warn!(
@@ -304,7 +313,7 @@ impl Standby {
         Ok(())
     }
 
-    /// Applies the committed rounds to the copy of a volume. Fails with [`VolumeError::InUse`] while it has a reader.
+    /// Applies the committed cycles to the copy of a volume. Fails with [`VolumeError::InUse`] while it has a reader.
     pub(super) async fn apply_journal(&self, name: &str) -> Result<(), VolumeError> {
         let copy = copy_name(name);
         let Some(data) = self.moves.path_of(&copy).await? else {
@@ -319,11 +328,11 @@ impl Standby {
     }
 }
 
-/// Returns the time from the end of a round that took this long to the next one.
-fn delay(interval: Duration, took: Duration, failures: u32) -> Duration {
+/// Returns the time from the end of a cycle that took `elapsed` to the start of the next one.
+fn delay(interval: Duration, elapsed: Duration, failures: u32) -> Duration {
     match failures.checked_sub(1) {
-        // However long a round takes, the writers get time to themselves.
-        None => interval.saturating_sub(took).max(interval / 4),
+        // However long a cycle takes, the writers get some undisturbed time.
+        None => interval.saturating_sub(elapsed).max(interval / 4),
         Some(retries) => backoff::exponential(RETRY_MIN.min(interval), interval, retries),
     }
 }

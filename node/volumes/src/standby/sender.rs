@@ -1,4 +1,4 @@
-//! Answers a standby's request for a round, and remembers what that standby has.
+//! Responds to a standby's request for a replication cycle, and remembers what that standby has.
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -20,23 +20,23 @@ use crate::{blocking, marker, space};
 
 mod round;
 
-/// Upper bound on the versions of a volume that are kept.
+/// Maximum number of versions that are kept for a volume.
 const VERSIONS_MAX: usize = 3;
 
-/// Locked during a round.
+/// Locked during a cycle.
 pub(super) type SharedHistory = Arc<tokio::sync::Mutex<History>>;
 
-/// What a primary remembers of one volume between rounds.
+/// What a primary remembers about one volume between cycles.
 pub(super) struct History {
     data: PathBuf,
-    /// What the standby may have, by round or checkpoint: what it last asked from, and what was sent since.
+    /// What the standby may have, by cycle or checkpoint: the base of its last request, and what was sent since.
     versions: Vec<(u64, Version)>,
     /// `None` if the file system does not report changes, so that each pass walks the volume.
     log: Option<Arc<ChangeLog>>,
     /// `None` without reflinks.
     shadows: Option<Shadows>,
     walked_at: Instant,
-    /// Where the next sample begins, and when the last one was taken.
+    /// Where the next sample starts, and when the last one was taken.
     cursor: Cursor,
     sampled_at: Instant,
 }
@@ -45,24 +45,27 @@ pub(super) struct History {
 #[derive(Clone, Default)]
 struct Version {
     snapshot: Arc<Snapshot>,
-    /// The log has all later changes from here on.
+    /// The log has all changes from this position on.
     position: Option<Position>,
-    /// True if the volume was in this state at some moment.
+    /// True if the volume was in this state at some point in time.
     is_consistent: bool,
 }
 
-/// A volume during a round.
+/// A volume during a cycle.
 struct Source {
     wanted: Wanted,
     history: OwnedMutexGuard<History>,
-    /// What the standby has, with the segments so far.
+    /// What the standby has, including the segments sent so far.
     sent: Version,
 }
 
 impl History {
     fn new(data: &Path, logs: &ChangeLogs) -> io::Result<Self> {
         let log = logs.of(data).inspect_err(|error| {
-            tracing::warn!(%error, "changes of a volume cannot be tracked, so its pauses grow with the number of its files");
+            tracing::warn!(
+                %error,
+                "changes of a volume cannot be tracked, so its pauses grow with the number of its files"
+            );
         });
         Ok(Self {
             data: data.to_owned(),
@@ -77,11 +80,11 @@ impl History {
 }
 
 impl Source {
-    /// Remembers what was sent so far under the number by which the standby will name it.
+    /// Remembers what was sent so far under the number by which the standby will refer to it.
     fn remember(&mut self, round: u64) {
         let versions = &mut self.history.versions;
         if versions.len() >= VERSIONS_MAX {
-            // The first one stays, as it is what the standby last asked from.
+            // Keep the first one, as it is the base of the standby's last request.
             versions.remove(1);
         }
         versions.push((round, self.sent.clone()));
@@ -89,8 +92,8 @@ impl Source {
 }
 
 impl Standby {
-    /// Answers the request of a standby for a round. Fails with [`VolumeError::Unknown`] if this node does not know
-    /// what the standby has, which then asks again with snapshots.
+    /// Responds to a standby's request for a cycle. Fails with [`VolumeError::Unknown`] if this node does not know what
+    /// the standby has; the standby then asks again with snapshots.
     pub async fn send_round(
         self: &Arc<Self>,
         standby: NodeId,
@@ -111,14 +114,14 @@ impl Standby {
         let mut sources = Vec::new();
         let mut policy = None;
         for wanted in volumes {
-            let (data, own) = self.check_source(standby, &wanted).await?;
+            let (data, volume_policy) = self.check_source(standby, &wanted).await?;
             let history = self.lock_history(&wanted, &data)?;
             sources.push(Source {
                 wanted,
                 history,
                 sent: Version::default(),
             });
-            policy = Some(own);
+            policy = Some(volume_policy);
         }
         let policy = policy.ok_or_else(malformed)?;
 
@@ -131,6 +134,7 @@ impl Standby {
             }
         })
         .await?;
+
         let round = Round {
             node: self.clone(),
             runtime: Handle::current(),
@@ -158,12 +162,14 @@ impl Standby {
             plan.is_primary(name, Some(*identity)) && plan.policy(name).is_some()
         });
 
-        let idle = sent
-            .values()
-            .filter_map(|(_, history)| history.clone().try_lock_owned().ok());
-        for history in
-            idle.filter(|history| history.shadows.is_some() && space::is_short(&history.data))
-        {
+        for (_, history) in sent.values() {
+            let Ok(history) = history.clone().try_lock_owned() else {
+                continue; // a cycle is in progress
+            };
+            if history.shadows.is_none() || !space::is_short(&history.data) {
+                continue;
+            }
+
             tokio::task::spawn_blocking(move || {
                 if let Some(Err(error)) = history.shadows.as_ref().map(Shadows::release) {
                     tracing::warn!(%error, "failed to free the former blocks of a volume's files");
@@ -178,7 +184,7 @@ impl Standby {
         data: &Path,
     ) -> Result<OwnedMutexGuard<History>, VolumeError> {
         let mut sent = self.sent.lock();
-        // Another generation has other files, which have come without an event in the volume.
+        // Another generation has different files, which arrived without an event in the volume.
         let history = match sent.get(&wanted.name) {
             Some((identity, history)) if *identity == wanted.identity => history.clone(),
             Some(_) | None => Arc::new(History::new(data, &self.change_logs)?.into()),
@@ -190,29 +196,32 @@ impl Standby {
             .map_err(|_| VolumeError::Refused("the round before has not ended yet".to_owned()))
     }
 
-    /// Returns the directory and the policy of a volume. Fails unless it is the data, and `standby` keeps its copy.
+    /// Returns the directory and the policy of a volume. Fails unless the volume holds the current data, and `standby`
+    /// keeps its copy.
     async fn check_source(
         &self,
         standby: NodeId,
         wanted: &Wanted,
     ) -> Result<(PathBuf, StandbyPolicy), VolumeError> {
         let name = &wanted.name;
-        let refuse = |reason: &str| VolumeError::Refused(format!("volume {name} {reason}"));
         let Some(policy) = self.policy_for(standby, wanted) else {
-            return Err(refuse(
-                "has another primary or standby, as far as its node knows",
-            ));
+            return Err(VolumeError::Refused(format!(
+                "volume {name} has another primary or standby, as far as its node knows"
+            )));
         };
 
         let data = self.moves.find(name).await?.path;
         let marker = marker::read(&data)?;
         if marker.identity != Some(wanted.identity) {
-            return Err(refuse("was replaced by another one of its name"));
+            return Err(VolumeError::Refused(format!(
+                "volume {name} was replaced by another one of its name"
+            )));
         }
         if marker.sequence < wanted.sequence {
-            return Err(refuse(&format!(
-                "is older than its copy, as after the restore of a disk; 'shoal volume promote --force {name}' takes \
-                 the copy, 'shoal volume rm {name}@standby' keeps the volume"
+            return Err(VolumeError::Refused(format!(
+                "volume {name} is older than its copy, as after the restore of a disk; \
+                 'shoal volume promote --force {name}' takes the copy, \
+                 'shoal volume rm {name}@standby' keeps the volume"
             )));
         }
         Ok((data, policy))
@@ -230,7 +239,7 @@ impl Standby {
     }
 }
 
-/// Begins each source with the version that the standby names.
+/// Initialises each source with the version that the standby names.
 fn find_versions(mut sources: Vec<Source>) -> io::Result<Vec<Source>> {
     for source in &mut sources {
         let versions = &mut source.history.versions;
@@ -241,7 +250,7 @@ fn find_versions(mut sources: Vec<Source>) -> io::Result<Vec<Source>> {
     Ok(sources)
 }
 
-/// Begins each source with the snapshot that the standby sends.
+/// Initialises each source with the snapshot that the standby sends.
 fn read_snapshots(
     mut frames: FrameReader<impl Read>,
     mut sources: Vec<Source>,
@@ -250,6 +259,7 @@ fn read_snapshots(
         let Message::Begin { .. } = frames.message()? else {
             return Err(malformed());
         };
+
         source.history.versions.clear();
         let (snapshot, _) =
             frames.segment(|segment| Snapshot::decode(zstd::Decoder::new(segment)?))?;

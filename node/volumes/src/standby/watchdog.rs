@@ -1,9 +1,10 @@
-//! The watchdog: a process that kills the writers of a volume when its lease runs out.
+//! The watchdog: a process that kills the writers of a volume when its lease expires.
 //!
-//! It outlives the daemon, so the lease holds if that hangs, is suspended or dies, and the next daemon goes on to renew
-//! it. Each line from the daemon is an [`Order`], and the answer is one byte: 1 if any volume has a deadline.
+//! It outlives the daemon, so the lease is enforced even if the daemon hangs, is suspended or dies, and the next daemon
+//! continues to renew it. Each line from the daemon is an [`Order`], and the response is one byte: 1 if any volume has
+//! a deadline.
 //!
-//! Writers are killed and not frozen, because a thawed one would answer the requests that have waited meanwhile.
+//! Writers are killed rather than frozen, because a thawed writer would respond to the requests that queued meanwhile.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::fd::AsFd;
@@ -21,15 +22,16 @@ use shoal_control::volumes::fence::{Deadlines, VolumeLeases};
 use shoal_protocol::Time;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
-/// The daemon's subcommand for the watchdog. Its standard input is a socket that listens.
+/// The daemon's subcommand for the watchdog. Its standard input is a listening socket.
 pub const SUBCOMMAND: &str = "watchdog";
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Time for which the watchdog stays without a daemon and without writers. An engine may still be starting one.
+/// Time for which the watchdog keeps running without a daemon and without writers. An engine may still be starting a
+/// writer.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// What the daemon knows. A watchdog may get this from a later version than its own.
+/// The leases and writers that the daemon knows. A watchdog may receive this from a later version than its own.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Order {
     pub(super) leases: VolumeLeases,
@@ -44,7 +46,7 @@ struct State {
     alone_since: Option<Instant>,
 }
 
-/// Returns the time by the clock of the daemon's decisions, which also counts while the machine sleeps.
+/// Returns the time on the clock that the daemon's decisions use, which keeps running while the machine is suspended.
 pub(super) fn now() -> Time {
     let since_boot = Duration::try_from(clock_gettime(ClockId::Boottime));
     Time(0) + since_boot.unwrap_or_default()
@@ -64,6 +66,7 @@ pub fn main() -> ExitCode {
 fn run() -> io::Result<()> {
     let listener = UnixListener::from(io::stdin().as_fd().try_clone_to_owned()?);
     listener.local_addr()?;
+
     // A service manager may send these to all processes of the daemon.
     for signal in [SIGHUP, SIGINT, SIGTERM] {
         signal_hook::flag::register(signal, Arc::default())?;
@@ -81,7 +84,7 @@ fn run() -> io::Result<()> {
         std::thread::sleep(CHECK_INTERVAL);
         let state = state.lock();
         state.kill_expired();
-        if state.is_needless() {
+        if state.may_exit() {
             return Ok(());
         }
     }
@@ -90,7 +93,7 @@ fn run() -> io::Result<()> {
 fn serve(listener: &UnixListener, state: &Mutex<State>) {
     for daemon in listener.incoming() {
         state.lock().alone_since = None;
-        if let Err(error) = daemon.and_then(|daemon| take_orders(&daemon, state)) {
+        if let Err(error) = daemon.and_then(|daemon| receive_orders(&daemon, state)) {
             log(&format!("lost the daemon: {error}"));
             std::thread::sleep(CHECK_INTERVAL);
         }
@@ -98,9 +101,10 @@ fn serve(listener: &UnixListener, state: &Mutex<State>) {
     }
 }
 
-fn take_orders(mut daemon: &UnixStream, state: &Mutex<State>) -> io::Result<()> {
+fn receive_orders(mut daemon: &UnixStream, state: &Mutex<State>) -> io::Result<()> {
     for line in BufReader::new(daemon).lines() {
         let Order { leases, writers } = serde_json::from_str(&line?)?;
+
         let mut state = state.lock();
         state.deadlines.update(&leases, now());
         if let Some(writers) = writers {
@@ -134,17 +138,21 @@ impl State {
             });
         }
 
-        // The log may block, so it comes last.
-        messages.iter().for_each(|message| log(message));
+        // Logging may block, so it comes last.
+        for message in &messages {
+            log(message);
+        }
     }
 
-    fn is_needless(&self) -> bool {
+    /// Returns true once no daemon has been connected for [`LINGER`], and no watched writer is running.
+    fn may_exit(&self) -> bool {
         if self
             .alone_since
             .is_none_or(|since| since.elapsed() < LINGER)
         {
             return false;
         }
+
         !self.writers.iter().any(|writer| {
             let is_watched = writer
                 .volumes
@@ -161,7 +169,7 @@ fn running_cgroup(writer: &VolumeWriter) -> Option<String> {
     (!is_empty).then_some(group)
 }
 
-/// Unlike `eprintln!`, this does not panic if the daemon's log has gone with the daemon.
+/// Unlike `eprintln!`, this does not panic if the daemon's log was closed when the daemon exited.
 fn log(message: &str) {
     let _ = writeln!(io::stderr(), "shoald {SUBCOMMAND}: {message}");
 }

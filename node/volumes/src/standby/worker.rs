@@ -19,7 +19,7 @@ use crate::moves::REFRESH_INTERVAL;
 /// Backoff for a step that is still due after it has run. It doubles up to [`REFRESH_INTERVAL`].
 const RETRY_MIN: Duration = Duration::from_millis(100);
 
-/// Interval of checks whether a step that was told to stop has ended.
+/// Interval at which to check whether a cancelled step has finished.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A step that was started.
@@ -39,8 +39,8 @@ impl Job {
 }
 
 impl Standby {
-    /// Starts to carry out plans and to keep leases. Returns a receiver of the node's reports, which begins with those
-    /// from before a restart, and stays so if `standby` is `None`.
+    /// Starts executing plans and maintaining leases. Returns a receiver of the node's reports. Its initial value is
+    /// the reports from before a restart, and it never changes if `standby` is `None`.
     pub fn watch(standby: Option<&Arc<Self>>, reported: Reported) -> watch::Receiver<Reported> {
         let (sender, receiver) = watch::channel(reported);
         if let Some(standby) = standby.cloned() {
@@ -60,7 +60,7 @@ impl Standby {
         loop {
             let mut wake = Instant::now() + REFRESH_INTERVAL;
 
-            // Ended jobs are collected before the inventory is read, so that it shows all that they did.
+            // Collect finished jobs before reading the inventory, so that it reflects everything that they did.
             let ended: Vec<Job> = jobs
                 .extract_if(.., |job: &mut Job| job.task.is_finished())
                 .collect();
@@ -87,8 +87,8 @@ impl Standby {
         }
     }
 
-    /// Returns the steps that are due, and publishes the node's reports. A node that has just joined says what its
-    /// volumes are before it has a plan.
+    /// Returns the steps that are due, and publishes the node's reports. A node that has just joined reports its
+    /// volumes before it has a plan.
     fn plan_and_report(
         &self,
         plan: Option<&Plan>,
@@ -100,16 +100,17 @@ impl Standby {
             None => Vec::new(),
         };
 
-        let is_watched = |name: &str| plan.is_some_and(|plan| plan.is_watched(name));
         let current = self
             .findings
             .lock()
-            .report(&reports.borrow(), inventory, &steps, is_watched);
+            .report(&reports.borrow(), inventory, &steps, |name| {
+                plan.is_some_and(|plan| plan.is_watched(name))
+            });
         reports.send_if_modified(|last| std::mem::replace(last, current.clone()) != current);
         steps
     }
 
-    /// Stops the jobs that are no longer due, and starts those that are. Returns when to look again.
+    /// Stops the jobs that are no longer due, and starts those that are. Returns when to check again.
     fn start_jobs(
         self: &Arc<Self>,
         steps: Vec<Step>,
@@ -137,7 +138,7 @@ impl Standby {
                 continue;
             };
 
-            // The step has run and is still due. Its ended job stays in the list until its backoff is over.
+            // The step has run and is still due. Its finished job stays in the list until its backoff expires.
             let last = ended.swap_remove(index);
             if now < last.retry_at {
                 wakes.push(last.retry_at);
@@ -181,11 +182,12 @@ impl Standby {
                 Ok(())
             }
         };
-        stop.cancel(); // the worker may wake before this task has ended
+
+        stop.cancel(); // the worker may wake before this task has finished
         self.record_outcome(step.volumes().into_iter(), result);
     }
 
-    /// Notes the result of a step or a round for the next report.
+    /// Records the result of a step or a replication cycle for the next report.
     pub(super) fn record_outcome<'a>(
         &self,
         names: impl Iterator<Item = &'a String>,
@@ -194,6 +196,7 @@ impl Standby {
         let error = result
             .err()
             .map(|error| ellipsize(&error.to_string(), ERROR_BYTES_MAX));
+
         let errors = &mut self.findings.lock().errors;
         for volume in names {
             let Some(error) = &error else {

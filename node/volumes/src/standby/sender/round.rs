@@ -1,5 +1,5 @@
-//! A round at the primary: sends the changes of a group of volumes while their writers run, then freezes the writers
-//! and captures the last changes on the local disk.
+//! The primary's side of a replication cycle: sends the changes of a group of volumes while their writers run, then
+//! freezes the writers and captures the last changes on the local disk.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -25,23 +25,24 @@ use crate::standby::frames::{Commit, FrameWriter, Message};
 use crate::standby::freezer::Frozen;
 use crate::sync_file_system;
 
-/// What is written during the last live pass has to fit into the pause. So passes are repeated until one finds less
-/// than `CONVERGED_BYTES`, takes less than `CONVERGED_TIME`, or saves little against the one before.
+/// What is written during the last live pass must fit into the pause. Passes are therefore repeated until one finds
+/// less than `CONVERGED_BYTES`, takes less than `CONVERGED_TIME`, or is not much faster than the previous one.
 const CONVERGED_BYTES: u64 = 8 << 20;
 const CONVERGED_TIME: Duration = Duration::from_secs(3);
 const LIVE_PASSES_MAX: usize = 4;
 
-/// Interval at which a volume is walked in any case, for what a program outside of containers writes without an event.
+/// Interval at which a volume is walked regardless, to find what a process outside of containers writes without an
+/// event.
 const WALK_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
-/// Bytes of a copy that are verified for each second between two rounds, and the longest time that counts.
+/// Bytes of a copy that are verified for each second between two cycles, and the maximum time that counts.
 const VERIFIED_RATE: f64 = (2 << 20) as f64;
 const VERIFIED_TIME_MAX: Duration = Duration::from_secs(5 * 60);
 
-/// Kernels take change times from a clock that lags by up to this.
+/// The kernel takes ctimes from a clock that lags by up to this much.
 const CLOCK_TICK: Duration = Duration::from_millis(10);
 
-/// Time for the last changes if no container waits for them.
+/// Time limit for capturing the last changes if no container is frozen.
 const UNFROZEN_TIMEOUT: Duration = Duration::from_secs(3600);
 
 const SPOOL_BUFFER_BYTES: usize = 1 << 20;
@@ -57,13 +58,13 @@ pub(super) struct Round {
     pub(super) requested: Instant,
 }
 
-/// The moment that a round shows, and for how long the writers stood still.
+/// The point in time that a cycle captures, and how long the writers were frozen.
 struct Moment {
     at: Instant,
     pause: Duration,
 }
 
-/// The inodes that writers have had open during a round; `None` if that is not known.
+/// The inodes that writers have had open during a cycle; `None` if unknown.
 struct OpenFiles(Option<BTreeSet<u64>>);
 
 /// The last changes of a volume, with the position after them.
@@ -106,7 +107,8 @@ impl Round {
 
         let sequence = self.next_sequence()?;
         let round = rand::random();
-        // The standby may ask again as soon as it has the commit, so the sources are dropped before.
+
+        // The standby may ask again as soon as it has the commit, so the sources are dropped before it is sent.
         for (volume, mut source) in self.sources.into_iter().enumerate() {
             source.remember(round);
             if self.level >= Level::CHECKED_STANDBY {
@@ -114,6 +116,7 @@ impl Round {
                 out.segment(&Message::Sample { volume }, |out| out.write_all(&json))?;
             }
         }
+
         out.message(&Message::Commit(Commit {
             sequence,
             round,
@@ -122,7 +125,7 @@ impl Round {
         }))
     }
 
-    /// Returns true if the standby's copies are of one round, and still equal their volumes.
+    /// Returns true if the standby's copies are all from the same cycle, and still equal their volumes.
     fn is_unchanged(&self) -> bool {
         let round = self.sources[0].wanted.round;
         self.sources
@@ -131,9 +134,9 @@ impl Round {
     }
 
     fn send_live_changes(&mut self, open: &mut OpenFiles, out: &FrameWriter) -> io::Result<()> {
-        let mut before = Duration::MAX;
+        let mut previous = Duration::MAX;
         for _ in 0..LIVE_PASSES_MAX {
-            let began = Instant::now();
+            let started = Instant::now();
             open.add(&self.writers()?);
             let mut bytes = 0;
             for (volume, source) in self.sources.iter_mut().enumerate() {
@@ -146,14 +149,14 @@ impl Round {
             }
             self.send_checkpoint(out)?;
 
-            let took = began.elapsed();
+            let took = started.elapsed();
             tracing::debug!(volumes = ?self.names(), bytes, ?took, "sent changes while the writers run");
             let has_converged =
-                bytes < CONVERGED_BYTES || took < CONVERGED_TIME || took > before / 4 * 3;
+                bytes < CONVERGED_BYTES || took < CONVERGED_TIME || took > previous / 4 * 3;
             if has_converged && !self.sources.iter().any(Source::is_behind_log) {
                 break;
             }
-            before = took;
+            previous = took;
         }
         Ok(())
     }
@@ -203,7 +206,7 @@ impl Round {
 
     /// Freezes the writers, and writes the last changes to `spools`.
     fn capture(&self, spools: &[File], mut open: OpenFiles) -> io::Result<(Vec<Version>, Moment)> {
-        // The slow preparations come before the freeze, to keep the pause short.
+        // Do the slow preparations before the freeze, to keep the pause short.
         let bases = self
             .sources
             .iter()
@@ -214,13 +217,13 @@ impl Round {
             .iter()
             .filter(|source| source.history.shadows.is_some())
         {
-            // Extents are known only for pages on the disk. The second sync takes those written during the first.
+            // Extents are known only for pages on disk. The second sync flushes those written during the first.
             sync_file_system(&source.history.data)?;
             sync_file_system(&source.history.data)?;
         }
         let writers = self.writers()?;
 
-        let turn = self.node.freeze.blocking_lock();
+        let freeze_lock = self.node.freeze.blocking_lock();
         let at = Instant::now();
         let frozen = Frozen::begin(
             writers.clone(),
@@ -228,11 +231,11 @@ impl Round {
             &self.node.moves.directory,
         )?;
 
-        // A round that has frozen nothing holds up neither writers nor other rounds.
-        let (turn, limit) = if frozen.has_writers() {
-            (Some(turn), self.policy.max_pause)
+        // A cycle that has frozen nothing blocks neither writers nor other cycles.
+        let (freeze_lock, limit) = if frozen.has_writers() {
+            (Some(freeze_lock), self.policy.max_pause)
         } else {
-            drop(turn);
+            drop(freeze_lock);
             (None, UNFROZEN_TIMEOUT)
         };
 
@@ -240,12 +243,12 @@ impl Round {
         open.add(&writers);
         let captures = self.capture_frozen(bases, spools, &open, deadline);
         frozen.end()?;
-        let pause = if turn.is_some() {
+        let pause = if freeze_lock.is_some() {
             at.elapsed()
         } else {
             Duration::ZERO
         };
-        drop(turn);
+        drop(freeze_lock);
 
         let mut versions = Vec::new();
         for (packer, position) in captures? {
@@ -286,7 +289,7 @@ impl Round {
             captures.push((packer, position));
         }
 
-        // The captures show one moment only if nothing has changed since they began.
+        // The captures show a single point in time only if nothing has changed since they started.
         for (source, (packer, position)) in self.sources.iter().zip(&captures) {
             let (scope, _) = source.scope(packer.snapshot(), *position, open);
             if let Some(path) = scope.find_changed(&source.history.data, since, deadline)? {
@@ -315,7 +318,8 @@ impl Round {
             .block_on(driver.writer_cgroups(&self.names()))?)
     }
 
-    /// Numbers the round. Fails if a volume was moved, removed or set aside, as its files may have been missing then.
+    /// Assigns the cycle its sequence number. Fails if a volume was moved, removed or set aside, as its files may then
+    /// have been missing.
     fn next_sequence(&self) -> io::Result<u64> {
         let _markers = self.node.markers.blocking_lock();
         let mut sequence = 0;
@@ -327,13 +331,11 @@ impl Round {
 
         for source in &self.sources {
             let data = &source.history.data;
-            marker::replace(
-                data,
-                Marker {
-                    sequence,
-                    ..marker::read(data)?
-                },
-            )?;
+            let marker = Marker {
+                sequence,
+                ..marker::read(data)?
+            };
+            marker::replace(data, marker)?;
         }
         Ok(sequence)
     }
@@ -354,7 +356,7 @@ impl Source {
 
         let data = &self.history.data;
         let shadows = match &self.history.shadows {
-            // Shadows keep former blocks, for which a nearly full disk has no room.
+            // Shadows hold on to old blocks, for which a nearly full disk has no space.
             Some(_) if space::is_short(data) => None,
             shadows => shadows.as_ref(),
         };
@@ -395,7 +397,8 @@ impl Source {
         (scope, Some(position))
     }
 
-    /// Returns true if so much has changed on the file system since the last pass that it should not wait for a pause.
+    /// Returns true if so much has changed on the file system since the last pass that it should not be left for a
+    /// pause.
     fn is_behind_log(&self) -> bool {
         match (&self.history.log, self.sent.position) {
             (Some(log), Some(position)) => log.has_backlog(position),
@@ -414,21 +417,26 @@ impl Source {
 }
 
 impl OpenFiles {
-    /// Adds the files that the processes of these cgroups have open now. Those of earlier passes stay, because the
-    /// event for a file comes a moment after its process has closed it.
+    /// Adds the files that the processes of these cgroups have open now. Those of earlier passes are kept, because the
+    /// event for a file arrives shortly after its process has closed it.
     fn add(&mut self, cgroups: &[String]) {
         let Some(inodes) = &mut self.0 else { return };
-        let added = cgroups
-            .iter()
-            .try_for_each(|group| match cgroup::processes(group) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()), // it has ended
-                processes => processes?
-                    .into_iter()
-                    .try_for_each(|pid| open_inodes(pid, inodes)),
-            });
-        if let Err(error) = added {
+        if let Err(error) = add_open_inodes(cgroups, inodes) {
             tracing::debug!(%error, "failed to list the open files of a volume's writers; walking it");
             self.0 = None;
         }
     }
+}
+
+fn add_open_inodes(cgroups: &[String], inodes: &mut BTreeSet<u64>) -> io::Result<()> {
+    for group in cgroups {
+        let processes = match cgroup::processes(group) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue, // the container has exited
+            processes => processes?,
+        };
+        for pid in processes {
+            open_inodes(pid, inodes)?;
+        }
+    }
+    Ok(())
 }

@@ -59,7 +59,7 @@ pub fn remove_tree(path: &Path) -> io::Result<()> {
 pub fn discard(path: &Path) -> bool {
     let result = remove_tree(path);
     if let Err(error) = &result {
-        tracing::warn!(path = %path.display(), %error, "failed to remove unused files; this is tried again later");
+        tracing::warn!(path = %path.display(), %error, "failed to remove unused files; will retry");
     }
     result.is_ok()
 }

@@ -59,7 +59,7 @@ impl HttpClient {
             Ok(result) => result,
             Err(_) => Err(io::Error::new(
                 io::ErrorKind::TimedOut,
-                format!("no answer within {time_limit:?}"),
+                format!("no response within {time_limit:?}"),
             )),
         }
     }
@@ -161,7 +161,7 @@ impl HttpClient {
             }
             _ => Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
-                "the URL begins with neither https:// nor http://",
+                "the URL must start with https:// or http://",
             )),
         }
     }

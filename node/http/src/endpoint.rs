@@ -79,13 +79,13 @@ pub enum RedirectError {
     #[error("{0} names no host")]
     NoHost(Uri),
     /// The URI has user information before its host.
-    #[error("it leads to {0}, which names a user")]
+    #[error("it redirects to {0}, which contains a user name")]
     HasUser(Uri),
     /// A secure endpoint redirects to plain HTTP.
-    #[error("it leads to {0}, which is not encrypted")]
+    #[error("it redirects to {0}, which is not encrypted")]
     NotEncrypted(Uri),
     /// The URI has another scheme, or none.
-    #[error("it leads to {0}, which is neither HTTPS nor HTTP")]
+    #[error("it redirects to {0}, which is neither HTTPS nor HTTP")]
     UnknownScheme(Uri),
 }
 

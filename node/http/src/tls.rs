@@ -179,7 +179,8 @@ pub(crate) fn explain(error: io::Error, host: &str) -> io::Error {
                 names.join(", ")
             };
             format!(
-                "its certificate is for {names} (make one whose subjectAltName has the name by which images name the registry)"
+                "its certificate is for {names} (issue one whose subjectAltName has the registry name that image \
+                 references use)"
             )
         }
         rustls::Error::InvalidMessage(_) => {

@@ -25,15 +25,15 @@ pub(crate) enum Error {
     BackendTls,
     #[error("the application does not accept connections")]
     ConnectionRefused,
-    #[error("the connection to the application ended before it answered")]
+    #[error("the connection to the application closed before it responded")]
     ConnectionTerminated,
-    #[error("the application did not answer with valid HTTP")]
+    #[error("the application did not respond with valid HTTP")]
     InvalidResponse,
     #[error("no healthy instance of the application is running")]
     Unavailable,
     #[error("the application could not be reached in time")]
     ConnectionTimeout,
-    #[error("the application did not answer in time")]
+    #[error("the application did not respond in time")]
     ResponseTimeout,
 }
 

@@ -102,11 +102,11 @@ pub(crate) async fn forward(
             },
             error = idle_timeout(timeout, progress.as_deref()) => return Err(error),
             () = suspected(worker, route, backend), if spare.is_some() && !backend.is_local => {
-                debug!(task = %backend.name, "giving up a request to a suspect node");
+                debug!(task = %backend.name, "abandoning a request to a suspect node");
                 (Error::ConnectionTerminated, None)
             }
             () = too_slow(route, backend, progress.as_deref(), visit, spare.is_some()), if visit.is_some() => {
-                debug!(task = %backend.name, "giving up a request to a slow task of a new version");
+                debug!(task = %backend.name, "abandoning a request to a slow task of a new version");
                 (Error::ResponseTimeout, None)
             }
         };

@@ -181,7 +181,7 @@ impl Probe {
         }
 
         if self.backend.failure().is_some() {
-            info!(task = %self.backend.name, "a task answers again");
+            info!(task = %self.backend.name, "a task is responding again");
         }
     }
 
@@ -195,7 +195,7 @@ impl Probe {
 
     fn fail(&self, error: Error) {
         if self.backend.record_failed_probe(error, Instant::now()) {
-            warn!(task = %self.backend.name, %error, "ejecting a task until it answers");
+            warn!(task = %self.backend.name, %error, "ejecting a task until it responds");
         }
     }
 }

@@ -39,7 +39,7 @@ impl<S: Source> Clone for FairSemaphore<S> {
 
 impl<S: Source> fmt::Debug for FairSemaphore<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Room")
+        f.debug_struct("FairSemaphore")
             .field("used", &self.used())
             .finish_non_exhaustive()
     }
@@ -47,7 +47,7 @@ impl<S: Source> fmt::Debug for FairSemaphore<S> {
 
 impl<S: Source> fmt::Debug for Permit<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Place")
+        f.debug_struct("Permit")
             .field("amount", &self.amount)
             .finish_non_exhaustive()
     }
@@ -90,7 +90,7 @@ impl<S: Source> FairSemaphore<S> {
 
         granted
             .await
-            .expect("a waiting caller is removed only with an answer")
+            .expect("a waiter is removed only when it is granted a permit")
     }
 
     /// Returns the number of permits in use.

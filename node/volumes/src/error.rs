@@ -14,7 +14,7 @@ use shoal_protocol::spec::standby::MAX_PAUSE;
 #[derive(Debug, thiserror::Error)]
 pub enum VolumeError {
     /// The other node does not know the move or the last replication cycle: it ended the move, or was restarted.
-    #[error("the other node does not know this move any more: start the move again")]
+    #[error("the other node no longer knows about this move; start the move again")]
     Unknown,
     /// Containers are using the volume. The string names them.
     #[error("volume is in use by {0}")]
@@ -27,7 +27,8 @@ pub enum VolumeError {
     Refused(String),
     /// The writers were thawed before a replication cycle had captured their last changes. The previous copy is kept.
     #[error(
-        "the last changes took more than the pause of {0:?}; raise the label {MAX_PAUSE}, or use a file system with reflinks"
+        "capturing the last changes took more than the pause of {0:?}; raise the label {MAX_PAUSE}, or use a file \
+         system with reflinks"
     )]
     PauseExceeded(Duration),
     /// An operation on a file failed.

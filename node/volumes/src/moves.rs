@@ -243,7 +243,7 @@ impl State {
                 if record.other != NO_PEER {
                     interrupted.push((ticket.clone(), record.other));
                 }
-                let reason = "this node was restarted while it was copied".to_owned();
+                let reason = "this node was restarted while the volume was being copied".to_owned();
                 state
                     .failed
                     .insert(record.volume.clone(), (Instant::now(), reason));

@@ -41,9 +41,9 @@ pub(crate) fn check(path: &Path, bytes: u64) -> io::Result<()> {
     let (free, reserve) = free_and_reserve(&space);
     let reason = if free < reserve.saturating_add(bytes) {
         let [free, bytes, reserve] = [free, bytes, reserve].map(human_size);
-        format!("{free} are free, {bytes} are needed, and {reserve} are left to tasks")
+        format!("{free} are free, {bytes} are needed, and {reserve} are reserved for tasks")
     } else if space.f_files > 0 && space.f_favail < RESERVE_INODES {
-        "few inodes are free".to_owned()
+        "too few inodes are free".to_owned()
     } else {
         return Ok(());
     };
@@ -51,7 +51,7 @@ pub(crate) fn check(path: &Path, bytes: u64) -> io::Result<()> {
     let volumes = path.ancestors().nth(2).unwrap_or(path).display();
     Err(io::Error::new(
         io::ErrorKind::StorageFull,
-        format!("no room in {volumes}: {reason}; make room there"),
+        format!("not enough disk space in {volumes}: {reason}; free up space there"),
     ))
 }
 

@@ -333,7 +333,7 @@ fn a_huge_sparse_file_is_refused_by_name() {
     )
     .unwrap();
     let error = packer.capture(Scope::everything()).unwrap_err().to_string();
-    assert!(error.contains("/holes: with it, the files"), "{error}");
+    assert!(error.contains("/holes: this file brings"), "{error}");
 }
 
 #[test]

@@ -81,11 +81,11 @@ impl State {
                     if let Some(incoming) = self.incoming.get(ticket) {
                         incoming.wanted.notify_one();
                     }
-                    format!("volume {volume} is on its way from node {other}")
+                    format!("volume {volume} is being moved here from node {other}")
                 }
                 Stage::HandedOver => {
                     format!(
-                        "volume {volume} was given to node {other}, which has not confirmed that yet"
+                        "volume {volume} was handed over to node {other}, which has not confirmed it yet"
                     )
                 }
                 Stage::Owned | Stage::Obsolete => continue,

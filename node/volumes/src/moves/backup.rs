@@ -175,7 +175,8 @@ async fn check_disk_space(name: &str, volume: PathBuf, copy: PathBuf) -> Result<
     let free = human_size(free);
     let copy = copy.display();
     Err(VolumeError::Refused(format!(
-        "no room for a copy of volume {name}: it has {size}, and {free} are free at {copy}; make room there, or stop its services and use --live"
+        "not enough disk space for a copy of volume {name}: it has {size}, and {free} are free at {copy}; free up \
+         space there, or stop its services and use --live"
     )))
 }
 

@@ -59,7 +59,7 @@ impl Moves {
         let clearing = self.clearing.lock().await;
         self.reuse_emptied(&[name.to_owned()].into());
         if self.hidden().contains(name) {
-            let text = "a move of the volume is undecided: start its other node, or remove that from the cluster";
+            let text = "a move of the volume is unfinished; start the other node, or remove it from the cluster";
             return Err(VolumeError::Refused(text.to_owned()));
         }
         Ok(clearing)

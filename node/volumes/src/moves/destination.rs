@@ -77,7 +77,7 @@ impl Moves {
             .any(|volume| volume.name == name)
         {
             return Err(VolumeError::Refused(format!(
-                "the node has a volume {name} already, which stays as it is"
+                "volume {name} already exists on the node, and was left unchanged"
             )));
         }
 
@@ -111,7 +111,7 @@ impl Moves {
             None => None,
             Some((previous, old)) if old.stage == Stage::Obsolete => Some(previous.clone()),
             Some(_) => {
-                let text = format!("volume {name} is being moved already");
+                let text = format!("volume {name} is already being moved");
                 return Err(VolumeError::Refused(text));
             }
         };
@@ -368,7 +368,7 @@ impl ReceiveJob {
         tracing::debug!(
             volume = self.record.volume,
             reason,
-            "failed to take a volume over; will be retried"
+            "failed to take ownership of a volume; will be retried"
         );
         tokio::time::sleep(RETRY_INTERVAL).await;
     }

@@ -45,7 +45,9 @@ impl Moves {
             CopySource::Volume(volume) => self.find(volume).await?.path,
             CopySource::HostPath(path) if Path::new(path).is_absolute() => PathBuf::from(path),
             CopySource::HostPath(path) => {
-                return Err(VolumeError::Refused(format!("{path} is no absolute path")));
+                return Err(VolumeError::Refused(format!(
+                    "{path} is not an absolute path"
+                )));
             }
         };
         tracing::info!(volume = name, ?source, "copying files into a new volume");
@@ -131,7 +133,7 @@ impl Moves {
             && (!is_leftover || !is_empty(&path)?)
         {
             return Err(VolumeError::Refused(format!(
-                "there is a volume {name} already, which stays as it is: restore this one under another name, or use --replace"
+                "volume {name} already exists, and was left unchanged; restore under another name, or use --replace"
             )));
         }
 
@@ -160,7 +162,8 @@ impl Moves {
                 .peekable(),
         );
         if archive.as_mut().peek().await.is_none() {
-            let text = "the archive is empty, so no volume was made: did the backup fail?";
+            let text =
+                "the archive is empty, so no volume was created; check whether the backup failed";
             return Err(VolumeError::Refused(text.to_owned()));
         }
 

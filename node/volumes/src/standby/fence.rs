@@ -106,7 +106,7 @@ impl Standby {
             .find(|volume| !leases.allows_start(volume, watchdog::now()))
         {
             Some(volume) => Err(VolumeError::Refused(format!(
-                "this node may not write to volume {volume} until it hears its standby or a quorum of the managers"
+                "this node may not write to volume {volume} until it reaches its standby or a quorum of the managers"
             ))),
             None => Ok(()),
         }
@@ -127,7 +127,7 @@ impl Standby {
             {
                 tracing::error!(
                     %error,
-                    "no copy of this node's volumes is promoted without an operator; retrying"
+                    "failed to update the watchdog, so this node's volumes cannot fail over automatically; retrying"
                 );
                 self.findings.lock().fences.clear();
                 self.moves.refresh();

@@ -335,6 +335,6 @@ fn connection_lost(error: io::Error) -> io::Error {
 pub(super) fn malformed() -> io::Error {
     io::Error::new(
         io::ErrorKind::InvalidData,
-        "the other node sent a malformed round; compare the versions of shoald",
+        "the other node sent a malformed replication cycle; compare the versions of shoald",
     )
 }

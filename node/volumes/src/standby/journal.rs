@@ -42,7 +42,7 @@ pub(super) fn begin(data: &Path) -> io::Result<()> {
     let home = home(data)?;
     if numbered(&home.join(JOURNAL))?.len() >= QUEUED_MAX {
         return Err(io::Error::other(format!(
-            "a task has mounted the copy for {QUEUED_MAX} rounds; stop it"
+            "a task has kept the copy mounted for {QUEUED_MAX} replication cycles; stop the task"
         )));
     }
 
@@ -129,7 +129,7 @@ pub(super) fn recover(data: &Path, committed: &BTreeSet<u64>) -> io::Result<()> 
         && committed.contains(&copy.round)
     {
         commit(data, marker)?;
-        tracing::debug!(copy = %data.display(), "completed the interrupted commit of a round");
+        tracing::debug!(copy = %data.display(), "completed the interrupted commit of a replication cycle");
     }
     Ok(())
 }

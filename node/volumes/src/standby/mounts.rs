@@ -168,7 +168,7 @@ impl Standby {
         let reason = match inventory.damaged.get(name) {
             Some(damage) => damaged(name, damage),
             None => format!(
-                "the copy of volume {name} is being updated, or waits for another reader to end"
+                "the copy of volume {name} is being updated, or is waiting for another reader to exit"
             ),
         };
         Err(AccessError::NotYet(reason))

@@ -127,7 +127,7 @@ impl Standby {
         tracing::info!(
             volume = name,
             chosen,
-            "the volume that a user chose is now the data"
+            "the volume that a user chose now holds the current data"
         );
         Ok(())
     }

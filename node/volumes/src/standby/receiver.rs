@@ -204,7 +204,7 @@ impl Standby {
 }
 
 fn stopped() -> VolumeError {
-    VolumeError::Refused("the round was stopped".to_owned())
+    VolumeError::Refused("the replication cycle was stopped".to_owned())
 }
 
 impl Target {
@@ -230,7 +230,8 @@ impl Target {
 
         if copy.identity.id != identity.id || copy.identity.generation > identity.generation {
             return Err(VolumeError::Refused(format!(
-                "the copy is of a later generation than volume {name}; 'shoal volume rm {name}@standby' gives it up"
+                "the copy is of a later generation than volume {name}; run 'shoal volume rm {name}@standby' to \
+                 discard the copy"
             )));
         }
         target.wanted.round = Some(copy.round);
@@ -395,7 +396,7 @@ impl Reception {
             if targets.all(|target| journal::truncate(&target.data, target.segments).is_ok()) {
                 tracing::debug!(
                     bytes = checkpoint.growth,
-                    "keeping the changes of a failed round"
+                    "keeping the changes of a failed replication cycle"
                 );
                 return;
             }

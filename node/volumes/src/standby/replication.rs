@@ -98,7 +98,8 @@ impl Standby {
         }
 
         for result in futures::future::join_all(results).await {
-            let result = result.unwrap_or_else(|_| Err("the round was stopped".to_owned()));
+            let result =
+                result.unwrap_or_else(|_| Err("the replication cycle was stopped".to_owned()));
             result.map_err(VolumeError::Refused)?;
         }
         Ok(())
@@ -158,7 +159,7 @@ impl Standby {
 
             tracing::info!(
                 volumes = ?job.volumes.keys(),
-                "a round of several volumes has failed; copying them in parts"
+                "failed to replicate several volumes together; replicating them in parts"
             );
             state.joint = None;
             state.parts = vec![None; job.parts.len()];

@@ -64,7 +64,7 @@ impl History {
         let log = logs.of(data).inspect_err(|error| {
             tracing::warn!(
                 %error,
-                "changes of a volume cannot be tracked, so its pauses grow with the number of its files"
+                "failed to track the changes of a volume, so its pauses grow with the number of its files"
             );
         });
         Ok(Self {
@@ -172,7 +172,7 @@ impl Standby {
 
             tokio::task::spawn_blocking(move || {
                 if let Some(Err(error)) = history.shadows.as_ref().map(Shadows::release) {
-                    tracing::warn!(%error, "failed to free the former blocks of a volume's files");
+                    tracing::warn!(%error, "failed to free the old blocks of a volume's files");
                 }
             });
         }
@@ -191,9 +191,9 @@ impl Standby {
         };
         sent.insert(wanted.name.clone(), (wanted.identity, history.clone()));
 
-        history
-            .try_lock_owned()
-            .map_err(|_| VolumeError::Refused("the round before has not ended yet".to_owned()))
+        history.try_lock_owned().map_err(|_| {
+            VolumeError::Refused("the previous replication cycle is still in progress".to_owned())
+        })
     }
 
     /// Returns the directory and the policy of a volume. Fails unless the volume holds the current data, and `standby`
@@ -206,7 +206,7 @@ impl Standby {
         let name = &wanted.name;
         let Some(policy) = self.policy_for(standby, wanted) else {
             return Err(VolumeError::Refused(format!(
-                "volume {name} has another primary or standby, as far as its node knows"
+                "volume {name} has a different primary or standby, according to its node"
             )));
         };
 
@@ -214,14 +214,14 @@ impl Standby {
         let marker = marker::read(&data)?;
         if marker.identity != Some(wanted.identity) {
             return Err(VolumeError::Refused(format!(
-                "volume {name} was replaced by another one of its name"
+                "volume {name} was replaced by another volume with the same name"
             )));
         }
         if marker.sequence < wanted.sequence {
             return Err(VolumeError::Refused(format!(
-                "volume {name} is older than its copy, as after the restore of a disk; \
-                 'shoal volume promote --force {name}' takes the copy, \
-                 'shoal volume rm {name}@standby' keeps the volume"
+                "volume {name} is older than its copy, as happens after a disk is restored; \
+                 run 'shoal volume promote --force {name}' to use the copy, \
+                 or 'shoal volume rm {name}@standby' to keep the volume"
             )));
         }
         Ok((data, policy))

@@ -364,7 +364,7 @@ async fn only_the_standby_gets_a_round() {
     let request = frames::stream(POLICY.max_rate, move |out| out.message(&request));
     let endless = futures::stream::iter([Ok(vec![0xff; 9].into())]).boxed();
     for (request, want) in [
-        (request, "another primary or standby"),
+        (request, "a different primary or standby"),
         (endless, "malformed"),
     ] {
         let error = primary.send_round(NodeId(3), request).await.err().unwrap();

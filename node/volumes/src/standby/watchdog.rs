@@ -131,7 +131,7 @@ impl State {
                 continue;
             };
             messages.push(match cgroup::kill(&group) {
-                Ok(()) => format!("killed {group}: the lease of volume {volume} has run out"),
+                Ok(()) => format!("killed {group}: the lease of volume {volume} has expired"),
                 Err(error) => {
                     format!("failed to kill {group}, which writes to volume {volume}: {error}")
                 }

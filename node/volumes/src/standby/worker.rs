@@ -75,7 +75,10 @@ impl Standby {
                 }
                 (Some(plan), Err(error)) if !has_warned && !plan.records.is_empty() => {
                     has_warned = true;
-                    tracing::warn!(%error, "failed to read the volumes of this node; promotions wait for that");
+                    tracing::warn!(
+                        %error,
+                        "failed to read the volumes of this node; promotions are delayed until this succeeds"
+                    );
                 }
                 (_, Err(error)) => {
                     tracing::debug!(%error, "failed to list the standby copies of this node")

@@ -239,7 +239,7 @@ impl<W: Write> Packer<'_, W> {
         let others = self.snapshot.bytes.saturating_sub(base.size);
         if self.purpose != Purpose::Move && others + size > STANDBY_BYTES_MAX {
             return Err(io::Error::other(
-                "with it, the files of the volume are longer than 2 TiB",
+                "this file brings the total length of the volume's files above 2 TiB",
             ));
         }
 

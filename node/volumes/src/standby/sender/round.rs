@@ -96,7 +96,7 @@ impl Round {
         let mut open = OpenFiles(Some(self.node.host_mappings.inodes()));
         self.send_live_changes(&mut open, out)?;
         let moment = if self.is_unchanged() {
-            tracing::debug!(volumes = ?self.names(), "nothing has changed, so the round freezes nothing");
+            tracing::debug!(volumes = ?self.names(), "nothing has changed, so no writers are frozen");
             Moment {
                 at: self.requested,
                 pause: Duration::ZERO,
@@ -294,8 +294,8 @@ impl Round {
             let (scope, _) = source.scope(packer.snapshot(), *position, open);
             if let Some(path) = scope.find_changed(&source.history.data, since, deadline)? {
                 return Err(io::Error::other(format!(
-                    "{path} in volume {} changed during the pause: a container has just started, or a program of the \
-                     node itself writes there",
+                    "{path} in volume {} changed during the pause: a container has just started, or a process on the \
+                     node itself is writing there",
                     source.wanted.name
                 )));
             }

@@ -185,7 +185,8 @@ fn parse_offset(text: &str, sign: char) -> Option<i32> {
     if text.is_empty() {
         return Some(0);
     }
-    text.strip_prefix(sign)?.parse().ok()
+    let offset: u8 = text.strip_prefix(sign)?.parse().ok()?;
+    Some(offset.into())
 }
 
 /// Returns the signal for a number from [`parse_signal`].
@@ -221,6 +222,8 @@ mod tests {
             ("32", None),
             ("65", None),
             ("SIGRTMIN+40", None),
+            ("RTMIN+2147483647", None),
+            ("RTMAX--2147483647", None),
             ("SIGWHAT", None),
             ("", None),
         ] {

@@ -177,10 +177,19 @@ impl Daemon {
     pub(in crate::runtime) async fn finish_leave(&mut self) {
         let reply = self.leave.take_reply();
         departure::record(&self.config);
-        if let Err(error) = self.delete_cluster_data().await {
-            tracing::error!(%error, "failed to remove the cluster's data from the disk");
+
+        let Err(error) = self.delete_cluster_data().await else {
+            confirm(reply);
+            return;
+        };
+        tracing::error!(%error, "failed to remove the cluster's data from the disk");
+        if let Some(reply) = reply {
+            let text = format!(
+                "this node has stopped its tasks, but failed to delete the cluster's data, so it rejoins at its next \
+                 start: {error}; fix the disk, restart shoald and run 'shoal leave --force'"
+            );
+            let _ = reply.send(Err(MembershipError::Failed(text)));
         }
-        confirm(reply);
     }
 }
 

@@ -39,7 +39,7 @@ struct PendingEndpoint {
 }
 
 impl Api {
-    /// Returns this node's networks; none if an engine manages them, or if the node is in no cluster.
+    /// Returns this node's networks; none if an engine manages them, or if the node is not in a cluster.
     pub(crate) async fn local_networks(&self) -> Vec<LocalNetwork> {
         self.backend
             .container_manager()
@@ -69,7 +69,7 @@ impl Api {
         &self,
         request: NetworkRequest,
     ) -> Result<ObjectId, ApiError> {
-        // Fails if this node is in no cluster.
+        // Fails if this node is not in a cluster.
         self.container_manager().await?;
 
         let query = SnapshotQuery {
@@ -272,7 +272,7 @@ impl Api {
             endpoint_config,
         } = query::json_body(body)?;
 
-        // Fails if this node is in no cluster.
+        // Fails if this node is not in a cluster.
         self.container_manager().await?;
         let container = self.container(&container).await?;
         if container.standalone.is_none() {
@@ -334,14 +334,48 @@ fn standalone_address(container: &ContainerInfo, network: &Network) -> Option<(I
 
 /// Finds a network by name or ID prefix among a container's attachments, as the network itself may be gone.
 fn connected_network(container: &ContainerInfo, network: &str) -> Result<ObjectId, ApiError> {
-    for attachment in &container.plan.attachments {
-        if attachment.name == network || attachment.network.to_string().starts_with(network) {
-            return Ok(attachment.network);
-        }
+    match find_attachment(&container.plan.attachments, network) {
+        Some(attachment) => Ok(attachment.network),
+        None => Err(ApiError::internal(format!(
+            "container {} is not connected to network {network}",
+            container.id
+        ))),
     }
+}
 
-    Err(ApiError::internal(format!(
-        "container {} is not connected to network {network}",
-        container.id
-    )))
+/// A name takes precedence over an ID prefix, since a short name such as `db` can also be the start of an ID.
+fn find_attachment<'a>(attachments: &'a [Attachment], network: &str) -> Option<&'a Attachment> {
+    let by_name = attachments
+        .iter()
+        .find(|attachment| attachment.name == network);
+    by_name.or_else(|| {
+        attachments
+            .iter()
+            .find(|attachment| attachment.network.to_string().starts_with(network))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_takes_precedence_over_an_id_prefix() {
+        let attachment = |id: &str, name: &str| Attachment {
+            network: format!("{id:0<25}").parse().unwrap(),
+            name: name.to_owned(),
+            address: Ipv4Addr::new(10, 0, 0, 2),
+            subnet: "10.0.0.0/24".parse().unwrap(),
+            gateway: Ipv4Addr::new(10, 0, 0, 1),
+            ipv6: None,
+            mtu: 1500,
+            is_internal: false,
+        };
+        let attachments = [attachment("db", "web"), attachment("12", "db")];
+        let name_of = |text| find_attachment(&attachments, text).map(|found| found.name.as_str());
+
+        assert_eq!(name_of("db"), Some("db"));
+        assert_eq!(name_of("db0"), Some("web"));
+        assert_eq!(name_of("cache"), None);
+    }
 }

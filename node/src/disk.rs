@@ -69,7 +69,7 @@ const CACHE_BYTES: usize = 4 << 20;
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum DiskError {
     /// No space is left. The next write tries again.
-    #[error("no space left on device: {} (make room there)", path.display())]
+    #[error("no space left on device: {} (free up space there)", path.display())]
     Full {
         /// The file that could not grow.
         path: PathBuf,

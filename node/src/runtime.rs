@@ -84,7 +84,7 @@ const PID_FILE: &str = "shoald.pid";
 struct Daemon {
     event_loop: LoopHandle,
     config: Config,
-    /// This node's addresses. They are provisional while it is in no cluster.
+    /// This node's addresses. They are provisional while it is not in a cluster.
     addresses: Addresses,
     /// The machine's addresses and routes, which may change at any time.
     machine: watch::Receiver<Machine>,
@@ -340,7 +340,7 @@ impl Daemon {
             self.enter_cluster_when_ready(loaded).await?;
         } else {
             self.detect_engine().await?;
-            tracing::info!("this node is in no cluster; run 'shoal init' or 'shoal join'");
+            tracing::info!("this node is not in a cluster; run 'shoal init' or 'shoal join'");
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! The transport: authenticated links between nodes over one TCP port, with Noise and Yamux.
 //!
 //! Every connection begins with the handshake `/shoal/hello/1`, in which both sides present a certificate for the key
-//! that Noise has authenticated. Before that a connection can only be used to join (`/shoal/join/3`), and it is closed
+//! that Noise has authenticated. Before that a connection can only be used to join (`/shoal/join/N`), and it is closed
 //! after a timeout. Two nodes that admitted each other keep one link: the control stream `/shoal/control/3`, plus
 //! streams for tunnels, API calls, certificate renewals and secrets. This module makes no decisions about the cluster:
 //! its owner tells it who is a member, who is banned and who may join.
@@ -233,7 +233,7 @@ pub enum TransportEvent {
 /// The reason why a handshake was refused.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
-    /// The refusing node is in no cluster.
+    /// The refusing node is not in a cluster.
     #[error("that node is not in a cluster")]
     NotInCluster,
     /// The node was removed from the cluster.

@@ -100,7 +100,7 @@ fn standby_row(copy: &StandbyStatus) -> [String; 5] {
 pub(super) async fn left_behind(client: &Client, node_id: &str) -> Vec<String> {
     let known: Vec<KnownVolume> = match client.get("/shoal/data").await {
         Ok(known) => known,
-        // An older daemon lacks the route, and one that is locked or in no cluster has nothing to report.
+        // An older daemon lacks the route, and one that is locked or not in a cluster has nothing to report.
         Err(CliError::Daemon {
             status: 404 | 501 | 503,
             ..

@@ -79,7 +79,7 @@ impl ApiError {
         )
     }
 
-    /// Returns the error for a node that is in no cluster (503).
+    /// Returns the error for a node that is not in a cluster (503).
     pub fn not_in_cluster() -> Self {
         Self {
             cause: Some(KnownError::NotInCluster),
@@ -87,7 +87,7 @@ impl ApiError {
         }
     }
 
-    /// Returns true if the request failed because this node is in no cluster.
+    /// Returns true if the request failed because this node is not in a cluster.
     pub(crate) fn is_not_in_cluster(&self) -> bool {
         self.cause == Some(KnownError::NotInCluster)
     }

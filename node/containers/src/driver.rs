@@ -74,7 +74,7 @@ pub enum DriverError {
     #[error("{}", shortened(.message))]
     CannotExecute { cause: ExecFailure, message: String },
     /// A disk is full.
-    #[error("no space left on device: {} (make room there)", path.display())]
+    #[error("no space left on device: {} (free up space there)", path.display())]
     Full {
         /// A path on that disk.
         path: PathBuf,
@@ -499,7 +499,7 @@ mod tests {
             (
                 "full",
                 failed(full.into()),
-                "no space left on device: /data (make room there)",
+                "no space left on device: /data (free up space there)",
             ),
             (
                 "refused",

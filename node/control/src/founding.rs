@@ -1,4 +1,4 @@
-//! Decides whether a peer that is in no cluster bootstraps one. `docs/design/peers.md` has the reasons.
+//! Decides whether a peer that is not in a cluster bootstraps one. `docs/design/peers.md` has the reasons.
 //!
 //! Each peer polls all of its seeds, and tells the peers that poll it which nodes it found there. A cluster is created
 //! only if *every* seed responds that it is in none and has found the same nodes, and no member of an existing cluster
@@ -34,7 +34,7 @@ const MEMBERS_MAX: usize = 8;
 pub enum Answer {
     /// This node itself.
     Me,
-    /// A node that has proved the secret, and is in no cluster.
+    /// A node that has proved the secret, and is not in a cluster.
     Waiting {
         /// The node.
         node: NodeId,

@@ -110,7 +110,7 @@ fn choose_on(
         .or_else(|error| previous.ok_or(error))
 }
 
-/// Returns provisional addresses for a node that is in no cluster yet. They need not be reachable.
+/// Returns provisional addresses for a node that is not in a cluster yet. They need not be reachable.
 pub(super) fn provisional(config: &Config, settings: &BTreeMap<String, String>) -> Addresses {
     let fallback = Addresses {
         listen: config.listen_addr,

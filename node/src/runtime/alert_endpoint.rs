@@ -93,7 +93,7 @@ fn parse_url(secret: &str, content: &[u8]) -> Result<Uri, String> {
         .ok()
         .filter(|url| matches!(url.scheme_str(), Some("http" | "https")));
     url.ok_or_else(|| {
-        format!("secret {secret} has to hold one URL that begins with https:// or http://")
+        format!("secret {secret} must contain one URL that starts with https:// or http://")
     })
 }
 

@@ -81,7 +81,7 @@ pub enum MembershipError {
     /// The node is already in a cluster.
     #[error("{ALREADY_IN_CLUSTER}")]
     Member,
-    /// The node is in no cluster.
+    /// The node is not in a cluster.
     #[error("This node is not part of a swarm")]
     NotMember,
     /// The node is a manager and `force` was not set.

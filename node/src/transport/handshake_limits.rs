@@ -104,7 +104,7 @@ impl Default for HandshakeLimits {
 
 /// One address, or all addresses together, have too many unfinished handshakes.
 #[derive(Debug, thiserror::Error)]
-#[error("too many handshakes at once")]
+#[error("too many concurrent handshakes")]
 struct TooMany;
 
 impl HandshakeLimits {

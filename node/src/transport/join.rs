@@ -1,4 +1,4 @@
-//! `/shoal/join/3` and `/shoal/renew/1`: how a node gets its first certificate and later ones.
+//! `/shoal/join/N` and `/shoal/renew/1`: how a node gets its first certificate and later ones.
 //!
 //! The contacted node first presents the cluster's root and its own certificate. The joining node sends its secret only
 //! if the token names that root, the root signed the certificate for the key at the other end of the connection, and

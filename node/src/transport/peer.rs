@@ -1,7 +1,7 @@
 //! `/shoal/peer/1`: how a node that has the cluster secret finds out what is at the address of a seed.
 //!
 //! The node proves that it knows the secret, and the seed does the same. A manager then gives it the managers' join
-//! token, with which it joins like any other node. A seed that is in no cluster reports which nodes it has found: see
+//! token, with which it joins like any other node. A seed that is not in a cluster reports which nodes it has found: see
 //! [`shoal_control::founding`].
 
 use std::collections::BTreeSet;
@@ -30,7 +30,7 @@ const REASON_CHARS_MAX: usize = 200;
 /// What a seed tells a node that has proved the secret. Its `Debug` form hides the token.
 #[derive(Serialize, Deserialize)]
 pub enum Standing {
-    /// It is in no cluster, and has found these nodes at its own seeds. It may create a cluster.
+    /// It is not in a cluster, and has found these nodes at its own seeds. It may create a cluster.
     Waiting(BTreeSet<NodeId>),
     /// It is a manager, and this is the managers' join token.
     Member(String),
@@ -94,7 +94,7 @@ pub enum Seed {
 #[derive(Debug, thiserror::Error)]
 pub enum SeedError {
     /// Connecting failed.
-    #[error("no daemon answers there ({})", .0.kind())]
+    #[error("no daemon responds there ({})", .0.kind())]
     Unreachable(io::Error),
     /// The node refused the query, or its response was invalid.
     #[error(transparent)]

@@ -153,7 +153,7 @@ impl<S> Cancellable<S> {
         if polled.is_pending() && side(&mut self.ended).as_mut().poll(cx).is_ready() {
             return Poll::Ready(Err(io::Error::new(
                 io::ErrorKind::ConnectionAborted,
-                "the link to the node has ended",
+                "the link to the node was closed",
             )));
         }
         polled

@@ -1,4 +1,4 @@
-//! Frames on streams, and the messages of `/shoal/hello/1`, `/shoal/join/3`, `/shoal/renew/1` and `/shoal/secret/2`.
+//! Frames on streams, and the messages of `/shoal/hello/1`, `/shoal/join/N`, `/shoal/renew/1` and `/shoal/secret/2`.
 //!
 //! A frame is its length in four bytes, big-endian, followed by a frame of `protocol::codec`. A length of zero is a
 //! keep-alive without content.

@@ -402,7 +402,7 @@ impl Mount {
             return unsupported("a bind mount that is read-only in part is");
         }
         if bind.read_only_force_recursive.is_set {
-            return unsupported("the bind option 'readonly' is");
+            return unsupported("the bind option 'bind-recursive=readonly' is");
         }
         Ok(())
     }

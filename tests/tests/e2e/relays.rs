@@ -120,7 +120,11 @@ fn status_names_links_that_are_slow_or_lossy_or_drop_large_packets() -> Result<(
             mtu: Some(1400),
             ..Link::wan(20, 0.0, 8.0)
         })?;
-        let took = wait_status(&lab, 1, "packets above 1400 bytes vanish between n2 and n3")?;
+        let took = wait_status(
+            &lab,
+            1,
+            "packets above 1400 bytes are dropped between n2 and n3",
+        )?;
         let before = transfer.bytes();
         let more = wait_until("the transfer goes on", WAIT, || {
             Ok(transfer.bytes() > before + BULK_BYTES as u64)

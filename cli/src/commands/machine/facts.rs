@@ -41,7 +41,7 @@ pub(super) struct Facts {
 pub(super) enum UnsupportedMachine {
     #[error("it runs {system} {kernel}, and a node needs Linux {}.{} or newer", KERNEL_MIN[0], KERNEL_MIN[1])]
     Kernel { system: String, kernel: String },
-    #[error("it does not run systemd; install shoal by hand, as docs/install.md describes")]
+    #[error("it does not run systemd; install shoal manually, as docs/install.md describes")]
     NoSystemd,
 }
 

@@ -144,7 +144,7 @@ fn network_table(nodes: &[NodeReachability], network: &str, all: &BTreeSet<Task<
         for (_, found) in &members {
             match found.get(task) {
                 Some(Some(milliseconds)) => lines.push_str(&format!("\t{milliseconds:.1} ms")),
-                Some(None) => lines.push_str("\tno answer"),
+                Some(None) => lines.push_str("\tno reply"),
                 None => lines.push_str("\tnot found"),
             }
         }

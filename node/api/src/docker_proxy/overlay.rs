@@ -119,7 +119,7 @@ impl Api {
         };
         match self.backend.snapshot(query).await {
             Ok(snapshot) => NetworkNames::new(&snapshot.objects),
-            // A node that is locked or in no cluster has no such networks.
+            // A node that is locked or not in a cluster has no such networks.
             Err(_) => NetworkNames::default(),
         }
     }

@@ -58,7 +58,7 @@ impl Links {
             let bytes = link.packet_bytes_max.unwrap_or_default();
             let remedy = format!("let ICMP pass, or set the MTU of their interfaces to {bytes}");
             let message = format!(
-                "packets above {bytes} bytes vanish between {}; {remedy}",
+                "packets above {bytes} bytes are dropped between {}; {remedy}",
                 pair_names(pair, &name)
             );
             findings.problem(format!("mtu/{}/{}", pair[0], pair[1]), message);

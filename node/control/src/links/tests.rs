@@ -214,7 +214,7 @@ fn status_names_each_troubled_pair_once() {
                 packet_bytes_max: Some(1280),
                 ..good
             },
-            Some("WARNING: packets above 1280 bytes vanish between n2 and n3"),
+            Some("WARNING: packets above 1280 bytes are dropped between n2 and n3"),
         ),
     ] {
         let mut cluster = Cluster::new(3);

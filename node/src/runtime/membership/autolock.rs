@@ -134,7 +134,7 @@ impl Daemon {
             }
             Err(reason) => tracing::error!(
                 %reason,
-                "failed to find this cluster's containers while leaving it; remove them by hand"
+                "failed to find this cluster's containers while leaving it; remove them manually"
             ),
         }
         secrets::clear(node, &BTreeSet::new());

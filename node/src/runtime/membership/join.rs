@@ -406,7 +406,7 @@ impl Daemon {
         Err(MembershipError::Invalid(reason))
     }
 
-    /// Updates the reason that the API gives while a peer is in no cluster.
+    /// Updates the reason that the API gives while a peer is not in a cluster.
     fn show_progress_of_peer(&self, result: &Result<(), MembershipError>) {
         let reason = self.pending_start.missing();
         match result {

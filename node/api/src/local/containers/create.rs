@@ -25,7 +25,7 @@ pub(super) async fn create(
     let id = hex::encode(rand::random::<[u8; 32]>());
     let networks = requested.networks()?;
 
-    // Fails if this node is in no cluster.
+    // Fails if this node is not in a cluster.
     api.container_manager().await?;
     let inventory = api.backend.inventory().await?;
     let image = inventory.image(requested.image()).await?;

@@ -182,7 +182,7 @@ impl TcpSocket {
         client: (Caller, Permit<QuotaKey>),
     ) {
         let Some(permit) = self.handshake_permits.try_acquire(client_key(address.ip())) else {
-            tracing::debug!(%address, "closed a connection: too many TLS handshakes from this client at once");
+            tracing::debug!(%address, "closed a connection: too many concurrent TLS handshakes from this client");
             return;
         };
 

@@ -172,8 +172,8 @@ async fn a_pull_streams_its_progress() {
         (
             "broken",
             vec![
-                json!({"errorDetail": {"message": "no space left on device: /data (make room there)"},
-                "error": "no space left on device: /data (make room there)"}),
+                json!({"errorDetail": {"message": "no space left on device: /data (free up space there)"},
+                "error": "no space left on device: /data (free up space there)"}),
             ],
         ),
     ] {

@@ -313,7 +313,7 @@ async fn a_full_disk_is_reported_after_the_upload() {
         (status.as_u16(), message),
         (
             507,
-            "no space left on device: /data (make room there)".into()
+            "no space left on device: /data (free up space there)".into()
         )
     );
 }

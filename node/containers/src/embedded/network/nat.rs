@@ -208,7 +208,7 @@ impl Network {
         if !faults.is_empty() {
             let faults = faults.join(", ");
             tracing::warn!(
-                "another program has cut off containers: {faults}; connecting them again"
+                "another process has disconnected containers: {faults}; reconnecting them"
             );
             *forwarding = self.forward(host).await?;
         }

@@ -182,7 +182,7 @@ fn find<'a>(
         _ => {
             let hosts: Vec<&str> = found.iter().map(|(node, _)| &*node.hostname).collect();
             Err(CliError::Failed(format!(
-                "several nodes have a volume {name}: {}; choose one with --node",
+                "several nodes have a volume {name}: {}; select one with --node",
                 hosts.join(", ")
             )))
         }
@@ -215,7 +215,7 @@ mod tests {
         assert_eq!(found("a"), Ok("n1"));
         assert_eq!(
             found("b"),
-            Err("several nodes have a volume b: n1, n2; choose one with --node".to_owned())
+            Err("several nodes have a volume b: n1, n2; select one with --node".to_owned())
         );
         assert_eq!(found("c"), Err("get c: no such volume".to_owned()));
     }

@@ -13,7 +13,7 @@ Requires(pre): /usr/sbin/groupadd
 
 %description
 Runs containers on a group of machines with the commands of Docker Swarm.
-Containers run on Docker Engine where one answers, else inside the daemon.
+Containers run on Docker Engine where one is running, and otherwise on shoal's embedded runtime.
 
 %install
 cp -a %{tree}/. %{buildroot}
@@ -34,7 +34,7 @@ if [ "$1" = 0 ] && [ -d /run/systemd/system ]; then
   systemctl disable --now shoald
 fi
 if [ "$1" = 0 ] && [ -e /var/lib/shoal/node-id ]; then
-  echo "shoal: this node is still a member and its tasks run on; 'shoal leave --force' before would have ended both." >&2
+  echo "shoal: this node is still a cluster member and its tasks keep running; to stop them, reinstall shoal and run 'shoal leave --force'." >&2
 fi
 
 %files

@@ -106,13 +106,13 @@ fn check_page(lab: &Lab) -> Result<()> {
 
     node.kill_daemon()?;
     browser.wait("the silence is told", WAIT, |text| {
-        text.contains("No answer from this node since")
+        text.contains("No response from this node since")
     })?;
     ensure!(browser.text()?.contains("http"), "what was known is gone");
     evidence(&browser, "page-silent")?;
     node.start_with(&host)?;
     browser.wait("it goes on", WAIT, |text| {
-        !text.contains("No answer") && text.contains("3 of 3")
+        !text.contains("No response") && text.contains("3 of 3")
     })
 }
 

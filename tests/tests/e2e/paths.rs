@@ -411,7 +411,7 @@ mod story {
                     Transfer::start(&networks[1].route()?, 1)?,
                 ];
                 let closed_port =
-                    "WireGuard between n1 and n2: probes get no answer; open UDP port 2378";
+                    "WireGuard between n1 and n2: probes get no reply; open UDP port 2378";
                 for (link, is_cut, note) in [
                     (blocked, false, Some(closed_port)),
                     (open, false, None),

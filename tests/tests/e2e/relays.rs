@@ -158,7 +158,10 @@ fn an_older_worker_has_no_path_until_it_is_upgraded() -> Result<()> {
         wait_status(&lab, 1, "no path between n2 and n3")?;
         let links = lab.node(1).shoal().run(&["node", "links"])?;
         ensure!(
-            links.code == 0 && links.stderr.contains("node n3 did not answer: its version"),
+            links.code == 0
+                && links
+                    .stderr
+                    .contains("node n3 did not respond: its version"),
             "{links:?}"
         );
         upgrade(3)?;

@@ -112,13 +112,7 @@ fn life(lab: &Lab) -> Result<()> {
     let ballast = noise(4 << 20);
     fs::write(files_of(lab, "db")?.join("ballast"), &ballast)?;
     read_copy(lab, &image)?;
-    ensure!(
-        wait_for_text(
-            lab,
-            "volume promote -y db",
-            "'shoal volume move' loses no writes"
-        )? == 1
-    );
+    ensure!(wait_for_text(lab, "volume promote -y db", "move it without losing writes")? == 1);
     println!(
         "{}{}",
         shoal(lab, "volume ls")?,
@@ -178,11 +172,7 @@ fn life(lab: &Lab) -> Result<()> {
     })?;
     shoal(lab, "volume create --node n2 db")?;
     shoal(lab, "service scale -d db=1")?;
-    wait_for_text(
-        lab,
-        "service ps --no-trunc db",
-        "no longer has the data of volume db",
-    )?;
+    wait_for_text(lab, "service ps --no-trunc db", "no longer holds volume db")?;
     ensure!(wait_for_text(lab, "status", "WARNING: node n2 no longer has")? == 1);
     println!("{}", shoal(lab, "volume promote -y db")?);
     ensure!(fs::read(files_of(lab, "--node n3 db")?.join("ballast"))? == ballast);
@@ -330,7 +320,7 @@ fn a_full_disk_on_the_standby_harms_no_task_there() -> Result<()> {
         let tasks = Vec::from_iter(lab.node(3).tasks().into_keys());
         let large = files_of(lab, "db")?.join("large");
         fs::write(&large, vec![1; 300 << 20])?;
-        wait_for_text(lab, "status", "no room in")?;
+        wait_for_text(lab, "status", "not enough disk space in")?;
         shoal(
             lab,
             "exec neighbour busybox dd if=/dev/zero of=/own/large bs=1M count=200",

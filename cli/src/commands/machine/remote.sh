@@ -80,7 +80,7 @@ firewall() {
 receive() {
   # All bytes are read, also if the disk is full.
   head -c "$1" | { { mkdir -p "$work" && cat >"$work/package"; } || cat >/dev/null; }
-  echo "$2  $work/package" | sha256sum -c --status || fail "the package did not arrive whole; is there room in $cache?"
+  echo "$2  $work/package" | sha256sum -c --status || fail "the package is incomplete; check the free disk space in $cache"
 }
 
 # Prints the version of the received package, which has the format $1. Fails if it does not run here.
@@ -103,7 +103,7 @@ inspect() {
   esac
   [ -e files/usr/bin/shoald ] || fail "it is not a package of shoal"
   ! findmnt -no OPTIONS -T . 2>/dev/null | grep -qw noexec ||
-    fail "it cannot be tried, as $(findmnt -no TARGET -T .) is mounted with noexec; mount that with exec, or install shoal by hand"
+    fail "the new version cannot be tested, because $(findmnt -no TARGET -T .) is mounted with noexec; remount it with exec, or install shoal manually"
   said=$(files/usr/bin/shoald --version 2>&1) ||
     fail "it does not run here (${said##*: }); name one that was built for $(uname -m) and $(getconf GNU_LIBC_VERSION), or run 'scripts/archive $(uname -m)' in a checkout"
   echo "$said"
@@ -275,7 +275,7 @@ engine() { timeout 300 docker --host unix:///var/run/docker.sock "$@"; }
 # "delete". Any other volume may be older than shoal, so it is only named.
 clean_engine() {
   if ! volumes=$(engine volume ls --quiet 2>/dev/null); then
-    [ ! -d /var/lib/docker/volumes ] || echo "kept all volumes and images of Docker Engine, which does not answer"
+    [ ! -d /var/lib/docker/volumes ] || echo "kept all volumes and images of Docker Engine, which does not respond"
     return 0
   fi
 

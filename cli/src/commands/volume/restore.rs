@@ -149,7 +149,7 @@ fn live_holder(
             Ok(is_live.then(|| one.node_id.clone()))
         }
         _ => Err(CliError::Failed(format!(
-            "several nodes have a volume {name}; choose one with --node"
+            "several nodes have a volume {name}; select one with --node"
         ))),
     }
 }

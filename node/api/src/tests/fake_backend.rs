@@ -260,12 +260,12 @@ impl LocalBackend for FakeBackend {
     async fn inventory(&self) -> Result<Arc<dyn Inventory>, ApiError> {
         self.inventory
             .clone()
-            .ok_or_else(|| ApiError::unsupported("looking at containers"))
+            .ok_or_else(|| ApiError::unsupported("inspecting containers"))
     }
 
     async fn container_manager(&self) -> Result<Arc<dyn ContainerManager>, ApiError> {
         Err(ApiError::unsupported(
-            "keeping containers with this node's driver",
+            "managing containers with this node's driver",
         ))
     }
 

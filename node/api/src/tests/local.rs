@@ -490,7 +490,7 @@ async fn a_driver_without_an_inventory_is_reported_as_unsupported() {
         .await;
     assert_eq!(
         (status, message.as_str()),
-        (501, "looking at containers is not supported yet")
+        (501, "inspecting containers is not supported yet")
     );
 }
 

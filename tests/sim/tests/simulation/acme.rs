@@ -315,7 +315,8 @@ fn a_wrong_record_is_named_and_its_correction_is_noticed_within_minutes() {
     world.run_for(DAY * 2);
     let problem = &world.routes()[0].problem;
     assert!(
-        problem.starts_with("www.a.test resolves to 192.0.2.9, which is no node of this cluster"),
+        problem
+            .starts_with("www.a.test resolves to 192.0.2.9, which is not a node of this cluster"),
         "{problem}"
     );
     (world.ca.wrong_address, world.ca.refusal) = (None, None);

@@ -29,7 +29,7 @@ struct Difference {
 const DIFFERENCES: [Difference; 7] = [
     Difference {
         questions: &["edit: /app.conf", "crash: /app.conf", "down: /app.conf"],
-        plan: Some("writes to ./app.conf do not last"),
+        plan: Some("writes to ./app.conf do not persist"),
         manual: "`./app.conf:/app.conf`",
     },
     Difference {
@@ -38,7 +38,7 @@ const DIFFERENCES: [Difference; 7] = [
             "crash: /etc/app/new",
             "down: /etc/app/new",
         ],
-        plan: Some("writes to ./conf.d do not last"),
+        plan: Some("writes to ./conf.d do not persist"),
         manual: "`./app.conf:/app.conf`",
     },
     Difference {
@@ -47,7 +47,7 @@ const DIFFERENCES: [Difference; 7] = [
             "crash: /uploads/edited",
             "down: /uploads/edited",
         ],
-        plan: Some("writes to ./uploads last, but your edits are not sent"),
+        plan: Some("writes to ./uploads persist, but your edits are not sent"),
         manual: "`./uploads:/uploads`",
     },
     Difference {

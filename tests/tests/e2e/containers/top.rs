@@ -95,11 +95,11 @@ fn follow(lab: &Lab) -> Result<()> {
     // While the daemon is dead, the old data stays visible and is marked as old.
     lab.node(1).kill_daemon()?;
     top.wait("the silence is told", WAIT, |text| {
-        text.contains("No answer for") && text.contains("http.2")
+        text.contains("No response for") && text.contains("http.2")
     })?;
     lab.node(1).start_and_wait(WAIT)?;
     top.wait("it goes on", WAIT, |text| {
-        !text.contains("No answer for") && text.contains("tasks 3/3")
+        !text.contains("No response for") && text.contains("tasks 3/3")
     })?;
     top.press("q")?;
     given_back(top, 0)

@@ -319,10 +319,7 @@ mod central {
                 ensure!(warning.contains("volume db stays on the disk"), "{warning}");
             }
             shop.deploy("shop", "{name: db}")?.success()?;
-            let why = format!(
-                "node n{} was removed, and had the data of volume db",
-                home.index
-            );
+            let why = format!("node n{} was removed and held volume db", home.index);
             shop.wait_for_text("service ps --no-trunc shop_db", &why)?;
             shop.wait_for_text("status", &format!("WARNING: {why}"))?;
 

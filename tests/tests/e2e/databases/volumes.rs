@@ -78,7 +78,7 @@ fn moved(lab: &Lab) -> Result<()> {
     ensure!(
         refused
             .stderr
-            .contains("does not take the tasks of service db"),
+            .contains("cannot accept the tasks of service db"),
         "{refused:?}"
     );
     refused_by_a_full_node(lab, &to)?;

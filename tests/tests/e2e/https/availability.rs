@@ -81,7 +81,7 @@ fn a_wrong_port_and_a_hung_task_are_problems_until_they_are_mended() -> Result<(
             Ok(site.curl("-m 5", "/").is_err())
         })?;
         Site { node: 3, ..site }
-            .wait_status("keep failing: the application did not answer in time")?;
+            .wait_status("keep failing: the application did not respond in time")?;
         site.curl("--fail --fail-early", "/[1-50]")?;
 
         signal(Signal::CONT)?;

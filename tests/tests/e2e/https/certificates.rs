@@ -408,7 +408,7 @@ mod story {
             ca.wait_problem("but port 80 of node n3 fails")?;
             ca.resolve(&[&address, "fd00:4e::fe"])?;
             nft("delete table inet closed")?;
-            let stale = "www.test resolves to fd00:4e::fe, which is no node of this cluster; correct its AAAA record";
+            let stale = "www.test resolves to fd00:4e::fe, which is not a node of this cluster; correct its AAAA record";
             ca.wait_problem(stale)?;
             let status = node.shoal().run(&["status"])?;
             for output in [

@@ -330,7 +330,7 @@ fn only_safe_requests_are_repeated(site: Site<'_>) -> Result<()> {
         site.expect(
             flags,
             "/drop",
-            "502 Bad Gateway: the connection to the application ended",
+            "502 Bad Gateway: the connection to the application closed",
         )?;
     }
     wait_until("the application got only GET twice", WAIT, || {
@@ -348,7 +348,7 @@ fn timeouts_count_silence(site: Site<'_>) -> Result<()> {
     site.expect_soon(
         "-m 10",
         "/hang",
-        "504 Gateway Timeout: the application did not answer in time",
+        "504 Gateway Timeout: the application did not respond in time",
     )?;
     // At this rate the upload takes twice as long as the timeout.
     File::create(site.file("upload"))?.set_len(1_200_000)?;

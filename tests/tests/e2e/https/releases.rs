@@ -155,7 +155,7 @@ fn bad_versions_are_rolled_back(replicas: usize) -> Result<()> {
             ("late-500", "status 500"),
             ("broken-login", "gets status 500"),
             ("404", "gets status 404"),
-            ("hang", "did not answer in time"),
+            ("hang", "did not respond in time"),
         ] {
             project.edit(2, fault)?;
             let (output, failed, visitors) = project.visited(DEPLOY, "/")?;

@@ -120,7 +120,7 @@ fn late_engine(node: Node<'_>) -> Result<()> {
     node.kill_daemon()?;
     node.stop_engine()?;
     let mut daemon = node.command()?.stdin(Stdio::null()).spawn()?;
-    let waited = says_what_is_missing(node, "does not answer; start it").and_then(|()| {
+    let waited = says_what_is_missing(node, "does not respond; start it").and_then(|()| {
         node.restart_engine()?;
         wait_until("the cluster is well", WAIT, || {
             Ok(node.shoal().run(&["status"])?.code == 0)

@@ -130,7 +130,7 @@ fn writes_survive(lab: &Lab) -> Result<()> {
             let warnings = status["Warnings"].as_array().cloned().unwrap_or_default();
             let are_in_place = !warnings
                 .iter()
-                .any(|warning| warning.to_string().contains("not in place yet"));
+                .any(|warning| warning.to_string().contains("have not caught up yet"));
             Ok(are_in_place
                 && voters.len() == 3
                 && !voters.iter().any(|voter| voter == lost.as_str()))

@@ -52,7 +52,7 @@ fn answers_while_it_leaves(node: Node<'_>, grace: Duration) -> Result<()> {
         );
         let again = node.shoal().run(&["init"])?;
         ensure!(
-            again.code == 1 && again.stderr.contains("its containers are ending"),
+            again.code == 1 && again.stderr.contains("its containers are still stopping"),
             "{again:?}"
         );
         let left = leaves.join().expect("the client does not panic")?;

@@ -241,7 +241,7 @@ fn restored(lab: &Lab) -> Result<()> {
     ];
     let refused = lab.node(3).shoal().run(&restore)?;
     ensure!(
-        refused.code == 1 && refused.stderr.contains("answers at"),
+        refused.code == 1 && refused.stderr.contains("responds at"),
         "the manager is there: {refused:?}"
     );
 

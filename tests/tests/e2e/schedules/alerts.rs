@@ -299,7 +299,7 @@ fn hanging(lab: &Lab) -> Result<()> {
         Ok(shoal
             .run(&["status"])?
             .stdout
-            .contains("--alert-webhook: no answer"))
+            .contains("--alert-webhook: no response"))
     })?;
     webhook.0.lock().unanswered = None;
     webhook.wait_for("PROBLEM", "the run of job")?;

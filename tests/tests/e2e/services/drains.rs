@@ -127,7 +127,7 @@ fn alone(lab: &Lab) -> Result<()> {
     node.stop()?;
     ensure!(node.tasks().len() == 2, "{:?}", node.tasks());
     ensure!(
-        std::fs::read_to_string(node.log_path())?.contains("no other node takes tasks"),
+        std::fs::read_to_string(node.log_path())?.contains("no other node accepts tasks"),
         "it did not say why"
     );
     node.start_and_wait(START_WAIT)?;

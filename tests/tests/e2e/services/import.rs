@@ -106,7 +106,7 @@ fn import(lab: &Lab, dir: &Path) -> Result<()> {
     );
     let warned = shell("shoal stack deploy --resolve-image never -c stack.yml shop 2>&1")?;
     ensure!(
-        warned.contains("shop_db no longer waits for a lost node"),
+        warned.contains("shop_db no longer always waits for a lost node"),
         "{warned}"
     );
     Ok(())

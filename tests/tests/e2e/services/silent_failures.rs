@@ -136,11 +136,12 @@ fn shared(lab: &Lab) -> Result<()> {
     );
     let said = deploy(lab, &file, &[])?;
     ensure!(
-        said.matches("each get a volume").count() == 1 && said.contains("replicas of app_d"),
+        said.matches("each get a separate volume").count() == 1
+            && said.contains("replicas of app_d"),
         "{said}"
     );
     ensure!(
-        !deploy(lab, &file, &[])?.contains("each get a volume"),
+        !deploy(lab, &file, &[])?.contains("each get a separate volume"),
         "it was said twice"
     );
     shoal.ok(&["exec", "app_a", "touch", "/data/upload"])?;

@@ -94,7 +94,7 @@ const CASES: [Case; 9] = [
         "the image is missing elsewhere",
         &["node", "update", "--availability", "drain", "HOME"],
         0,
-        "web.1 goes on: its node is drained, but its successor cannot start: No such image",
+        "web.1 keeps running: its node is drained, but its successor cannot start: No such image",
     ),
     (
         "changed constraint",

@@ -91,7 +91,7 @@ volumes: {db: , uploads: }",
         let all = copies(lab)?;
         Ok(all
             .iter()
-            .any(|copy| copy.error.contains("no room") && copy.age_seconds > Some(6)))
+            .any(|copy| copy.error.contains("not enough disk space") && copy.age_seconds > Some(6)))
     })?;
     wait_for_copy(lab, "app_db", "n3")?;
 

@@ -362,7 +362,8 @@ async fn a_foreign_host_header_is_rejected() {
         .unwrap()
         .unwrap();
     assert!(
-        response.starts_with("HTTP/1.1 403 ") && response.contains("not to other names"),
+        response.starts_with("HTTP/1.1 403 ")
+            && response.contains("only localhost or an IP address"),
         "{response}"
     );
 }

@@ -13,7 +13,7 @@ async function look() {
     lost.textContent = "";
   } catch {
     since ??= new Date();
-    lost.textContent = "No answer from this node since " + since.toLocaleTimeString() + "; the data below is outdated.";
+    lost.textContent = "No response from this node since " + since.toLocaleTimeString() + "; the data below is outdated.";
   }
 }
 async function goOn() {

@@ -323,7 +323,7 @@ async fn a_locked_node_says_that_it_is_locked() {
 
 #[tokio::test]
 async fn a_pending_node_reports_what_it_waits_for() {
-    let missing = "the Docker Engine at unix:///var/run/docker.sock does not answer; start it";
+    let missing = "the Docker Engine at unix:///var/run/docker.sock does not respond; start it";
     let server = Server::start(FakeBackend {
         waiting_for: Some(missing.to_owned()),
         in_cluster: false,

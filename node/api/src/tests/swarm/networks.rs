@@ -165,7 +165,7 @@ async fn errors_have_dockers_messages() {
         (Method::GET, "/networks/ov?scope=local", "", 404, "network ov not found".to_owned()),
         (Method::DELETE, "/networks/nosuch", "", 404, "network nosuch not found".to_owned()),
         (Method::DELETE, "/networks/ingress", "", 501, "removing the ingress network is not supported yet".to_owned()),
-        (Method::POST, "/networks/ov/connect", "{}", 501, "keeping containers with this node's driver is not supported yet".to_owned()),
+        (Method::POST, "/networks/ov/connect", "{}", 501, "managing containers with this node's driver is not supported yet".to_owned()),
     ] {
         assert_eq!(server.expect_error(method, path, body).await, (status, message), "{path} {body}");
     }

@@ -76,10 +76,7 @@ volumes: {data: }";
 fn a_wait_that_cannot_succeed_ends_with_its_cause() -> Result<()> {
     on_one_node(|_, laptop| {
         laptop.compose("services: {a: {<<: *idle, restart: always, command: cat /missing}}")?;
-        laptop.fail(
-            &[],
-            &["fail again and again", "| cat: can't open '/missing'"],
-        )?;
+        laptop.fail(&[], &["keep failing", "| cat: can't open '/missing'"])?;
         laptop.compose(
             "services: {b: {<<: *idle, deploy: {placement: {constraints: [node.hostname==none]}}}}",
         )?;
@@ -110,7 +107,7 @@ fn a_broken_version_prunes_nothing_and_the_stack_is_rolled_back() -> Result<()> 
                 &["--prune"],
                 &[
                     "app_old is not removed",
-                    "still answers",
+                    "still serves",
                     "can't open '/missing'",
                 ],
             )?;

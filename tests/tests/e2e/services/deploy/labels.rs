@@ -27,7 +27,7 @@ fn follow_advice(lab: &Lab) -> Result<()> {
     let hints = misspelt.stderr.matches("did you mean shoal.standby?");
     ensure!(misspelt.code == 0 && hints.count() == 1, "{misspelt:?}");
     let status = shoal.run(&["status"])?.stdout;
-    let advice = "app_db; that takes the label shoal.standby=1m in the stack's file";
+    let advice = "app_db; a copy requires the label shoal.standby=1m in the stack's file";
     ensure!(status.contains(advice), "{status}");
 
     deploy("shoal.standby=1m")?.success()?;

@@ -122,7 +122,7 @@ services:
     wait_until("the database waits for its node", WAIT, || {
         Ok(shoal
             .ok(&["service", "ps", "--no-trunc", "app_db"])?
-            .contains("node n2 is down, and has the data of volume app_data-db"))
+            .contains("node n2 is down and holds volume app_data-db"))
     })?;
     let planned = first.deploy(&["--dry-run"])?;
     ensure!(planned == "nothing to change\n", "{planned}");

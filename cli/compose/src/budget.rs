@@ -1,7 +1,7 @@
-//! The one budget of a load, which limits its memory and time.
+//! The budget that limits the memory and time of a load.
 //!
-//! Aliases, variables, ranges of ports, `include`, `extends` and `env_file` all make much out of little. Each step
-//! charges what it reads or copies, so their combinations are limited too.
+//! Aliases, variables, port ranges, `include`, `extends` and `env_file` can all amplify a small input. Each step
+//! charges what it reads or copies to the same budget, so their combinations are limited too.
 
 use std::cell::Cell;
 
@@ -46,11 +46,8 @@ pub(crate) fn size(value: &Json) -> usize {
         Json::String(text) => VALUE_BYTES + text.len(),
         Json::Array(items) => VALUE_BYTES + items.iter().map(size).sum::<usize>(),
         Json::Object(entries) => {
-            MAPPING_BYTES
-                + entries
-                    .iter()
-                    .map(|(key, item)| key.len() + size(item))
-                    .sum::<usize>()
+            let entry_sizes = entries.iter().map(|(key, item)| key.len() + size(item));
+            MAPPING_BYTES + entry_sizes.sum::<usize>()
         }
     }
 }

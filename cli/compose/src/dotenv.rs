@@ -10,7 +10,7 @@ use crate::reader::Reader;
 pub(crate) struct Statement<'a> {
     line: usize,
     name: &'a str,
-    /// The value before interpolation; `None` for a name alone, which takes its value from the environment.
+    /// The value before interpolation, or `None` for a bare name, which takes its value from the environment.
     template: Option<String>,
 }
 
@@ -20,7 +20,7 @@ pub(crate) fn default_file(reader: &Reader<'_>, directory: &str) -> Result<Optio
     Ok(reader.exists(&path)?.then_some(path))
 }
 
-/// Adds the variables of a file. Its values may use those of `outer`, and then those that were added before them.
+/// Adds the variables of a file. References in its values are looked up in `outer`, and then in `variables`.
 pub(crate) fn read(
     reader: &Reader<'_>,
     path: &str,
@@ -28,13 +28,8 @@ pub(crate) fn read(
     variables: &mut Variables,
 ) -> Result<(), Fault> {
     let content = reader.text(path)?;
-    evaluate(
-        reader,
-        path,
-        parse(&content).map_err(|fault| fault.in_file(path))?,
-        outer,
-        variables,
-    )
+    let statements = parse(&content).map_err(|fault| fault.in_file(path))?;
+    evaluate(reader, path, statements, outer, variables)
 }
 
 /// Parses a file. Values may have quotes, and a comment begins with ` #`.
@@ -43,10 +38,12 @@ pub(crate) fn parse(content: &str) -> Result<Vec<Statement<'_>>, Fault> {
     let mut line = 1;
     let mut start = content;
     let mut rest = content;
+
     loop {
         rest = rest.trim_start();
         line += start[..start.len() - rest.len()].matches('\n').count();
         start = rest;
+
         if rest.is_empty() {
             return Ok(statements);
         }
@@ -54,44 +51,51 @@ pub(crate) fn parse(content: &str) -> Result<Vec<Statement<'_>>, Fault> {
             rest = split_line(rest).1;
             continue;
         }
-        rest = rest
-            .strip_prefix("export")
-            .filter(|after| after.starts_with(is_blank))
-            .unwrap_or(rest);
-        let (name, after) = rest.split_at(rest.find(['=', ':', '\n']).unwrap_or(rest.len()));
-        let name = name.trim();
-        if name.is_empty()
-            || !name
-                .chars()
-                .all(|char| char.is_alphanumeric() || "_.-[]".contains(char))
-        {
-            return Err(Fault::on_line(
-                line,
-                format!("'{name}' is not a variable name, expected NAME=VALUE"),
-            ));
-        }
+
+        let (statement, after) = split_statement(rest, line)?;
+        statements.push(statement);
         rest = after;
-        let mut template = None;
-        if let Some(after) = after.strip_prefix(['=', ':']) {
-            let (value, after) =
-                split_value(after.trim_start_matches(is_blank)).ok_or_else(|| {
-                    Fault::on_line(line, format!("the quote of {name} is not closed"))
-                })?;
-            if !interpolate::is_well_formed(&value) {
-                return Err(Fault::on_line(
-                    line,
-                    format!("invalid interpolation format in {name}: write $$ for a plain $"),
-                ));
-            }
-            template = Some(value);
-            rest = after;
-        }
-        statements.push(Statement {
-            line,
-            name,
-            template,
-        });
     }
+}
+
+/// Returns the statement at the start of `text`, which begins on `line`, and the rest.
+fn split_statement(text: &str, line: usize) -> Result<(Statement<'_>, &str), Fault> {
+    let text = match text.strip_prefix("export") {
+        Some(rest) if rest.starts_with(is_blank) => rest,
+        _ => text,
+    };
+
+    let (name, rest) = text.split_at(text.find(['=', ':', '\n']).unwrap_or(text.len()));
+    let name = name.trim();
+    if !is_variable_name(name) {
+        return Err(Fault::on_line(
+            line,
+            format!("'{name}' is not a variable name, expected NAME=VALUE"),
+        ));
+    }
+    let mut statement = Statement {
+        line,
+        name,
+        template: None,
+    };
+    let Some(rest) = rest.strip_prefix(['=', ':']) else {
+        return Ok((statement, rest));
+    };
+
+    let Some((value, rest)) = split_value(rest.trim_start_matches(is_blank)) else {
+        return Err(Fault::on_line(
+            line,
+            format!("the quote of {name} is not closed"),
+        ));
+    };
+    if !interpolate::is_well_formed(&value) {
+        return Err(Fault::on_line(
+            line,
+            format!("invalid interpolation format in {name}: write $$ for a plain $"),
+        ));
+    }
+    statement.template = Some(value);
+    Ok((statement, rest))
 }
 
 /// Interpolates parsed statements and adds them, as [`read`] does.
@@ -116,13 +120,15 @@ pub(crate) fn evaluate(
             }
             continue;
         };
+
         let lookup = |name: &str| outer(name).or_else(|| variables.get(name).map(String::as_str));
         let mut interpolator = Interpolator::new(&lookup, &reader.budget);
         let value = interpolator
             .text(&template)
-            .map_err(|fault| Fault { line, ..fault }.in_file(path))?;
+            .map_err(|fault| fault.with_line(line).in_file(path))?;
+
         for unset in interpolator.unset {
-            // What has lower-case letters is more likely the rest of a password, which must not be printed.
+            // A name with lowercase letters is more likely the rest of a password, which must not be printed.
             let unset = if unset.contains(char::is_lowercase) {
                 "..."
             } else {
@@ -133,9 +139,17 @@ pub(crate) fn evaluate(
                  value in single quotes"
             ));
         }
+
         variables.insert(name.to_owned(), value);
     }
     Ok(())
+}
+
+fn is_variable_name(name: &str) -> bool {
+    !name.is_empty()
+        && name
+            .chars()
+            .all(|char| char.is_alphanumeric() || "_.-[]".contains(char))
 }
 
 fn is_blank(char: char) -> bool {
@@ -146,13 +160,14 @@ fn split_line(text: &str) -> (&str, &str) {
     text.split_at(text.find('\n').unwrap_or(text.len()))
 }
 
-/// Returns the value at the start of a text as a template, and the rest. `None` if its quote is not closed.
+/// Returns the value at the start of `text` as a template, and the rest. Returns `None` if its quote is not closed.
 fn split_value(text: &str) -> Option<(String, &str)> {
     let mut chars = text.chars();
     let Some(quote @ ('"' | '\'')) = chars.next() else {
         let (line, rest) = split_line(text);
         return Some((line.split(" #").next()?.trim_end().to_owned(), rest));
     };
+
     let mut value = String::new();
     loop {
         match chars.next()? {
@@ -165,22 +180,21 @@ fn split_value(text: &str) -> Option<(String, &str)> {
             char => value.push(char),
         }
     }
-    Some((
-        if quote == '"' {
-            value
-        } else {
-            value.replace('$', "$$")
-        },
-        chars.as_str(),
-    ))
+
+    // Single quotes turn off interpolation.
+    if quote == '\'' {
+        value = value.replace('$', "$$");
+    }
+    Some((value, chars.as_str()))
 }
 
-/// Appends what a backslash and `escaped` stand for in double quotes.
+/// Appends the value of a backslash followed by `escaped` inside double quotes.
 fn unescape(escaped: char, rest: &mut std::str::Chars<'_>, value: &mut String) {
     let octal = rest
         .as_str()
         .get(..3)
         .and_then(|digits| u8::from_str_radix(digits, 8).ok());
+
     match (escaped, octal) {
         ('a', _) => value.push('\u{7}'),
         ('b', _) => value.push('\u{8}'),

@@ -9,8 +9,8 @@ use crate::reader::Reader;
 use crate::tree::{EMPTIED, MERGED, entries, items, strings, text, texts};
 use crate::{dotenv, paths};
 
-/// Adds the contents of a service's files to its `environment` and `labels`, whose own entries win. Returns the
-/// variables that `docker stack` may give another value.
+/// Adds the contents of a service's files to its `environment` and `labels`, whose own entries take precedence.
+/// Returns the variables to which `docker stack` may give a different value.
 pub(crate) fn apply(
     reader: &Reader<'_>,
     service: &mut Json,
@@ -29,21 +29,32 @@ pub(crate) fn apply(
             .map(|file| file["path"].clone())
             .collect();
     }
+
     let mut legacy = legacy_variables(reader, service, raw_variables, project)?;
     add_defaults(service, "environment", variables);
     legacy.retain(|variable| service["environment"][&variable.name] != variable.value);
 
+    let labels = read_labels(reader, service, directory)?;
+    add_defaults(service, "labels", labels);
+    Ok(legacy)
+}
+
+/// Returns the labels in a service's `label_file`. The values in a file may refer to the labels of earlier files.
+fn read_labels(reader: &Reader<'_>, service: &Json, directory: &str) -> Result<Variables, Fault> {
     let mut labels = Variables::new();
     for path in texts(&service["label_file"]) {
         let path = paths::join(directory, path);
         let mut added = Variables::new();
-        let earlier = |name: &str| labels.get(name).map(String::as_str);
-        dotenv::read(reader, &path, &earlier, &mut added)
-            .map_err(|fault| fault.within("label_file"))?;
+        dotenv::read(
+            reader,
+            &path,
+            &|name| labels.get(name).map(String::as_str),
+            &mut added,
+        )
+        .map_err(|fault| fault.within("label_file"))?;
         labels.extend(added);
     }
-    add_defaults(service, "labels", labels);
-    Ok(legacy)
+    Ok(labels)
 }
 
 /// Returns the values that `docker stack` derives from a service's `environment` and its files, which it reads raw.
@@ -53,30 +64,41 @@ fn legacy_variables(
     raw: Variables,
     project: Lookup<'_, '_>,
 ) -> Result<Vec<LegacyVariable>, Fault> {
-    let own = &service["environment"];
-    let from_files = raw
-        .into_iter()
-        .filter_map(|(name, value)| match own.get(&name) {
-            None => Some((name, value, Rule::EnvFile)),
-            Some(_) => service.get(MERGED).map(|_| (name, value, Rule::Precedence)),
-        });
-    let empty = strings(own)
+    let environment = &service["environment"];
+    let mut variables = Vec::new();
+    for (name, value) in raw {
+        let rule = if environment.get(&name).is_none() {
+            Rule::EnvFile
+        } else if service.get(MERGED).is_some() {
+            Rule::Precedence
+        } else {
+            continue;
+        };
+        variables.push(LegacyVariable { name, value, rule });
+    }
+
+    let empty = strings(environment)
         .into_iter()
         .filter(|(_, value)| value.is_empty());
-    let empty = empty
-        .chain(strings(&service[EMPTIED]))
-        .map(|(name, value)| (name, value, Rule::Empty));
-    let resolve = |(name, value, rule): (String, String, Rule)| match project(&name)
-        .filter(|_| value.is_empty())
-    {
-        Some(value) => reader.budget.charge(value.len()).map(|()| LegacyVariable {
+    for (name, value) in empty.chain(strings(&service[EMPTIED])) {
+        variables.push(LegacyVariable {
             name,
-            value: value.to_owned(),
+            value,
             rule: Rule::Empty,
-        }),
-        None => Ok(LegacyVariable { name, value, rule }),
-    };
-    from_files.chain(empty).map(resolve).collect()
+        });
+    }
+
+    // `docker stack` replaces an empty value with that of the project's variable.
+    for variable in &mut variables {
+        if variable.value.is_empty()
+            && let Some(value) = project(&variable.name)
+        {
+            reader.budget.charge(value.len())?;
+            variable.value = value.to_owned();
+            variable.rule = Rule::Empty;
+        }
+    }
+    Ok(variables)
 }
 
 /// Adds the variables of one entry of `env_file`. Returns them as `docker stack` reads them.
@@ -91,6 +113,7 @@ fn read(
     if file["required"] == false && !reader.exists(&path)? {
         return Ok(Variables::new());
     }
+
     let content = reader.text(&path)?;
     let raw = parse_raw(reader, &content, lookup).map_err(|fault| fault.in_file(&path));
     if file["format"] != "raw" {
@@ -106,25 +129,30 @@ fn read(
             )),
         }
     }
+
     let raw = raw?;
     variables.extend(raw.clone());
     Ok(raw)
 }
 
-/// Parses `format: raw`, in which all that follows `=` is the value. Source: docker/cli, `kvfile`.
+/// Parses `format: raw`, in which everything after `=` is the value. Source: docker/cli, `kvfile`.
 fn parse_raw(
     reader: &Reader<'_>,
     content: &str,
     lookup: Lookup<'_, '_>,
 ) -> Result<Variables, Fault> {
     let mut variables = Variables::new();
+
     for (index, line) in content.lines().map(str::trim_start).enumerate() {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        let (name, value) = line
-            .split_once('=')
-            .map_or_else(|| (line, lookup(line)), |(name, value)| (name, Some(value)));
+
+        let (name, value) = match line.split_once('=') {
+            Some((name, value)) => (name, Some(value)),
+            None => (line, lookup(line)),
+        };
+
         if name.is_empty() || name.contains([' ', '\t']) {
             return Err(Fault::on_line(
                 index + 1,
@@ -139,12 +167,15 @@ fn parse_raw(
     Ok(variables)
 }
 
+/// Adds entries to the mapping under `key`, without replacing any that it has.
 fn add_defaults(service: &mut Json, key: &str, defaults: Variables) {
-    if !defaults.is_empty() {
-        let mut all = json!(defaults);
-        for (name, value) in entries(&service[key]) {
-            all[name] = value.clone();
-        }
-        service[key] = all;
+    if defaults.is_empty() {
+        return;
     }
+
+    let mut all = json!(defaults);
+    for (name, value) in entries(&service[key]) {
+        all[name] = value.clone();
+    }
+    service[key] = all;
 }

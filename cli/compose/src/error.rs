@@ -1,11 +1,11 @@
-//! Errors with their location: the file, the line, and the keys that lead to the value.
+//! Errors with their location: the file, the line, and the key path of the value.
 
 use std::fmt;
 
 /// Why Compose files were refused. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ComposeError {
-    /// No file was named, and none has a default name.
+    /// No file was specified, and no file with a default name exists.
     #[error(
         "there is no compose.yaml in this directory or above it; specify a Compose file (with --compose-file)"
     )]
@@ -22,7 +22,7 @@ pub struct Fault {
     pub file: String,
     /// Line of the value, counted from one; 0 if it is unknown.
     pub line: usize,
-    /// Keys that lead to the value, such as `services.web.ports[0]`.
+    /// Key path of the value, such as `services.web.ports[0]`.
     pub path: String,
     /// Cause and remedy, in lower case without a full stop.
     pub reason: String,
@@ -42,7 +42,13 @@ impl Fault {
         }
     }
 
-    /// Prepends a key to the path. A fault that has its file is complete, and stays as it is.
+    /// Sets the line.
+    #[must_use]
+    pub(crate) fn with_line(self, line: usize) -> Self {
+        Self { line, ..self }
+    }
+
+    /// Prepends a key to the path. A fault whose file is set is complete, and is returned unchanged.
     #[must_use]
     pub(crate) fn within(mut self, key: &str) -> Self {
         if self.file.is_empty() {
@@ -85,11 +91,13 @@ impl fmt::Display for Fault {
             path,
             reason,
         } = self;
+
         match (file.is_empty(), line) {
             (false, 0) => write!(f, "{file}: ")?,
             (false, line) => write!(f, "{file}:{line}: ")?,
             (true, _) => {}
         }
+
         if path.is_empty() {
             f.write_str(reason)
         } else {

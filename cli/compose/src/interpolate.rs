@@ -1,7 +1,7 @@
 //! Interpolation of variables: `$NAME`, `${NAME}`, `${NAME:-default}` and the like.
 //!
-//! Defaults may contain variables, `$$` is a plain `$`, and so is a `$` that no name follows. Source: compose-go,
-//! `template/template.go`.
+//! Defaults may contain variables. `$$` is a literal `$`, and so is a `$` that is not followed by a name. Source:
+//! compose-go, `template/template.go`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use crate::budget::{Budget, VALUE_BYTES};
 use crate::error::Fault;
 use crate::yaml::{Node, Value};
 
-/// Upper bound on the nesting of variables in the defaults of others.
+/// Upper bound on the nesting of variables within defaults.
 const DEPTH_MAX: usize = 16;
 
 /// The values of variables by name.
@@ -17,7 +17,7 @@ pub(crate) type Variables = BTreeMap<String, String>;
 /// Returns the value of a variable.
 pub(crate) type Lookup<'a, 'v> = &'a dyn Fn(&str) -> Option<&'v str>;
 
-/// Replaces variables by their values.
+/// Replaces variables with their values.
 pub(crate) struct Interpolator<'a, 'v> {
     lookup: Lookup<'a, 'v>,
     budget: &'a Budget,
@@ -28,7 +28,7 @@ pub(crate) struct Interpolator<'a, 'v> {
 /// A part of a text with variables.
 enum Token<'a> {
     Literal(&'a str),
-    /// A variable with an operator such as `:-`, which may be empty, and the text after that.
+    /// A variable with an operator such as `:-`, which may be empty, and the operator's argument.
     Variable {
         name: &'a str,
         operator: &'a str,
@@ -45,14 +45,13 @@ impl<'a, 'v> Interpolator<'a, 'v> {
         }
     }
 
-    /// Interpolates all values of a tree. Keys stay as they are.
+    /// Interpolates all values of a tree, but not its keys.
     pub(crate) fn tree(&mut self, node: &mut Node) -> Result<(), Fault> {
         match &mut node.value {
             Value::Text(text) if text.contains('$') => {
-                *text = self.text(text).map_err(|fault| Fault {
-                    line: node.line,
-                    ..fault
-                })?;
+                *text = self
+                    .text(text)
+                    .map_err(|fault| fault.with_line(node.line))?;
             }
             Value::List(items) => {
                 for (index, item) in items.iter_mut().enumerate() {
@@ -80,6 +79,7 @@ impl<'a, 'v> Interpolator<'a, 'v> {
                 "more than {DEPTH_MAX} variables are nested"
             )));
         }
+
         let mut expanded = String::new();
         let mut rest = text;
         while !rest.is_empty() {
@@ -112,12 +112,19 @@ impl<'a, 'v> Interpolator<'a, 'v> {
         argument: &str,
         depth: usize,
     ) -> Result<String, Fault> {
-        let value =
-            (self.lookup)(name).filter(|value| !value.is_empty() || !operator.starts_with(':'));
+        // With a colon in the operator, an empty variable counts as unset.
+        let value = match (self.lookup)(name) {
+            Some("") if operator.starts_with(':') => None,
+            value => value,
+        };
+
         match (operator.trim_start_matches(':'), value) {
             ("-", None) if is_password_hash(argument) => Ok(argument.to_owned()),
             ("-", None) | ("+", Some(_)) => self.expand(argument, depth + 1),
-            (_, Some(value)) => self.budget.charge(value.len()).map(|()| value.to_owned()),
+            (_, Some(value)) => {
+                self.budget.charge(value.len())?;
+                Ok(value.to_owned())
+            }
             ("+", None) => Ok(String::new()),
             ("?", None) => {
                 let message = self.expand(argument, depth + 1)?;
@@ -134,57 +141,68 @@ impl<'a, 'v> Interpolator<'a, 'v> {
     }
 }
 
-/// Returns true if each `${` of a text begins a variable.
+/// Reports whether every `${` in a text begins a valid variable.
 pub(crate) fn is_well_formed(mut text: &str) -> bool {
     while !text.is_empty() && next_token(&mut text).is_some() {}
     text.is_empty()
 }
 
-/// Takes the first token off a text; `None` if it is malformed.
+/// Removes the first token from a text and returns it. Returns `None` if it is malformed.
 fn next_token<'a>(text: &mut &'a str) -> Option<Token<'a>> {
-    let (token, rest) = if let Some(rest) = text.strip_prefix("$$") {
-        (Token::Literal("$"), rest)
-    } else if let Some(braced) = text.strip_prefix("${") {
-        let end = closing_brace(braced)?;
-        let (name, modifier) = split_name(&braced[..end])?;
-        let operator = match modifier {
-            "" => "",
-            _ => [":-", ":+", ":?", "-", "+", "?"]
-                .into_iter()
-                .find(|operator| modifier.starts_with(operator))?,
-        };
-        (
-            Token::Variable {
-                name,
-                operator,
-                argument: &modifier[operator.len()..],
-            },
-            &braced[end + 1..],
-        )
-    } else if let Some((name, rest)) = text.strip_prefix('$').and_then(split_name) {
-        (
-            Token::Variable {
-                name,
-                operator: "",
-                argument: "",
-            },
-            rest,
-        )
-    } else {
-        let (literal, rest) =
-            text.split_at(text.find('$').map_or(text.len(), |index| index.max(1)));
-        (Token::Literal(literal), rest)
-    };
+    let (token, rest) = split_token(text)?;
     *text = rest;
     Some(token)
 }
 
-/// Splits a text after the name of a variable; `None` if it does not begin with one.
+fn split_token(text: &str) -> Option<(Token<'_>, &str)> {
+    if let Some(rest) = text.strip_prefix("$$") {
+        return Some((Token::Literal("$"), rest));
+    }
+    if let Some(braced) = text.strip_prefix("${") {
+        let end = closing_brace(braced)?;
+        return Some((braced_variable(&braced[..end])?, &braced[end + 1..]));
+    }
+    if let Some((name, rest)) = text.strip_prefix('$').and_then(split_name) {
+        let variable = Token::Variable {
+            name,
+            operator: "",
+            argument: "",
+        };
+        return Some((variable, rest));
+    }
+
+    // A `$` that is not followed by a name is a literal of its own.
+    let end = text.find('$').map_or(text.len(), |index| index.max(1));
+    let (literal, rest) = text.split_at(end);
+    Some((Token::Literal(literal), rest))
+}
+
+/// Parses the text between `${` and `}`.
+fn braced_variable(text: &str) -> Option<Token<'_>> {
+    let (name, modifier) = split_name(text)?;
+    let operator = match modifier {
+        "" => "",
+        _ => [":-", ":+", ":?", "-", "+", "?"]
+            .into_iter()
+            .find(|operator| modifier.starts_with(operator))?,
+    };
+
+    Some(Token::Variable {
+        name,
+        operator,
+        argument: &modifier[operator.len()..],
+    })
+}
+
+/// Splits a text after the variable name that it begins with. Returns `None` if it does not begin with one.
 fn split_name(text: &str) -> Option<(&str, &str)> {
     let end = text
         .find(|char: char| !char.is_ascii_alphanumeric() && char != '_')
         .unwrap_or(text.len());
-    (end > 0 && !text.starts_with(|first: char| first.is_ascii_digit())).then(|| text.split_at(end))
+    if end == 0 || text.starts_with(|first: char| first.is_ascii_digit()) {
+        return None;
+    }
+    Some(text.split_at(end))
 }
 
 /// Returns the index of the brace that ends a variable. Pairs of braces, as in JSON, belong to its default.
@@ -201,13 +219,14 @@ fn closing_brace(text: &str) -> Option<usize> {
     text.rfind('}')
 }
 
-/// Returns true for an unescaped hash in the format of crypt(5). Compose would destroy it, so it is from a file for
-/// `docker stack`, which takes defaults literally.
+/// Reports whether a default is an unescaped hash in the format of crypt(5). Compose would corrupt it, so the file must
+/// have been written for `docker stack`, which takes defaults literally.
 fn is_password_hash(default: &str) -> bool {
     const SCHEMES: [&str; 10] = [
         "1", "2a", "2b", "2y", "5", "6", "apr1", "argon2i", "argon2id", "y",
     ];
-    matches!(default.splitn(4, '$').collect::<Vec<_>>()[..], [_, scheme, _, _] if SCHEMES.contains(&scheme))
+    let parts: Vec<&str> = default.splitn(4, '$').collect();
+    matches!(parts[..], [_, scheme, _, _] if SCHEMES.contains(&scheme))
 }
 
 #[cfg(test)]

@@ -1,12 +1,12 @@
 //! Reads Compose files into the specs of a stack. It does no I/O: the caller passes a function that reads files.
 //!
-//! Each file is parsed (`yaml`), gets its variables (`interpolate`), and is checked and rewritten in the long syntax
+//! Each file is parsed (`yaml`), interpolated (`interpolate`), and validated and rewritten in the long syntax
 //! (`schema`, `normalize`). `load` follows `include` and `extends` and merges the files (`merge`). `project` finds the
-//! files and applies profiles and `env_file`. The result is printed (`output`), or read into types (`model`)
-//! that become specs (`convert`).
+//! files and applies profiles and `env_file`. The result is printed (`output`), or deserialized into types (`model`)
+//! that are converted to specs (`convert`).
 //!
-//! A file means what it means to `docker compose`; the source for that is compose-go. Names, labels and the form of
-//! specs are those of `docker stack`, so that either client can update a stack of the other.
+//! Files have the semantics of `docker compose`, as implemented by compose-go. Names, labels and the form of specs are
+//! those of `docker stack`, so that either client can update a stack that the other deployed.
 
 mod budget;
 mod convert;
@@ -54,18 +54,20 @@ pub fn stack(request: &Request<'_>) -> Result<(Stack, Vec<String>), ComposeError
     })
 }
 
-/// Returns the name that [`stack`] gives the stack; empty if there is none. The services need not be valid.
+/// Returns the name that [`stack`] would give the stack, or an empty string if none. The services need not be valid.
 pub fn project_name(request: &Request<'_>) -> Result<String, ComposeError> {
     let reader = Reader::new(request.read_file);
     Ok(project::find(&reader, request)?.name)
 }
 
+/// Loads the project and passes it to `finish`. Adds the warnings to a result, and the location to an error.
 fn with_project<T>(
     request: &Request<'_>,
     finish: impl FnOnce(&Reader<'_>, Merged) -> Result<T, Fault>,
 ) -> Result<(T, Vec<String>), ComposeError> {
     let reader = Reader::new(request.read_file);
-    match project::load(&reader, request).and_then(|merged| Ok(finish(&reader, merged)?)) {
+    let result = project::load(&reader, request).and_then(|merged| Ok(finish(&reader, merged)?));
+    match result {
         Ok(result) => Ok((result, reader.into_warnings())),
         Err(ComposeError::Invalid(fault)) => Err(locate::locate(&reader, fault).into()),
         Err(error @ ComposeError::NoFile) => Err(error),

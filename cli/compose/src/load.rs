@@ -10,7 +10,7 @@ use crate::error::Fault;
 use crate::interpolate::{Interpolator, Variables};
 use crate::normalize::{self, Normalizer};
 use crate::reader::{ComposeFile, Reader};
-use crate::schema::{FILE, SERVICE};
+use crate::schema::{FILE, Field, SERVICE};
 use crate::tree::{VARIABLE_VALUE, entries, entries_mut, items, remove, text, texts};
 use crate::yaml::{Node, Value};
 use crate::{budget, dotenv, merge, paths};
@@ -22,7 +22,7 @@ const DEPTH_MAX: usize = 32;
 pub(crate) struct Scope {
     /// Identifies the scope in caches.
     id: usize,
-    /// The scope of the including project, whose variables win.
+    /// The scope of the including project, whose variables take precedence.
     parent: Option<Rc<Scope>>,
     variables: Variables,
 }
@@ -42,7 +42,7 @@ impl Scope {
     }
 }
 
-/// Loads the files of a project. Its caches make the time grow with the input, however often a file is referred to.
+/// Loads the files of a project. Its caches keep the time linear in the input, however often a file is referenced.
 pub(crate) struct Loader<'a> {
     reader: &'a Reader<'a>,
     project_directory: &'a str,
@@ -84,7 +84,7 @@ impl<'a> Loader<'a> {
         }
     }
 
-    /// Returns the files of a project as one tree. `depth` is the number of includes that lead to it.
+    /// Returns the files of a project as one tree. `depth` is its nesting level of includes.
     pub(crate) fn load(
         &mut self,
         files: &[Rc<ComposeFile>],
@@ -100,21 +100,24 @@ impl<'a> Loader<'a> {
                     // `docker stack config` prints the version of the first file.
                     remove(&mut tree, "version");
                 }
+
                 for (key, _) in entries(&tree["services"]) {
-                    // Merging goes through the earlier ports.
-                    self.reader
-                        .budget
-                        .charge(budget::size(&merged["services"][key]["ports"]))?;
+                    // Merging iterates over the earlier ports.
+                    let earlier_ports = &merged["services"][key]["ports"];
+                    self.reader.budget.charge(budget::size(earlier_ports))?;
                 }
+
                 merge::reset(&mut merged, &document.resets);
                 merge::merge_object(&mut merged, tree, FILE);
             }
         }
+
         normalize::add_defaults(&mut merged);
         self.resolve_variables(&mut merged, origin.scope, depth == 0)?;
         Ok(merged)
     }
 
+    /// Normalizes one document, and resolves its paths, `include` and `extends`.
     fn document(
         &mut self,
         root: &Node,
@@ -125,37 +128,44 @@ impl<'a> Loader<'a> {
         if !matches!(root.value, Value::Map(_)) {
             return Err(Fault::new("top-level object must be a mapping"));
         }
-        let mut tree =
-            Normalizer(&self.reader.budget).object(&self.interpolate(root, origin.scope)?, FILE)?;
+
+        let mut tree = self.normalize(root, FILE, origin.scope)?;
         self.resolver(origin).file(&mut tree)?;
+
         for (index, entry) in items(&remove(&mut tree, "include")).enumerate() {
             let included = self
                 .include(entry, origin, depth)
                 .map_err(|fault| fault.at(index).within("include"))?;
             merge::import(&mut tree, included, resets);
         }
+
+        self.extend_services(&mut tree, resets, origin)?;
+        Ok(tree)
+    }
+
+    /// Replaces each service that has `extends` with the merged result.
+    fn extend_services(
+        &self,
+        tree: &mut Json,
+        resets: &Json,
+        origin: Origin<'_>,
+    ) -> Result<(), Fault> {
+        let services = Services::Loaded { tree, resets };
         let mut extended = Vec::new();
-        for (key, _) in
-            entries(&tree["services"]).filter(|(_, service)| !service["extends"].is_null())
-        {
-            let service = self.extend(
-                Services::Loaded {
-                    tree: &tree,
-                    resets,
-                },
-                key,
-                origin,
-                0,
-            );
-            extended.push((
-                key.to_owned(),
-                service.map_err(|fault| fault.within("extends").in_service(key))?,
-            ));
+        for (key, service) in entries(&tree["services"]) {
+            if service["extends"].is_null() {
+                continue;
+            }
+            let service = self
+                .extend(services, key, origin, 0)
+                .map_err(|fault| fault.within("extends").in_service(key))?;
+            extended.push((key.to_owned(), service));
         }
+
         for (key, service) in extended {
             tree["services"][key] = service;
         }
-        Ok(tree)
+        Ok(())
     }
 
     /// Returns the project that an entry of `include` names.
@@ -165,6 +175,7 @@ impl<'a> Loader<'a> {
                 "more than {DEPTH_MAX} files include each other: is it a circle?"
             )));
         }
+
         let resolver = self.resolver(origin);
         let files = texts(&entry["path"])
             .map(|path| resolver.local_file(path))
@@ -176,6 +187,7 @@ impl<'a> Loader<'a> {
             "" => paths::parent(first),
             path => resolver.absolute(path),
         };
+
         let mut env_files: Vec<String> = texts(&entry["env_file"])
             .map(|path| resolver.absolute(path))
             .collect();
@@ -183,49 +195,63 @@ impl<'a> Loader<'a> {
             env_files.extend(dotenv::default_file(self.reader, &directory)?);
         }
         let scope = self.scope(origin.scope, env_files)?;
+
         let key = (scope.id, directory.clone(), files.clone());
         if !self.included.contains_key(&key) {
-            let files = files
-                .iter()
-                .map(|path| self.reader.parse(path, path))
-                .collect::<Result<Vec<_>, _>>()?;
-            let mut tree = self.load(
-                &files,
-                Origin {
-                    directory: &directory,
-                    scope: &scope,
-                },
-                depth + 1,
-            )?;
-            for build in entries_mut(&mut tree, "services")
-                .filter_map(|(_, service)| service.get_mut("build"))
-            {
-                if build["context"].is_null() {
-                    build["context"] = json!(directory);
-                }
-            }
+            let origin = Origin {
+                directory: &directory,
+                scope: &scope,
+            };
+            let tree = self.load_included(&files, origin, depth + 1)?;
             self.included.insert(key.clone(), tree);
         }
         self.reader.budget.copy(&self.included[&key])
     }
 
-    /// Returns a scope with the variables of these files added; the parent itself if they add none.
+    /// Loads an included project, whose builds have its directory as their default context.
+    fn load_included(
+        &mut self,
+        paths: &[String],
+        origin: Origin<'_>,
+        depth: usize,
+    ) -> Result<Json, Fault> {
+        let files = paths
+            .iter()
+            .map(|path| self.reader.parse(path, path))
+            .collect::<Result<Vec<_>, _>>()?;
+        let mut tree = self.load(&files, origin, depth)?;
+
+        for (_, service) in entries_mut(&mut tree, "services") {
+            if let Some(build) = service.get_mut("build")
+                && build["context"].is_null()
+            {
+                build["context"] = json!(origin.directory);
+            }
+        }
+        Ok(tree)
+    }
+
+    /// Returns a scope with the variables of these files added, or the parent itself if they add none.
     fn scope(&mut self, parent: &Rc<Scope>, env_files: Vec<String>) -> Result<Rc<Scope>, Fault> {
         let key = (parent.id, env_files);
         if let Some(scope) = self.scopes.get(&key) {
             return Ok(Rc::clone(scope));
         }
+
         let mut variables = Variables::new();
         for path in &key.1 {
             dotenv::read(self.reader, path, &|name| parent.get(name), &mut variables)?;
         }
-        let scope = match variables.keys().all(|name| parent.get(name).is_some()) {
-            true => Rc::clone(parent),
-            false => Rc::new(Scope {
+
+        let adds_nothing = variables.keys().all(|name| parent.get(name).is_some());
+        let scope = if adds_nothing {
+            Rc::clone(parent)
+        } else {
+            Rc::new(Scope {
                 id: self.scopes.len() + 1,
                 parent: Some(Rc::clone(parent)),
                 variables,
-            }),
+            })
         };
         self.scopes.insert(key, Rc::clone(&scope));
         Ok(scope)
@@ -244,6 +270,7 @@ impl<'a> Loader<'a> {
                 "more than {DEPTH_MAX} services extend each other: is it a circle?"
             )));
         }
+
         let (mut service, resets) = match services {
             Services::Loaded { tree, resets } => {
                 let service = tree["services"]
@@ -254,8 +281,11 @@ impl<'a> Loader<'a> {
             Services::InFile(file) => self.service_in_file(file, key, origin)?,
         };
         let extends = remove(&mut service, "extends");
+        if extends.is_null() {
+            return Ok(service);
+        }
+
         let mut base = match (text(&extends["service"]), text(&extends["file"])) {
-            _ if extends.is_null() => return Ok(service),
             ("", _) => {
                 return Err(Fault::new(
                     "expected the name of a service, or a mapping with service and file",
@@ -272,6 +302,7 @@ impl<'a> Loader<'a> {
                 self.extend(Services::InFile(&file), base, origin, depth + 1)?
             }
         };
+
         merge::reset(&mut base, &resets["services"][key]);
         merge::merge_definition(&mut base, service, SERVICE);
         Ok(base)
@@ -284,78 +315,98 @@ impl<'a> Loader<'a> {
         key: &str,
         origin: Origin<'_>,
     ) -> Result<(Json, &'f Json), Fault> {
-        let in_file = |fault: Fault| fault.in_service(key).in_file(&file.name);
         let mut merged = Json::Null;
         let mut resets = None;
         self.reader.budget.charge(file.documents.len())?;
+
         for document in &file.documents {
-            let Some(node) = document
-                .root
-                .get("services")
-                .and_then(|services| services.get(key))
-            else {
+            let services = document.root.get("services");
+            let Some(node) = services.and_then(|services| services.get(key)) else {
                 continue;
             };
-            let node = self.interpolate(node, origin.scope).map_err(in_file)?;
-            let mut service = Normalizer(&self.reader.budget)
-                .object(&node, SERVICE)
-                .map_err(in_file)?;
-            self.resolver(origin)
-                .service(&mut service)
-                .map_err(in_file)?;
+
+            let service = self
+                .service(node, origin)
+                .map_err(|fault| fault.in_service(key).in_file(&file.name))?;
             merge::reset(&mut merged, &document.resets["services"][key]);
             merge::merge_definition(&mut merged, service, SERVICE);
             resets = Some(&document.resets);
         }
-        Ok((merged, resets.ok_or_else(|| no_service(key, &file.name))?))
+
+        let resets = resets.ok_or_else(|| no_service(key, &file.name))?;
+        Ok((merged, resets))
+    }
+
+    /// Normalizes one service, and resolves its paths.
+    fn service(&self, node: &Node, origin: Origin<'_>) -> Result<Json, Fault> {
+        let mut service = self.normalize(node, SERVICE, origin.scope)?;
+        self.resolver(origin).service(&mut service)?;
+        Ok(service)
+    }
+
+    /// Interpolates and normalizes an object with these fields.
+    fn normalize(&self, node: &Node, fields: &[Field], scope: &Scope) -> Result<Json, Fault> {
+        let node = self.interpolate(node, scope)?;
+        Normalizer(&self.reader.budget).object(&node, fields)
     }
 
     /// Returns a copy of a value with its variables replaced.
     fn interpolate(&self, node: &Node, scope: &Scope) -> Result<Node, Fault> {
         self.reader.budget.charge(node.size())?;
         let mut node = node.clone();
-        if self.interpolates {
-            let lookup = |name: &str| scope.get(name);
-            let mut interpolator = Interpolator::new(&lookup, &self.reader.budget);
-            interpolator.tree(&mut node)?;
-            for name in interpolator.unset {
-                self.reader.warn(format!(
-                    "the variable {name} is not set, so it is replaced by an empty text; set it, \
-                     or write $$ for a plain $"
-                ));
-            }
+        if !self.interpolates {
+            return Ok(node);
+        }
+
+        let lookup = |name: &str| scope.get(name);
+        let mut interpolator = Interpolator::new(&lookup, &self.reader.budget);
+        interpolator.tree(&mut node)?;
+
+        for name in interpolator.unset {
+            self.reader.warn(format!(
+                "the variable {name} is not set, so it is replaced by an empty text; set it, \
+                 or write $$ for a plain $"
+            ));
         }
         Ok(node)
     }
 
-    /// Fills in the variables that services, builds, secrets and configs name without a value.
+    /// Fills in the variables that services, builds, secrets and configs list without a value.
     fn resolve_variables(
         &self,
         tree: &mut Json,
         scope: &Scope,
         is_root: bool,
     ) -> Result<(), Fault> {
-        let resolve = |name: &str, value: &mut Json| -> Result<(), Fault> {
-            if let Some(found) = scope.get(name).filter(|_| value.is_null()) {
-                self.reader.budget.charge(found.len())?;
-                *value = found.into();
-            }
-            Ok(())
-        };
         for (_, service) in entries_mut(tree, "services") {
-            entries_mut(service, "environment")
-                .try_for_each(|(name, value)| resolve(name, value))?;
+            for (name, value) in entries_mut(service, "environment") {
+                self.resolve_variable(scope, name, value)?;
+            }
             // Compose does not take build arguments from the `.env` of an included project.
-            if let Some(build) = service.get_mut("build").filter(|_| is_root) {
-                entries_mut(build, "args").try_for_each(|(name, value)| resolve(name, value))?;
+            if is_root && let Some(build) = service.get_mut("build") {
+                for (name, value) in entries_mut(build, "args") {
+                    self.resolve_variable(scope, name, value)?;
+                }
             }
         }
+
         for section in ["secrets", "configs"] {
             for (_, object) in entries_mut(tree, section) {
                 if let Some(name) = object["environment"].as_str().map(str::to_owned) {
-                    resolve(&name, &mut object[VARIABLE_VALUE])?;
+                    self.resolve_variable(scope, &name, &mut object[VARIABLE_VALUE])?;
                 }
             }
+        }
+        Ok(())
+    }
+
+    /// Replaces a null `value` with that of the variable `name`, if it is set.
+    fn resolve_variable(&self, scope: &Scope, name: &str, value: &mut Json) -> Result<(), Fault> {
+        if value.is_null()
+            && let Some(found) = scope.get(name)
+        {
+            self.reader.budget.charge(found.len())?;
+            *value = found.into();
         }
         Ok(())
     }

@@ -1,8 +1,9 @@
 //! Merges normalized files and services, by the rules of compose-go's `override` package.
 //!
-//! Mappings are merged key by key, and a later scalar or command wins, even an empty one. Lists are joined; where their
-//! items have an identity, such as the target of a mount, a later item replaces the earlier one.
+//! Mappings are merged key by key, and a later scalar or command wins, even an empty one. Lists are concatenated; if
+//! their items have an identity, such as the target of a mount, a later item replaces the earlier one.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value as Json;
@@ -22,15 +23,14 @@ pub(crate) fn reset(base: &mut Json, resets: &Json) {
     }
 }
 
-/// Adds the objects of an included project. What the tree has already is merged over them.
+/// Adds the objects of an included project. Definitions that the tree already has are merged over them.
 pub(crate) fn import(tree: &mut Json, mut included: Json, resets: &Json) {
-    for Field {
-        name: section,
-        kind,
-        ..
-    } in FILE
-    {
-        let Kind::Named(fields) = kind else { continue };
+    for field in FILE {
+        let Kind::Named(fields) = field.kind else {
+            continue;
+        };
+        let section = field.name;
+
         for (key, object) in entries_mut(&mut included, section) {
             let resets = &resets[section][key];
             if resets == true || tree[section][key] == *object {
@@ -43,7 +43,7 @@ pub(crate) fn import(tree: &mut Json, mut included: Json, resets: &Json) {
     }
 }
 
-/// Merges a service or top-level object over another one, and notes where `docker stack` would get another result.
+/// Merges a service or top-level object over another one, and records where the result of `docker stack` would differ.
 pub(crate) fn merge_definition(base: &mut Json, over: Json, fields: &[Field]) {
     if base.is_object() && over.is_object() {
         base[MERGED] = true.into();
@@ -68,24 +68,29 @@ pub(crate) fn deduplicate(list: &mut Json, field: &Field) {
     let Json::Array(list) = list else { return };
     let mut indices = BTreeMap::new();
     for item in std::mem::take(list) {
-        match identity(&item, field).map(|identity| *indices.entry(identity).or_insert(list.len()))
-        {
-            Some(index) if index < list.len() => list[index] = item,
-            _ => list.push(item),
+        let Some(identity) = identity(&item, field) else {
+            list.push(item);
+            continue;
+        };
+
+        match indices.entry(identity) {
+            Entry::Occupied(first) => list[*first.get()] = item,
+            Entry::Vacant(entry) => {
+                entry.insert(list.len());
+                list.push(item);
+            }
         }
     }
 }
 
+/// Returns the value by which two items of a list count as the same, or `None` if the list may have duplicates.
 fn identity(item: &Json, field: &Field) -> Option<String> {
-    let file = || {
-        item["target"]
-            .as_str()
-            .unwrap_or_else(|| text(&item["source"]))
-    };
     Some(match field.name {
         "volumes" => clean_path(text(&item["target"])),
-        "secrets" => file().trim_start_matches("/run/secrets/").to_owned(),
-        "configs" => clean_path(file()),
+        "secrets" => file_target(item)
+            .trim_start_matches("/run/secrets/")
+            .to_owned(),
+        "configs" => clean_path(file_target(item)),
         "env_file" => text(&item["path"]).to_owned(),
         "ports" => format!(
             "{} {} {:?}",
@@ -101,6 +106,14 @@ fn identity(item: &Json, field: &Field) -> Option<String> {
     })
 }
 
+/// Returns the target of a secret or config, which defaults to its source.
+fn file_target(reference: &Json) -> &str {
+    reference["target"]
+        .as_str()
+        .unwrap_or_else(|| text(&reference["source"]))
+}
+
+/// Returns the published number of a port, or 0 if it has none, and its protocol.
 fn published(port: &Json) -> (u64, String) {
     (
         port["published"].as_u64().unwrap_or_default(),
@@ -109,55 +122,66 @@ fn published(port: &Json) -> (u64, String) {
 }
 
 fn merge_field(old: &mut Json, mut new: Json, field: &Field) {
-    let has_other_driver =
-        || old["driver"].is_string() && new["driver"].is_string() && old["driver"] != new["driver"];
     match field.kind {
         Kind::Command | Kind::HealthTest => *old = new,
         Kind::Environment | Kind::Ulimits => merge_entries(old, new, |_, old, new| *old = new),
-        Kind::Object(_) if field.name == "logging" && has_other_driver() => *old = new,
+        Kind::Object(_) if field.name == "logging" && drivers_differ(old, &new) => *old = new,
         Kind::Object(fields) | Kind::Shorthand(fields) => merge_object(old, new, fields),
         Kind::Named(fields) => {
             merge_entries(old, new, |_, old, new| merge_definition(old, new, fields))
         }
         Kind::DependsOn if old.is_array() != new.is_array() => {
-            for list in [&mut *old, &mut new]
-                .into_iter()
-                .filter(|value| value.is_array())
-            {
-                let started = serde_json::json!({"condition": "service_started", "required": true});
-                *list = items(list)
-                    .map(|key| (text(key), started.clone()))
-                    .collect();
-            }
+            expand_depends_on(old);
+            expand_depends_on(&mut new);
             merge_any(old, new);
         }
-        Kind::Ports => {
-            // Compose keeps both uses of a published port and then fails to bind it; `docker stack` keeps the later.
-            let taken: BTreeSet<_> = items(&new)
-                .map(published)
-                .filter(|(number, _)| *number != 0)
-                .collect();
-            if let Json::Array(ports) = old {
-                ports.retain(|port| !taken.contains(&published(port)));
-            }
-            merge_any(old, new);
-        }
-        // The later file lists all subnets of a network, and inherits the settings of those that it repeats.
-        Kind::Objects(_) if field.name == "config" => {
-            let earlier: BTreeMap<&str, &Json> = items(old)
-                .map(|pool| (text(&pool["subnet"]), pool))
-                .collect();
-            for pool in new.as_array_mut().into_iter().flatten() {
-                let mut merged = earlier
-                    .get(text(&pool["subnet"]))
-                    .map_or(Json::Null, |pool| (*pool).clone());
-                merge_any(&mut merged, pool.take());
-                *pool = merged;
-            }
-            *old = new;
-        }
+        Kind::Ports => merge_ports(old, new),
+        Kind::Objects(_) if field.name == "config" => merge_subnets(old, new),
         _ => merge_any(old, new),
     }
+}
+
+fn drivers_differ(old: &Json, new: &Json) -> bool {
+    old["driver"].is_string() && new["driver"].is_string() && old["driver"] != new["driver"]
+}
+
+/// Rewrites `depends_on` in the long syntax if it is a list.
+fn expand_depends_on(value: &mut Json) {
+    if value.is_array() {
+        let started = serde_json::json!({"condition": "service_started", "required": true});
+        *value = items(value)
+            .map(|key| (text(key), started.clone()))
+            .collect();
+    }
+}
+
+fn merge_ports(old: &mut Json, new: Json) {
+    // Compose keeps both uses of a published port and then fails to bind it; `docker stack` keeps the later one.
+    let taken: BTreeSet<_> = items(&new)
+        .map(published)
+        .filter(|(number, _)| *number != 0)
+        .collect();
+    if let Json::Array(ports) = old {
+        ports.retain(|port| !taken.contains(&published(port)));
+    }
+
+    merge_any(old, new);
+}
+
+/// Merges `ipam.config`. The later file lists all subnets, and inherits the settings of those that it repeats.
+fn merge_subnets(old: &mut Json, mut new: Json) {
+    let earlier: BTreeMap<&str, &Json> = items(old)
+        .map(|pool| (text(&pool["subnet"]), pool))
+        .collect();
+
+    for pool in new.as_array_mut().into_iter().flatten() {
+        let mut merged = earlier
+            .get(text(&pool["subnet"]))
+            .map_or(Json::Null, |pool| (*pool).clone());
+        merge_any(&mut merged, pool.take());
+        *pool = merged;
+    }
+    *old = new;
 }
 
 /// Merges values that have no rule of their own.
@@ -168,7 +192,7 @@ fn merge_any(old: &mut Json, new: Json) {
     }
 }
 
-/// Merges two mappings, with a function for the keys that both have. Of other values the later wins, unless it is null.
+/// Merges two mappings, calling `merge` for the keys that both have. For other values, `new` wins unless it is null.
 fn merge_entries(old: &mut Json, new: Json, merge: impl Fn(&str, &mut Json, Json)) {
     match (old, new) {
         (Json::Object(old), Json::Object(new)) => {

@@ -1,6 +1,8 @@
-//! Checks a file against the schema, and rewrites every value in its long syntax.
+//! Validates a file against the schema, and rewrites every value in its long syntax.
 //!
 //! Zero and empty values stay until the files are merged, because they override earlier ones. [`finish`] removes them.
+
+use std::collections::BTreeMap;
 
 use serde_json::{Map, Value as Json, json};
 use shoal_protocol::units::{Bytes, Nanos, go_duration};
@@ -25,23 +27,18 @@ impl Normalizer<'_> {
             Value::Map(entries) => entries,
             other => return Err(type_error(node.line, "a mapping", other)),
         };
-        let is_build = || find(fields, "dockerfile").is_some();
+
         let mut object = Map::new();
         for (name, item) in entries {
             let kind = match find(fields, name) {
                 Some(field) => &field.kind,
-                None if name.starts_with("x-")
-                    || is_build() && !name.starts_with(INTERNAL_PREFIX) =>
-                {
-                    &Kind::Any
-                }
+                None if allows_unknown_key(name, fields) => &Kind::Any,
                 None => return Err(Fault::on_line(item.line, unknown_key(name, fields))),
             };
+
             if item.value != Value::Null {
-                object.insert(
-                    name.clone(),
-                    self.value(item, kind).map_err(|fault| fault.within(name))?,
-                );
+                let value = self.value(item, kind).map_err(|fault| fault.within(name))?;
+                object.insert(name.clone(), value);
             } else if matches!(kind, Kind::Command | Kind::Any) {
                 // A null command overrides that of an earlier file.
                 object.insert(name.clone(), Json::Null);
@@ -51,7 +48,7 @@ impl Normalizer<'_> {
     }
 
     fn value(&self, node: &Node, kind: &Kind) -> Result<Json, Fault> {
-        let object = |item: &Node| self.object(item, kind.fields());
+        let fields = kind.fields();
         match (kind, &node.value) {
             (Kind::Any, value) => Ok(value.to_json()),
             (
@@ -76,35 +73,41 @@ impl Normalizer<'_> {
             (Kind::Ports, _) => list(node, |item| self.ports(item)).map(flatten),
             (Kind::Mounts, _) => list(node, |item| self.mount(item)),
             (Kind::Devices, _) => list(node, |item| self.device(item)),
-            (Kind::Networks, Value::List(_)) => Ok(texts(&self.value(node, &Kind::Texts)?)
-                .map(|name| (name, Json::Null))
-                .collect()),
-            (Kind::Networks, _) => named(node, |item| {
-                if item.value == Value::Null {
-                    Ok(Json::Null)
-                } else {
-                    object(item)
-                }
+            (Kind::Networks, Value::List(_)) => {
+                let names = self.value(node, &Kind::Texts)?;
+                Ok(texts(&names).map(|name| (name, Json::Null)).collect())
+            }
+            (Kind::Networks, _) => named(node, |item| match item.value {
+                Value::Null => Ok(Json::Null),
+                _ => self.object(item, fields),
             }),
             (Kind::Ulimits, _) => named(node, |item| match item.value {
-                Value::Map(_) => object(item),
+                Value::Map(_) => self.object(item, fields),
                 _ => scalar(item, &Kind::Integer),
             }),
             (Kind::External, _) => external(node),
-            (Kind::Shorthand(fields), Value::Text(_)) => self
-                .0
-                .copy(&json!({fields[0].name: self.value(node, &fields[0].kind)?})),
-            (Kind::Object(_) | Kind::Shorthand(_), _) => object(node),
+            (Kind::Shorthand(fields), Value::Text(_)) => {
+                let first = &fields[0];
+                let value = self.value(node, &first.kind)?;
+                self.0.copy(&json!({first.name: value}))
+            }
+            (Kind::Object(_) | Kind::Shorthand(_), _) => self.object(node, fields),
             (Kind::Shorthands(fields), Value::List(_)) => {
                 list(node, |item| self.value(item, &Kind::Shorthand(fields)))
             }
             (Kind::Shorthands(fields), _) => {
                 Ok(json!([self.value(node, &Kind::Shorthand(fields))?]))
             }
-            (Kind::Objects(_), _) => list(node, object),
-            (Kind::Named(_) | Kind::DependsOn, _) => named(node, object),
+            (Kind::Objects(_), _) => list(node, |item| self.object(item, fields)),
+            (Kind::Named(_) | Kind::DependsOn, _) => named(node, |item| self.object(item, fields)),
         }
     }
+}
+
+/// Reports whether an object may have a key that is not among its fields: an extension, or any key of `build`.
+fn allows_unknown_key(name: &str, fields: &[Field]) -> bool {
+    let is_build = find(fields, "dockerfile").is_some();
+    name.starts_with("x-") || (is_build && !name.starts_with(INTERNAL_PREFIX))
 }
 
 /// Fills in the defaults of `depends_on` in a project. They must not override the values of its earlier files.
@@ -119,33 +122,47 @@ pub(crate) fn add_defaults(tree: &mut Json) {
     }
 }
 
-/// Removes duplicates and values that say nothing from a merged object.
+/// Removes duplicates, and zero or empty values that mean the same as missing ones, from a merged object.
 pub(crate) fn finish(object: &mut Json, fields: &[Field]) {
     let Json::Object(entries) = object else {
         return;
     };
+
     entries.retain(|name, value| {
         let Some(field) = find(fields, name) else {
             return true;
         };
-        deduplicate(value, field);
-        let nested = field.kind.fields();
-        match (&field.kind, &mut *value) {
-            // An empty item comes from a variable without a value.
-            (Kind::TextsOrOne, Json::Array(items)) => items.retain(|item| item != ""),
-            (_, Json::Array(items)) => items.iter_mut().for_each(|item| finish(item, nested)),
-            (kind, Json::Object(items)) if kind.is_keyed() => {
-                items.values_mut().for_each(|item| finish(item, nested))
-            }
-            (_, value) => finish(value, nested),
-        }
+        finish_field(value, field);
         !value.is_null() && (field.keeps_zero || !is_zero(value, &field.kind))
     });
-    // `docker stack` sorts the mounts of a merged service. Their order means nothing, but another one replaces tasks.
+
+    // `docker stack` sorts the mounts of a merged service. The order has no meaning, but changing it replaces tasks.
     if entries.contains_key(MERGED)
         && let Some(Json::Array(mounts)) = entries.get_mut("volumes")
     {
         mounts.sort_by(|one, other| text(&one["target"]).cmp(text(&other["target"])));
+    }
+}
+
+/// Applies [`finish`] to the value of one field.
+fn finish_field(value: &mut Json, field: &Field) {
+    deduplicate(value, field);
+
+    let nested = field.kind.fields();
+    match (&field.kind, value) {
+        // An empty item comes from a variable without a value.
+        (Kind::TextsOrOne, Json::Array(items)) => items.retain(|item| item != ""),
+        (_, Json::Array(items)) => {
+            for item in items {
+                finish(item, nested);
+            }
+        }
+        (kind, Json::Object(items)) if kind.is_keyed() => {
+            for item in items.values_mut() {
+                finish(item, nested);
+            }
+        }
+        (_, value) => finish(value, nested),
     }
 }
 
@@ -161,7 +178,7 @@ fn list(node: &Node, normalize: impl Fn(&Node) -> Result<Json, Fault>) -> Result
         .collect()
 }
 
-/// Joins a list of lists.
+/// Concatenates a list of lists.
 fn flatten(mut lists: Json) -> Json {
     lists
         .as_array_mut()
@@ -172,33 +189,35 @@ fn flatten(mut lists: Json) -> Json {
         .collect()
 }
 
-/// Normalizes each value of a mapping whose keys are the user's names.
+/// Normalizes each value of a mapping whose keys are user-defined names.
 fn named(node: &Node, normalize: impl Fn(&Node) -> Result<Json, Fault>) -> Result<Json, Fault> {
     let Value::Map(entries) = &node.value else {
         return Err(type_error(node.line, "a mapping", &node.value));
     };
+
     let mut object = Map::new();
     for (name, item) in entries {
-        if name.is_empty()
-            || !name
-                .chars()
-                .all(|char| char.is_ascii_alphanumeric() || "._-".contains(char))
-        {
+        if !is_valid_name(name) {
             let reason = format!(
                 "the name '{name}' may only have letters, digits, '.', '_' and '-'{}",
                 hint(name)
             );
             return Err(Fault::on_line(item.line, reason));
         }
-        object.insert(
-            name.clone(),
-            normalize(item).map_err(|fault| fault.within(name))?,
-        );
+        let value = normalize(item).map_err(|fault| fault.within(name))?;
+        object.insert(name.clone(), value);
     }
     Ok(Json::Object(object))
 }
 
-/// Returns the end of a message about a text that looks right and is not.
+fn is_valid_name(name: &str) -> bool {
+    !name.is_empty()
+        && name
+            .chars()
+            .all(|char| char.is_ascii_alphanumeric() || "._-".contains(char))
+}
+
+/// Returns a hint to append to a message if `text` contains a no-break space, which is invisible.
 fn hint(text: &str) -> String {
     if text.contains(NO_BREAK_SPACE) {
         format!("; it has {NO_BREAK_SPACE_HINT}")
@@ -212,22 +231,20 @@ fn parse_duration(mut text: &str) -> Option<u64> {
     let mut total = 0u64;
     for (unit, hours) in [('w', 7 * 24), ('d', 24)] {
         if let Some((count, rest)) = text.split_once(unit) {
-            total = total.checked_add(
-                format!("{count}h")
-                    .parse::<Nanos>()
-                    .ok()?
-                    .0
-                    .checked_mul(hours)?,
-            )?;
+            // Parse the count as a number of hours, and scale it to the unit.
+            let Nanos(nanos) = format!("{count}h").parse().ok()?;
+            total = total.checked_add(nanos.checked_mul(hours)?)?;
             text = if rest.is_empty() { "0" } else { rest };
         }
     }
+
+    let Nanos(rest) = text.parse().ok()?;
     total
-        .checked_add(text.parse::<Nanos>().ok()?.0)
+        .checked_add(rest)
         .filter(|nanos| i64::try_from(*nanos).is_ok())
 }
 
-/// Returns true for a value that Docker's client leaves out.
+/// Reports whether Docker's client omits a value.
 fn is_zero(value: &Json, kind: &Kind) -> bool {
     match value {
         Json::Null => true,
@@ -244,67 +261,65 @@ fn is_zero(value: &Json, kind: &Kind) -> bool {
 }
 
 fn type_error(line: usize, expected: &str, value: &Value) -> Fault {
+    let hint = hint(&as_text(value).unwrap_or_default());
     Fault::on_line(
         line,
-        format!(
-            "expected {expected}, not {}{}",
-            value.describe(),
-            hint(&as_text(value).unwrap_or_default())
-        ),
+        format!("expected {expected}, not {}{hint}", value.describe()),
     )
 }
 
+/// Returns the message for an unknown key, with the most likely cause.
 fn unknown_key(name: &str, fields: &[Field]) -> String {
-    let is_file = fields.iter().any(|field| field.name == "services");
-    let best = fields
+    if name.contains(NO_BREAK_SPACE) {
+        return format!("unknown key '{name}'{}", hint(name));
+    }
+
+    let closest = fields
         .iter()
-        .map(|field| (strsim::jaro(name, field.name), field.name));
-    match best.max_by(|one, other| one.0.total_cmp(&other.0)) {
-        _ if name.contains(NO_BREAK_SPACE) => format!("unknown key '{name}'{}", hint(name)),
-        Some((similarity, known)) if similarity > 0.8 => {
-            format!("unknown key '{name}'; did you mean '{known}'?")
-        }
-        _ if is_file => {
-            format!("unknown key '{name}'; if it is a service, it belongs below services")
-        }
-        _ => format!("unknown key '{name}'"),
+        .map(|field| (strsim::jaro(name, field.name), field.name))
+        .max_by(|one, other| one.0.total_cmp(&other.0));
+    if let Some((similarity, known)) = closest
+        && similarity > 0.8
+    {
+        return format!("unknown key '{name}'; did you mean '{known}'?");
+    }
+
+    let is_top_level = fields.iter().any(|field| field.name == "services");
+    if is_top_level {
+        format!("unknown key '{name}'; if it is a service, it belongs below services")
+    } else {
+        format!("unknown key '{name}'")
     }
 }
 
 fn scalar(node: &Node, kind: &Kind) -> Result<Json, Fault> {
-    let line = node.line;
     let text = as_text(&node.value);
-    let read = |expected: &str, value: Option<Json>| {
-        value.ok_or_else(|| type_error(line, expected, &node.value))
-    };
     match kind {
-        Kind::Bool => read(
+        Kind::Bool => require(
+            node,
             "true or false",
-            text.and_then(|text| parse_bool(&text)).map(Json::Bool),
+            text.and_then(|text| parse_bool(&text)),
         ),
         Kind::FileMode if matches!(node.value, Value::Text(_)) => {
             let mode =
                 text.and_then(|text| u32::from_str_radix(text.trim_start_matches("0o"), 8).ok());
-            read("an octal mode such as 0440", mode.map(Json::from))
+            require(node, "an octal mode such as 0440", mode)
         }
-        // Docker takes -1 for no limit.
+        // Docker accepts -1 for no limit.
         Kind::Size if text.as_deref() == Some("-1") => Ok(json!("0")),
         Kind::Integer | Kind::FileMode => {
             let number = text.and_then(|text| i64::try_from(parse_integer(&text)?).ok());
-            read("a whole number", number.map(Json::from))
+            require(node, "a whole number", number)
         }
         Kind::Ratio => {
             let number = text
                 .and_then(|text| text.parse::<f64>().ok())
                 .filter(|number| number.is_finite());
-            read("a number", number.map(Json::from))
+            require(node, "a number", number)
         }
         Kind::Duration => {
-            let nanos = text.and_then(|text| parse_duration(&text));
-            read(
-                "a duration such as 10s, 1m30s or 500ms",
-                nanos.map(|nanos| go_duration(nanos).into()),
-            )
+            let duration = text.and_then(|text| parse_duration(&text)).map(go_duration);
+            require(node, "a duration such as 10s, 1m30s or 500ms", duration)
         }
         Kind::Size | Kind::Bytes => {
             let bytes = text
@@ -313,31 +328,37 @@ fn scalar(node: &Node, kind: &Kind) -> Result<Json, Fault> {
                     Kind::Bytes => json!(bytes.0),
                     _ => json!(bytes.0.to_string()),
                 });
-            read("a size such as 512m or 1.5g", bytes)
+            require(node, "a size such as 512m or 1.5g", bytes)
         }
         Kind::OneOf(words) => {
             let word = text.filter(|text| text.is_empty() || words.contains(&text.as_str()));
-            read(
-                &format!("one of {}", words.join(", ")),
-                word.map(Json::from),
-            )
+            require(node, &format!("one of {}", words.join(", ")), word)
         }
-        Kind::TextOrNumber => read("a text or number", text.map(Json::from)),
-        _ => match &node.value {
-            Value::Text(text) => Ok(json!(text)),
-            other => {
-                let quotes = if text.is_some() {
-                    "; put it in quotes"
-                } else {
-                    ""
-                };
-                Err(Fault::on_line(
-                    line,
-                    format!("expected a text, not {}{quotes}", other.describe()),
-                ))
-            }
-        },
+        Kind::TextOrNumber => require(node, "a text or number", text),
+        _ => strict_text(node),
     }
+}
+
+/// Returns the value that was parsed from `node`, or else an error that says what was `expected`.
+fn require(node: &Node, expected: &str, parsed: Option<impl Into<Json>>) -> Result<Json, Fault> {
+    match parsed {
+        Some(value) => Ok(value.into()),
+        None => Err(type_error(node.line, expected, &node.value)),
+    }
+}
+
+/// Returns a string. Unlike [`as_text`], it refuses other scalars.
+fn strict_text(node: &Node) -> Result<Json, Fault> {
+    if let Value::Text(text) = &node.value {
+        return Ok(json!(text));
+    }
+
+    let is_scalar = as_text(&node.value).is_some();
+    let quotes = if is_scalar { "; put it in quotes" } else { "" };
+    Err(Fault::on_line(
+        node.line,
+        format!("expected a text, not {}{quotes}", node.value.describe()),
+    ))
 }
 
 /// Parses a boolean of YAML 1.1, as Compose does with the value of a variable. Source: yaml.org/type/bool.
@@ -349,59 +370,52 @@ fn parse_bool(text: &str) -> Option<bool> {
     }
 }
 
-/// Normalizes a mapping to texts, or a list of `NAME=VALUE`. A variable without a value is `null`, a label empty.
+/// Normalizes a mapping to strings, or a list of `NAME=VALUE`. A missing value is `null` for a variable, and empty for
+/// a label.
 fn pairs(node: &Node, kind: &Kind) -> Result<Json, Fault> {
     let may_be_list = !matches!(kind, Kind::Options);
-    let empty = || {
-        if matches!(kind, Kind::Environment) {
-            Json::Null
-        } else {
-            json!("")
-        }
+    let missing = if matches!(kind, Kind::Environment) {
+        Json::Null
+    } else {
+        json!("")
     };
-    let mut object = Map::new();
+
     match &node.value {
-        Value::Map(entries) => {
-            for (name, item) in entries {
-                let text = as_text(&item.value)
-                    .ok_or_else(|| type_error(item.line, "a text", &item.value).within(name))?;
-                object.insert(
-                    name.clone(),
-                    if item.value == Value::Null {
-                        empty()
-                    } else {
-                        text.into()
-                    },
-                );
-            }
+        Value::Map(entries) => pairs_from_mapping(entries, &missing),
+        Value::List(items) if may_be_list => pairs_from_list(items, &missing),
+        other if may_be_list => Err(type_error(node.line, "a mapping or a list", other)),
+        other => Err(type_error(node.line, "a mapping", other)),
+    }
+}
+
+fn pairs_from_mapping(entries: &BTreeMap<String, Node>, missing: &Json) -> Result<Json, Fault> {
+    let mut object = Map::new();
+    for (name, item) in entries {
+        let value = match as_text(&item.value) {
+            Some(_) if item.value == Value::Null => missing.clone(),
+            Some(text) => text.into(),
+            None => return Err(type_error(item.line, "a text", &item.value).within(name)),
+        };
+        object.insert(name.clone(), value);
+    }
+    Ok(Json::Object(object))
+}
+
+fn pairs_from_list(items: &[Node], missing: &Json) -> Result<Json, Fault> {
+    let mut object = Map::new();
+    for (index, item) in items.iter().enumerate() {
+        let Value::Text(text) = &item.value else {
+            return Err(type_error(item.line, "NAME=VALUE", &item.value).at(index));
+        };
+        // An empty item comes from a variable without a value.
+        if text.is_empty() {
+            continue;
         }
-        Value::List(items) if may_be_list => {
-            for (index, item) in items.iter().enumerate() {
-                let Value::Text(text) = &item.value else {
-                    return Err(type_error(item.line, "NAME=VALUE", &item.value).at(index));
-                };
-                let (name, value) = text
-                    .split_once('=')
-                    .map_or((text.as_str(), empty()), |(name, value)| {
-                        (name, value.into())
-                    });
-                // An empty item comes from a variable without a value.
-                if !text.is_empty() {
-                    object.insert(name.to_owned(), value);
-                }
-            }
-        }
-        other => {
-            return Err(type_error(
-                node.line,
-                if may_be_list {
-                    "a mapping or a list"
-                } else {
-                    "a mapping"
-                },
-                other,
-            ));
-        }
+
+        match text.split_once('=') {
+            Some((name, value)) => object.insert(name.to_owned(), value.into()),
+            None => object.insert(text.clone(), missing.clone()),
+        };
     }
     Ok(Json::Object(object))
 }

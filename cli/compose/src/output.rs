@@ -3,10 +3,10 @@
 use serde_json::{Value as Json, json};
 
 use crate::schema::{FILE, Field, Kind, find};
-use crate::tree::INTERNAL_PREFIX;
+use crate::tree::{INTERNAL_PREFIX, entries};
 use crate::yaml::{Ordered, compare_keys, write};
 
-/// The version that files have if they name none. Source: docker/cli, `schema.defaultVersion`.
+/// The version of files that do not specify one. Source: docker/cli, `schema.defaultVersion`.
 const VERSION_DEFAULT: &str = "3.13";
 
 /// Returns the files as one document.
@@ -19,37 +19,33 @@ pub(crate) fn print(mut tree: Json) -> String {
     if tree["services"].is_null() {
         tree["services"] = json!({});
     }
+
     write(&object(&tree, FILE))
 }
 
+/// Orders the known fields of an object as in the schema, followed by its extensions sorted by key.
 fn object(value: &Json, fields: &[Field]) -> Ordered {
-    let mut entries = Vec::new();
+    let mut known = Vec::new();
     for field in fields {
         if let Some(item) = value.get(field.name) {
-            entries.push((field.name.to_owned(), ordered(item, &field.kind)));
+            known.push((field.name.to_owned(), ordered(item, &field.kind)));
         }
     }
-    let is_extension =
-        |name: &str| find(fields, name).is_none() && !name.starts_with(INTERNAL_PREFIX);
-    let others = value
-        .as_object()
-        .into_iter()
-        .flatten()
-        .filter(|(name, _)| is_extension(name));
-    let mut others: Vec<_> = others
-        .map(|(name, item)| (name.clone(), ordered(item, &Kind::Any)))
-        .collect();
-    others.sort_by(|(one, _), (other, _)| compare_keys(one, other));
-    entries.extend(others);
-    Ordered::Map(entries)
+
+    let mut extensions = Vec::new();
+    for (name, item) in entries(value) {
+        if find(fields, name).is_none() && !name.starts_with(INTERNAL_PREFIX) {
+            extensions.push((name.to_owned(), ordered(item, &Kind::Any)));
+        }
+    }
+    extensions.sort_by(|(one, _), (other, _)| compare_keys(one, other));
+
+    known.extend(extensions);
+    Ordered::Map(known)
 }
 
 fn ordered(value: &Json, kind: &Kind) -> Ordered {
     let fields = kind.fields();
-    let item = |item: &Json| match item {
-        Json::Object(_) if !fields.is_empty() => object(item, fields),
-        item => ordered(item, &Kind::Any),
-    };
     match value {
         Json::Null => Ordered::Null,
         Json::Bool(value) => Ordered::Bool(*value),
@@ -59,15 +55,24 @@ fn ordered(value: &Json, kind: &Kind) -> Ordered {
             (None, None) => Ordered::Float(number.as_f64().unwrap_or_default()),
         },
         Json::String(text) => Ordered::Text(text.clone()),
-        Json::Array(items) => items.iter().map(item).collect(),
+        Json::Array(items) => items.iter().map(|item| element(item, fields)).collect(),
         Json::Object(_) if !fields.is_empty() && !kind.is_keyed() => object(value, fields),
         Json::Object(entries) => {
             let mut entries: Vec<_> = entries
                 .iter()
-                .map(|(name, value)| (name.clone(), item(value)))
+                .map(|(name, value)| (name.clone(), element(value, fields)))
                 .collect();
             entries.sort_by(|(one, _), (other, _)| compare_keys(one, other));
             Ordered::Map(entries)
         }
+    }
+}
+
+/// Orders an element of a list or mapping whose objects have these fields.
+fn element(value: &Json, fields: &[Field]) -> Ordered {
+    if value.is_object() && !fields.is_empty() {
+        object(value, fields)
+    } else {
+        ordered(value, &Kind::Any)
     }
 }

@@ -10,7 +10,7 @@ use crate::tree::{WRITTEN_SOURCE, entries_mut, items_mut, text};
 /// Makes the paths of one file absolute.
 pub(crate) struct Resolver<'a> {
     pub(crate) directory: &'a str,
-    /// What `~` stands for.
+    /// What `~` expands to.
     pub(crate) home: Option<&'a str>,
     /// True to keep relative paths of `build`, `env_file` and `label_file`, as `docker stack config` prints them.
     pub(crate) is_project_directory: bool,
@@ -23,15 +23,19 @@ impl Resolver<'_> {
             self.service(service)
                 .map_err(|fault| fault.in_service(key))?;
         }
+
         for section in ["secrets", "configs"] {
-            let mut files =
-                entries_mut(tree, section).filter_map(|(_, object)| object.get_mut("file"));
-            files.try_for_each(|path| self.resolve(path))?;
+            for (_, object) in entries_mut(tree, section) {
+                if let Some(path) = object.get_mut("file") {
+                    self.resolve(path)?;
+                }
+            }
         }
-        for (_, volume) in
-            entries_mut(tree, "volumes").filter(|(_, volume)| volume["driver_opts"]["o"] == "bind")
-        {
-            if let Some(device) = volume["driver_opts"].get_mut("device") {
+
+        for (_, volume) in entries_mut(tree, "volumes") {
+            if volume["driver_opts"]["o"] == "bind"
+                && let Some(device) = volume["driver_opts"].get_mut("device")
+            {
                 self.resolve(device)?;
             }
         }
@@ -39,10 +43,10 @@ impl Resolver<'_> {
     }
 
     pub(crate) fn service(&self, service: &mut Json) -> Result<(), Fault> {
-        for (index, mount) in items_mut(service, "volumes")
-            .enumerate()
-            .filter(|(_, mount)| mount["type"] == "bind")
-        {
+        for (index, mount) in items_mut(service, "volumes").enumerate() {
+            if mount["type"] != "bind" {
+                continue;
+            }
             if text(&mount["source"]).is_empty() {
                 return Err(Fault::new("a bind mount needs a source")
                     .at(index)
@@ -51,19 +55,24 @@ impl Resolver<'_> {
             mount[WRITTEN_SOURCE] = mount["source"].clone();
             self.resolve(&mut mount["source"])?;
         }
-        let rebase = |path: &mut Json| {
-            let stays =
-                is_remote(text(path)) || self.is_project_directory && !text(path).starts_with('~');
-            if stays { Ok(()) } else { self.resolve(path) }
-        };
-        items_mut(service, "env_file")
-            .filter_map(|file| file.get_mut("path"))
-            .try_for_each(rebase)?;
-        items_mut(service, "label_file").try_for_each(rebase)?;
+
+        for file in items_mut(service, "env_file") {
+            if let Some(path) = file.get_mut("path") {
+                self.rebase(path)?;
+            }
+        }
+        for path in items_mut(service, "label_file") {
+            self.rebase(path)?;
+        }
+
         if let Some(build) = service.get_mut("build") {
-            build.get_mut("context").map(rebase).transpose()?;
+            if let Some(context) = build.get_mut("context") {
+                self.rebase(context)?;
+            }
             for key in ["additional_contexts", "ssh"] {
-                entries_mut(build, key).try_for_each(|(_, path)| rebase(path))?;
+                for (_, path) in entries_mut(build, key) {
+                    self.rebase(path)?;
+                }
             }
         }
         Ok(())
@@ -80,10 +89,21 @@ impl Resolver<'_> {
     }
 
     pub(crate) fn absolute(&self, path: &str) -> String {
-        match self.home.filter(|_| path == "~" || path.starts_with("~/")) {
-            Some(home) => join(self.directory, &path.replacen('~', home, 1)),
-            None => join(self.directory, path),
+        if let Some(home) = self.home
+            && (path == "~" || path.starts_with("~/"))
+        {
+            return join(self.directory, &path.replacen('~', home, 1));
         }
+        join(self.directory, path)
+    }
+
+    /// Makes a path absolute, unless it is remote or already relative to the project directory.
+    fn rebase(&self, path: &mut Json) -> Result<(), Fault> {
+        let is_relative_to_project = self.is_project_directory && !text(path).starts_with('~');
+        if is_remote(text(path)) || is_relative_to_project {
+            return Ok(());
+        }
+        self.resolve(path)
     }
 
     fn resolve(&self, path: &mut Json) -> Result<(), Fault> {
@@ -94,7 +114,7 @@ impl Resolver<'_> {
     }
 }
 
-/// Returns true for a URL, a Git repository, or the image of another service.
+/// Reports whether a path is a URL, a Git repository, or the image of another service.
 pub(crate) fn is_remote(path: &str) -> bool {
     path.contains("://")
         || ["github.com/", "git@", "service:"]
@@ -102,13 +122,13 @@ pub(crate) fn is_remote(path: &str) -> bool {
             .any(|prefix| path.starts_with(prefix))
 }
 
-/// Returns true for an absolute path of Unix or Windows.
+/// Reports whether a path is absolute on Unix or Windows.
 pub(crate) fn is_absolute(path: &str) -> bool {
     let has_drive = matches!(path.as_bytes(), [letter, b':', ..] if letter.is_ascii_alphabetic());
     path.starts_with('/') || path.starts_with(r"\\") || has_drive
 }
 
-/// Returns a relative path as seen from a directory, without `.` and `..`. Absolute ones stay as they are.
+/// Resolves a relative path against a directory, and removes `.` and `..`. An absolute path is returned unchanged.
 pub(crate) fn join(directory: &str, path: &str) -> String {
     if is_absolute(path) {
         path.to_owned()

@@ -15,7 +15,7 @@ use crate::reader::{ComposeFile, ReadFile, Reader, STDIN};
 use crate::tree::{entries, entries_mut, remove, texts};
 use crate::{budget, dotenv, env_file, normalize, paths, schema, yaml};
 
-/// The default names of a Compose file, by preference.
+/// The default names of a Compose file, in order of preference.
 const DEFAULT_FILES: [&str; 4] = [
     "compose.yaml",
     "compose.yml",
@@ -34,7 +34,7 @@ const PROJECT_NAME: &str = "COMPOSE_PROJECT_NAME";
 /// What to read. Paths may be relative to the working directory.
 #[derive(Clone, Copy)]
 pub struct Request<'a> {
-    /// The Compose files, of which later ones win. Empty means `COMPOSE_FILE`, or else the default names.
+    /// The Compose files; later ones override earlier ones. Empty means `COMPOSE_FILE`, or else the default names.
     pub files: &'a [String],
     /// Files with variables. Empty means `COMPOSE_ENV_FILES`, or else `.env`.
     pub env_files: &'a [String],
@@ -48,7 +48,7 @@ pub struct Request<'a> {
     pub working_directory: &'a str,
     /// The user's environment variables.
     pub environment: &'a BTreeMap<String, String>,
-    /// False to leave variables in the files as they are.
+    /// False to skip the interpolation of variables.
     pub interpolates: bool,
     /// Reads a file.
     pub read_file: ReadFile<'a>,
@@ -62,11 +62,11 @@ pub(crate) struct Merged {
     pub(crate) tree: Json,
     /// The services of inactive profiles, by key.
     pub(crate) inactive: Json,
-    /// How `docker stack` reads each service, by key.
+    /// How `docker stack` interprets each service, by key.
     pub(crate) legacy: BTreeMap<String, Legacy>,
 }
 
-/// A project whose files are parsed, but not yet checked or merged.
+/// A project whose files are parsed, but not yet validated or merged.
 pub(crate) struct Found {
     pub(crate) name: String,
     directory: String,
@@ -82,6 +82,7 @@ pub(crate) fn load(reader: &Reader<'_>, request: &Request<'_>) -> Result<Merged,
         files,
         mut variables,
     } = find(reader, request)?;
+
     // Unlike Compose, a name on the command line does not replace the user's variable: volumes may be named after it.
     let variable = variables.entry(PROJECT_NAME.to_owned()).or_default();
     if variable.is_empty() {
@@ -89,6 +90,7 @@ pub(crate) fn load(reader: &Reader<'_>, request: &Request<'_>) -> Result<Merged,
     }
     let profiles = flag_or_variable(request.profiles, variables.get("COMPOSE_PROFILES"), ",");
     let scope = Scope::root(variables);
+
     let origin = Origin {
         directory: &directory,
         scope: &scope,
@@ -99,30 +101,42 @@ pub(crate) fn load(reader: &Reader<'_>, request: &Request<'_>) -> Result<Merged,
     if tree.get("name").is_some() && request.interpolates {
         tree["name"] = json!(name);
     }
+
     let inactive = remove_inactive(&mut tree, &profiles);
     let mut legacy = BTreeMap::new();
     for (key, service) in entries_mut(&mut tree, "services") {
-        let in_service = |fault: Fault| fault.in_service(key);
-        let environment = env_file::apply(reader, service, &directory, &|name| scope.get(name))
-            .map_err(in_service)?;
-        let entrypoint = split_command(reader, key, service, "entrypoint").map_err(in_service)?;
-        let command = split_command(reader, key, service, "command").map_err(in_service)?;
-        legacy.insert(
-            key.clone(),
-            Legacy {
-                environment,
-                entrypoint,
-                command,
-                ..Legacy::default()
-            },
-        );
+        let service_legacy =
+            finish_service(reader, key, service, origin).map_err(|fault| fault.in_service(key))?;
+        legacy.insert(key.clone(), service_legacy);
     }
+
     Ok(Merged {
         name,
         directory,
         tree,
         inactive,
         legacy,
+    })
+}
+
+/// Applies a service's `env_file` and `label_file`, and splits its commands. Returns where `docker stack` differs.
+fn finish_service(
+    reader: &Reader<'_>,
+    key: &str,
+    service: &mut Json,
+    origin: Origin<'_>,
+) -> Result<Legacy, Fault> {
+    let environment = env_file::apply(reader, service, origin.directory, &|name| {
+        origin.scope.get(name)
+    })?;
+    let entrypoint = split_command(reader, key, service, "entrypoint")?;
+    let command = split_command(reader, key, service, "command")?;
+
+    Ok(Legacy {
+        environment,
+        entrypoint,
+        command,
+        ..Legacy::default()
     })
 }
 
@@ -137,19 +151,8 @@ pub(crate) fn find(reader: &Reader<'_>, request: &Request<'_>) -> Result<Found, 
     if directory != start {
         read_env_files(reader, request, &directory, &mut variables)?;
     }
-    let parse = |name: &String| match name.as_str() {
-        STDIN => reader.parse(STDIN, "stdin"),
-        name => reader.parse(&paths::join(request.working_directory, name), name),
-    };
-    let files = names.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
-    if let Some(empty) = files
-        .first()
-        .filter(|_| files.iter().all(|file| file.documents.is_empty()))
-    {
-        return Err(Fault::new("top-level object must be a mapping")
-            .in_file(&empty.name)
-            .into());
-    }
+
+    let files = parse_files(reader, request, &names)?;
     let name = project_name(reader, request, &files, &directory, &variables)?;
     Ok(Found {
         name,
@@ -159,32 +162,55 @@ pub(crate) fn find(reader: &Reader<'_>, request: &Request<'_>) -> Result<Found, 
     })
 }
 
+/// Parses the Compose files. Fails if all of them are empty.
+fn parse_files(
+    reader: &Reader<'_>,
+    request: &Request<'_>,
+    names: &[String],
+) -> Result<Vec<Rc<ComposeFile>>, Fault> {
+    let mut files = Vec::new();
+    for name in names {
+        let file = match name.as_str() {
+            STDIN => reader.parse(STDIN, "stdin")?,
+            name => reader.parse(&paths::join(request.working_directory, name), name)?,
+        };
+        files.push(file);
+    }
+
+    if let Some(first) = files.first()
+        && files.iter().all(|file| file.documents.is_empty())
+    {
+        return Err(Fault::new("top-level object must be a mapping").in_file(&first.name));
+    }
+    Ok(files)
+}
+
 fn project_directory(request: &Request<'_>, files: &[String]) -> String {
-    let absolute = |path: &str| paths::join(request.working_directory, path);
-    match (
-        request.project_directory,
-        files.first().filter(|name| *name != STDIN),
-    ) {
-        (Some(directory), _) => paths::join(&absolute(directory), "."),
-        (None, Some(file)) => paths::parent(&absolute(file)),
-        (None, None) => request.working_directory.to_owned(),
+    if let Some(directory) = request.project_directory {
+        let absolute = paths::join(request.working_directory, directory);
+        return paths::join(&absolute, ".");
+    }
+
+    match files.first() {
+        Some(file) if file != STDIN => paths::parent(&paths::join(request.working_directory, file)),
+        _ => request.working_directory.to_owned(),
     }
 }
 
 /// Returns the values of a flag, or else those that a variable lists.
 fn flag_or_variable(flag: &[String], variable: Option<&String>, separator: &str) -> Vec<String> {
-    let listed = variable
-        .into_iter()
-        .flat_map(|list| list.split(separator))
-        .map(str::trim);
-    if flag.is_empty() {
-        listed
-            .filter(|item| !item.is_empty())
-            .map(str::to_owned)
-            .collect()
-    } else {
-        flag.to_vec()
+    if !flag.is_empty() {
+        return flag.to_vec();
     }
+    let Some(list) = variable else {
+        return Vec::new();
+    };
+
+    list.split(separator)
+        .map(str::trim)
+        .filter(|item| !item.is_empty())
+        .map(str::to_owned)
+        .collect()
 }
 
 /// Adds the variables of `.env`, or of the files that replace it. Variables that are set keep their value.
@@ -199,12 +225,14 @@ fn read_env_files(
         request.environment.get("COMPOSE_ENV_FILES"),
         ",",
     );
-    let disable = request.environment.get("COMPOSE_DISABLE_ENV_FILE");
-    if files.is_empty()
-        && !disable.is_some_and(|value| value == "1" || value.eq_ignore_ascii_case("true"))
-    {
+    let is_default_disabled = request
+        .environment
+        .get("COMPOSE_DISABLE_ENV_FILE")
+        .is_some_and(|value| value == "1" || value.eq_ignore_ascii_case("true"));
+    if files.is_empty() && !is_default_disabled {
         files.extend(dotenv::default_file(reader, directory)?);
     }
+
     let mut added = Variables::new();
     for file in files {
         let path = paths::join(request.working_directory, &file);
@@ -215,13 +243,14 @@ fn read_env_files(
             &mut added,
         )?;
     }
+
     for (name, value) in added {
         variables.entry(name).or_insert(value);
     }
     Ok(())
 }
 
-/// Returns the Compose files that the user names, or else those with default names in the nearest directory.
+/// Returns the Compose files that the user specifies, or else those with default names in the nearest directory.
 fn file_names(
     reader: &Reader<'_>,
     request: &Request<'_>,
@@ -239,13 +268,13 @@ fn file_names(
     if !named.is_empty() {
         return Ok(named);
     }
+
     let mut directory = start.to_owned();
     loop {
         if let Some(file) = first_existing(reader, &directory, &DEFAULT_FILES)? {
-            return Ok([file]
-                .into_iter()
-                .chain(first_existing(reader, &directory, &OVERRIDE_FILES)?)
-                .collect());
+            let mut files = vec![file];
+            files.extend(first_existing(reader, &directory, &OVERRIDE_FILES)?);
+            return Ok(files);
         }
         if directory == "/" {
             return Err(ComposeError::NoFile);
@@ -254,6 +283,7 @@ fn file_names(
     }
 }
 
+/// Returns the path of the first of `names` that exists in a directory, and warns about any others.
 fn first_existing(
     reader: &Reader<'_>,
     directory: &str,
@@ -283,6 +313,7 @@ fn project_name(
     if let Some(name) = request.name {
         return Ok(name.to_owned());
     }
+
     let lookup = |name: &str| variables.get(name).map(String::as_str);
     let mut documents = files.iter().flat_map(|file| &file.documents).rev();
     let mut written = documents
@@ -293,13 +324,7 @@ fn project_name(
             .text(&written)
             .map_err(|fault| fault.within("name"))?;
     }
-    let sanitize = |name: &str| {
-        let name = name.to_lowercase().replace(
-            |char: char| !char.is_ascii_alphanumeric() && !"_-".contains(char),
-            "",
-        );
-        name.trim_start_matches(['_', '-']).to_owned()
-    };
+
     let candidates = [
         lookup(PROJECT_NAME),
         Some(&written),
@@ -308,55 +333,75 @@ fn project_name(
     Ok(candidates
         .into_iter()
         .flatten()
-        .map(sanitize)
+        .map(sanitize_name)
         .find(|name| !name.is_empty())
         .unwrap_or_default())
+}
+
+/// Lowercases a project name and removes the characters that it may not contain or begin with.
+fn sanitize_name(name: &str) -> String {
+    let name = name.to_lowercase().replace(
+        |char: char| !char.is_ascii_alphanumeric() && !"_-".contains(char),
+        "",
+    );
+    name.trim_start_matches(['_', '-']).to_owned()
 }
 
 /// Gives each external object its `name`: its key, or the name in the older form `external: {name: …}`.
 fn name_external_objects(tree: &mut Json) -> Result<(), Fault> {
     for section in ["networks", "volumes", "secrets", "configs"] {
-        for (key, object) in
-            entries_mut(tree, section).filter(|(_, object)| !object["external"].is_null())
-        {
-            let refuse = |reason: &str| Err(Fault::new(reason).within(key).within(section));
-            let setting = ["driver", "driver_opts", "labels"]
-                .into_iter()
-                .find(|setting| !object[setting].is_null());
-            if let Some(setting) = setting.filter(|_| section == "volumes") {
-                return refuse(&format!(
-                    "an external volume keeps its own {setting}: remove that key, or external"
-                ));
+        for (key, object) in entries_mut(tree, section) {
+            if !object["external"].is_null() {
+                name_external_object(section, key, object)
+                    .map_err(|fault| fault.within(key).within(section))?;
             }
-            object["name"] = match (object["external"].as_str(), object["name"].as_str()) {
-                (Some(old), Some(name)) if old != name => {
-                    return refuse("external.name and name conflict: only use name");
-                }
-                (old, name) => json!(old.or(name).unwrap_or(key)),
-            };
-            object["external"] = true.into();
         }
     }
+    Ok(())
+}
+
+fn name_external_object(section: &str, key: &str, object: &mut Json) -> Result<(), Fault> {
+    if section == "volumes" {
+        for setting in ["driver", "driver_opts", "labels"] {
+            if !object[setting].is_null() {
+                return Err(Fault::new(format!(
+                    "an external volume keeps its own {setting}: remove that key, or external"
+                )));
+            }
+        }
+    }
+
+    object["name"] = match (object["external"].as_str(), object["name"].as_str()) {
+        (Some(old), Some(name)) if old != name => {
+            return Err(Fault::new("external.name and name conflict: only use name"));
+        }
+        (old, name) => json!(old.or(name).unwrap_or(key)),
+    };
+    object["external"] = true.into();
     Ok(())
 }
 
 /// Removes the services whose profiles are all inactive, and returns them.
 fn remove_inactive(tree: &mut Json, active: &[String]) -> Json {
     let active: BTreeSet<&str> = active.iter().map(String::as_str).collect();
-    let is_active = |profiles: &Json| {
-        profiles.is_null()
-            || active.contains("*")
-            || texts(profiles).any(|profile| active.contains(profile))
-    };
-    let inactive =
-        entries(&tree["services"]).filter(|(_, service)| !is_active(&service["profiles"]));
-    let keys: Vec<String> = inactive.map(|(key, _)| key.to_owned()).collect();
+    let keys: Vec<String> = entries(&tree["services"])
+        .filter(|(_, service)| !is_active(service, &active))
+        .map(|(key, _)| key.to_owned())
+        .collect();
+
     keys.iter()
         .map(|key| (key, remove(&mut tree["services"], key)))
         .collect()
 }
 
-/// Splits a `command` or `entrypoint` that is written as one text. Returns the words that `docker stack` finds in it.
+fn is_active(service: &Json, active: &BTreeSet<&str>) -> bool {
+    let profiles = &service["profiles"];
+    profiles.is_null()
+        || active.contains("*")
+        || texts(profiles).any(|profile| active.contains(profile))
+}
+
+/// Splits a `command` or `entrypoint` that is written as a string. Returns the words as `docker stack` splits it.
 fn split_command(
     reader: &Reader<'_>,
     key: &str,
@@ -369,9 +414,11 @@ fn split_command(
     reader
         .budget
         .charge(line.split_whitespace().count() * budget::VALUE_BYTES)?;
+
     let legacy = words::parse(line, Dialect::Stack);
     let split = words::parse(line, Dialect::Compose).or_else(|_| legacy.clone());
     let split = split.map_err(|error| Fault::new(error.to_string()).within(field))?;
+
     let warn = |text: &str| reader.warn(format!("{key}: {field} {text}"));
     if let Some(operator) = split.operator {
         warn(&format!(
@@ -389,6 +436,7 @@ fn split_command(
             "has a no-break space (U+00A0), which does not separate words; type a space, or write the words as a list",
         );
     }
+
     service[field] = json!(split.words);
     Ok(legacy.ok().map(|legacy| legacy.words))
 }

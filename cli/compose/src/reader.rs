@@ -57,29 +57,31 @@ impl<'a> Reader<'a> {
     pub(crate) fn bytes(&self, path: &str) -> Result<Rc<[u8]>, Fault> {
         self.open(path)?;
         match &self.contents.borrow()[path] {
-            Ok(content) => self
-                .budget
-                .charge(content.len())
-                .map(|()| Rc::clone(content)),
+            Ok(content) => {
+                self.budget.charge(content.len())?;
+                Ok(Rc::clone(content))
+            }
             Err(error) => Err(Fault::new(format!("failed to read {path}: {error}"))),
         }
     }
 
-    /// Returns false if there is no such file. A file that cannot be read exists, so that it is not skipped in silence.
+    /// Reports whether a file exists. An unreadable file counts as existing, so that it is not silently skipped.
     pub(crate) fn exists(&self, path: &str) -> Result<bool, Fault> {
         self.open(path)?;
-        // Python's users have a directory named `.env`, which Compose skips, too.
+
+        // Python projects often have a directory named `.env`, which Compose skips too.
         let missing = [
             ErrorKind::NotFound,
             ErrorKind::NotADirectory,
             ErrorKind::IsADirectory,
         ];
-        Ok(!self.contents.borrow()[path]
-            .as_ref()
-            .is_err_and(|error| missing.contains(&error.kind())))
+        match &self.contents.borrow()[path] {
+            Ok(_) => Ok(true),
+            Err(error) => Ok(!missing.contains(&error.kind())),
+        }
     }
 
-    /// Returns the text of a file with line feeds, in whichever encoding an editor has saved it.
+    /// Returns the text of a file with LF line endings, whichever encoding an editor saved it in.
     pub(crate) fn text(&self, path: &str) -> Result<String, Fault> {
         let text = decode(&self.bytes(path)?).map_err(|fault| fault.in_file(path))?;
         // Comments and empty lines take time to parse, too.
@@ -87,15 +89,18 @@ impl<'a> Reader<'a> {
         Ok(text)
     }
 
-    /// Returns a parsed Compose file. Messages call it `name`.
+    /// Returns a parsed Compose file. Messages refer to it as `name`.
     pub(crate) fn parse(&self, path: &str, name: &str) -> Result<Rc<ComposeFile>, Fault> {
         let mut parsed = self.parsed.borrow_mut();
         if let Some(file) = parsed.get(path) {
             return Ok(Rc::clone(file));
         }
-        let documents =
-            decode(&self.bytes(path)?).and_then(|text| yaml::parse(&text, &self.budget));
-        let documents = documents.map_err(|fault| fault.in_file(name))?;
+
+        let bytes = self.bytes(path)?;
+        let documents = decode(&bytes)
+            .and_then(|text| yaml::parse(&text, &self.budget))
+            .map_err(|fault| fault.in_file(name))?;
+
         let file = Rc::new(ComposeFile {
             name: name.to_owned(),
             index: parsed.len(),
@@ -109,21 +114,22 @@ impl<'a> Reader<'a> {
         self.parsed.borrow().values().cloned().collect()
     }
 
-    /// Adds a warning. It has to say what the user can do.
+    /// Adds a warning, which must tell the user what to do.
     pub(crate) fn warn(&self, warning: String) {
         let mut warnings = self.warnings.borrow_mut();
         let fits = warnings.len() < WARNINGS_MAX && self.budget.charge(warning.len()).is_ok();
-        warnings.insert(if fits {
-            warning
+        if fits {
+            warnings.insert(warning);
         } else {
-            "there are more warnings; resolve these to see them".to_owned()
-        });
+            warnings.insert("there are more warnings; resolve these to see them".to_owned());
+        }
     }
 
     pub(crate) fn into_warnings(self) -> Vec<String> {
         self.warnings.into_inner().into_iter().collect()
     }
 
+    /// Reads a file into the cache, unless it is already there. A read error is cached too.
     fn open(&self, path: &str) -> Result<(), Fault> {
         let mut contents = self.contents.borrow_mut();
         if !contents.contains_key(path) {

@@ -10,17 +10,17 @@ use Kind::{
     TextsOrOne, Ulimits,
 };
 
-/// The type of a value, which decides the forms in which it may be written.
+/// The type of a value, which determines the forms in which it may be written.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Kind {
     Text,
-    /// One of these texts.
+    /// One of these strings.
     OneOf(&'static [&'static str]),
-    /// A text that may also be written as a number.
+    /// A string that may also be written as a number.
     TextOrNumber,
     Bool,
     Integer,
-    /// Permission bits, which are octal when written as a text.
+    /// Permission bits, which are octal when written as a string.
     FileMode,
     Ratio,
     Duration,
@@ -30,15 +30,15 @@ pub(crate) enum Kind {
     Texts,
     TextsOrOne,
     TextsOrNumbers,
-    /// Words, or a text that is split as a shell does.
+    /// A list of words, or a string that is split as a shell would split it.
     Command,
-    /// Words, or a command for the container's shell.
+    /// A list of words, or a command for the container's shell.
     HealthTest,
     /// `NAME=VALUE` as a list or a mapping.
     Labels,
-    /// Same, but a name without a value takes that of the environment.
+    /// Like `Labels`, but a name without a value takes its value from the environment.
     Environment,
-    /// A mapping to texts and numbers.
+    /// A mapping to strings and numbers.
     Options,
     Hosts,
     Ports,
@@ -53,13 +53,13 @@ pub(crate) enum Kind {
     Object(&'static [Field]),
     /// A list of objects.
     Objects(&'static [Field]),
-    /// Objects by name; an empty one may be left out.
+    /// Objects by name. The body of an empty one may be omitted.
     Named(&'static [Field]),
-    /// Anything, kept as it is.
+    /// Any value, kept unchanged.
     Any,
-    /// An object, or a text that is the value of its first field.
+    /// An object, or a string that is the value of its first field.
     Shorthand(&'static [Field]),
-    /// One of those, or a list of them.
+    /// A `Shorthand`, or a list of them.
     Shorthands(&'static [Field]),
 }
 
@@ -79,7 +79,7 @@ impl Kind {
         }
     }
 
-    /// Returns true for a mapping from the user's names to objects.
+    /// Reports whether a value is a mapping from user-defined names to objects.
     pub(crate) fn is_keyed(&self) -> bool {
         matches!(self, Named(_) | DependsOn | Networks | Ulimits)
     }
@@ -230,7 +230,7 @@ pub(crate) const SERVICE: &[Field] = &[
     ),
     field("volumes", Mounts),
     field("working_dir", Text),
-    // Docker's client does not know those below, or refuses them.
+    // Docker's client does not know the keys below, or refuses them.
     field("cpus", TextOrNumber),
     field("dns_opt", Texts),
     field("group_add", TextsOrNumbers),
@@ -439,7 +439,7 @@ const PLACEMENT: &[Field] = &[
     field("max_replicas_per_node", Integer),
 ];
 
-/// A service in a network.
+/// The settings of a service in one network.
 const ATTACHMENT: &[Field] = &[
     field("aliases", Texts),
     field("driver_opts", Options),

@@ -11,7 +11,7 @@ use crate::legacy::Legacy;
 
 /// The label of everything that belongs to a stack. Source: docker/cli, `convert.LabelNamespace`.
 pub const NAMESPACE_LABEL: &str = shoal_protocol::spec::LABEL_STACK;
-/// The label of a service with its image as the file names it. Source: docker/cli, `convert.LabelImage`.
+/// The service label that holds the image as written in the file. Source: docker/cli, `convert.LabelImage`.
 pub const IMAGE_LABEL: &str = "com.docker.stack.image";
 
 /// The objects of a stack, as far as they are known without the cluster.
@@ -31,7 +31,7 @@ pub struct Stack {
     pub configs: Vec<FileBody>,
     /// Services in the order in which they are deployed.
     pub services: Vec<StackService>,
-    /// What belongs to inactive profiles.
+    /// The objects of inactive profiles.
     pub inactive: Inactive,
 }
 
@@ -53,34 +53,34 @@ pub struct Inactive {
 pub struct StackService {
     /// Its name in the file.
     pub key: String,
-    /// Its spec. References to secrets and configs have names, and placeholders as identifiers.
+    /// Its spec. References to secrets and configs have names and placeholder IDs.
     pub spec: ServiceSpec,
     /// The conditions to wait for before the service is created or updated.
     pub after: Vec<Dependency>,
     /// True if another service waits for this one to complete.
     pub is_one_shot: bool,
-    /// True for `network_mode: host`, by which services reach each other on Compose's one host.
+    /// True for `network_mode: host`, which lets services reach each other on Compose's single host.
     pub has_host_network: bool,
-    /// What the file expects of the named volumes of its replicas.
+    /// Whether the file expects the replicas to share their named volumes.
     pub replica_volumes: ReplicaVolumes,
-    /// The update settings that the file chooses.
+    /// The update settings that the file sets explicitly.
     pub explicit: ExplicitSettings,
     /// How its image is built.
     pub build: Option<Build>,
     /// The bind mounts of the spec.
     pub binds: Vec<Bind>,
-    /// How `docker stack` reads the service.
+    /// How `docker stack` interprets the service.
     pub legacy: Legacy,
 }
 
 impl StackService {
-    /// Returns a sentence for each value that a running service got from `docker stack` or shoal 0.2, and that
-    /// Compose reads differently.
+    /// Returns a message for each value that a running service got from `docker stack` or shoal 0.2, and that
+    /// Compose interprets differently.
     pub fn reinterpreted(&self, running: &ServiceSpec) -> Vec<String> {
         self.legacy.changes(running, &self.spec)
     }
 
-    /// Returns true if all replicas are to see the same volumes. Those that do so in the `running` service go on with it.
+    /// Reports whether all replicas should share their volumes. Those that do so in the `running` service continue to.
     pub fn shares_volumes(&self, running: Option<&ServiceSpec>) -> bool {
         match self.replica_volumes {
             ReplicaVolumes::Shared => true,
@@ -91,7 +91,7 @@ impl StackService {
         }
     }
 
-    /// Keeps Swarm's default where a running service has it and the file is silent, so that no task is replaced.
+    /// Keeps Swarm's default where a running service has it and the file sets nothing, so that no task is replaced.
     pub fn keep_defaults_of(&mut self, running: &ServiceSpec) {
         if self.legacy.has_implied_restart && running.task_template.restart_policy.is_absent() {
             self.spec.task_template.restart_policy = Maybe::default();
@@ -99,7 +99,7 @@ impl StackService {
     }
 }
 
-/// Which update settings a file chooses. In a spec, the others have Swarm's defaults.
+/// Which update settings a file sets explicitly. In a spec, the others have Swarm's defaults.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ExplicitSettings {
     /// True if it has `update_config.order`.
@@ -113,7 +113,7 @@ pub struct ExplicitSettings {
 /// The meaning of a named volume for the replicas of a service that has no label for it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum ReplicaVolumes {
-    /// All see the same files, as on the one machine of Compose.
+    /// All replicas see the same files, as on Compose's single host.
     #[default]
     Shared,
     /// The service was written for Swarm, so each node has a volume of its own, unless they share one already.
@@ -148,12 +148,12 @@ pub enum Condition {
     Completed,
 }
 
-/// A bind mount, with what its spec cannot say.
+/// A bind mount, with the details that a spec cannot express.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Bind {
     /// Absolute path, as in the spec.
     pub source: String,
-    /// The source as the file has it, after interpolation.
+    /// The source as written in the file, after interpolation.
     pub written: String,
     /// Path in the container, as in the spec.
     pub target: String,
@@ -180,7 +180,7 @@ pub struct Build {
     pub args: BTreeMap<String, String>,
     /// Labels of the image.
     pub labels: BTreeMap<String, String>,
-    /// Further contexts by name.
+    /// Additional contexts by name.
     pub additional_contexts: BTreeMap<String, String>,
     /// The stage to build.
     pub target: Option<String>,
@@ -190,11 +190,11 @@ pub struct Build {
     pub platforms: Vec<String>,
     /// Sources of cached layers.
     pub cache_from: Vec<String>,
-    /// Further hosts, each as `NAME:ADDRESS`.
+    /// Additional hosts, each as `NAME:ADDRESS`.
     pub extra_hosts: Vec<String>,
     /// Values for the builder's `--ssh`.
     pub ssh: Vec<String>,
-    /// Further tags of the image.
+    /// Additional tags of the image.
     pub tags: Vec<String>,
     /// Values for the builder's `--secret`.
     pub secrets: Vec<String>,

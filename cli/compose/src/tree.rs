@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value as Json;
 
-/// Keys with this prefix are notes of one step for a later one. Files cannot contain them, and they are not printed.
+/// Prefix of keys that pass information to a later step. Files cannot contain such keys, and they are not printed.
 pub(crate) const INTERNAL_PREFIX: char = '#';
 /// In a bind mount: its source before it was made absolute.
 pub(crate) const WRITTEN_SOURCE: &str = "#source";
@@ -41,7 +41,7 @@ pub(crate) fn entries(mapping: &Json) -> impl Iterator<Item = (&str, &Json)> {
         .map(|(key, value)| (key.as_str(), value))
 }
 
-/// Returns the entries of a mapping that have a text as their value.
+/// Returns the entries of a mapping whose values are strings.
 pub(crate) fn strings(mapping: &Json) -> BTreeMap<String, String> {
     entries(mapping)
         .filter_map(|(key, value)| Some((key.to_owned(), value.as_str()?.to_owned())))

@@ -18,7 +18,6 @@ const PORTS_MAX: usize = 1024;
 impl Normalizer<'_> {
     /// Returns the ports of one entry, which may have ranges. Source: docker/go-connections, `nat.ParsePortSpec`.
     pub(super) fn ports(&self, node: &Node) -> Result<Json, Fault> {
-        let fault = |reason: String| Fault::on_line(node.line, reason);
         let (mut port, written) = match as_text(&node.value) {
             Some(written) => (short_port(&written), written),
             None => {
@@ -28,51 +27,28 @@ impl Normalizer<'_> {
                 (port, written)
             }
         };
-        let protocol = text(&port["protocol"]).to_lowercase();
-        if !["", "tcp", "udp", "sctp"].contains(&protocol.as_str()) {
-            return Err(fault(format!(
-                "unknown protocol '{protocol}' in '{written}', expected tcp or udp"
-            )));
-        }
-        if let Some(address) = host_ip(text(&remove(&mut port, "host_ip"))).map_err(fault)? {
-            port["host_ip"] = address.to_string().into();
-        }
-        let invalid = || {
-            fault(format!(
-                "'{written}' is not a port, expected [[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]"
-            ))
-        };
-        let targets = range(text(&port["target"])).ok_or_else(invalid)?;
-        let published = match text(&port["published"]) {
-            "" => 0..=0,
-            published => range(published).ok_or_else(invalid)?,
-        };
-        if published != (0..=0) && targets.len() != 1 && targets.len() != published.len() {
-            return Err(fault(format!("the ranges of '{written}' differ in length")));
-        }
-        let count = targets.len().max(published.len());
-        if count > PORTS_MAX {
-            return Err(fault(format!(
-                "'{written}' has more than {PORTS_MAX} ports; use network_mode: host"
-            )));
-        }
+
+        normalize_endpoint(&mut port, &written).map_err(|fault| fault.with_line(node.line))?;
+        let numbers = port_numbers(&port, &written).map_err(|fault| fault.with_line(node.line))?;
+
         let mut ports = Vec::new();
-        for (target, published) in targets.cycle().zip(published.cycle()).take(count) {
+        for (target, published) in numbers {
             port["target"] = target.into();
             port["published"] = published.into();
             ports.push(self.0.copy(&port)?);
         }
-        // Docker's client sorts them as texts.
+
+        // Docker's client sorts them as strings.
         ports.sort_by_cached_key(|port| port["target"].to_string());
         Ok(ports.into())
     }
 
     pub(super) fn mount(&self, node: &Node) -> Result<Json, Fault> {
         if let Value::Text(text) = &node.value {
-            return self
-                .0
-                .copy(&short_mount(text).map_err(|reason| Fault::on_line(node.line, reason))?);
+            let mount = short_mount(text).map_err(|fault| fault.with_line(node.line))?;
+            return self.0.copy(&mount);
         }
+
         let mut mount = self.object(node, MOUNT)?;
         if text(&mount["type"]).is_empty() {
             return Err(Fault::on_line(
@@ -80,6 +56,7 @@ impl Normalizer<'_> {
                 "the mount has no type: volume, bind or tmpfs",
             ));
         }
+
         if mount["read_only"] == false {
             mount[READ_WRITE] = json!(true);
         }
@@ -101,6 +78,7 @@ impl Normalizer<'_> {
             },
             _ => self.object(node, DEVICE)?,
         };
+
         for (key, default) in [
             ("target", device["source"].clone()),
             ("permissions", json!("rwm")),
@@ -112,39 +90,88 @@ impl Normalizer<'_> {
         self.0.copy(&device)
     }
 
-    /// Returns a list of `NAME:ADDRESS`. Files have such a list, also with `=`, or a mapping to one or more addresses.
+    /// Returns a list of `NAME:ADDRESS`. Files may have such a list, with `:` or `=`, or map names to one or more
+    /// addresses.
     pub(super) fn hosts(&self, node: &Node) -> Result<Json, Fault> {
-        let host = |name: &str, address: &str| {
-            self.0
-                .copy(&json!(format!("{name}:{}", without_brackets(address))))
+        let Value::Map(entries) = &node.value else {
+            return list(node, |item| self.listed_hosts(item)).map(flatten);
         };
-        let lists = match &node.value {
-            Value::Map(entries) => {
-                let hosts = entries.iter().map(|(name, item)| {
-                    let addresses = self
-                        .value(item, &Kind::TextsOrOne)
-                        .map_err(|fault| fault.within(name))?;
-                    texts(&addresses)
-                        .map(|address| host(name, address))
-                        .collect::<Result<Json, Fault>>()
-                });
-                hosts.collect()
+
+        let mut hosts = Vec::new();
+        for (name, item) in entries {
+            let addresses = self
+                .value(item, &Kind::TextsOrOne)
+                .map_err(|fault| fault.within(name))?;
+            for address in texts(&addresses) {
+                hosts.push(self.host(name, address)?);
             }
-            _ => list(node, |item| {
-                let entry = scalar(item, &Kind::Text)?;
-                let pair = text(&entry)
-                    .split_once('=')
-                    .or_else(|| text(&entry).split_once(':'));
-                let (name, addresses) =
-                    pair.ok_or_else(|| type_error(item.line, "NAME:ADDRESS", &item.value))?;
-                addresses
-                    .split(',')
-                    .map(|address| host(name, address))
-                    .collect()
-            }),
-        };
-        lists.map(flatten)
+        }
+        Ok(hosts.into())
     }
+
+    /// Expands one item of a list of hosts, which may have several addresses separated by commas.
+    fn listed_hosts(&self, item: &Node) -> Result<Json, Fault> {
+        let entry = scalar(item, &Kind::Text)?;
+        let entry = text(&entry);
+        let Some((name, addresses)) = entry.split_once('=').or_else(|| entry.split_once(':'))
+        else {
+            return Err(type_error(item.line, "NAME:ADDRESS", &item.value));
+        };
+
+        addresses
+            .split(',')
+            .map(|address| self.host(name, address))
+            .collect()
+    }
+
+    fn host(&self, name: &str, address: &str) -> Result<Json, Fault> {
+        let host = format!("{name}:{}", without_brackets(address));
+        self.0.copy(&json!(host))
+    }
+}
+
+/// Validates the protocol of a port, and normalizes its address. `written` names the port in messages.
+fn normalize_endpoint(port: &mut Json, written: &str) -> Result<(), Fault> {
+    let protocol = text(&port["protocol"]).to_lowercase();
+    if !["", "tcp", "udp", "sctp"].contains(&protocol.as_str()) {
+        return Err(Fault::new(format!(
+            "unknown protocol '{protocol}' in '{written}', expected tcp or udp"
+        )));
+    }
+
+    let address = remove(port, "host_ip");
+    if let Some(address) = host_ip(text(&address))? {
+        port["host_ip"] = address.to_string().into();
+    }
+    Ok(())
+}
+
+/// Expands the ranges of a port into pairs of a target and a published number, which is 0 if there is none.
+fn port_numbers(port: &Json, written: &str) -> Result<Vec<(u16, u16)>, Fault> {
+    let targets = range(text(&port["target"]));
+    let published = match text(&port["published"]) {
+        "" => Some(0..=0),
+        published => range(published),
+    };
+    let (Some(targets), Some(published)) = (targets, published) else {
+        return Err(Fault::new(format!(
+            "'{written}' is not a port, expected [[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]"
+        )));
+    };
+
+    if published != (0..=0) && targets.len() != 1 && targets.len() != published.len() {
+        return Err(Fault::new(format!(
+            "the ranges of '{written}' differ in length"
+        )));
+    }
+    let count = targets.len().max(published.len());
+    if count > PORTS_MAX {
+        return Err(Fault::new(format!(
+            "'{written}' has more than {PORTS_MAX} ports; use network_mode: host"
+        )));
+    }
+
+    Ok(targets.cycle().zip(published.cycle()).take(count).collect())
 }
 
 /// Splits `[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]` into the keys of the long syntax.
@@ -155,6 +182,7 @@ fn short_port(text: &str) -> Json {
     } else {
         protocol.to_lowercase()
     };
+
     let parts = ["target", "published", "host_ip"]
         .into_iter()
         .zip(rest.rsplitn(3, ':'));
@@ -164,13 +192,13 @@ fn short_port(text: &str) -> Json {
 }
 
 /// Parses the address of a port; `None` means all addresses.
-fn host_ip(text: &str) -> Result<Option<IpAddr>, String> {
+fn host_ip(text: &str) -> Result<Option<IpAddr>, Fault> {
     if text.is_empty() {
         return Ok(None);
     }
     let address: IpAddr = without_brackets(text)
         .parse()
-        .map_err(|_| format!("'{text}' is not an IP address"))?;
+        .map_err(|_| Fault::new(format!("'{text}' is not an IP address")))?;
     Ok((!address.is_unspecified()).then_some(address))
 }
 
@@ -181,44 +209,40 @@ fn without_brackets(address: &str) -> &str {
         .unwrap_or(address)
 }
 
+/// Parses `FIRST[-LAST]`. Returns `None` if it is malformed or empty.
 fn range(text: &str) -> Option<RangeInclusive<u16>> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let number = |text: &str| {
-        text.bytes()
-            .all(|byte| byte.is_ascii_digit())
-            .then(|| text.parse().ok())
-            .flatten()
-    };
-    Some(number(first)?..=number(last)?).filter(|range| !range.is_empty())
+    let (first, last) = (port_number(first)?, port_number(last)?);
+    (first <= last).then_some(first..=last)
 }
 
-/// Reads `[SOURCE:]TARGET[:OPTIONS]`. Source: docker/cli, `volumespec.Parse`. A source of one letter is a volume here
-/// and no drive of Windows, unless a backslash follows.
-fn short_mount(text: &str) -> Result<Json, String> {
-    let mut parts: Vec<String> = Vec::new();
-    for part in text.split(':') {
-        match parts.last_mut() {
-            Some(drive) if drive.len() == 1 && part.starts_with('\\') => {
-                *drive = format!("{drive}:{part}")
-            }
-            _ => parts.push(part.to_owned()),
-        }
+/// Parses a port number. Unlike `str::parse`, it refuses a leading `+`.
+fn port_number(text: &str) -> Option<u16> {
+    if !text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
     }
+    text.parse().ok()
+}
+
+/// Parses `[SOURCE:]TARGET[:OPTIONS]`. Source: docker/cli, `volumespec.Parse`.
+fn short_mount(text: &str) -> Result<Json, Fault> {
+    let parts = split_mount(text);
     if parts.iter().any(String::is_empty) {
-        return Err(format!(
+        return Err(Fault::new(format!(
             "'{text}' has an empty part, expected [SOURCE:]TARGET[:OPTIONS]"
-        ));
+        )));
     }
     let (source, target, options) = match &parts[..] {
         [target] => (None, target, ""),
         [source, target] => (Some(source), target, ""),
         [source, target, options] => (Some(source), target, options.as_str()),
         _ => {
-            return Err(format!(
+            return Err(Fault::new(format!(
                 "'{text}' has too many colons, expected [SOURCE:]TARGET[:OPTIONS]"
-            ));
+            )));
         }
     };
+
     let is_bind =
         source.is_some_and(|source| source.starts_with(['.', '~']) || paths::is_absolute(source));
     let mut mount = Map::from_iter([(SHORT_SYNTAX.to_owned(), json!(true))]);
@@ -230,6 +254,7 @@ fn short_mount(text: &str) -> Result<Json, String> {
         mount.insert("source".to_owned(), json!(source));
     }
     mount.insert("target".to_owned(), json!(target));
+
     for option in options.split(',') {
         match option {
             "ro" => _ = mount.insert("read_only".to_owned(), json!(true)),
@@ -246,4 +271,18 @@ fn short_mount(text: &str) -> Result<Json, String> {
         }
     }
     Ok(Json::Object(mount))
+}
+
+/// Splits a mount at its colons. A single letter is a volume name, not a Windows drive, unless a backslash follows.
+fn split_mount(text: &str) -> Vec<String> {
+    let mut parts: Vec<String> = Vec::new();
+    for part in text.split(':') {
+        match parts.last_mut() {
+            Some(drive) if drive.len() == 1 && part.starts_with('\\') => {
+                *drive = format!("{drive}:{part}")
+            }
+            _ => parts.push(part.to_owned()),
+        }
+    }
+    parts
 }

@@ -1,7 +1,7 @@
 //! Parses YAML into a tree with line numbers.
 //!
 //! The dialect is that of Docker's clients: YAML 1.2 with the octal numbers (`0444`) and merge keys (`<<`) of 1.1, and
-//! the liberties in `lenient`. The parser yields events; aliases are resolved here, within the budget.
+//! the extensions in `lenient`. The parser yields events; aliases are resolved here, within the budget.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ mod scalar;
 pub(crate) use emit::{Ordered, compare_keys, write};
 pub(crate) use scalar::{as_text, go_float, parse_integer};
 
-/// Looks like a space in text that was copied from a web page, but is none in YAML.
+/// A character in text copied from web pages that looks like a space, but is not whitespace in YAML.
 pub(crate) const NO_BREAK_SPACE: char = '\u{a0}';
 /// Names that character in a message.
 pub(crate) const NO_BREAK_SPACE_HINT: &str = "a no-break space (U+00A0): type a space in its place";
@@ -66,7 +66,7 @@ pub(crate) enum Value {
 }
 
 impl Value {
-    /// Returns the kind of value for messages.
+    /// Describes the value for a message.
     pub(crate) fn describe(&self) -> String {
         match self {
             Self::Null => "nothing".to_owned(),
@@ -105,18 +105,15 @@ impl Node {
         }
     }
 
-    /// Returns the charge for a copy.
+    /// Returns the budget charge for a copy.
     pub(crate) fn size(&self) -> usize {
         match &self.value {
             Value::Null | Value::Bool(_) | Value::Integer(_) | Value::Float(_) => VALUE_BYTES,
             Value::Text(text) => VALUE_BYTES + text.len(),
             Value::List(items) => VALUE_BYTES + items.iter().map(Self::size).sum::<usize>(),
             Value::Map(entries) => {
-                MAPPING_BYTES
-                    + entries
-                        .iter()
-                        .map(|(key, item)| key.len() + item.size())
-                        .sum::<usize>()
+                let entry_sizes = entries.iter().map(|(key, item)| key.len() + item.size());
+                MAPPING_BYTES + entry_sizes.sum::<usize>()
             }
         }
     }
@@ -147,6 +144,7 @@ impl Node {
             }),
             _ => {}
         }
+
         if matches!(self.role, Role::Reset | Role::Override) {
             true.into()
         } else {
@@ -155,10 +153,11 @@ impl Node {
     }
 }
 
-/// Parses the documents of a file, and leaves out empty ones.
+/// Parses the documents of a file, and omits empty ones.
 pub(crate) fn parse(text: &str, budget: &Budget) -> Result<Vec<Document>, Fault> {
-    parse_strict(text, budget).or_else(|fault| {
-        lenient::to_strict(text).map_or(Err(fault), |text| parse_strict(&text, budget))
+    parse_strict(text, budget).or_else(|fault| match lenient::to_strict(text) {
+        Some(strict) => parse_strict(&strict, budget),
+        None => Err(fault),
     })
 }
 
@@ -170,6 +169,7 @@ fn parse_strict(text: &str, budget: &Budget) -> Result<Vec<Document>, Fault> {
         open: Vec::new(),
         anchors: BTreeMap::new(),
     };
+
     while let Some(event) = parser.next_event() {
         let (event, span) = event.map_err(|error| syntax_error(text, &error))?;
         builder.handle_event(event, span.start.line())?;
@@ -178,23 +178,16 @@ fn parse_strict(text: &str, budget: &Budget) -> Result<Vec<Document>, Fault> {
 }
 
 fn syntax_error(text: &str, error: &ScanError) -> Fault {
-    // A missing bracket is only noticed after the last line.
+    // A missing bracket is only detected after the last line.
     let line = error.marker().line().min(text.lines().count());
-    let has_no_break_space = |content: &str| {
-        content
-            .split('#')
-            .next()
-            .is_some_and(|code| code.contains(NO_BREAK_SPACE))
+    let remedy = if error.info().contains("tab") {
+        "; indent with spaces".to_owned()
+    } else if let Some(suspect) = last_no_break_space(text, line) {
+        format!("; line {suspect} has {NO_BREAK_SPACE_HINT}")
+    } else {
+        String::new()
     };
-    let remedy = match (1..=line)
-        .zip(text.lines())
-        .filter(|(_, content)| has_no_break_space(content))
-        .last()
-    {
-        _ if error.info().contains("tab") => "; indent with spaces".to_owned(),
-        Some((suspect, _)) => format!("; line {suspect} has {NO_BREAK_SPACE_HINT}"),
-        None => String::new(),
-    };
+
     Fault::on_line(
         line,
         format!(
@@ -203,6 +196,18 @@ fn syntax_error(text: &str, error: &ScanError) -> Fault {
             error.info()
         ),
     )
+}
+
+/// Returns the number of the last line up to `end` that has a no-break space outside a comment.
+fn last_no_break_space(text: &str, end: usize) -> Option<usize> {
+    let mut last = None;
+    for (number, line) in (1..=end).zip(text.lines()) {
+        let (code, _comment) = line.split_once('#').unwrap_or((line, ""));
+        if code.contains(NO_BREAK_SPACE) {
+            last = Some(number);
+        }
+    }
+    last
 }
 
 /// Builds documents from the parser's events.
@@ -218,91 +223,95 @@ struct Collection {
     line: usize,
     anchor: usize,
     role: Role,
-    /// The items of a list, or the keys and values of a mapping in turns.
+    /// The items of a list, or the alternating keys and values of a mapping.
     children: Vec<Node>,
 }
 
 impl Builder<'_> {
     fn handle_event(&mut self, event: Event<'_>, line: usize) -> Result<(), Fault> {
-        let too_deep = || {
-            Err(Fault::on_line(
-                line,
-                format!("the file has more than {DEPTH_MAX} levels"),
-            ))
-        };
         match event {
             Event::Nothing
             | Event::StreamStart
             | Event::StreamEnd
             | Event::DocumentStart(_)
             | Event::DocumentEnd => Ok(()),
-            Event::Alias(anchor) => {
-                let node = self.anchors.get(&anchor);
-                let node = node.ok_or_else(|| {
-                    Fault::on_line(line, "the alias is part of what it stands for")
-                })?;
-                self.budget.charge(node.size())?;
-                if self.open.len() + node.depth() > DEPTH_MAX {
-                    return too_deep();
-                }
-                self.add(
-                    Node {
-                        line,
-                        ..node.clone()
-                    },
-                    0,
-                )
-            }
+            Event::Alias(anchor) => self.add_alias(anchor, line),
             Event::Scalar(text, style, anchor, tag) => {
-                let is_plain = style == ScalarStyle::Plain;
-                let (tag, role) = split_tag(tag.as_deref());
-                let role = if is_plain && tag.is_none() && text == "<<" {
-                    Role::MergeKey
-                } else {
-                    role
-                };
                 self.budget.charge(VALUE_BYTES)?;
-                let value = scalar::resolve(text.into_owned(), is_plain, tag)
-                    .map_err(|reason| Fault::on_line(line, reason))?;
-                self.add(Node { line, value, role }, anchor)
-            }
-            Event::SequenceStart(..) | Event::MappingStart(..) if self.open.len() >= DEPTH_MAX => {
-                too_deep()
+                let node = scalar_node(text.into_owned(), style, tag.as_deref(), line)?;
+                self.add(node, anchor)
             }
             Event::SequenceStart(anchor, tag) | Event::MappingStart(anchor, tag) => {
-                let (tag, role) = split_tag(tag.as_deref());
-                if let Some(tag) = tag.filter(|tag| !tag.is_yaml_core_schema()) {
-                    return Err(Fault::on_line(
-                        line,
-                        format!("the tag {tag} is not supported"),
-                    ));
-                }
-                self.open.push(Collection {
-                    line,
-                    anchor,
-                    role,
-                    children: Vec::new(),
-                });
-                self.budget.charge(MAPPING_BYTES)
+                self.open_collection(anchor, tag.as_deref(), line)
             }
-            Event::SequenceEnd | Event::MappingEnd => {
-                let Some(Collection {
-                    line,
-                    anchor,
-                    role,
-                    children,
-                }) = self.open.pop()
-                else {
-                    return Ok(());
-                };
-                let value = if event == Event::SequenceEnd {
-                    Value::List(children)
-                } else {
-                    mapping(children)?
-                };
-                self.add(Node { line, value, role }, anchor)
-            }
+            Event::SequenceEnd => self.close_collection(|items| Ok(Value::List(items))),
+            Event::MappingEnd => self.close_collection(mapping),
         }
+    }
+
+    fn add_alias(&mut self, anchor: usize, line: usize) -> Result<(), Fault> {
+        // An anchor is only stored once its node is complete.
+        let Some(node) = self.anchors.get(&anchor) else {
+            return Err(Fault::on_line(
+                line,
+                "the alias is part of what it stands for",
+            ));
+        };
+        self.budget.charge(node.size())?;
+        if self.open.len() + node.depth() > DEPTH_MAX {
+            return Err(too_deep(line));
+        }
+
+        let copy = Node {
+            line,
+            ..node.clone()
+        };
+        self.add(copy, 0)
+    }
+
+    fn open_collection(
+        &mut self,
+        anchor: usize,
+        tag: Option<&Tag>,
+        line: usize,
+    ) -> Result<(), Fault> {
+        if self.open.len() >= DEPTH_MAX {
+            return Err(too_deep(line));
+        }
+        let (tag, role) = split_tag(tag);
+        if let Some(tag) = tag
+            && !tag.is_yaml_core_schema()
+        {
+            return Err(Fault::on_line(
+                line,
+                format!("the tag {tag} is not supported"),
+            ));
+        }
+
+        self.open.push(Collection {
+            line,
+            anchor,
+            role,
+            children: Vec::new(),
+        });
+        self.budget.charge(MAPPING_BYTES)
+    }
+
+    /// Completes the innermost collection, whose value `build` makes from its children.
+    fn close_collection(
+        &mut self,
+        build: fn(Vec<Node>) -> Result<Value, Fault>,
+    ) -> Result<(), Fault> {
+        let Some(collection) = self.open.pop() else {
+            return Ok(());
+        };
+
+        let node = Node {
+            line: collection.line,
+            value: build(collection.children)?,
+            role: collection.role,
+        };
+        self.add(node, collection.anchor)
     }
 
     /// Adds a complete node to its parent. `anchor` is 0 if it has none.
@@ -311,6 +320,7 @@ impl Builder<'_> {
             self.budget.charge(node.size())?;
             self.anchors.insert(anchor, node.clone());
         }
+
         match self.open.last_mut() {
             Some(parent) => parent.children.push(node),
             None if node.value == Value::Null => {}
@@ -323,6 +333,26 @@ impl Builder<'_> {
     }
 }
 
+fn too_deep(line: usize) -> Fault {
+    Fault::on_line(line, format!("the file has more than {DEPTH_MAX} levels"))
+}
+
+fn scalar_node(
+    text: String,
+    style: ScalarStyle,
+    tag: Option<&Tag>,
+    line: usize,
+) -> Result<Node, Fault> {
+    let is_plain = style == ScalarStyle::Plain;
+    let (tag, mut role) = split_tag(tag);
+    if is_plain && tag.is_none() && text == "<<" {
+        role = Role::MergeKey;
+    }
+
+    let value = scalar::resolve(text, is_plain, tag).map_err(|fault| fault.with_line(line))?;
+    Ok(Node { line, value, role })
+}
+
 /// Returns the role that a tag gives its node, and the tag itself if it names a type.
 fn split_tag(tag: Option<&Tag>) -> (Option<&Tag>, Role) {
     match tag.map(|tag| (tag.handle == "!", tag.suffix.as_str())) {
@@ -333,17 +363,20 @@ fn split_tag(tag: Option<&Tag>) -> (Option<&Tag>, Role) {
     }
 }
 
-/// Builds a mapping. Its own entries win over those of `<<`, and earlier ones of those over later ones. Source:
-/// yaml.org/type/merge.
+/// Builds a mapping. Its own entries take precedence over those of `<<`. Source: yaml.org/type/merge.
 fn mapping(children: Vec<Node>) -> Result<Value, Fault> {
     let mut entries = BTreeMap::new();
     let mut merged = None;
     let mut children = children.into_iter();
     while let Some((key, node)) = children.next().zip(children.next()) {
-        let fault = |reason: String| Fault::on_line(key.line, reason);
-        let name = as_text(&key.value)
-            .ok_or_else(|| fault(format!("{} cannot be a key", key.value.describe())))?;
-        // People look at the line of the key, even if the value begins below it.
+        let Some(name) = as_text(&key.value) else {
+            return Err(Fault::on_line(
+                key.line,
+                format!("{} cannot be a key", key.value.describe()),
+            ));
+        };
+
+        // Users look at the line of the key, even if the value begins below it.
         let node = Node {
             line: key.line,
             ..node
@@ -354,18 +387,26 @@ fn mapping(children: Vec<Node>) -> Result<Value, Fault> {
             entries.insert(name.clone(), node)
         };
         if earlier.is_some() {
-            return Err(fault(format!(
-                "the key {name} is there twice: keep one of them"
-            )));
+            return Err(Fault::on_line(
+                key.line,
+                format!("the key {name} is there twice: keep one of them"),
+            ));
         }
     }
-    let sources = match merged {
-        Some(Node {
-            value: Value::List(items),
-            ..
-        }) => items,
-        other => Vec::from_iter(other),
+
+    if let Some(merged) = merged {
+        inherit(&mut entries, merged)?;
+    }
+    Ok(Value::Map(entries))
+}
+
+/// Adds the entries of the value of `<<` that are missing. In a list of mappings, earlier ones take precedence.
+fn inherit(entries: &mut BTreeMap<String, Node>, merged: Node) -> Result<(), Fault> {
+    let sources = match merged.value {
+        Value::List(items) => items,
+        _ => vec![merged],
     };
+
     for Node { line, value, .. } in sources {
         let Value::Map(inherited) = value else {
             return Err(Fault::on_line(
@@ -380,7 +421,7 @@ fn mapping(children: Vec<Node>) -> Result<Value, Fault> {
             entries.entry(name).or_insert(node);
         }
     }
-    Ok(Value::Map(entries))
+    Ok(())
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The YAML emitter. It writes as Docker's client does, so that outputs can be compared.
+//! The YAML emitter. Its output matches that of Docker's client, so that the two can be compared.
 //! Source: go-yaml 3 with an indentation of two.
 
 use std::cmp::Ordering;
@@ -24,13 +24,13 @@ impl FromIterator<Ordered> for Ordered {
     }
 }
 
-/// Words that YAML 1.1 takes for true or false. They are quoted for readers of that version.
+/// Words that are booleans in YAML 1.1. They are quoted for parsers of that version.
 const OLD_BOOLS: [&str; 22] = [
     "y", "Y", "yes", "Yes", "YES", "on", "On", "ON", "n", "N", "no", "No", "NO", "off", "Off",
     "OFF", "true", "True", "TRUE", "false", "False", "FALSE",
 ];
 
-/// Returns a document.
+/// Serializes a value as a YAML document.
 pub(crate) fn write(value: &Ordered) -> String {
     let mut text = String::new();
     block(&mut text, value, 0, true);
@@ -39,28 +39,20 @@ pub(crate) fn write(value: &Ordered) -> String {
 
 /// Writes a value and its line end. `is_inline` is true if its first entry continues the current line.
 fn block(text: &mut String, value: &Ordered, indent: usize, is_inline: bool) {
-    let start_entry = |text: &mut String, index: usize| {
-        if index > 0 || !is_inline {
-            if index == 0 {
-                text.push('\n');
-            }
-            text.extend(std::iter::repeat_n(' ', indent));
-        }
-    };
     match value {
         Ordered::List(items) if !items.is_empty() => {
             for (index, item) in items.iter().enumerate() {
-                start_entry(text, index);
-                text.push('-');
-                text.push(' ');
+                start_entry(text, index, indent, is_inline);
+                text.push_str("- ");
                 block(text, item, indent + 2, true);
             }
         }
         Ordered::Map(entries) if !entries.is_empty() => {
             for (index, (key, item)) in entries.iter().enumerate() {
-                start_entry(text, index);
+                start_entry(text, index, indent, is_inline);
                 text.push_str(&quoted(key, true));
                 text.push(':');
+
                 let is_block = match item {
                     Ordered::List(items) => !items.is_empty(),
                     Ordered::Map(entries) => !entries.is_empty(),
@@ -85,11 +77,22 @@ fn block(text: &mut String, value: &Ordered, indent: usize, is_inline: bool) {
     }
 }
 
+/// Moves to the column of a list item or mapping entry.
+fn start_entry(text: &mut String, index: usize, indent: usize, is_inline: bool) {
+    if index == 0 {
+        if is_inline {
+            return;
+        }
+        text.push('\n');
+    }
+    text.extend(std::iter::repeat_n(' ', indent));
+}
+
 fn is_break(char: char) -> bool {
     matches!(char, '\r' | '\n' | '\u{85}' | '\u{2028}' | '\u{2029}')
 }
 
-/// Returns true for the characters that go-yaml writes as they are, except for tabs.
+/// Reports whether go-yaml writes a character unescaped. Tabs are not included.
 fn is_printable(char: char) -> bool {
     matches!(char, '\n' | ' '..='~' | '\u{a0}'..='\u{d7ff}' | '\u{e000}'..='\u{fefe}' | '\u{ff00}'..='\u{fffd}')
 }
@@ -99,6 +102,7 @@ fn may_be_literal(value: &str) -> bool {
     !has_space_at_end && value.chars().all(|char| is_printable(char) || char == '\t')
 }
 
+/// Writes a literal block scalar, with the indentation and chomping indicators that it needs.
 fn literal(text: &mut String, value: &str, indent: usize) {
     text.push('|');
     if value.starts_with([' ', '\n']) {
@@ -110,6 +114,7 @@ fn literal(text: &mut String, value: &str, indent: usize) {
         Some(_) => {}
     }
     text.push('\n');
+
     for line in value.strip_suffix('\n').unwrap_or(value).split('\n') {
         if !line.is_empty() {
             text.extend(std::iter::repeat_n(' ', indent));
@@ -119,19 +124,21 @@ fn literal(text: &mut String, value: &str, indent: usize) {
     }
 }
 
-/// Returns a text of one line, with quotes if it would mean something else without.
+/// Formats a string on one line, with quotes if it would otherwise mean something else.
 fn quoted(value: &str, is_key: bool) -> String {
     let has_other_meaning =
         !matches!(scalar::plain(value.to_owned()), Value::Text(_)) || is_date(value);
     if has_other_meaning || OLD_BOOLS.contains(&value) || is_sexagesimal(value) {
         return double_quoted(value);
     }
+
     let has_special = !value.chars().all(is_printable)
         || (is_key && value.contains('\n'))
         || value.contains(" \n");
     if has_special || value.contains(is_break) {
         return double_quoted(value);
     }
+
     if needs_quotes(value) {
         format!("'{}'", value.replace('\'', "''"))
     } else {
@@ -146,6 +153,7 @@ fn needs_quotes(value: &str) -> bool {
         .any(|mark| value == *mark || value.starts_with(&format!("{mark} ")));
     let is_separator = value.starts_with("---") || value.starts_with("...");
     let has_mark = value.ends_with(':') || value.contains(": ") || value.contains(" #");
+
     first_is_mark
         || first_is_alone
         || is_separator
@@ -187,59 +195,52 @@ fn double_quoted(value: &str) -> String {
     text
 }
 
-/// Returns true for numbers such as `12:30`, which YAML 1.1 reads with the base 60.
+/// Reports whether a value is a number such as `12:30`, which YAML 1.1 reads in base 60.
 fn is_sexagesimal(value: &str) -> bool {
     let value = value.strip_prefix(['+', '-']).unwrap_or(value);
-    let mut parts = value.split(':');
-    let is_first = parts.next().is_some_and(|first| {
-        first.starts_with(|char: char| char.is_ascii_digit())
-            && first
-                .chars()
-                .all(|char| char.is_ascii_digit() || char == '_')
-    });
-    let rest: Vec<&str> = parts.collect();
-    let is_part = |part: &str| match part.as_bytes() {
-        [digit] => digit.is_ascii_digit(),
-        [b'0'..=b'5', digit] => digit.is_ascii_digit(),
-        _ => false,
+    let parts: Vec<&str> = value.split(':').collect();
+    let [first, middle @ .., last] = &parts[..] else {
+        return false;
     };
-    is_first
-        && rest.split_last().is_some_and(|(last, others)| {
-            let (whole, fraction) = last.split_once('.').unwrap_or((last, ""));
-            others.iter().all(|part| is_part(part))
-                && is_part(whole)
-                && fraction
-                    .chars()
-                    .all(|char| char.is_ascii_digit() || char == '_')
-        })
+    let (last, fraction) = last.split_once('.').unwrap_or((last, ""));
+
+    first.starts_with(|char: char| char.is_ascii_digit())
+        && is_digits_or_underscores(first)
+        && middle.iter().all(|part| is_base_60_digit(part))
+        && is_base_60_digit(last)
+        && is_digits_or_underscores(fraction)
 }
 
-/// Returns true for dates such as `2026-01-31`, which are a type of their own in YAML 1.1.
+fn is_digits_or_underscores(text: &str) -> bool {
+    text.chars()
+        .all(|char| char.is_ascii_digit() || char == '_')
+}
+
+fn is_base_60_digit(part: &str) -> bool {
+    matches!(part.as_bytes(), [b'0'..=b'9'] | [b'0'..=b'5', b'0'..=b'9'])
+}
+
+/// Reports whether a value is a date such as `2026-01-31`, which has its own type in YAML 1.1.
 fn is_date(value: &str) -> bool {
     let (date, time) = value.split_once(['T', 't', ' ']).unwrap_or((value, ""));
-    if !time
-        .chars()
-        .all(|char| char.is_ascii_digit() || ":.Z+-".contains(char))
-    {
-        return false;
-    }
     let parts: Vec<&str> = date.split('-').collect();
-    let is_number = |part: &&str, digits| {
-        digits
-            && part
-                .parse::<u8>()
-                .is_ok_and(|number| (1..=31).contains(&number))
+    let [year, month, day] = parts[..] else {
+        return false;
     };
-    match &parts[..] {
-        [year, month, day] => {
-            let is_year = year.len() == 4 && year.bytes().all(|byte| byte.is_ascii_digit());
-            is_year
-                && is_number(month, month.len() <= 2)
-                && is_number(day, day.len() <= 2)
-                && month.parse::<u8>().is_ok_and(|month| month <= 12)
-        }
-        _ => false,
-    }
+
+    let is_year = year.len() == 4 && year.bytes().all(|byte| byte.is_ascii_digit());
+    let is_time = time
+        .chars()
+        .all(|char| char.is_ascii_digit() || ":.Z+-".contains(char));
+    is_year && is_date_part(month, 12) && is_date_part(day, 31) && is_time
+}
+
+/// Reports whether `part` is a number from 1 to `max`, in at most two characters.
+fn is_date_part(part: &str, max: u8) -> bool {
+    part.len() <= 2
+        && part
+            .parse::<u8>()
+            .is_ok_and(|number| (1..=max).contains(&number))
 }
 
 /// Compares keys as go-yaml sorts them: numbers within them by value, and letters after everything else.
@@ -249,51 +250,50 @@ pub(crate) fn compare_keys(one: &str, other: &str) -> Ordering {
     let Some(index) = one.iter().zip(&other).position(|(one, other)| one != other) else {
         return one.len().cmp(&other.len());
     };
+
     let left = one[index];
     let right = other[index];
     let follows_digit = index > 0 && one[index - 1].is_numeric();
     match (left.is_alphabetic(), right.is_alphabetic()) {
-        (true, true) => return left.cmp(&right),
-        (true, false) => {
-            return if follows_digit {
-                Ordering::Less
-            } else {
-                Ordering::Greater
-            };
-        }
-        (false, true) => {
-            return if follows_digit {
-                Ordering::Greater
-            } else {
-                Ordering::Less
-            };
-        }
-        (false, false) => {}
+        (true, true) => left.cmp(&right),
+        (true, false) if follows_digit => Ordering::Less,
+        (true, false) => Ordering::Greater,
+        (false, true) if follows_digit => Ordering::Greater,
+        (false, true) => Ordering::Less,
+        (false, false) => compare_numbers(&one, &other, index).then(left.cmp(&right)),
     }
-    let digits = |chars: &[char]| -> String {
-        chars[index..]
-            .iter()
-            .take_while(|char| char.is_ascii_digit())
-            .collect()
-    };
-    let mut first = digits(&one);
-    let mut second = digits(&other);
-    let before = one[..index]
+}
+
+/// Compares the numbers at `index`, where two keys first differ: by value, and then by their number of digits.
+fn compare_numbers(one: &[char], other: &[char], index: usize) -> Ordering {
+    let mut first = leading_digits(&one[index..]);
+    let mut second = leading_digits(&other[index..]);
+
+    let mut digits_before = one[..index]
         .iter()
         .rev()
         .take_while(|char| char.is_ascii_digit());
-    if (left == '0' || right == '0') && before.into_iter().any(|char| *char != '0') {
-        // The numbers have begun before the index where they differ.
+    if (one[index] == '0' || other[index] == '0') && digits_before.any(|char| *char != '0') {
+        // The numbers began before `index`, so a zero here is not a leading zero.
         first.insert(0, '1');
         second.insert(0, '1');
     }
-    let number = |digits: &str| {
-        digits
-            .parse::<u128>()
-            .unwrap_or(if digits.is_empty() { 0 } else { u128::MAX })
-    };
-    let by_number = number(&first).cmp(&number(&second));
-    by_number
-        .then(first.len().cmp(&second.len()))
-        .then(left.cmp(&right))
+
+    let by_value = saturating_value(&first).cmp(&saturating_value(&second));
+    by_value.then(first.len().cmp(&second.len()))
+}
+
+fn leading_digits(chars: &[char]) -> String {
+    chars
+        .iter()
+        .take_while(|char| char.is_ascii_digit())
+        .collect()
+}
+
+/// Returns the value of ASCII digits, which is 0 if there are none.
+fn saturating_value(digits: &str) -> u128 {
+    if digits.is_empty() {
+        return 0;
+    }
+    digits.parse().unwrap_or(u128::MAX)
 }

@@ -9,7 +9,7 @@ const OUTPUT_BYTES_MAX: usize = 16 << 20;
 const BLANKS: [char; 3] = [' ', '\t', '\n'];
 const FLOW_INDICATORS: [char; 5] = [',', '[', ']', '{', '}'];
 
-/// Returns the strict form of a text; `None` if it is the same or too large.
+/// Returns the strict form of a text, or `None` if it is unchanged or too large.
 pub(super) fn to_strict(text: &str) -> Option<String> {
     let mut scanner = Scanner {
         rest: text,
@@ -18,7 +18,9 @@ pub(super) fn to_strict(text: &str) -> Option<String> {
     while let Some(first) = scanner.peek() {
         scanner.token(first);
     }
-    (scanner.rest.is_empty() && scanner.output != text).then_some(scanner.output)
+
+    let is_complete = scanner.rest.is_empty();
+    (is_complete && scanner.output != text).then_some(scanner.output)
 }
 
 #[derive(Default)]
@@ -40,6 +42,7 @@ impl Scanner<'_> {
         let column = self.output.len() - self.line_start;
         let after = &self.rest[first.len_utf8()..];
         let in_flow = self.flow_depth > 0;
+
         match first {
             '\n' if in_flow => self.continuation_line(),
             '\n' => {
@@ -97,7 +100,7 @@ impl Scanner<'_> {
         }
     }
 
-    /// Copies up to the closing quote. An escaped `''` passes as the end of one scalar and the start of another.
+    /// Copies up to the closing quote. An escaped `''` is treated as the end of one scalar and the start of another.
     fn quoted_scalar(&mut self, quote: char) {
         while let Some(char) = self.peek() {
             match char {
@@ -127,7 +130,7 @@ impl Scanner<'_> {
         }
     }
 
-    /// At a line feed, returns true if the next line is empty or indented further than the value's parent.
+    /// At a line feed, reports whether the next line is empty or indented further than the value's parent.
     fn next_line_continues(&self) -> bool {
         let line = &self.rest[1..];
         let content = line.trim_start_matches(' ');
@@ -141,11 +144,12 @@ impl Scanner<'_> {
         self.replace(indent, &" ".repeat(indent.max(self.parent_column + 2)));
     }
 
+    /// Returns the next character, or `None` at the end of the input or once the output is too large.
     fn peek(&self) -> Option<char> {
-        self.rest
-            .chars()
-            .next()
-            .filter(|_| self.output.len() <= OUTPUT_BYTES_MAX)
+        if self.output.len() > OUTPUT_BYTES_MAX {
+            return None;
+        }
+        self.rest.chars().next()
     }
 
     fn copy_until(&mut self, is_end: impl Fn(char) -> bool) {

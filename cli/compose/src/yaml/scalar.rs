@@ -3,9 +3,10 @@
 use saphyr_parser::Tag;
 
 use super::Value;
+use crate::error::Fault;
 
-/// Returns the value of a scalar. Only plain ones can be anything but text.
-pub(super) fn resolve(text: String, is_plain: bool, tag: Option<&Tag>) -> Result<Value, String> {
+/// Returns the value of a scalar. Without a tag, only a plain (unquoted) scalar can be anything but a string.
+pub(super) fn resolve(text: String, is_plain: bool, tag: Option<&Tag>) -> Result<Value, Fault> {
     match tag {
         None if is_plain => Ok(plain(text)),
         None => Ok(Value::Text(text)),
@@ -17,13 +18,14 @@ pub(super) fn resolve(text: String, is_plain: bool, tag: Option<&Tag>) -> Result
                 | ("null", value @ Value::Null) => Ok(value),
                 ("float", value @ Value::Float(_)) => Ok(value),
                 ("float", Value::Integer(number)) => Ok(Value::Float(number as f64)),
-                (kind, _) => Err(format!("'{text}' is not of the type {kind}")),
+                (kind, _) => Err(Fault::new(format!("'{text}' is not of the type {kind}"))),
             }
         }
-        Some(tag) => Err(format!("the tag {tag} is not supported")),
+        Some(tag) => Err(Fault::new(format!("the tag {tag} is not supported"))),
     }
 }
 
+/// Infers the type of a plain scalar.
 pub(super) fn plain(text: String) -> Value {
     match text.as_str() {
         "" | "~" | "null" | "Null" | "NULL" => return Value::Null,
@@ -34,6 +36,7 @@ pub(super) fn plain(text: String) -> Value {
     if !text.starts_with(|first: char| first.is_ascii_digit() || "+-.".contains(first)) {
         return Value::Text(text);
     }
+
     let digits = text.replace('_', "");
     if let Some(number) = parse_integer(&digits) {
         return Value::Integer(number);
@@ -44,8 +47,7 @@ pub(super) fn plain(text: String) -> Value {
     }
 }
 
-/// Reads a whole number of at most 64 bits with an optional prefix for its base. A leading zero means octal, as in YAML
-/// 1.1.
+/// Parses an integer of at most 64 bits with an optional base prefix. A leading zero means octal, as in YAML 1.1.
 pub(crate) fn parse_integer(text: &str) -> Option<i128> {
     let (sign, digits) = match text.as_bytes().first()? {
         b'-' => (-1, &text[1..]),
@@ -59,6 +61,7 @@ pub(crate) fn parse_integer(text: &str) -> Option<i128> {
         [b'0', _, ..] => (&digits[1..], 8),
         _ => (digits, 10),
     };
+
     if !digits.chars().all(|digit| digit.is_digit(base)) {
         return None;
     }
@@ -68,7 +71,7 @@ pub(crate) fn parse_integer(text: &str) -> Option<i128> {
         .then_some(number)
 }
 
-/// Returns true for digits with an optional fraction and exponent; Rust also reads words such as `inf`.
+/// Reports whether a text is digits with an optional fraction and exponent. Rust would also parse words such as `inf`.
 fn is_decimal(text: &str) -> bool {
     text.contains(|char: char| char.is_ascii_digit())
         && text
@@ -76,7 +79,7 @@ fn is_decimal(text: &str) -> bool {
             .all(|char| char.is_ascii_digit() || "+-.eE".contains(char))
 }
 
-/// Returns a scalar as the text that Docker's client takes it for; `None` for lists and mappings.
+/// Converts a scalar to a string as Docker's client does. Returns `None` for lists and mappings.
 pub(crate) fn as_text(value: &Value) -> Option<String> {
     match value {
         Value::Null => Some(String::new()),
@@ -88,13 +91,14 @@ pub(crate) fn as_text(value: &Value) -> Option<String> {
     }
 }
 
-/// Formats a number as Go does with `%v`: with an exponent of at least two digits from a million on and below 0.0001.
+/// Formats a number as Go's `%v` does: with an exponent of at least two digits below 0.0001 and from a million up.
 pub(crate) fn go_float(number: f64) -> String {
     let text = format!("{number:e}");
     let Some((digits, exponent)) = text.split_once('e') else {
         return text;
     };
     let exponent: i32 = exponent.parse().unwrap_or_default();
+
     if (-4..6).contains(&exponent) {
         return number.to_string();
     }

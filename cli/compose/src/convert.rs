@@ -1,7 +1,7 @@
 //! Converts a project into the objects of a stack, with the names and labels of `docker stack`.
 //!
-//! A spec is the same as Docker's client sends, and is checked as the daemon checks it. So what the daemon would refuse
-//! is refused before anything is created. Source: docker/cli, `compose/convert`.
+//! Specs are identical to those that Docker's client sends, and are validated as the daemon validates them, so an
+//! invalid stack is refused before anything is created. Source: docker/cli, `compose/convert`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use shoal_protocol::spec::validate::NAME_CHARS_MAX;
 use crate::error::Fault;
 use crate::model::{Labels, Project, Unsupported};
 use crate::reader::Reader;
-use crate::stack::{Inactive, NAMESPACE_LABEL, Stack};
+use crate::stack::{Inactive, NAMESPACE_LABEL, Stack, StackService};
 
 mod build;
 mod container;
@@ -43,23 +43,16 @@ pub(crate) fn convert(reader: &Reader<'_>, project: &Project) -> Result<Stack, F
             "failed to name the stack after its directory; give it a name",
         ));
     }
+
     let context = Context {
         reader,
         project,
         one_shots: depends_on::one_shots(project),
         link_aliases: networks::link_aliases(reader, &project.services)?,
     };
-    let mut services = Vec::new();
-    let mut keys = BTreeMap::new();
-    for key in depends_on::sorted(&project.services)? {
-        let service = service::convert(&context, key, &project.services[key])
-            .map_err(|fault| fault.in_service(key))?;
-        if let Some(other) = keys.insert(service.spec.name.clone(), key) {
-            return Err(same_name(other, &service.spec.name).in_service(key));
-        }
-        services.push(service);
-    }
+    let services = services(&context)?;
     let (networks, external_networks) = networks::convert(&context)?;
+
     Ok(Stack {
         name: project.name.clone(),
         directory: project.directory.clone(),
@@ -72,14 +65,25 @@ pub(crate) fn convert(reader: &Reader<'_>, project: &Project) -> Result<Stack, F
     })
 }
 
+/// Converts the services in deployment order. Fails if two of them would have the same name in the cluster.
+fn services(context: &Context<'_>) -> Result<Vec<StackService>, Fault> {
+    let definitions = &context.project.services;
+    let mut services = Vec::new();
+    let mut keys_by_name = BTreeMap::new();
+
+    for key in depends_on::sorted(definitions)? {
+        let service = service::convert(context, key, &definitions[key])
+            .map_err(|fault| fault.in_service(key))?;
+        if let Some(other) = keys_by_name.insert(service.spec.name.clone(), key) {
+            return Err(same_name(other, &service.spec.name).in_service(key));
+        }
+        services.push(service);
+    }
+    Ok(services)
+}
+
 fn inactive(context: &Context<'_>) -> Inactive {
     let services = &context.project.inactive;
-    let used = |section| {
-        secrets::used_by(services, section)
-            .into_iter()
-            .map(|key| context.file_name(section, key))
-            .collect()
-    };
     Inactive {
         services: services
             .keys()
@@ -89,9 +93,17 @@ fn inactive(context: &Context<'_>) -> Inactive {
             .into_iter()
             .map(|key| context.network_name(key))
             .collect(),
-        secrets: used(Section::Secrets),
-        configs: used(Section::Configs),
+        secrets: inactive_files(context, Section::Secrets),
+        configs: inactive_files(context, Section::Configs),
     }
+}
+
+/// Returns the cluster names of the secrets or configs that inactive services use.
+fn inactive_files(context: &Context<'_>, section: Section) -> BTreeSet<String> {
+    secrets::used_by(&context.project.inactive, section)
+        .into_iter()
+        .map(|key| context.file_name(section, key))
+        .collect()
 }
 
 impl Context<'_> {
@@ -104,7 +116,7 @@ impl Context<'_> {
     fn network_name(&self, key: &str) -> String {
         let network = self.project.networks.get(key);
         match network.and_then(|network| network.name.as_ref()) {
-            Some(own) => own.replace('.', "-"),
+            Some(explicit) => explicit.replace('.', "-"),
             None => self.service_name(key),
         }
     }
@@ -112,16 +124,16 @@ impl Context<'_> {
     /// Returns the name of a secret or config in the cluster.
     fn file_name(&self, section: Section, key: &str) -> String {
         let file = section.objects(self.project).get(key);
-        let own = file.and_then(|file| file.name.clone());
-        own.unwrap_or_else(|| shortened(self.scoped(key), object::NAME_CHARS_MAX))
+        let explicit = file.and_then(|file| file.name.clone());
+        explicit.unwrap_or_else(|| shortened(self.scoped(key), object::NAME_CHARS_MAX))
     }
 
-    /// Returns the name of an object that has none of its own.
+    /// Returns the default name of an object: its key, prefixed with the name of the stack.
     fn scoped(&self, key: &str) -> String {
         format!("{}_{key}", self.project.name)
     }
 
-    /// Returns these labels and that of the stack.
+    /// Returns `labels` with the stack's namespace label added.
     fn labels(&self, labels: &Labels) -> Labels {
         let mut labels = labels.clone();
         labels.insert(NAMESPACE_LABEL.to_owned(), self.project.name.clone());
@@ -133,7 +145,7 @@ impl Context<'_> {
         self.reader.warn(format!("{key}: {warning}"));
     }
 
-    /// Warns if the name of an object, which has none of its own, lacks a part of its key.
+    /// Warns if the default name of an object was truncated.
     fn warn_if_shortened(&self, key: &str, name: &str) {
         if name.len() < self.scoped(key).len() {
             let warning = format!(
@@ -158,8 +170,8 @@ impl Context<'_> {
     }
 }
 
-/// Cuts a name that is too long, and keeps it unique by its hash. Objects are found by the result, so it must never
-/// change.
+/// Truncates a name that is too long, and appends a hash to keep it unique. Deployed objects are looked up by the
+/// result, so the algorithm must never change.
 fn shortened(name: String, chars_max: usize) -> String {
     if name.len() <= chars_max {
         return name;

@@ -1,8 +1,8 @@
 //! The typed model of a project, from which `convert` makes specs. Source: compose-spec, `spec.md`.
 //!
-//! It is read from the merged tree, in which every value has its long syntax, and from which empty values are gone
-//! unless the schema keeps them. So an empty text or list means that the files are silent. Fields have the names of
-//! their keys. A key that has no field either has no effect, or is listed in `unsupported`.
+//! It is deserialized from the merged tree, in which every value is in its long syntax and empty values are removed
+//! unless the schema keeps them. An empty string or list therefore means that the files do not set the key. Fields are
+//! named after their keys. A key without a field either has no effect, or is listed in `unsupported`.
 
 use std::collections::BTreeMap;
 
@@ -22,10 +22,10 @@ mod service;
 mod unsupported;
 
 pub(crate) use deploy::{Deploy, Placement, UpdateConfig};
-pub(crate) use service::{Device, Healthcheck, Mount, Port, Reference, Service, Ulimit};
+pub(crate) use service::{Build, Device, Healthcheck, Mount, Port, Reference, Service, Ulimit};
 pub(crate) use unsupported::Unsupported;
 
-/// The keys by which a service uses other objects. They are all that is read of a service whose profile is off.
+/// The keys by which a service refers to other objects. Only these are read for a service whose profile is inactive.
 const USES: [&str; 6] = [
     "build",
     "configs",
@@ -111,7 +111,7 @@ pub(crate) struct FileObject {
     pub(crate) driver: Option<String>,
     pub(crate) file: Option<String>,
     pub(crate) content: Option<String>,
-    /// The name of the variable that has the content.
+    /// The name of the variable that holds the content.
     pub(crate) environment: Option<String>,
     /// See [`crate::tree::VARIABLE_VALUE`].
     #[serde(rename = "#value")]
@@ -129,9 +129,8 @@ impl Project {
             mut legacy,
         } = merged;
         let version = text(&tree["version"]).to_owned();
-        let mut section = |name| remove(&mut tree, name);
 
-        let mut services = read_section("services", section("services"), read_service)?;
+        let mut services = read_section("services", remove(&mut tree, "services"), read_service)?;
         for (key, service) in &mut services {
             service.legacy = legacy.remove(key).unwrap_or_default();
         }
@@ -147,10 +146,10 @@ impl Project {
             version,
             services,
             inactive: read_section("services", inactive, read_object)?,
-            networks: read_section("networks", section("networks"), read_network)?,
-            volumes: read_section("volumes", section("volumes"), read_object)?,
-            secrets: read_section("secrets", section("secrets"), read_object)?,
-            configs: read_section("configs", section("configs"), read_object)?,
+            networks: read_section("networks", remove(&mut tree, "networks"), read_network)?,
+            volumes: read_section("volumes", remove(&mut tree, "volumes"), read_object)?,
+            secrets: read_section("secrets", remove(&mut tree, "secrets"), read_object)?,
+            configs: read_section("configs", remove(&mut tree, "configs"), read_object)?,
         })
     }
 

@@ -2,7 +2,7 @@
 
 use super::{Context, undefined};
 use crate::error::Fault;
-use crate::model::Service;
+use crate::model::{self, Service};
 use crate::paths;
 use crate::stack::Build;
 
@@ -10,22 +10,10 @@ pub(super) fn convert(context: &Context<'_>, service: &Service) -> Result<Option
     let Some(section) = &service.build else {
         return Ok(None);
     };
-    let absolute = |path: &str| {
-        if paths::is_remote(path) {
-            path.to_owned()
-        } else {
-            paths::join(&context.project.directory, path)
-        }
-    };
-    let ssh = |(id, path): (&String, &String)| {
-        if path.is_empty() {
-            id.clone()
-        } else {
-            format!("{id}={}", absolute(path))
-        }
-    };
+
+    let directory = &context.project.directory;
     let mut build = Build {
-        context: absolute(&section.context),
+        context: absolute(directory, &section.context),
         dockerfile: section.dockerfile.clone(),
         dockerfile_inline: section.dockerfile_inline.clone(),
         args: section
@@ -37,7 +25,7 @@ pub(super) fn convert(context: &Context<'_>, service: &Service) -> Result<Option
         additional_contexts: section
             .additional_contexts
             .iter()
-            .map(|(name, path)| (name.clone(), absolute(path)))
+            .map(|(name, path)| (name.clone(), absolute(directory, path)))
             .collect(),
         target: section.target.clone(),
         network: section.network.clone(),
@@ -47,7 +35,11 @@ pub(super) fn convert(context: &Context<'_>, service: &Service) -> Result<Option
         },
         cache_from: section.cache_from.clone(),
         extra_hosts: section.extra_hosts.clone(),
-        ssh: section.ssh.iter().map(ssh).collect(),
+        ssh: section
+            .ssh
+            .iter()
+            .map(|(id, path)| ssh_option(directory, id, path))
+            .collect(),
         tags: section.tags.clone(),
         no_cache: section.no_cache,
         pull: section.pull,
@@ -57,12 +49,23 @@ pub(super) fn convert(context: &Context<'_>, service: &Service) -> Result<Option
         ..Build::default()
     };
 
+    add_secrets(context, section, &mut build)?;
+    Ok(Some(build))
+}
+
+/// Adds the secrets of a `build` section. One that comes from neither a file nor a variable is listed as unsupported.
+fn add_secrets(
+    context: &Context<'_>,
+    section: &model::Build,
+    build: &mut Build,
+) -> Result<(), Fault> {
     for (index, reference) in section.secrets.iter().enumerate() {
         let key = &reference.source;
         let id = reference.target.as_ref().unwrap_or(key);
         let Some(secret) = context.project.secrets.get(key) else {
             return Err(undefined("secret", key).at(index).within("secrets"));
         };
+
         match (&secret.file, &secret.environment) {
             (Some(path), _) => {
                 context.reader.budget.charge(path.len())?;
@@ -77,5 +80,23 @@ pub(super) fn convert(context: &Context<'_>, service: &Service) -> Result<Option
             (None, None) => build.unsupported.push(format!("secrets.{key}")),
         }
     }
-    Ok(Some(build))
+    Ok(())
+}
+
+/// Resolves a local path against `directory`. A remote context is returned unchanged.
+fn absolute(directory: &str, path: &str) -> String {
+    if paths::is_remote(path) {
+        path.to_owned()
+    } else {
+        paths::join(directory, path)
+    }
+}
+
+/// Returns a value for the builder's `--ssh`: `ID` or `ID=PATH`.
+fn ssh_option(directory: &str, id: &str, path: &str) -> String {
+    if path.is_empty() {
+        id.to_owned()
+    } else {
+        format!("{id}={}", absolute(directory, path))
+    }
 }

@@ -82,7 +82,7 @@ pub(super) fn convert(
     })
 }
 
-/// Returns a variable as `NAME=VALUE`. Nodes expand Swarm's templates in values, so the application's are escaped.
+/// Returns a variable as `NAME=VALUE`. Nodes expand Swarm's templates in values, so any other template is escaped.
 fn variable(name: &str, value: Option<&str>) -> Result<String, Fault> {
     let Some(value) = value else {
         return Ok(name.to_owned());
@@ -91,26 +91,31 @@ fn variable(name: &str, value: Option<&str>) -> Result<String, Fault> {
     let Some((_, actions)) = value.split_once("{{") else {
         return Ok(variable);
     };
-    let mut words = actions.split(|char: char| !char.is_alphanumeric() && char != '.');
-    let uses_task = words.any(|word| {
-        [".Service.", ".Node.", ".Task."]
-            .iter()
-            .any(|root| word.starts_with(root))
-    });
+
+    let refers_to_task = refers_to_task(actions);
     let is_escaped = actions.trim_start().starts_with(['"', '`']);
+
     let trial = ContainerSpec {
         env: vec![variable.clone()],
         ..ContainerSpec::default()
     };
     match templates::expand(&trial, &TaskContext::default()) {
-        Ok(_) if uses_task || is_escaped => Ok(variable),
-        // The labels of the service are missing in the trial, so the check of the whole spec decides.
+        Ok(_) if refers_to_task || is_escaped => Ok(variable),
+        // The trial lacks the service's labels, so leave this case to the validation of the whole spec.
         Err(_) if actions.contains(".Service.Labels") => Ok(variable),
-        Err(error) if uses_task => Err(Fault::new(format!(
+        Err(error) if refers_to_task => Err(Fault::new(format!(
             "{error}; to escape a plain {{{{, write {ESCAPED_BRACES}"
         ))),
         Ok(_) | Err(_) => Ok(format!("{name}={}", value.replace("{{", ESCAPED_BRACES))),
     }
+}
+
+/// Reports whether a template refers to a field of Swarm's task context.
+fn refers_to_task(template: &str) -> bool {
+    const ROOTS: [&str; 3] = [".Service.", ".Node.", ".Task."];
+    template
+        .split(|char: char| !char.is_alphanumeric() && char != '.')
+        .any(|word| ROOTS.iter().any(|root| word.starts_with(root)))
 }
 
 /// Converts `security_opt`.
@@ -119,6 +124,7 @@ fn privileges(context: &Context<'_>, key: &str, service: &Service) -> Privileges
         credential_spec: service.credential_spec,
         ..Privileges::default()
     };
+
     for option in &service.security_opt {
         match option.parse::<SecurityOption>() {
             // An explicit default would change the spec, and so restart the tasks of deployed stacks.
@@ -130,6 +136,7 @@ fn privileges(context: &Context<'_>, key: &str, service: &Service) -> Privileges
             ),
         }
     }
+
     privileges
 }
 
@@ -173,28 +180,29 @@ fn device(device: &model::Device) -> Result<DeviceMapping, Fault> {
     })
 }
 
-/// Normalizes capabilities. What is added is not dropped. Source: docker/cli, `opts.EffectiveCapAddCapDrop`.
+/// Normalizes capabilities. One that is added is never dropped. Source: docker/cli, `opts.EffectiveCapAddCapDrop`.
 fn capabilities(add: &[String], drop: &[String]) -> (Vec<String>, Vec<String>) {
-    let read = |list: &[String]| -> BTreeSet<String> {
-        let names = list.iter().map(|name| {
-            let name = name.trim().to_uppercase();
-            if name == "ALL" || name.starts_with("CAP_") {
-                name
-            } else {
-                format!("CAP_{name}")
-            }
-        });
-        let names: BTreeSet<String> = names.collect();
-        if names.contains("ALL") {
-            BTreeSet::from(["ALL".to_owned()])
-        } else {
-            names
-        }
-    };
-    let add = read(add);
-    let drop = read(drop);
-    let drop = drop.difference(&add).cloned().collect();
+    let add = capability_set(add);
+    let drop = capability_set(drop).difference(&add).cloned().collect();
     (add.into_iter().collect(), drop)
+}
+
+/// Returns the canonical names of capabilities. `ALL` replaces all others.
+fn capability_set(list: &[String]) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for name in list {
+        let name = name.trim().to_uppercase();
+        if name == "ALL" {
+            return BTreeSet::from([name]);
+        }
+
+        if name.starts_with("CAP_") {
+            names.insert(name);
+        } else {
+            names.insert(format!("CAP_{name}"));
+        }
+    }
+    names
 }
 
 fn healthcheck(check: &model::Healthcheck) -> Result<Healthcheck, Fault> {
@@ -204,12 +212,14 @@ fn healthcheck(check: &model::Healthcheck) -> Result<Healthcheck, Fault> {
             ..Healthcheck::default()
         });
     }
+
     let kind = check.test.first().map_or("CMD", String::as_str);
     if !["NONE", "CMD", "CMD-SHELL"].contains(&kind) {
         let reason =
             format!("a list begins with CMD or CMD-SHELL, not '{kind}'; a text needs neither");
         return Err(Fault::new(reason).within("test").within("healthcheck"));
     }
+
     Ok(Healthcheck {
         test: check.test.clone(),
         interval: check.interval.nanos,

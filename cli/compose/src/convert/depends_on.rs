@@ -25,22 +25,25 @@ pub(super) fn conditions(context: &Context<'_>, key: &str, service: &Service) ->
     let mut conditions = Vec::new();
     for (other, settings) in service.depends_on.entries() {
         let is_required = settings.is_none_or(|settings| settings.required != Some(false));
-        if !context.project.services.contains_key(other) {
-            let problem = match context.project.inactive.get(other) {
-                Some(_) if !is_required => continue,
-                Some(_) => "whose profile is not active; add --profile, or 'required: false'",
-                None => "which is no service of this stack; remove it from depends_on",
-            };
-            context
-                .reader
-                .warn(format!("{key} depends on {other}, {problem}"));
-        } else if let Some(settings) = settings {
-            conditions.push(Dependency {
-                service: context.service_name(other),
-                condition: settings.condition,
-                is_required,
-            });
+        if context.project.services.contains_key(other) {
+            if let Some(settings) = settings {
+                conditions.push(Dependency {
+                    service: context.service_name(other),
+                    condition: settings.condition,
+                    is_required,
+                });
+            }
+            continue;
         }
+
+        let problem = match context.project.inactive.get(other) {
+            Some(_) if !is_required => continue,
+            Some(_) => "whose profile is not active; add --profile, or 'required: false'",
+            None => "which is no service of this stack; remove it from depends_on",
+        };
+        context
+            .reader
+            .warn(format!("{key} depends on {other}, {problem}"));
     }
     conditions
 }
@@ -62,20 +65,14 @@ fn topological_sort(services: &Services, follows_links: bool) -> Result<Vec<&str
     let mut waiting: BTreeMap<&str, usize> = BTreeMap::new();
     let mut dependents: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (key, service) in services {
-        let dependencies = service.depends_on.entries().into_iter().map(|(key, _)| key);
-        let links = service
-            .links
-            .iter()
-            .filter(|_| follows_links)
-            .filter_map(|link| link.split(':').next());
-        for other in dependencies
-            .chain(links)
-            .filter(|other| services.contains_key(*other))
-        {
-            *waiting.entry(key).or_default() += 1;
-            dependents.entry(other).or_default().push(key);
+        for other in predecessors(service, follows_links) {
+            if services.contains_key(other) {
+                *waiting.entry(key).or_default() += 1;
+                dependents.entry(other).or_default().push(key);
+            }
         }
     }
+
     let mut ready: BTreeSet<&str> = services
         .keys()
         .map(String::as_str)
@@ -85,15 +82,33 @@ fn topological_sort(services: &Services, follows_links: bool) -> Result<Vec<&str
     while let Some(key) = ready.pop_first() {
         sorted.push(key);
         for dependent in dependents.remove(key).unwrap_or_default() {
-            match waiting.remove(dependent) {
-                Some(count @ 2..) => _ = waiting.insert(dependent, count - 1),
-                _ => _ = ready.insert(dependent),
+            let unmet = waiting.remove(dependent).unwrap_or(0);
+            if unmet > 1 {
+                waiting.insert(dependent, unmet - 1);
+            } else {
+                ready.insert(dependent);
             }
         }
     }
+
     if waiting.is_empty() {
         Ok(sorted)
     } else {
         Err(waiting.into_keys().collect())
     }
+}
+
+/// Returns the keys of the services that are deployed before this one.
+fn predecessors(service: &Service, follows_links: bool) -> Vec<&str> {
+    let dependencies = service.depends_on.entries();
+    let mut keys: Vec<&str> = dependencies.into_iter().map(|(key, _)| key).collect();
+    if follows_links {
+        keys.extend(
+            service
+                .links
+                .iter()
+                .filter_map(|link| link.split(':').next()),
+        );
+    }
+    keys
 }

@@ -1,4 +1,4 @@
-//! Warns of what a service does differently on a cluster than on Compose's one host, although its spec is valid.
+//! Warns about valid services that behave differently on a cluster than on Compose's single host.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use crate::model::Service;
 
 mod traefik;
 
-/// The ports of SMTP, POP3, IMAP and DNS. Their servers decide by a client's address whom they serve.
+/// The ports of SMTP, POP3, IMAP and DNS, whose servers control access by client address.
 const MAIL_AND_DNS_PORTS: [u16; 9] = [25, 53, 110, 143, 465, 587, 853, 993, 995];
 
 pub(super) fn warn(
@@ -36,10 +36,12 @@ pub(super) fn warn(
     Ok(())
 }
 
-/// A file that says where the service runs was written for a cluster, and gets no warning.
+/// Warns about a mounted Docker socket. A service that is global or has a placement was written for a cluster, and
+/// gets no warning.
 fn docker_socket(service: &Service) -> Option<String> {
     let mut mounts = service.volumes.iter();
     let socket = mounts.find(|mount| mount.source.ends_with("/docker.sock"))?;
+
     let deploy = service.deploy();
     let is_global = deploy
         .mode
@@ -48,6 +50,7 @@ fn docker_socket(service: &Service) -> Option<String> {
     if is_global || deploy.placement.is_some() {
         return None;
     }
+
     Some(format!(
         "{} shows only the containers of the task's own node; run the service on every node, with 'deploy: {{mode: \
          global}}', or let it read the cluster's services, with the constraint node.role==manager",
@@ -55,9 +58,10 @@ fn docker_socket(service: &Service) -> Option<String> {
     ))
 }
 
+/// Warns about mail and DNS ports on which the ingress hides the addresses of clients.
 fn hidden_clients(spec: &ServiceSpec) -> Option<String> {
     let settings = PortSettings::from_labels(&spec.labels);
-    let mut hiding = Vec::new();
+    let mut affected = Vec::new();
     for port in &spec.endpoint_spec.ports {
         let settings = settings.get(&port.published()).copied().unwrap_or_default();
         let is_local = settings
@@ -68,12 +72,12 @@ fn hidden_clients(spec: &ServiceSpec) -> Option<String> {
             && settings.proxy.is_none()
             && !is_local
         {
-            hiding.push(port);
+            affected.push(port);
         }
     }
 
-    let first = hiding.first()?;
-    let numbers: BTreeSet<u16> = hiding.iter().map(|port| port.published_port).collect();
+    let first = affected.first()?;
+    let numbers: BTreeSet<u16> = affected.iter().map(|port| port.published_port).collect();
     let numbers = Vec::from_iter(numbers.iter().map(u16::to_string)).join(", ");
     Some(format!(
         "on port {numbers} every client seems to have a private address of the cluster, so rules that trust or block \
@@ -85,20 +89,11 @@ fn hidden_clients(spec: &ServiceSpec) -> Option<String> {
     ))
 }
 
-/// Returns the warning for `ipv4_address`, with a remedy for each place in the files that has the address.
+/// Returns the warning for `ipv4_address`, with a remedy for each place in the files that uses the address.
 fn fixed_address(context: &Context<'_>, key: &str, address: &str) -> Result<String, Fault> {
     let mut remedies = Vec::new();
     for (user, service) in &context.project.services {
-        let variables = service.environment.values().flatten();
-        let words = service.command.iter().chain(&service.entrypoint).flatten();
-        let mut is_in_settings = false;
-        context.reader.budget.charge(1)?;
-        for text in variables.chain(words) {
-            context.reader.budget.charge(1 + text.len() / VALUE_BYTES)?;
-            is_in_settings |= has_address(text, address);
-        }
-
-        if is_in_settings {
+        if settings_have_address(context, service, address)? {
             remedies.push(format!("write {key} for it in the settings of {user}"));
         }
         if service
@@ -116,6 +111,7 @@ fn fixed_address(context: &Context<'_>, key: &str, address: &str) -> Result<Stri
             ));
         }
     }
+
     if remedies.is_empty() {
         remedies.push(format!("write {key} for it in any mounted file"));
     }
@@ -124,6 +120,24 @@ fn fixed_address(context: &Context<'_>, key: &str, address: &str) -> Result<Stri
          remove the key",
         remedies.join("; ")
     ))
+}
+
+/// Reports whether the environment, command or entrypoint of a service contains an address. Charges for the search.
+fn settings_have_address(
+    context: &Context<'_>,
+    service: &Service,
+    address: &str,
+) -> Result<bool, Fault> {
+    let variables = service.environment.values().flatten();
+    let words = service.command.iter().chain(&service.entrypoint).flatten();
+
+    let mut is_found = false;
+    context.reader.budget.charge(1)?;
+    for text in variables.chain(words) {
+        context.reader.budget.charge(1 + text.len() / VALUE_BYTES)?;
+        is_found |= has_address(text, address);
+    }
+    Ok(is_found)
 }
 
 fn has_address(text: &str, address: &str) -> bool {

@@ -6,15 +6,16 @@ use shoal_protocol::labels::{self, Place, ValueType};
 use super::{Context, Section};
 use crate::model::{Labels, Service};
 
-/// Returns `deploy.labels`, and those of shoal's labels under `labels` that only a service can have: Compose has one
-/// place for labels, so its users write them there.
+/// Returns `deploy.labels`, plus any of shoal's service-only labels that are under `labels`. Compose has only one place
+/// for labels, so its users write them there.
 pub(super) fn convert(context: &Context<'_>, key: &str, service: &Service) -> Labels {
     let mut all = context.labels(&service.deploy().labels);
     for (name, value) in &service.labels {
-        let is_of_service = labels::find(name).is_some_and(|label| {
-            label.place == Place::Service && label.value != ValueType::Internal
-        });
-        if is_of_service && all.entry(name.clone()).or_insert_with(|| value.clone()) != value {
+        if !is_service_label(name) {
+            continue;
+        }
+        let effective = all.entry(name.clone()).or_insert_with(|| value.clone());
+        if effective != value {
             context.warn(
                 key,
                 &format!(
@@ -23,9 +24,16 @@ pub(super) fn convert(context: &Context<'_>, key: &str, service: &Service) -> La
             );
         }
     }
+
     rename_secrets(&mut all, |secret| {
         let is_defined = context.project.secrets.contains_key(secret);
         is_defined.then(|| context.file_name(Section::Secrets, secret))
     });
     all
+}
+
+/// Reports whether `name` is one of shoal's labels that users set on a service.
+fn is_service_label(name: &str) -> bool {
+    labels::find(name)
+        .is_some_and(|label| label.place == Place::Service && label.value != ValueType::Internal)
 }

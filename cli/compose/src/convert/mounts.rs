@@ -35,14 +35,8 @@ pub(super) fn convert(
         .iter()
         .map(|mount| clean_path(&mount.target))
         .collect();
-    let shm = service
-        .shm_size
-        .as_ref()
-        .filter(|size| *size != "0")
-        .map(|size| format!("/dev/shm:size={size},mode=1777"));
-    let entries = service.tmpfs.iter().map(|entry| ("tmpfs", entry));
-    for (key, entry) in entries.chain(shm.as_ref().map(|entry| ("shm_size", entry))) {
-        let (target, options) = entry.split_once(':').unwrap_or((entry, ""));
+    for (key, entry) in tmpfs_entries(service) {
+        let (target, options) = entry.split_once(':').unwrap_or((&entry, ""));
         // Files for Swarm repeat such a mount under `volumes`, because `docker stack` ignores these keys.
         if targets.insert(clean_path(target)) {
             mounts.push(tmpfs(target, options).map_err(|fault| fault.within(key))?);
@@ -52,26 +46,42 @@ pub(super) fn convert(
     Ok(mounts)
 }
 
+/// Returns the tmpfs mounts as `TARGET[:OPTIONS]`, each paired with the key that defines it.
+fn tmpfs_entries(service: &Service) -> Vec<(&'static str, String)> {
+    let mut entries = Vec::new();
+    for entry in &service.tmpfs {
+        entries.push(("tmpfs", entry.clone()));
+    }
+    if let Some(size) = &service.shm_size
+        && size != "0"
+    {
+        entries.push(("shm_size", format!("/dev/shm:size={size},mode=1777")));
+    }
+    entries
+}
+
 /// Returns the bind mounts of a service.
 pub(super) fn binds(service: &Service) -> Vec<Bind> {
-    let bind = |mount: &model::Mount| {
-        let options = mount.bind.as_ref();
-        Bind {
-            source: mount.source.clone(),
-            written: mount.written_source.clone(),
-            target: mount.target.clone(),
-            is_relative: mount.written_source != mount.source,
-            create_host_path: mount.is_short_syntax
-                || options.is_some_and(|options| options.create_host_path != Some(false)),
-            read_only: mount.read_only,
-            is_read_write: mount.is_read_write && !mount.read_only,
-        }
-    };
-    let mounts = service.volumes.iter();
-    mounts
+    service
+        .volumes
+        .iter()
         .filter(|mount| mount.kind == "bind")
         .map(bind)
         .collect()
+}
+
+fn bind(mount: &model::Mount) -> Bind {
+    let options = mount.bind.as_ref();
+    Bind {
+        source: mount.source.clone(),
+        written: mount.written_source.clone(),
+        target: mount.target.clone(),
+        is_relative: mount.written_source != mount.source,
+        create_host_path: mount.is_short_syntax
+            || options.is_some_and(|options| options.create_host_path != Some(false)),
+        read_only: mount.read_only,
+        is_read_write: mount.is_read_write && !mount.read_only,
+    }
 }
 
 fn mount(context: &Context<'_>, entry: &model::Mount) -> Result<Mount, Fault> {
@@ -83,6 +93,7 @@ fn mount(context: &Context<'_>, entry: &model::Mount) -> Result<Mount, Fault> {
         consistency: entry.consistency.clone(),
         ..Mount::default()
     };
+
     if mount.is_named_volume() {
         let key = &entry.source;
         let Some(volume) = context.project.volumes.get(key) else {
@@ -92,6 +103,7 @@ fn mount(context: &Context<'_>, entry: &model::Mount) -> Result<Mount, Fault> {
         mount.source = volume.name.clone().unwrap_or_else(|| context.scoped(key));
         mount.volume_options = Some(volume_options(context, volume, entry));
     }
+
     if let Some(options) = &entry.tmpfs {
         mount.tmpfs_options = Some(TmpfsOptions {
             size_bytes: options.size,
@@ -99,6 +111,7 @@ fn mount(context: &Context<'_>, entry: &model::Mount) -> Result<Mount, Fault> {
             options: Vec::new(),
         });
     }
+
     if let Some(options) = &entry.bind {
         if options.recursive == "writable" {
             return Err(Fault::new(
@@ -111,6 +124,7 @@ fn mount(context: &Context<'_>, entry: &model::Mount) -> Result<Mount, Fault> {
             ..BindOptions::default()
         });
     }
+
     Ok(mount)
 }
 
@@ -126,6 +140,7 @@ fn kind(entry: &model::Mount) -> Result<MountKind, Fault> {
             )));
         }
     };
+
     for (other, has_options) in [
         (MountKind::Bind, entry.bind.is_some()),
         (MountKind::Cluster, entry.cluster.is_some()),
@@ -152,12 +167,13 @@ fn copied_bytes(volume: &Volume) -> usize {
 }
 
 fn volume_options(context: &Context<'_>, volume: &Volume, entry: &model::Mount) -> VolumeOptions {
-    let own = entry.volume.clone().unwrap_or_default();
+    let mount_options = entry.volume.clone().unwrap_or_default();
     let mut options = VolumeOptions {
-        no_copy: own.nocopy,
-        subpath: own.subpath,
+        no_copy: mount_options.nocopy,
+        subpath: mount_options.subpath,
         ..VolumeOptions::default()
     };
+
     if !volume.external {
         let driver = VolumeDriver {
             name: volume.driver.clone(),
@@ -176,21 +192,20 @@ fn tmpfs(target: &str, options: &str) -> Result<Mount, Fault> {
         target: target.to_owned(),
         ..Mount::default()
     };
+
     for option in options.split(',') {
-        let invalid = |example: &str| {
-            Fault::new(format!(
-                "'{option}' is not supported; write it like {example}"
-            ))
-        };
         match option.splitn(2, '=').collect::<Vec<_>>()[..] {
             ["" | "defaults" | "rw" | "noexec" | "nosuid" | "nodev"] => {}
             ["ro"] => mount.read_only = true,
             ["size", size] if !size.ends_with('%') => {
-                let Bytes(bytes) = size.parse().map_err(|_| invalid("size=64m"))?;
+                let Bytes(bytes) = size
+                    .parse()
+                    .map_err(|_| invalid_option(option, "size=64m"))?;
                 mount.tmpfs_options.get_or_insert_default().size_bytes = bytes;
             }
             ["mode", mode] => {
-                let mode = u32::from_str_radix(mode, 8).map_err(|_| invalid("mode=1777"))?;
+                let mode = u32::from_str_radix(mode, 8)
+                    .map_err(|_| invalid_option(option, "mode=1777"))?;
                 mount.tmpfs_options.get_or_insert_default().mode = mode;
             }
             ref words => {
@@ -200,4 +215,10 @@ fn tmpfs(target: &str, options: &str) -> Result<Mount, Fault> {
         }
     }
     Ok(mount)
+}
+
+fn invalid_option(option: &str, example: &str) -> Fault {
+    Fault::new(format!(
+        "'{option}' is not supported; write it like {example}"
+    ))
 }

@@ -16,7 +16,7 @@ use crate::reader::Reader;
 pub(super) type LinkAliases<'a> = BTreeMap<(&'a str, &'a str), BTreeSet<&'a str>>;
 
 const DEFAULT: &str = "default";
-/// Options of a bridge that restrict it, each with its default and with what restricts an overlay network instead.
+/// Bridge options that restrict a network, each with its default and the equivalent for an overlay network.
 const BRIDGE_RESTRICTIONS: [(&str, &str, &str); 3] = [
     (
         "com.docker.network.bridge.host_binding_ipv4",
@@ -35,27 +35,32 @@ const BRIDGE_RESTRICTIONS: [(&str, &str, &str); 3] = [
     ),
 ];
 
-/// Returns the networks to create, and the names of the external ones. Those that no service uses are left out.
+/// Returns the networks to create, and the names of the external ones. Unused networks are omitted.
 pub(super) fn convert(context: &Context<'_>) -> Result<(Vec<NetworkRequest>, Vec<String>), Fault> {
     let mut requests = Vec::new();
     let mut external = Vec::new();
     let mut created = BTreeMap::new();
     let implicit = Network::default();
+
     for key in used_by(&context.project.services) {
-        let in_network = |fault: Fault| fault.within(key).within("networks");
         let network = context.project.networks.get(key).unwrap_or(&implicit);
         let name = context.network_name(key);
         if network.external || NodeNetwork::named(&name).is_some() {
             external.push(name);
             continue;
         }
+
         if network.name.is_none() {
             context.warn_if_shortened(key, &name);
         }
         match created.insert(name.clone(), (key, network)) {
-            None => requests.push(request(context, key, network).map_err(in_network)?),
+            None => {
+                let request = request(context, key, network)
+                    .map_err(|fault| fault.within(key).within("networks"))?;
+                requests.push(request);
+            }
             Some((_, other)) if network.name.is_some() && network.name == other.name => {}
-            Some((other, _)) => return Err(in_network(same_name(other, &name))),
+            Some((other, _)) => return Err(same_name(other, &name).within(key).within("networks")),
         }
     }
     Ok((requests, external))
@@ -74,7 +79,7 @@ pub(super) fn node_network(service: &Service) -> Option<&str> {
 
 /// Returns the names that `links` give a service, by the keys of the service and the network.
 ///
-/// With Compose only the linking container knows such a name. Here the whole network does, so it must be unique.
+/// In Compose only the linking container resolves such a name. Here the whole network does, so it must be unique.
 pub(super) fn link_aliases<'a>(
     reader: &Reader<'_>,
     services: &'a Services,
@@ -85,6 +90,7 @@ pub(super) fn link_aliases<'a>(
         let key = key.as_str();
         owners.extend(attached(service).map(|network| ((network, key), key)));
     }
+
     for (key, service) in services {
         for link in &service.links {
             let (target, alias) = link.split_once(':').unwrap_or((link, link));
@@ -92,11 +98,14 @@ pub(super) fn link_aliases<'a>(
                 reader
                     .warn(format!("{key} links to {target}, which is no service of this stack; remove it from links"));
             }
+
             for network in attached(service) {
                 reader.budget.charge(VALUE_BYTES)?;
-                if owners.get(&(network, target)) != Some(&target) {
+                let shares_network = owners.get(&(network, target)) == Some(&target);
+                if !shares_network {
                     continue;
                 }
+
                 let owner = *owners.entry((network, alias)).or_insert(target);
                 if owner != target {
                     let reason = format!(
@@ -132,6 +141,7 @@ pub(super) fn attachments(
         if network != DEFAULT && !context.project.networks.contains_key(network) {
             return Err(undefined("network", network).within("networks"));
         }
+
         let settings = service.networks.get(network).cloned().unwrap_or_default();
         let target = context.network_name(network);
         context.reader.budget.charge(target.len())?;
@@ -139,25 +149,27 @@ pub(super) fn attachments(
         let mut aliases = settings.aliases;
         if NodeNetwork::named(&target).is_none() {
             aliases.push(key.to_owned());
-            for (source, alias) in further_aliases(context, key, service, network, &aliases) {
+            for (source, alias) in extra_aliases(context, key, service, network, &aliases) {
                 context.reader.budget.charge(alias.len())?;
                 aliases.push(alias.clone());
                 legacy.ignored.push((source, Effect::Alias(alias)));
             }
         }
+
         attachments.push(NetworkAttachment {
             target,
             aliases,
             driver_opts: settings.driver_opts,
         });
     }
+
     attachments.sort_by(|one, other| one.target.cmp(&other.target));
     Ok(attachments)
 }
 
-/// Returns the names that `container_name` and `links` give a service in a network, each after the key that gives it.
-/// A name that resolves already is left out, since any change of the aliases replaces the tasks.
-fn further_aliases(
+/// Returns the aliases that `container_name` and `links` give a service in a network, each paired with that key.
+/// A name that already resolves is omitted, since any change to the aliases replaces the tasks.
+fn extra_aliases(
     context: &Context<'_>,
     key: &str,
     service: &Service,
@@ -168,15 +180,20 @@ fn further_aliases(
     let known = aliases.iter().chain([&name, &service.hostname]);
     let mut resolving: BTreeSet<&str> = known.map(String::as_str).collect();
 
-    let container_name = service.container_name.as_deref();
-    let links = context.link_aliases.get(&(key, network));
-    container_name
-        .map(|name| ("container_name", name))
-        .into_iter()
-        .chain(links.into_iter().flatten().map(|alias| ("links", *alias)))
-        .filter(|(_, alias)| resolving.insert(alias))
-        .map(|(source, alias)| (source, alias.to_owned()))
-        .collect()
+    let mut extra = Vec::new();
+    if let Some(alias) = &service.container_name
+        && resolving.insert(alias)
+    {
+        extra.push(("container_name", alias.clone()));
+    }
+    if let Some(links) = context.link_aliases.get(&(key, network)) {
+        for &alias in links {
+            if resolving.insert(alias) {
+                extra.push(("links", alias.to_owned()));
+            }
+        }
+    }
+    extra
 }
 
 /// Returns the keys of the networks that a service is attached to.
@@ -198,7 +215,7 @@ fn check_network_mode(context: &Context<'_>, key: &str, service: &Service) -> Re
             );
             Ok(())
         }
-        // The other container is often a VPN, and without the key this one's traffic would go past it.
+        // The other container is often a VPN, which this one's traffic would bypass if the key were ignored.
         mode if mode.contains(':') => Err(Fault::new(
             "a task cannot share the network of another container, and without it this one would connect directly; \
              run both programs in one container, or run these two with 'docker compose' on a machine with Docker Engine",
@@ -209,30 +226,10 @@ fn check_network_mode(context: &Context<'_>, key: &str, service: &Service) -> Re
     }
 }
 
-/// Returns the request that creates a network, checked as the daemon checks it.
+/// Returns the request that creates a network, validated as the daemon validates it.
 fn request(context: &Context<'_>, key: &str, network: &Network) -> Result<NetworkRequest, Fault> {
     context.check_support(key, &network.unsupported)?;
-    let driver = network.driver.as_str();
-    if !["", "bridge", "overlay"].contains(&driver) {
-        let reason = format!(
-            "a network across nodes cannot have the driver {driver}; remove the key, or use network_mode: host"
-        );
-        return Err(Fault::new(reason).within("driver"));
-    }
-    for (option, default, remedy) in BRIDGE_RESTRICTIONS
-        .into_iter()
-        .filter(|_| driver != "overlay")
-    {
-        if network
-            .driver_opts
-            .get(option)
-            .is_some_and(|value| value != default && value != "1")
-        {
-            return Err(
-                Fault::new(format!("{option} is not supported; {remedy}")).within("driver_opts")
-            );
-        }
-    }
+    check_driver(network)?;
 
     // Docker Engine ignores IPv6 subnets in a network without IPv6.
     let pools = network
@@ -262,8 +259,33 @@ fn request(context: &Context<'_>, key: &str, network: &Network) -> Result<Networ
         },
         ..NetworkRequest::default()
     };
+
     match NetworkSpec::parse(&request.to_json()) {
         Ok(_) => Ok(request),
         Err(error) => Err(Fault::new(error.to_string())),
     }
+}
+
+/// Fails if an overlay network cannot replace the network's driver, or would lose one of its restrictions.
+fn check_driver(network: &Network) -> Result<(), Fault> {
+    let driver = network.driver.as_str();
+    if driver == "overlay" {
+        return Ok(());
+    }
+    if !["", "bridge"].contains(&driver) {
+        let reason = format!(
+            "a network across nodes cannot have the driver {driver}; remove the key, or use network_mode: host"
+        );
+        return Err(Fault::new(reason).within("driver"));
+    }
+
+    for (option, default, remedy) in BRIDGE_RESTRICTIONS {
+        let value = network.driver_opts.get(option);
+        if value.is_some_and(|value| value != default && value != "1") {
+            return Err(
+                Fault::new(format!("{option} is not supported; {remedy}")).within("driver_opts")
+            );
+        }
+    }
+    Ok(())
 }

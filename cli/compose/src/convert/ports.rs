@@ -9,7 +9,7 @@ use super::{Context, networks};
 use crate::error::Fault;
 use crate::model::{Labels, Port, Service};
 
-/// Returns the ports of a service's spec, and adds their labels. A label of the file itself wins.
+/// Returns the ports of a service's spec, and adds their address labels. A label in the file takes precedence.
 pub(super) fn convert(
     context: &Context<'_>,
     key: &str,
@@ -17,7 +17,6 @@ pub(super) fn convert(
     labels: &mut Labels,
 ) -> Result<Vec<PortConfig>, Fault> {
     if let Some(network) = networks::node_network(service) {
-        let is_mapped = |port: &Port| port.published != Some(port.target) || port.host_ip.is_some();
         if service.ports.iter().any(is_mapped) {
             context.warn(
                 key,
@@ -33,9 +32,8 @@ pub(super) fn convert(
     let mut by_number: BTreeMap<PublishedPort, Vec<&Port>> = BTreeMap::new();
     for port in &service.ports {
         let published = published(port);
-        if let Some(address) = port
-            .host_ip
-            .filter(|_| published.is_none() || port.mode == PublishMode::Host)
+        if let Some(address) = port.host_ip
+            && (published.is_none() || port.mode == PublishMode::Host)
         {
             let remedy =
                 "name a published port and leave out 'mode: host', or leave out the address";
@@ -62,15 +60,13 @@ pub(super) fn convert(
             )));
         }
         ports.push(entries[0]);
+
         if !labelled.contains(&published) {
-            let address = common_address(context, key, published, &entries)?;
-            labels.extend(
-                PortSettings {
-                    address,
-                    ..PortSettings::default()
-                }
-                .labels(published),
-            );
+            let settings = PortSettings {
+                address: common_address(context, key, published, &entries)?,
+                ..PortSettings::default()
+            };
+            labels.extend(settings.labels(published));
         }
     }
 
@@ -82,14 +78,22 @@ pub(super) fn convert(
             port.mode.name(),
         )
     });
-    let config = |port: &Port| PortConfig {
+    Ok(ports.into_iter().map(port_config).collect())
+}
+
+/// Reports whether a port asks for more than publishing its own number on all addresses.
+fn is_mapped(port: &Port) -> bool {
+    port.published != Some(port.target) || port.host_ip.is_some()
+}
+
+fn port_config(port: &Port) -> PortConfig {
+    PortConfig {
         name: String::new(),
         protocol: port.protocol,
         target_port: port.target,
         published_port: port.published.unwrap_or(0),
         publish_mode: port.mode,
-    };
-    Ok(ports.into_iter().map(config).collect())
+    }
 }
 
 /// Returns the address for a port that may be listed several times; `None` means all addresses.

@@ -1,5 +1,5 @@
-//! The limits and reservations of a service. Files for Swarm have them in `deploy`, and those for `docker compose`
-//! beside the other settings of a container. The former win.
+//! The limits and reservations of a service. Swarm files set them in `deploy`, and `docker compose` files next to the
+//! other container settings. `deploy` takes precedence.
 
 use shoal_protocol::spec::{GenericResource, Limits, Maybe, Reservations, Resources};
 use shoal_protocol::units::NanoCpus;
@@ -31,6 +31,7 @@ fn limits(service: &Service) -> Result<Maybe<Limits>, Fault> {
     if !has_any && section.is_none() && service.cpu_quota.is_none() {
         return Ok(Maybe::default());
     }
+
     Ok(Maybe::from(Limits {
         nano_cpus: nano_cpus(cpus)?.or_else(|| cpu_quota(service)).unwrap_or(0),
         memory_bytes: memory.map_or(0, |size| size.bytes),
@@ -71,7 +72,7 @@ fn nano_cpus(text: Option<&str>) -> Result<Option<u64>, Fault> {
     }
 }
 
-/// Returns `cpu_quota` in billionths of a core. A negative one means no limit.
+/// Returns `cpu_quota` in billionths of a CPU. A negative quota means no limit.
 fn cpu_quota(service: &Service) -> Option<u64> {
     let quota = u64::try_from(service.cpu_quota?).ok()?;
     let period = service.cpu_period.and_then(|period| period.try_into().ok());

@@ -14,7 +14,7 @@ use super::{Context, undefined};
 use crate::error::Fault;
 use crate::model::{FileObject, Project, Reference, Service, Services};
 
-/// Stands for an identifier until the cluster has assigned one.
+/// The ID in a reference until the cluster has assigned the real one.
 const PLACEHOLDER_ID: &str = "0";
 
 /// One of the two sections, which have the same form.
@@ -56,8 +56,8 @@ impl Section {
 
 /// Returns the secrets or the configs to create.
 ///
-/// Those that only builds or inactive services use stay on the client. One that nothing uses is created if it is valid,
-/// as by `docker stack`, since another stack may use it. Otherwise it is skipped, as by Compose.
+/// Those that only builds or inactive services use stay on the client. An unused one is created if it is valid, as
+/// `docker stack` does, since another stack may use it. If it is invalid, it is skipped, as Compose does.
 pub(super) fn convert(context: &Context<'_>, section: Section) -> Result<Vec<FileBody>, Fault> {
     let project = context.project;
     let used = used_by(&project.services, section);
@@ -72,9 +72,10 @@ pub(super) fn convert(context: &Context<'_>, section: Section) -> Result<Vec<Fil
     let mut bodies = Vec::new();
     for (key, object) in section.objects(project) {
         let key = key.as_str();
-        if object.external || local.contains(key) && !used.contains(key) {
+        if object.external || (local.contains(key) && !used.contains(key)) {
             continue;
         }
+
         let data = data(context, object, section.kind());
         let data = match data.map_err(|fault| fault.within(key).within(section.key())) {
             Ok(data) => data,
@@ -86,16 +87,13 @@ pub(super) fn convert(context: &Context<'_>, section: Section) -> Result<Vec<Fil
                 continue;
             }
         };
-        let is_one_line = data.iter().filter(|byte| **byte == b'\n').count() <= 1;
-        if section == Section::Secrets
-            && is_one_line
-            && (data.starts_with("\u{feff}".as_bytes()) || data.ends_with(b"\r\n"))
-        {
+        if section == Section::Secrets && is_line_with_bom_or_crlf(&data) {
             context.warn(
                 key,
                 "the secret has a byte order mark or CRLF, which become part of a password; save it without",
             );
         }
+
         let name = context.file_name(section, key);
         if object.name.is_none() {
             context.warn_if_shortened(key, &name);
@@ -114,6 +112,12 @@ pub(super) fn convert(context: &Context<'_>, section: Section) -> Result<Vec<Fil
     Ok(bodies)
 }
 
+/// Reports whether data is a single line, such as a password, that has a byte order mark or ends in CRLF.
+fn is_line_with_bom_or_crlf(data: &[u8]) -> bool {
+    let is_one_line = data.iter().filter(|byte| **byte == b'\n').count() <= 1;
+    is_one_line && (data.starts_with("\u{feff}".as_bytes()) || data.ends_with(b"\r\n"))
+}
+
 /// Returns the keys of the secrets or configs that these services mount.
 pub(super) fn used_by(services: &Services, section: Section) -> BTreeSet<&str> {
     services
@@ -126,31 +130,34 @@ pub(super) fn secret_references(
     context: &Context<'_>,
     service: &Service,
 ) -> Result<Vec<SecretReference>, Fault> {
-    let reference = |(secret_name, file)| SecretReference {
-        file: Some(file),
-        secret_id: PLACEHOLDER_ID.to_owned(),
-        secret_name,
-    };
     let files = files(context, service, Section::Secrets)?;
-    Ok(files.into_iter().map(reference).collect())
+    let references = files
+        .into_iter()
+        .map(|(secret_name, file)| SecretReference {
+            file: Some(file),
+            secret_id: PLACEHOLDER_ID.to_owned(),
+            secret_name,
+        });
+    Ok(references.collect())
 }
 
 pub(super) fn config_references(
     context: &Context<'_>,
     service: &Service,
 ) -> Result<Vec<ConfigReference>, Fault> {
-    let reference = |(config_name, file)| ConfigReference {
-        file: Some(file),
-        config_id: PLACEHOLDER_ID.to_owned(),
-        config_name,
-        ..ConfigReference::default()
-    };
     let files = files(context, service, Section::Configs)?;
-    Ok(files.into_iter().map(reference).collect())
+    let references = files
+        .into_iter()
+        .map(|(config_name, file)| ConfigReference {
+            file: Some(file),
+            config_id: PLACEHOLDER_ID.to_owned(),
+            config_name,
+            ..ConfigReference::default()
+        });
+    Ok(references.collect())
 }
 
-/// Returns the files that a service has of secrets or configs, each after the object's name in the cluster, and sorted
-/// by it.
+/// Returns the secret or config files of a service, each paired with the object's name in the cluster and sorted by it.
 fn files(
     context: &Context<'_>,
     service: &Service,
@@ -166,16 +173,16 @@ fn files(
         let name = context.file_name(section, source);
         context.reader.budget.charge(name.len())?;
 
-        let owner = |id: &Option<String>| id.as_deref().unwrap_or("0").to_owned();
         let mode = reference.mode.and_then(|mode| mode.try_into().ok());
         let file = FileTarget {
             name: reference.target.as_ref().unwrap_or(source).clone(),
-            uid: owner(&reference.uid),
-            gid: owner(&reference.gid),
+            uid: reference.uid.as_deref().unwrap_or("0").to_owned(),
+            gid: reference.gid.as_deref().unwrap_or("0").to_owned(),
             mode: Some(mode.unwrap_or(MODE_DEFAULT)),
         };
         files.push((name, file));
     }
+
     files.sort_by(|(one, _), (other, _)| one.cmp(other));
     Ok(files)
 }
@@ -210,6 +217,7 @@ fn data(context: &Context<'_>, object: &FileObject, kind: Kind) -> Result<Vec<u8
             ));
         }
     };
+
     check_data(kind, data.len()).map_err(|error| Fault::new(error.to_string()))?;
     Ok(data)
 }

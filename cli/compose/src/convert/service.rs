@@ -14,7 +14,7 @@ use crate::legacy::{Effect, Legacy};
 use crate::model::{self, Service};
 use crate::stack::{ExplicitSettings, IMAGE_LABEL, ReplicaVolumes, StackService};
 
-/// Converts a service and checks it as the daemon does.
+/// Converts a service and validates it as the daemon does.
 pub(super) fn convert(
     context: &Context<'_>,
     key: &str,
@@ -59,7 +59,7 @@ fn explicit_settings(service: &Service) -> ExplicitSettings {
     }
 }
 
-/// Judges a service by its own keys and the file's version, so that no edit of another service changes the answer.
+/// Depends only on the service's own keys and the file's version, so editing another service cannot change the result.
 fn replica_volumes(context: &Context<'_>, service: &Service) -> ReplicaVolumes {
     let looks_like_swarm = context.project.version.starts_with('3') || service.deploy.is_some();
     if service.deploy().placement.is_some() {
@@ -91,7 +91,8 @@ fn spec(
         placement: deploy
             .placement
             .as_ref()
-            .map_or_else(Placement::default, placement)
+            .map(placement)
+            .unwrap_or_default()
             .into(),
         restart_policy: restart_policy(context, key, service, legacy)?,
         networks: networks::attachments(context, key, service, legacy)?,
@@ -110,7 +111,7 @@ fn spec(
 
     let mode = mode(service)?;
     let mut update = deploy.update_config.clone();
-    // An update takes the exit of a new task for a failure, which is wrong for a service that is meant to complete.
+    // An update treats the exit of a new task as a failure, which is wrong for a service that is meant to complete.
     if context.one_shots.contains(key) && !mode.is_job() {
         let action = &mut update.get_or_insert_default().failure_action;
         action.get_or_insert(FailureAction::Continue);
@@ -145,7 +146,7 @@ fn placement(placement: &model::Placement) -> Placement {
     }
 }
 
-/// Returns the policy of `deploy`, or else the one that `restart` stands for.
+/// Returns `deploy.restart_policy`, or else the equivalent of `restart`.
 fn restart_policy(
     context: &Context<'_>,
     key: &str,
@@ -163,13 +164,13 @@ fn restart_policy(
 
     let restart = service.restart.as_str();
     let (word, attempts) = restart.split_once(':').unwrap_or((restart, ""));
-    let fault = |reason: String| Fault::new(reason).within("restart");
     let attempts: u64 = match attempts {
         "" => 0,
         text => text
             .parse()
-            .map_err(|_| fault(format!("'{text}' is not a number of attempts")))?,
+            .map_err(|_| invalid_restart(format!("'{text}' is not a number of attempts")))?,
     };
+
     let (condition, max_attempts) = match word {
         "" | "no" if context.one_shots.contains(key) => (RestartCondition::None, 0),
         "no" => {
@@ -177,24 +178,25 @@ fn restart_policy(
             (RestartCondition::None, 0)
         }
         "" if !may_be_one_off(service) => return Ok(Maybe::default()),
-        // As with Compose, a command that has done its work does not run again. A task that fails is still replaced.
+        // As in Compose, a command that has succeeded does not run again. A task that fails is still replaced.
         "" => {
             legacy.has_implied_restart = true;
             (RestartCondition::OnFailure, 0)
         }
         "always" | "unless-stopped" if attempts > 0 => {
-            return Err(fault(format!(
+            return Err(invalid_restart(format!(
                 "only on-failure takes a number of attempts, not {word}"
             )));
         }
         "always" | "unless-stopped" => (RestartCondition::Any, 0),
         "on-failure" => (RestartCondition::OnFailure, attempts),
         other => {
-            return Err(fault(format!(
+            return Err(invalid_restart(format!(
                 "unknown policy '{other}', expected no, always, on-failure or unless-stopped"
             )));
         }
     };
+
     Ok(Maybe::from(RestartPolicy {
         condition,
         max_attempts,
@@ -202,8 +204,12 @@ fn restart_policy(
     }))
 }
 
-/// Returns true for a service with a command of its own and no sign of being a server. A server has to restart even
-/// after status 0, which is how it exits when something outside of the cluster stops it.
+fn invalid_restart(reason: String) -> Fault {
+    Fault::new(reason).within("restart")
+}
+
+/// Reports whether a service has its own command and no sign of being a server. A server must restart even after exit
+/// code 0, which is how it exits when something outside the cluster stops it.
 fn may_be_one_off(service: &Service) -> bool {
     let has_command = service.command.is_some() || service.entrypoint.is_some();
     let is_server = service.deploy.is_some()
@@ -228,11 +234,12 @@ fn update_config(config: &model::UpdateConfig) -> UpdateConfig {
 fn mode(service: &Service) -> Result<Mode, Fault> {
     let deploy = service.deploy();
     let replicas = deploy.replicas.or(service.scale);
-    let refuse = |reason: &str| Err(Fault::new(reason).within("deploy"));
+
     let mut mode = Mode::default();
     match deploy.mode.as_deref().unwrap_or("replicated") {
         "global" | "global-job" if replicas.is_some() => {
-            return refuse("replicas can only be used with replicated or replicated-job mode");
+            let reason = "replicas can only be used with replicated or replicated-job mode";
+            return Err(Fault::new(reason).within("deploy"));
         }
         "global" => mode.global = Some(Global {}),
         "global-job" => mode.global_job = Some(GlobalJob {}),
@@ -243,7 +250,7 @@ fn mode(service: &Service) -> Result<Mode, Fault> {
                 total_completions: replicas,
             });
         }
-        other => return refuse(&format!("unknown mode: {other}")),
+        other => return Err(Fault::new(format!("unknown mode: {other}")).within("deploy")),
     }
     Ok(mode)
 }

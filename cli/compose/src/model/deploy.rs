@@ -71,7 +71,7 @@ pub(crate) struct RestartPolicy {
     pub(crate) window: Option<Duration>,
 }
 
-/// Swarm's conditions, for which Compose also takes the words of `restart`.
+/// Swarm's restart conditions. Compose also accepts the values of `restart` for them.
 #[derive(Debug, Clone, Copy, Default, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum RestartCondition {

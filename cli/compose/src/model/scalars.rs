@@ -1,4 +1,4 @@
-//! Values that the merged tree has as texts, since `stack config` prints them so.
+//! Values that are strings in the merged tree, because `stack config` prints them that way.
 
 use serde::Deserialize;
 use shoal_protocol::units::{Nanos, UnitError};

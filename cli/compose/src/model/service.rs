@@ -87,13 +87,13 @@ pub(crate) struct Service {
 
     #[serde(skip)]
     pub(crate) unsupported: Vec<Unsupported>,
-    /// How `docker stack` reads its variables and commands.
+    /// How `docker stack` interprets its variables and commands.
     #[serde(skip)]
     pub(crate) legacy: Legacy,
 }
 
 impl Service {
-    /// Returns the `deploy` section; an empty one if there is none.
+    /// Returns the `deploy` section, or an empty one if there is none.
     pub(crate) fn deploy(&self) -> &Deploy {
         static EMPTY: LazyLock<Deploy> = LazyLock::new(Deploy::default);
         self.deploy.as_ref().unwrap_or(&EMPTY)
@@ -192,7 +192,7 @@ pub(crate) struct TmpfsOptions {
     pub(crate) mode: u32,
 }
 
-/// The use of a secret or config.
+/// A service's reference to a secret or config.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Reference {

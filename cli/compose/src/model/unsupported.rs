@@ -5,13 +5,13 @@
 use serde_json::Value as Json;
 
 use crate::error::Fault;
-use crate::schema::{Field, Support, find};
+use crate::schema::{Field, Kind, Support, find};
 use crate::tree::{entries, items};
 
-/// A key that a deployment cannot obey.
+/// A key that a deployment cannot honor.
 #[derive(Debug, Clone)]
 pub(crate) enum Unsupported {
-    /// It has no effect, and the user is told the remedy.
+    /// The key has no effect, and a warning gives the remedy.
     Ignored {
         key: &'static str,
         remedy: &'static str,
@@ -19,13 +19,23 @@ pub(crate) enum Unsupported {
     Refused(Fault),
 }
 
-/// Lists the unsupported keys of an object and of all below it.
+impl Unsupported {
+    fn map_fault(self, map: impl FnOnce(Fault) -> Fault) -> Self {
+        match self {
+            Self::Refused(fault) => Self::Refused(map(fault)),
+            Self::Ignored { .. } => self,
+        }
+    }
+}
+
+/// Lists the unsupported keys of an object, recursively.
 pub(super) fn list(object: &Json, fields: &[Field]) -> Vec<Unsupported> {
     let mut found = Vec::new();
     for (key, value) in entries(object) {
         let Some(field) = find(fields, key) else {
             continue;
         };
+
         match field.support {
             Support::Supported => {}
             // Tasks have namespaces of their own anyway.
@@ -40,25 +50,32 @@ pub(super) fn list(object: &Json, fields: &[Field]) -> Vec<Unsupported> {
             }
         }
 
-        let mut descend = |nested: &Json, locate: &dyn Fn(Fault) -> Fault| {
-            for unsupported in list(nested, field.kind.fields()) {
-                found.push(match unsupported {
-                    Unsupported::Refused(fault) => Unsupported::Refused(locate(fault).within(key)),
-                    ignored @ Unsupported::Ignored { .. } => ignored,
-                });
-            }
-        };
-        if value.is_array() {
-            for (index, item) in items(value).enumerate() {
-                descend(item, &|fault| fault.at(index));
-            }
-        } else if field.kind.is_keyed() {
-            for (name, item) in entries(value) {
-                descend(item, &|fault| fault.within(name));
-            }
-        } else {
-            descend(value, &|fault| fault);
+        for nested in list_nested(value, &field.kind) {
+            found.push(nested.map_fault(|fault| fault.within(key)));
         }
+    }
+    found
+}
+
+/// Lists the unsupported keys of the objects that a value of this kind consists of.
+fn list_nested(value: &Json, kind: &Kind) -> Vec<Unsupported> {
+    let fields = kind.fields();
+
+    let mut found = Vec::new();
+    if value.is_array() {
+        for (index, item) in items(value).enumerate() {
+            for entry in list(item, fields) {
+                found.push(entry.map_fault(|fault| fault.at(index)));
+            }
+        }
+    } else if kind.is_keyed() {
+        for (name, item) in entries(value) {
+            for entry in list(item, fields) {
+                found.push(entry.map_fault(|fault| fault.within(name)));
+            }
+        }
+    } else {
+        found = list(value, fields);
     }
     found
 }

@@ -15,12 +15,12 @@ struct Rule {
     has_more: bool,
 }
 
-/// Returns a warning if only the containers of a service tell Traefik of it.
+/// Returns a warning if a service has Traefik labels only on its containers.
 pub(super) fn warning(service: &Service, spec: &ServiceSpec) -> Option<String> {
-    let labels = own_labels(&service.labels);
+    let labels = traefik_labels(&service.labels);
     let is_disabled = labels.get("enable").is_some_and(|value| value == "false");
     let has_other_route =
-        !own_labels(&spec.labels).is_empty() || of_routes(&spec.labels).count() > 0;
+        !traefik_labels(&spec.labels).is_empty() || of_routes(&spec.labels).count() > 0;
     if labels.is_empty() || is_disabled || has_other_route {
         return None;
     }
@@ -36,25 +36,17 @@ pub(super) fn warning(service: &Service, spec: &ServiceSpec) -> Option<String> {
         };
         let rule = parse_rule(value);
         has_more |= rule.has_more;
-        if let Some(port) = port(&labels, router, service).filter(|_| !rule.names.is_empty()) {
+        if !rule.names.is_empty()
+            && let Some(port) = port(&labels, router, service)
+        {
             routes.entry(port).or_default().extend(rule.names);
         }
     }
 
-    let mut replacements = Vec::new();
-    for (port, names) in routes {
-        replacements.push(format!(
-            "{PREFIX}{port}={}",
-            Vec::from_iter(names).join(",")
-        ));
-    }
-    if replacements.is_empty() {
-        replacements.push(format!("{PREFIX}PORT=HOST"));
-    }
-    let replacements = replacements.join(" and ");
+    let replacements = route_labels(routes);
     let problem = "Traefik finds these labels only if it happens to run on the same node";
     let swarm = "move them to deploy.labels and give Traefik its Swarm provider";
-    // A middleware may be the login, so advice that drops it would open the site.
+    // A middleware may provide authentication, so advice that drops it would expose the site.
     Some(if has_more {
         format!(
             "{problem}; {swarm}. The label {replacements} needs no Traefik, but has none of its middlewares and \
@@ -65,18 +57,35 @@ pub(super) fn warning(service: &Service, spec: &ServiceSpec) -> Option<String> {
     })
 }
 
-/// Returns Traefik's labels without their prefix. Their names are not case-sensitive.
-fn own_labels(labels: &Labels) -> Labels {
-    let own = |(name, value): (&String, &String)| {
-        let name = name.to_lowercase().strip_prefix("traefik.")?.to_owned();
-        Some((name, value.clone()))
-    };
-    labels.iter().filter_map(own).collect()
+/// Formats shoal's route labels for the names of each port, or a placeholder if there are none.
+fn route_labels(routes: BTreeMap<String, BTreeSet<String>>) -> String {
+    if routes.is_empty() {
+        return format!("{PREFIX}PORT=HOST");
+    }
+
+    let mut labels = Vec::new();
+    for (port, names) in routes {
+        let names = Vec::from_iter(names).join(",");
+        labels.push(format!("{PREFIX}{port}={names}"));
+    }
+    labels.join(" and ")
 }
 
-/// Returns the container's port for a router; `None` if that leads to a service within Traefik.
+/// Returns Traefik's labels without their prefix. Their names are not case-sensitive.
+fn traefik_labels(labels: &Labels) -> Labels {
+    let mut found = Labels::new();
+    for (name, value) in labels {
+        if let Some(name) = name.to_lowercase().strip_prefix("traefik.") {
+            found.insert(name.to_owned(), value.clone());
+        }
+    }
+    found
+}
+
+/// Returns the container port for a router, or `None` if it routes to one of Traefik's internal services.
 fn port(labels: &Labels, router: &str, service: &Service) -> Option<String> {
     const SUFFIX: &str = ".loadbalancer.server.port";
+
     let labelled = match labels.get(&format!("http.routers.{router}.service")) {
         Some(name) if name.ends_with("@internal") => return None,
         Some(name) => {
@@ -88,6 +97,10 @@ fn port(labels: &Labels, router: &str, service: &Service) -> Option<String> {
             .find(|(name, _)| name.starts_with("http.services.") && name.ends_with(SUFFIX))
             .map(|(_, port)| port),
     };
+    if let Some(port) = labelled {
+        return Some(port.clone());
+    }
+
     let exposed = service
         .expose
         .iter()
@@ -95,11 +108,13 @@ fn port(labels: &Labels, router: &str, service: &Service) -> Option<String> {
     let lowest = exposed
         .chain(service.ports.iter().map(|port| port.target))
         .min();
-    let port = labelled.cloned().or(lowest.map(|port| port.to_string()));
-    Some(port.unwrap_or_else(|| "PORT".to_owned()))
+    match lowest {
+        Some(port) => Some(port.to_string()),
+        None => Some("PORT".to_owned()),
+    }
 }
 
-/// Reads a rule such as ``Host(`a.example`) && PathPrefix(`/api`)``.
+/// Parses a rule such as ``Host(`a.example`) && PathPrefix(`/api`)``.
 fn parse_rule(text: &str) -> Rule {
     let mut hosts = Vec::new();
     let mut paths = Vec::new();
@@ -117,15 +132,20 @@ fn parse_rule(text: &str) -> Rule {
             Some(_) | None => has_more = true,
         }
     }
-    has_more |= hosts.is_empty() || !paths.is_empty() && text.contains("||");
+    has_more |= hosts.is_empty() || (!paths.is_empty() && text.contains("||"));
 
-    if paths.len() != 1 {
-        has_more |= !paths.is_empty();
-        paths = vec![""];
-    }
+    let path = match paths[..] {
+        [] => "",
+        [path] => path,
+        _ => {
+            has_more = true;
+            ""
+        }
+    };
+
     let mut names = Vec::new();
     for host in hosts {
-        match parse_name(&format!("{host}{}", paths[0])) {
+        match parse_name(&format!("{host}{path}")) {
             Ok((host, path)) => names.push(host + &path),
             Err(_) => has_more = true,
         }

@@ -9,7 +9,7 @@ use lzma_rust2::XzReader;
 /// Upper bound on the window of earlier content that a decoder keeps in memory, as a power of two in bytes. Archives
 /// that need more are refused; `zstd --ultra -22` and `xz -9` need less.
 const WINDOW_LOG_MAX: u32 = 27;
-/// The same bound for all that the decoder of xz keeps in memory, in KiB.
+/// The same bound for all memory of the xz decoder, in KiB.
 const XZ_KIB_MAX: u32 = (1 << (WINDOW_LOG_MAX - 10)) + 1024;
 /// Size of the buffer for compressed bytes.
 const BUFFER_BYTES: usize = 256 * 1024;
@@ -31,39 +31,21 @@ impl Format {
     fn detect(magic: &[u8]) -> Self {
         match magic {
             [0x1f, 0x8b, 8, ..] => Self::Gzip,
-            // The first name of a plain archive may begin with `BZh`, too.
-            [
-                b'B',
-                b'Z',
-                b'h',
-                b'1'..=b'9',
-                0x31,
-                0x41,
-                0x59,
-                0x26,
-                0x53,
-                0x59,
-                ..,
-            ]
-            | [
-                b'B',
-                b'Z',
-                b'h',
-                b'1'..=b'9',
-                0x17,
-                0x72,
-                0x45,
-                0x38,
-                0x50,
-                0x90,
-                ..,
-            ] => Self::Bzip2,
+            [b'B', b'Z', b'h', b'1'..=b'9', rest @ ..] if is_bzip2_block(rest) => Self::Bzip2,
             [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Self::Xz,
             // A data frame or a skippable frame.
             [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => Self::Zstd,
             _ => Self::Plain,
         }
     }
+}
+
+/// Reports whether `bytes` begin a bzip2 block or its end-of-stream marker. `BZh` alone does not identify the format,
+/// because the first name in a plain archive may begin with it too.
+fn is_bzip2_block(bytes: &[u8]) -> bool {
+    const BLOCK: [u8; 6] = [0x31, 0x41, 0x59, 0x26, 0x53, 0x59];
+    const END_OF_STREAM: [u8; 6] = [0x17, 0x72, 0x45, 0x38, 0x50, 0x90];
+    bytes.starts_with(&BLOCK) || bytes.starts_with(&END_OF_STREAM)
 }
 
 /// Returns the detected format and a reader of the decompressed content.
@@ -73,6 +55,7 @@ pub fn decompress<'a>(mut from: impl Read + 'a) -> io::Result<(Format, Box<dyn R
         .take(Format::MAGIC_BYTES)
         .read_to_end(&mut magic)?;
     let format = Format::detect(&magic);
+
     let from = BufReader::with_capacity(BUFFER_BYTES, io::Cursor::new(magic).chain(from));
     let plain: Box<dyn Read + 'a> = match format {
         Format::Plain => Box::new(from),

@@ -1,8 +1,8 @@
-//! Packs directories into tar archives: a full archive for users, or an image layer. It also has the parts from which
-//! archives of a volume's changes are made, which [`crate::archive::unpack_volume`] applies.
+//! Packs directories into tar archives: a full archive for users, or an image layer. Also provides the building blocks
+//! for incremental archives of a volume, which [`crate::archive::unpack_volume`] applies.
 //!
-//! Containers may write at the same time. Every path is opened strictly below the directory and through no symbolic
-//! link, so no other file of the node is ever read. Sources: POSIX, `pax`; GNU tar, "Dumpdir".
+//! Containers may write concurrently. Every path is opened strictly below the directory, without following symbolic
+//! links, so no other file of the node is ever read. Sources: POSIX, `pax`; GNU tar, "Dumpdir".
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -23,15 +23,15 @@ pub use self::writer::TarWriter;
 
 mod writer;
 
-/// Type of an entry for a directory whose content is the names in it, separated by zero bytes. The receiver removes all
-/// others.
+/// Entry type of a directory whose content lists its names, separated by NUL bytes. The receiver removes all other
+/// names.
 pub const LISTING: u8 = b'D';
 
-/// Type of an entry that changes a file. Its content is the file's length in 8 bytes, a byte that is 1 if the file is
-/// new, and blocks as [`read_patch_block`] reads them. Numbers are little-endian.
+/// Entry type of a patch to a file. Its content is the file's length in 8 bytes, a byte that is 1 if the file is new,
+/// and blocks in the format of [`read_patch_block`]. Numbers are little-endian.
 pub const PATCH: u8 = b'P';
 
-/// Upper bound on a block that is received. Versions before 0.3 send blocks of this size.
+/// Upper bound on the size of a received block. Versions before 0.3 send blocks of this size.
 const BLOCK_BYTES_MAX: usize = 128 * 1024;
 
 /// A file in which a container differs from its image.
@@ -50,7 +50,7 @@ pub enum ChangeKind {
     Deleted = 2,
 }
 
-/// Writes all files of a volume as an archive that any tar program can read.
+/// Writes all files of a volume as a standard tar archive.
 pub fn pack(volume: &Path, out: impl Write) -> io::Result<()> {
     pack_directory(open(volume)?, Vec::new(), out)
 }
@@ -81,17 +81,12 @@ pub fn pack_layer(root: OwnedFd, changes: &[Change], out: impl Write) -> io::Res
     packer.out.finish()
 }
 
-/// Opens a directory below another one, through no symbolic link. An empty path means that one itself.
+/// Opens a directory below `root` without following symbolic links. An empty path opens `root` itself.
 pub fn open_beneath(root: &OwnedFd, path: &[u8]) -> io::Result<OwnedFd> {
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    Ok(openat2(
-        root,
-        if path.is_empty() { b"." } else { path },
-        flags,
-        Mode::empty(),
-        resolve,
-    )?)
+    let path = if path.is_empty() { b"." } else { path };
+    Ok(openat2(root, path, flags, Mode::empty(), resolve)?)
 }
 
 fn open(volume: &Path) -> io::Result<OwnedFd> {
@@ -105,35 +100,31 @@ fn open(volume: &Path) -> io::Result<OwnedFd> {
 
 /// Reads a block of a [`PATCH`]: its offset in the file and its bytes. Returns `None` at the end.
 pub fn read_patch_block(from: &mut impl Read) -> io::Result<Option<(u64, Vec<u8>)>> {
-    let mut head = [0; 12];
-    if from.read(&mut head[..1])? == 0 {
+    let mut offset = [0; 8];
+    let mut length = [0; 4];
+    if from.read(&mut offset[..1])? == 0 {
         return Ok(None);
     }
-    from.read_exact(&mut head[1..])?;
-    let (offset, length) = head.split_at(8);
-    let offset = offset
-        .iter()
-        .rev()
-        .fold(0, |number, byte| number << 8 | u64::from(*byte));
-    let length = length
-        .iter()
-        .rev()
-        .fold(0, |number, byte| number << 8 | usize::from(*byte));
+    from.read_exact(&mut offset[1..])?;
+    from.read_exact(&mut length)?;
+
+    let length = u32::from_le_bytes(length) as usize;
     if length > BLOCK_BYTES_MAX {
         return Err(io::Error::new(
             io::ErrorKind::InvalidData,
             "a block of a file patch is too long",
         ));
     }
+
     let mut bytes = vec![0; length];
     from.read_exact(&mut bytes)?;
-    Ok(Some((offset, bytes)))
+    Ok(Some((u64::from_le_bytes(offset), bytes)))
 }
 
 struct Packer<W: Write> {
     root: OwnedFd,
     out: TarWriter<W>,
-    /// The first name of each file that has several, by device and inode.
+    /// The first path of each file that has several hard links, by device and inode.
     links: HashMap<(u64, u64), Vec<u8>>,
 }
 
@@ -161,10 +152,8 @@ impl<W: Write> Packer<W> {
     fn directory(&mut self, path: &[u8], remaining: &mut Vec<Vec<u8>>) -> io::Result<()> {
         let directory = open_beneath(&self.root, path)?;
         let names = list_names(&directory)?;
-        let status = fstat(&directory)?;
-        self.attributes(&status, Some(&directory))?;
-        self.out
-            .directory(header(&status, EntryType::Directory, 0), path, &[])?;
+        self.directory_entry(&directory, path)?;
+
         for name in names {
             let inner = if path.is_empty() {
                 name.clone()
@@ -179,28 +168,33 @@ impl<W: Write> Packer<W> {
         Ok(())
     }
 
+    /// Writes the entry of a directory itself, without its contents.
+    fn directory_entry(&mut self, directory: &OwnedFd, path: &[u8]) -> io::Result<()> {
+        let status = fstat(directory)?;
+        self.attributes(&status, Some(directory))?;
+        self.out
+            .directory(header(&status, EntryType::Directory, 0), path, &[])
+    }
+
     fn change(&mut self, Change { path, kind }: &Change) -> io::Result<()> {
-        let (parent, name) = path.split_at(
-            path.iter()
-                .rposition(|byte| *byte == b'/')
-                .map_or(0, |slash| slash + 1),
-        );
+        let last_slash = path.iter().rposition(|byte| *byte == b'/');
+        let (parent, name) = path.split_at(last_slash.map_or(0, |slash| slash + 1));
         let directory = open_beneath(&self.root, parent)?;
+
         if *kind == ChangeKind::Deleted {
             let whiteout = header(&fstat(&directory)?, EntryType::Regular, 0);
             return self
                 .out
                 .file(whiteout, &[parent, b".wh.", name].concat(), io::empty());
         }
+
         let mut directories = Vec::new();
         self.entry(&directory, name, path.clone(), &mut directories)?;
+
         // Changes inside a directory have their own entries.
         for path in directories {
             let directory = open_beneath(&self.root, &path)?;
-            let status = fstat(&directory)?;
-            self.attributes(&status, Some(&directory))?;
-            self.out
-                .directory(header(&status, EntryType::Directory, 0), &path, &[])?;
+            self.directory_entry(&directory, &path)?;
         }
         Ok(())
     }
@@ -232,6 +226,7 @@ impl<W: Write> Packer<W> {
         if FileType::from_raw_mode(status.st_mode) != FileType::RegularFile {
             return Ok(()); // replaced since it was listed
         }
+
         if status.st_nlink > 1 {
             if let Some(first) = self.links.get(&(status.st_dev, status.st_ino)) {
                 return self
@@ -258,22 +253,25 @@ impl<W: Write> Packer<W> {
     }
 }
 
-/// Returns the names in a directory, in their order.
+/// Returns the sorted names in a directory.
 pub fn list_names(directory: &OwnedFd) -> io::Result<Vec<Vec<u8>>> {
-    let mut names = Vec::new();
+    let file_system = fstatfs(directory)?.f_type;
+    let entries = Dir::read_from(directory)?;
     // Entries of procfs and sysfs are not real files, and reading some has side effects.
-    let is_pseudo_fs = matches!(
-        fstatfs(directory)?.f_type,
-        PROC_SUPER_MAGIC | libc::SYSFS_MAGIC
-    );
-    for entry in Dir::read_from(directory)?.take_while(|_| !is_pseudo_fs) {
+    if matches!(file_system, PROC_SUPER_MAGIC | libc::SYSFS_MAGIC) {
+        return Ok(Vec::new());
+    }
+
+    let mut names = Vec::new();
+    for entry in entries {
         let name = entry?.file_name().to_bytes().to_vec();
         if !matches!(&*name, b"." | b"..") {
             names.push(name);
         }
     }
+
     names.sort();
-    names.dedup(); // a name that is removed and made again meanwhile can be read twice
+    names.dedup(); // a name that is concurrently removed and recreated can be read twice
     Ok(names)
 }
 
@@ -294,7 +292,7 @@ pub fn special_entry(
         FileType::Fifo => EntryType::Fifo,
         FileType::CharacterDevice => EntryType::Char,
         FileType::BlockDevice => EntryType::Block,
-        // The programs that listen on sockets create them again.
+        // The processes that listen on sockets recreate them.
         FileType::Socket | FileType::Unknown => return Ok(None),
         FileType::Directory | FileType::RegularFile => return Ok(None),
     };
@@ -305,10 +303,11 @@ pub fn special_entry(
     Ok(Some((header, Vec::new())))
 }
 
-/// Returns PAX records: fractions of a second, and extended attributes, which include access control lists.
+/// Returns PAX records for the sub-second modification time, and for extended attributes, which include ACLs.
 pub fn extensions(status: &Stat, file: Option<&impl AsFd>) -> io::Result<Vec<(String, Vec<u8>)>> {
     let time = format!("{}.{:09}", status.st_mtime, status.st_mtime_nsec);
     let mut extensions = vec![("mtime".to_owned(), time.into_bytes())];
+
     if let Some(file) = file {
         for name in xattr_names(file)? {
             let mut value = vec![0; XATTR_BYTES_MAX];
@@ -323,7 +322,7 @@ pub fn extensions(status: &Stat, file: Option<&impl AsFd>) -> io::Result<Vec<(St
     Ok(extensions)
 }
 
-/// Upper bound in bytes on one extended attribute, and on the names of all that a file has. Source: Linux,
+/// Upper bound in bytes on one extended attribute, and on the list of a file's attribute names. Source: Linux,
 /// `XATTR_SIZE_MAX` and `XATTR_LIST_MAX`.
 const XATTR_BYTES_MAX: usize = 64 * 1024;
 
@@ -335,11 +334,12 @@ pub(super) fn xattr_names(file: impl AsFd) -> rustix::io::Result<Vec<String>> {
         Err(Errno::NOTSUP) => 0,
         Err(error) => return Err(error),
     };
+
     let names = names[..length]
         .split(|byte| *byte == 0)
-        .filter(|name| !name.is_empty());
-    let names = names.map(|name| String::from_utf8_lossy(name).into_owned());
-    Ok(names.filter(|name| name != "security.selinux").collect())
+        .filter(|name| !name.is_empty() && *name != b"security.selinux")
+        .map(|name| String::from_utf8_lossy(name).into_owned());
+    Ok(names.collect())
 }
 
 /// Returns the header of an entry for a file, with `size` bytes of content.
@@ -354,7 +354,7 @@ pub fn header(status: &Stat, kind: EntryType, size: u64) -> Header {
     header
 }
 
-/// Returns true if an error means that a name no longer exists, or names something else now.
+/// Reports whether an error means that a path no longer exists, or now refers to something else.
 pub fn is_gone(error: &io::Error) -> bool {
     let gone = [Errno::NOENT, Errno::NOTDIR, Errno::LOOP, Errno::NXIO];
     error
@@ -362,7 +362,7 @@ pub fn is_gone(error: &io::Error) -> bool {
         .is_some_and(|code| gone.iter().any(|gone| gone.raw_os_error() == code))
 }
 
-/// Reads exactly `size` bytes of a file. If the file shrinks meanwhile, zeros fill the rest.
+/// Reads exactly `size` bytes of a file. If the file shrinks concurrently, the rest is filled with zeros.
 struct FixedSizeReader {
     file: File,
     offset: u64,
@@ -378,7 +378,7 @@ impl Read for FixedSizeReader {
     }
 }
 
-/// Reads as much of a part of a file as fits into `buffer`. If the file has shrunk, zeros fill the rest.
+/// Reads as much of a range of a file as fits into `buffer`. If the file has shrunk, the rest is filled with zeros.
 pub fn read_padded<'a>(
     file: &File,
     part: Range<u64>,
@@ -387,6 +387,7 @@ pub fn read_padded<'a>(
     let wanted = buffer
         .len()
         .min(usize::try_from(part.end - part.start).unwrap_or(usize::MAX));
+
     let mut filled = 0;
     while filled < wanted {
         match file.read_at(&mut buffer[filled..wanted], part.start + filled as u64) {
@@ -396,6 +397,7 @@ pub fn read_padded<'a>(
             Err(error) => return Err(error),
         }
     }
+
     buffer[filled..wanted].fill(0);
     Ok(&buffer[..wanted])
 }

@@ -1,11 +1,12 @@
 //! Reads tar archives from untrusted sources with bounded memory.
 //!
-//! It accepts the same archives as Docker's reader, with the same result. Fields of headers are decoded by the `tar`
-//! crate. Its own reader is not used: it ends a PAX record at the first line end, which binary attributes contain, and
-//! knows one of the four forms of sparse files. Sources: POSIX, `pax`; GNU tar, "Basic Tar Format" and "Storing Sparse
-//! Files"; Go, `archive/tar`.
+//! It accepts the same archives as Docker's reader, with the same result. Header fields are decoded by the `tar` crate,
+//! but that crate's reader is not used: it ends a PAX record at the first newline, which binary attributes contain, and
+//! supports only one of the four sparse file formats. Sources: POSIX, `pax`; GNU tar, "Basic Tar Format" and "Storing
+//! Sparse Files"; Go, `archive/tar`.
 
 use std::io::{self, Read, Seek, SeekFrom};
+use std::ops::Range;
 
 use tar::{EntryType, Header};
 
@@ -23,7 +24,8 @@ const FRAME_BYTES_MAX: u64 = 8 * BLOCK_BYTES;
 /// Size of a block of an archive in bytes.
 const BLOCK_BYTES: u64 = 512;
 
-/// Calls `visit` for each entry of an archive, until it fails. `failed` converts errors of the archive itself.
+/// Calls `visit` for each entry of an archive, stopping at the first error. `failed` converts errors in reading the
+/// archive itself.
 pub fn read_entries<R: Read + Seek, E>(
     archive: R,
     failed: impl Fn(io::Error) -> E,
@@ -34,6 +36,7 @@ pub fn read_entries<R: Read + Seek, E>(
         position: 0,
         budget: 0,
     };
+
     loop {
         source.budget = HEADER_BYTES_MAX + FRAME_BYTES_MAX;
         let Some(mut entry) = next_entry(&mut source).map_err(&failed)? else {
@@ -61,7 +64,7 @@ pub struct Entry<'a, R> {
 }
 
 impl<R> Entry<'_, R> {
-    /// Returns the header, whose fields the records may replace.
+    /// Returns the header. PAX records may override its fields.
     pub fn header(&self) -> &Header {
         &self.header
     }
@@ -70,12 +73,12 @@ impl<R> Entry<'_, R> {
         self.kind
     }
 
-    /// Returns the path as the archive has it.
+    /// Returns the path exactly as it is stored in the archive.
     pub fn path(&self) -> &[u8] {
         &self.path
     }
 
-    /// Returns the target of a link; for other entries it means nothing.
+    /// Returns the target of a link. It is meaningless for other entries.
     pub fn link(&self) -> &[u8] {
         &self.link
     }
@@ -84,7 +87,7 @@ impl<R> Entry<'_, R> {
         &self.records
     }
 
-    /// Returns the length of the content in bytes that is not read yet.
+    /// Returns the number of unread bytes of content.
     pub fn size(&self) -> u64 {
         self.map
             .as_ref()
@@ -100,33 +103,32 @@ impl<R> Entry<'_, R> {
 impl<R: Read + Seek> Entry<'_, R> {
     fn skip_rest(&mut self) -> io::Result<()> {
         self.source.skip(self.remaining)?;
-        // Docker's reader takes an archive that ends without the padding of its last entry.
-        io::copy(
-            &mut self.source.by_ref().take(self.padding),
-            &mut io::sink(),
-        )
-        .map(drop)
+        // Docker's reader accepts an archive that ends without the padding of its last entry.
+        let mut padding = self.source.by_ref().take(self.padding);
+        io::copy(&mut padding, &mut io::sink())?;
+        Ok(())
     }
 }
 
 impl<R: Read> Read for Entry<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let part = self
-            .map
-            .as_mut()
-            .map_or(Part::Data(self.remaining), SparseMap::part);
+        let part = match &mut self.map {
+            Some(map) => map.part(),
+            None => Part::Data(self.remaining),
+        };
         let (Part::Data(length) | Part::Hole(length)) = part;
-        let budget = buffer
+        let wanted = buffer
             .len()
             .min(usize::try_from(length).unwrap_or(usize::MAX));
-        let buffer = &mut buffer[..budget];
         // The zstd decoder fails after repeated empty reads.
-        if budget == 0 {
+        if wanted == 0 {
             return Ok(0);
         }
+
+        let buffer = &mut buffer[..wanted];
         let count = if matches!(part, Part::Hole(_)) {
             buffer.fill(0);
-            budget
+            wanted
         } else {
             let count = self.source.read(buffer)?;
             if count == 0 {
@@ -135,6 +137,7 @@ impl<R: Read> Read for Entry<'_, R> {
             self.remaining -= count as u64;
             count
         };
+
         if let Some(map) = &mut self.map {
             map.advance(count as u64);
         }
@@ -147,17 +150,18 @@ fn next_entry<R: Read + Seek>(source: &mut Source<R>) -> io::Result<Option<Entry
     let mut long_path = None;
     let mut long_link = None;
     let mut records = None;
+
     loop {
         let mut header = Header::new_old();
         if !source.header(header.as_mut_bytes())? || header.as_bytes().iter().all(|byte| *byte == 0)
         {
-            let is_announced = long_path.is_some() || long_link.is_some() || records.is_some();
-            return if is_announced {
-                Err(truncated())
-            } else {
-                Ok(None)
-            };
+            let expects_entry = long_path.is_some() || long_link.is_some() || records.is_some();
+            if expects_entry {
+                return Err(truncated());
+            }
+            return Ok(None);
         }
+
         verify_checksum(&header)?;
         match header.entry_type() {
             EntryType::GNULongName => long_path = Some(until_nul(source.extension(&header)?)),
@@ -167,16 +171,25 @@ fn next_entry<R: Read + Seek>(source: &mut Source<R>) -> io::Result<Option<Entry
             EntryType::XGlobalHeader => source.skip(padded_size(header.entry_size()?)?)?,
             _ => {
                 let records = records.unwrap_or_default();
-                let from_record = |key: &[u8]| records.get(key).map(<[u8]>::to_vec);
-                let path = long_path.or_else(|| from_record(b"path"));
-                let path = path.unwrap_or_else(|| header.path_bytes().into_owned());
-                let link = long_link.or_else(|| from_record(b"linkpath"));
-                let link = link
-                    .or_else(|| header.link_name_bytes().map(Into::into))
-                    .unwrap_or_default();
+                let path = long_path.unwrap_or_else(|| entry_path(&header, &records));
+                let link = long_link.unwrap_or_else(|| link_target(&header, &records));
                 return Entry::new(source, header, path, link, records).map(Some);
             }
         }
+    }
+}
+
+fn entry_path(header: &Header, records: &PaxRecords) -> Vec<u8> {
+    match records.get(b"path") {
+        Some(path) => path.to_vec(),
+        None => header.path_bytes().into_owned(),
+    }
+}
+
+fn link_target(header: &Header, records: &PaxRecords) -> Vec<u8> {
+    match records.get(b"linkpath") {
+        Some(target) => target.to_vec(),
+        None => header.link_name_bytes().unwrap_or_default().into_owned(),
     }
 }
 
@@ -195,23 +208,29 @@ impl<'a, R: Read> Entry<'a, R> {
         } else {
             header.entry_type()
         };
+
         let mut remaining = match kind {
-            // They have no content, whatever size the header names.
+            // These have no content, whatever size the header states.
             EntryType::Link | EntryType::Symlink | EntryType::Directory => 0,
             EntryType::Char | EntryType::Block | EntryType::Fifo => 0,
-            _ => records
-                .number(b"size")?
-                .map_or_else(|| header.entry_size(), Ok)?,
+            _ => match records.number(b"size")? {
+                Some(size) => size,
+                None => header.entry_size()?,
+            },
         };
         let padding = padded_size(remaining)? - remaining;
+
         let map = match kind {
             EntryType::GNUSparse => Some(SparseMap::from_header(&header, source, remaining)?),
             EntryType::Regular => SparseMap::from_records(&records, source, &mut remaining)?,
             _ => None,
         };
-        if let Some(name) = records.get(b"GNU.sparse.name").filter(|_| map.is_some()) {
+        if map.is_some()
+            && let Some(name) = records.get(b"GNU.sparse.name")
+        {
             path = name.to_vec();
         }
+
         Ok(Self {
             source,
             header,
@@ -229,9 +248,9 @@ impl<'a, R: Read> Entry<'a, R> {
 /// An archive being read, with the header budget of its current entry.
 struct Source<R> {
     inner: R,
-    /// Number of bytes before the next one that is read.
+    /// Offset of the next byte to read.
     position: u64,
-    /// Bytes that the headers of the present entry may still take.
+    /// Bytes that the headers of the current entry may still use.
     budget: u64,
 }
 
@@ -254,6 +273,7 @@ impl<R: Read> Source<R> {
     fn extension(&mut self, header: &Header) -> io::Result<Vec<u8>> {
         let bytes = header.entry_size()?;
         self.spend_header_budget(bytes)?;
+
         let mut content = Vec::new();
         self.by_ref().take(bytes).read_to_end(&mut content)?;
         let padding = bytes.next_multiple_of(BLOCK_BYTES) - bytes;
@@ -276,9 +296,8 @@ impl<R: Read> Source<R> {
 impl<R: Seek> Source<R> {
     fn skip(&mut self, bytes: u64) -> io::Result<()> {
         if bytes > 0 {
-            self.inner.seek(SeekFrom::Current(
-                i64::try_from(bytes).map_err(io::Error::other)?,
-            ))?;
+            let distance = i64::try_from(bytes).map_err(io::Error::other)?;
+            self.inner.seek(SeekFrom::Current(distance))?;
             self.position += bytes;
         }
         Ok(())
@@ -300,38 +319,36 @@ fn padded_size(bytes: u64) -> io::Result<u64> {
         .ok_or_else(|| invalid("the archive has an entry that is too large"))
 }
 
-/// Verifies a header's checksum. Old programs sum the bytes as signed numbers.
+/// Verifies a header's checksum. Old implementations sum the bytes as signed numbers.
 fn verify_checksum(header: &Header) -> io::Result<()> {
-    let bytes = header.as_bytes().iter().enumerate();
-    let counted = bytes.map(|(index, byte)| {
-        if (148..156).contains(&index) {
+    /// The checksum field itself, which counts as spaces.
+    const CHECKSUM_FIELD: Range<usize> = 148..156;
+
+    let mut unsigned = 0;
+    let mut signed = 0;
+    for (index, &byte) in header.as_bytes().iter().enumerate() {
+        let byte = if CHECKSUM_FIELD.contains(&index) {
             b' '
         } else {
-            *byte
-        }
-    });
-    let (unsigned, signed) = counted.fold((0i64, 0i64), |(unsigned, signed), byte| {
-        (
-            unsigned + i64::from(byte),
-            signed + i64::from(byte.cast_signed()),
-        )
-    });
-    let want = i64::from(header.cksum()?);
-    if want == unsigned || want == signed {
+            byte
+        };
+        unsigned += i64::from(byte);
+        signed += i64::from(byte.cast_signed());
+    }
+
+    let expected = i64::from(header.cksum()?);
+    if expected == unsigned || expected == signed {
         Ok(())
     } else {
         Err(invalid("archive header checksum mismatch"))
     }
 }
 
-/// Truncates a text at its first zero byte.
+/// Truncates a string at its first NUL byte.
 fn until_nul(mut bytes: Vec<u8>) -> Vec<u8> {
-    bytes.truncate(
-        bytes
-            .iter()
-            .position(|byte| *byte == 0)
-            .unwrap_or(bytes.len()),
-    );
+    if let Some(end) = bytes.iter().position(|byte| *byte == 0) {
+        bytes.truncate(end);
+    }
     bytes
 }
 
@@ -346,7 +363,7 @@ fn truncated() -> io::Error {
     )
 }
 
-/// A stream with forward seeks, for which it reads the skipped bytes.
+/// Adds forward seeking to a stream, by reading and discarding the skipped bytes.
 pub struct ForwardSeek<R> {
     inner: R,
     position: u64,
@@ -372,11 +389,10 @@ impl<R: Read> Seek for ForwardSeek<R> {
         let SeekFrom::Current(distance @ 0..) = position else {
             return Err(io::ErrorKind::Unsupported.into());
         };
-        let skipped = io::copy(
-            &mut self.by_ref().take(distance.unsigned_abs()),
-            &mut io::sink(),
-        )?;
-        if skipped < distance.unsigned_abs() {
+
+        let distance = distance.unsigned_abs();
+        let skipped = io::copy(&mut self.by_ref().take(distance), &mut io::sink())?;
+        if skipped < distance {
             return Err(truncated());
         }
         Ok(self.position)

@@ -19,8 +19,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A tar archive as a stream of chunks.
 pub type TarStream = BoxStream<'static, io::Result<Bytes>>;
 
-/// Runs `write` on a blocking thread and returns its output as a stream. `write` gets an error once the stream was
-/// dropped.
+/// Runs `write` on a blocking thread and returns its output as a stream. Its writes fail once the stream is dropped.
 pub fn stream_from_writer(
     write: impl FnOnce(&mut (dyn Write + Send)) -> io::Result<()> + Send + 'static,
 ) -> TarStream {
@@ -31,35 +30,38 @@ pub fn stream_from_writer(
             let _ = sender.blocking_send(Err(error));
         }
     });
-    let next = |mut receiver: mpsc::Receiver<_>| async move {
-        receiver.recv().await.map(|chunk| (chunk, receiver))
-    };
-    stream::unfold(receiver, next).boxed()
+
+    stream::unfold(receiver, |mut receiver| async move {
+        let chunk = receiver.recv().await?;
+        Some((chunk, receiver))
+    })
+    .boxed()
 }
 
-/// Returns a reader for another thread, which fails if nothing arrives for [`IDLE_TIMEOUT`].
+/// Returns a reader for use on a blocking thread. It fails if nothing arrives for [`IDLE_TIMEOUT`].
 pub fn blocking_reader(files: TarStream) -> impl Read + Send + use<> {
     let runtime = tokio::runtime::Handle::current();
-    let next = |mut files: TarStream| async move {
-        match tokio::time::timeout(IDLE_TIMEOUT, files.next()).await {
-            Ok(chunk) => chunk.map(|chunk| (chunk, files)),
-            Err(_) => Some((Err(io::ErrorKind::TimedOut.into()), files)),
-        }
-    };
     // Fused, because archive readers read again after the end.
-    SyncIoBridge::new_with_handle(
-        StreamReader::new(stream::unfold(files, next).fuse().boxed()),
-        runtime,
-    )
+    let chunks = stream::unfold(files, next_chunk).fuse().boxed();
+    SyncIoBridge::new_with_handle(StreamReader::new(chunks), runtime)
+}
+
+async fn next_chunk(mut files: TarStream) -> Option<(io::Result<Bytes>, TarStream)> {
+    let chunk = match tokio::time::timeout(IDLE_TIMEOUT, files.next()).await {
+        Ok(chunk) => chunk?,
+        Err(_) => Err(io::ErrorKind::TimedOut.into()),
+    };
+    Some((chunk, files))
 }
 
 struct ChannelWriter(mpsc::Sender<io::Result<Bytes>>);
 
 impl Write for ChannelWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let sent = self.0.blocking_send(Ok(Bytes::copy_from_slice(bytes)));
-        sent.map(|()| bytes.len())
-            .map_err(|_| io::ErrorKind::BrokenPipe.into())
+        match self.0.blocking_send(Ok(Bytes::copy_from_slice(bytes))) {
+            Ok(()) => Ok(bytes.len()),
+            Err(_) => Err(io::ErrorKind::BrokenPipe.into()),
+        }
     }
 
     fn flush(&mut self) -> io::Result<()> {

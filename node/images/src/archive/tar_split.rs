@@ -1,5 +1,5 @@
-//! Records a layer's tar-split data, its archive without file contents, and rebuilds the archive from it. The result
-//! has the same digest, so a node keeps only the unpacked files. Docker uses the same method with another format.
+//! Records a layer's tar-split data, which is its archive without file contents, and rebuilds the archive from it. The
+//! result has the same digest, so a node keeps only the unpacked files. Docker does the same, in a different format.
 //!
 //! The data is a gzip stream of segments. Each has a kind (1 byte), a size (8 bytes), a text length (4 bytes) and the
 //! text; numbers are little-endian. A [`BYTES`] segment stands for its text, and a [`FILE`] segment for `size` bytes of
@@ -59,14 +59,10 @@ impl<W: Write> Recorder<W> {
 
     fn write_segment(&mut self, kind: u8, bytes: u64, text: &[u8]) -> io::Result<()> {
         let length = u32::try_from(text.len()).map_err(io::Error::other)?;
-        [
-            &[kind][..],
-            &bytes.to_le_bytes(),
-            &length.to_le_bytes(),
-            text,
-        ]
-        .iter()
-        .try_for_each(|part| self.out.write_all(part))
+        self.out.write_all(&[kind])?;
+        self.out.write_all(&bytes.to_le_bytes())?;
+        self.out.write_all(&length.to_le_bytes())?;
+        self.out.write_all(text)
     }
 }
 
@@ -108,8 +104,8 @@ impl<W: Write> Write for HashingWriter<W> {
     }
 }
 
-/// Writes the archive of the layer that is unpacked in `tree`. Fails at the end if that has another digest than
-/// `diff_id`: the archive had two files of one name, or somebody has changed the tree.
+/// Writes the archive of the layer that is unpacked in `tree`. Fails at the end if its digest is not `diff_id`, which
+/// happens if the original archive had two files with the same name, or if the tree was modified.
 pub fn assemble(
     tar_split: impl Read,
     tree: &Path,
@@ -119,26 +115,27 @@ pub fn assemble(
     let mut tar_split = BufReader::new(GzDecoder::new(tar_split));
     let tree = File::open(tree)?;
     let mut out = HashingWriter::new(out);
+
     let mut kind = [0];
     while tar_split.read(&mut kind)? == 1 {
         let mut bytes = [0; 8];
         let mut length = [0; 4];
-        tar_split
-            .read_exact(&mut bytes)
-            .and_then(|()| tar_split.read_exact(&mut length))?;
+        tar_split.read_exact(&mut bytes)?;
+        tar_split.read_exact(&mut length)?;
         let mut text = tar_split.by_ref().take(u32::from_le_bytes(length).into());
+
         if kind == [BYTES] {
             io::copy(&mut text, &mut out)?;
             continue;
         }
+
         let mut path = Vec::new();
         text.read_to_end(&mut path)?;
         let file = open(&tree, &path).map_err(|_| mismatch(diff_id))?;
-        io::copy(
-            &mut BufReader::with_capacity(1 << 16, file.take(u64::from_le_bytes(bytes))),
-            &mut out,
-        )?;
+        let mut content = BufReader::with_capacity(1 << 16, file.take(u64::from_le_bytes(bytes)));
+        io::copy(&mut content, &mut out)?;
     }
+
     if out.finish().0 == diff_id {
         Ok(())
     } else {
@@ -156,6 +153,7 @@ fn open(tree: &File, path: &[u8]) -> io::Result<File> {
         Mode::empty(),
         ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS,
     )?;
+
     if FileType::from_raw_mode(fstat(&handle)?.st_mode) != FileType::RegularFile {
         return Err(io::ErrorKind::InvalidData.into());
     }

@@ -1,9 +1,9 @@
-//! Unpacks layers of images, the files of volumes, and files for a container. Archives are untrusted: whatever they
-//! contain, nothing outside of the target is touched.
+//! Unpacks image layers, the files of volumes, and files that are copied into a container. Archives are untrusted:
+//! whatever they contain, nothing outside the target is touched.
 //!
-//! A layer becomes the tree that Docker's engines make of it, oddities included, because images are tested with those.
-//! Its whiteouts become those of overlayfs. Archives of volumes have the format of [`mod@super::pack`]. Sources:
-//! OCI image specification 1.1, "Image Layer Filesystem Changeset"; moby, `go-archive`, `Unpack`; containerd,
+//! A layer is unpacked exactly as Docker's engines unpack it, quirks included, because images are tested with those.
+//! Its whiteouts are converted to those of overlayfs. Archives of volumes have the format of [`mod@super::pack`].
+//! Sources: OCI image specification 1.1, "Image Layer Filesystem Changeset"; moby, `go-archive`, `Unpack`; containerd,
 //! `pkg/archive`, `applyNaive`; kernel documentation of overlayfs.
 
 use std::cell::RefCell;
@@ -37,13 +37,12 @@ use file::COPY_BUFFER_BYTES;
 use header::{components, mode, mtime, owner, times, xattrs};
 use parents::{DIRECTORY, check_kind, remove};
 
-/// Upper bound on the entries of one layer, with the directories that it has no entries for; archives with more are
-/// refused.
+/// Upper bound on the entries of one layer, including implicit parent directories; archives with more are refused.
 pub const ENTRIES_MAX: usize = 1_000_000;
 /// Upper bound on the size of one unpacked layer in bytes; larger archives are refused.
 pub const LAYER_BYTES_MAX: u64 = 32 << 30;
-/// Upper bound on the paths of an archive's directories in bytes, which are kept until all is unpacked; archives with
-/// more are refused.
+/// Upper bound in bytes on the paths of an archive's directories, which are kept in memory until unpacking is complete;
+/// archives with more are refused.
 const PATHS_BYTES_MAX: usize = 64 << 20;
 /// Upper bound on the names in one directory of a volume, in bytes.
 const LISTING_BYTES_MAX: u64 = 1 << 30;
@@ -71,9 +70,9 @@ enum ArchiveKind {
 /// Where in the target an archive is unpacked, and how.
 #[derive(Debug, Default)]
 pub struct Destination {
-    /// The directory that gets the entries.
+    /// The directory into which the entries are unpacked.
     pub directory: Vec<u8>,
-    /// The owner of all entries; `None` leaves that to the archive.
+    /// The owner of all entries, or `None` to use the owners in the archive.
     pub owner: Option<(Uid, Gid)>,
     /// True to refuse replacing a directory with a non-directory, or the reverse.
     pub no_overwrite_dir_non_dir: bool,
@@ -88,8 +87,8 @@ impl ArchiveKind {
         }
     }
 
-    /// Returns true if an archive of this kind may set an extended attribute. Those of images must not control
-    /// overlayfs, nor set security labels.
+    /// Reports whether an archive of this kind may set an extended attribute. Images must not control overlayfs or set
+    /// security labels.
     fn is_allowed(self, attribute: &[u8]) -> bool {
         let is_harmless = matches!(
             attribute,
@@ -101,13 +100,14 @@ impl ArchiveKind {
     }
 }
 
-/// Unpacks the files of a volume into a directory, which may have those of an earlier archive of the same volume: files
-/// that changed are replaced, files that are gone are removed. After an error, the directory has some of the files.
-/// With `durably`, all changes are on the disk when this returns.
+/// Unpacks the files of a volume into a directory, which may hold an earlier archive of the same volume: changed files
+/// are replaced, and deleted files are removed. After an error, the directory may be partially updated. With `durably`,
+/// all changes are on disk when this returns.
 pub fn unpack_volume(archive: impl Read, target: &Path, durably: bool) -> Result<(), ImageError> {
     let mut unpacker = Unpacker::new(ArchiveKind::Volume, open(target)?, u64::MAX);
     unpacker.durably = durably;
     let mut archive = io::BufReader::with_capacity(COPY_BUFFER_BYTES, archive);
+
     read_entries(
         ForwardSeek::new(&mut archive),
         ImageError::archive,
@@ -116,18 +116,20 @@ pub fn unpack_volume(archive: impl Read, target: &Path, durably: bool) -> Result
     unpacker
         .set_directory_times()
         .map_err(|error| ImageError::io("failed to unpack volume", error))?;
+
     // Read to the end: otherwise a sender that waits until everything was read would wait forever.
     io::copy(&mut archive, &mut io::sink())
         .map(drop)
         .map_err(ImageError::archive)
 }
 
-/// Unpacks a user's archive, which may be compressed, into an empty volume. Unlike a layer, it has to have an entry and
-/// the end marker: an archive that was cut between two files would otherwise pass for a whole one.
+/// Unpacks a user's archive, which may be compressed, into an empty volume. Unlike a layer, it must have an entry and
+/// the end marker; otherwise an archive that was truncated between two files would look complete.
 pub fn unpack_backup(archive: impl Read, target: &Path) -> Result<(), ImageError> {
     let (_, plain) = decompress(archive).map_err(ImageError::archive)?;
     let mut archive = io::BufReader::with_capacity(COPY_BUFFER_BYTES, plain);
     let mut unpacker = Unpacker::new(ArchiveKind::Volume, open(target)?, u64::MAX);
+
     let mut is_empty = true;
     read_entries(
         ForwardSeek::new(&mut archive),
@@ -178,7 +180,7 @@ fn check_end_marker(mut rest: impl io::BufRead) -> io::Result<()> {
 }
 
 /// Unpacks an uncompressed layer into an empty directory, and writes its tar-split data. After an error, the directory
-/// has some of the files.
+/// may contain some of the files.
 pub fn unpack(
     archive: impl Read,
     target: &Path,
@@ -186,7 +188,6 @@ pub fn unpack(
     bytes_max: u64,
 ) -> Result<Unpacked, ImageError> {
     let tar_split = RefCell::new(Recorder::new(tar_split));
-    let record_failed = |error| ImageError::io("failed to store the layer's tar-split data", error);
     let mut reader = LayerReader {
         inner: archive,
         hash: Sha256::new(),
@@ -194,6 +195,7 @@ pub fn unpack(
         bytes_max,
         tar_split: &tar_split,
     };
+
     let mut unpacker = Unpacker::new(ArchiveKind::Layer, open(target)?, bytes_max);
     read_entries(
         ForwardSeek::new(&mut reader),
@@ -203,7 +205,7 @@ pub fn unpack(
                 tar_split
                     .borrow_mut()
                     .file(&path, entry.size())
-                    .map_err(record_failed)?;
+                    .map_err(tar_split_error)?;
             }
             unpacker.unpack(entry)
         },
@@ -211,17 +213,20 @@ pub fn unpack(
     unpacker
         .set_directory_times()
         .map_err(|error| ImageError::io("failed to unpack layer", error))?;
+
     // The digest covers the padding after the last entry too.
     io::copy(&mut reader, &mut io::sink()).map_err(ImageError::archive)?;
     let unpacked = Unpacked {
         diff_id: hex::encode(reader.hash.finalize()),
         bytes: reader.bytes,
     };
-    tar_split
-        .into_inner()
-        .finish()
-        .map(|()| unpacked)
-        .map_err(record_failed)
+
+    tar_split.into_inner().finish().map_err(tar_split_error)?;
+    Ok(unpacked)
+}
+
+fn tar_split_error(error: io::Error) -> ImageError {
+    ImageError::io("failed to store the layer's tar-split data", error)
 }
 
 /// Returns the path of the file that stores an entry's content unchanged; `None` if there is no such file.
@@ -231,14 +236,18 @@ fn content_path<R>(entry: &Entry<'_, R>) -> Result<Option<Vec<u8>>, ImageError> 
     {
         return Ok(None);
     }
+
     let names = components(entry.path(), ArchiveKind::Layer)?;
     let is_file = names
         .last()
         .is_some_and(|name| !name.starts_with(whiteout::PREFIX));
-    Ok((is_file && entry.size() > 0).then(|| names.join(&b'/')))
+    if !is_file || entry.size() == 0 {
+        return Ok(None);
+    }
+    Ok(Some(names.join(&b'/')))
 }
 
-/// Unpacks files below the root of a container, which may run. After an error, it has some of the files.
+/// Unpacks files below the root of a container, which may be running. After an error, some of the files may remain.
 pub fn unpack_copy(
     archive: impl Read,
     root: OwnedFd,
@@ -250,6 +259,7 @@ pub fn unpack_copy(
     };
     let mut archive =
         io::BufReader::with_capacity(COPY_BUFFER_BYTES, archive.take(LAYER_BYTES_MAX));
+
     read_entries(
         ForwardSeek::new(&mut archive),
         ImageError::archive,
@@ -258,18 +268,34 @@ pub fn unpack_copy(
     unpacker
         .set_directory_times()
         .map_err(|error| ImageError::io("failed to unpack archive", error))?;
+
     io::copy(&mut archive, &mut io::sink())
         .map(drop)
         .map_err(ImageError::archive)
 }
 
-/// Removes the extended attributes that a file has from an earlier archive or from its directory. Labels that the node
-/// itself sets stay.
+/// Removes the extended attributes that a file has from an earlier archive or inherited from its directory. Labels that
+/// the node itself sets are kept.
 fn clear_xattrs(file: &OwnedFd) -> rustix::io::Result<()> {
-    let mut names = xattr_names(file)?
-        .into_iter()
-        .filter(|name| ArchiveKind::Copy.is_allowed(name.as_bytes()));
-    names.try_for_each(|name| fremovexattr(file, name))
+    for name in xattr_names(file)? {
+        if ArchiveKind::Copy.is_allowed(name.as_bytes()) {
+            fremovexattr(file, name)?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes all entries of a directory that are not in `listing`, whose names are separated by NUL bytes.
+fn remove_unlisted(directory: &OwnedFd, listing: &[u8]) -> rustix::io::Result<()> {
+    let listed: BTreeSet<&[u8]> = listing.split(|byte| *byte == 0).collect();
+    for entry in Dir::read_from(directory)? {
+        let entry = entry?;
+        let name = entry.file_name().to_bytes();
+        if !matches!(name, b"." | b"..") && !listed.contains(name) {
+            remove(directory, name)?;
+        }
+    }
+    Ok(())
 }
 
 fn open(target: &Path) -> Result<OwnedFd, ImageError> {
@@ -282,7 +308,7 @@ fn open(target: &Path) -> Result<OwnedFd, ImageError> {
     opened.map_err(|error| ImageError::io(&format!("failed to open {}", target.display()), error))
 }
 
-/// Counts, hashes and records what it reads, and fails after `bytes_max` bytes, which ends an endless stream.
+/// Counts, hashes and records what it reads. Fails after `bytes_max` bytes, to stop an endless stream.
 struct LayerReader<'a, R, W: Write> {
     inner: R,
     tar_split: &'a RefCell<Recorder<W>>,
@@ -320,7 +346,7 @@ struct Unpacker {
     /// Total size of the unpacked files in bytes. With sparse files it can exceed the size of the archive.
     written: u64,
     bytes_max: u64,
-    /// True if each file is flushed to the disk.
+    /// True if each file is flushed to disk.
     durably: bool,
 }
 
@@ -346,35 +372,37 @@ impl Unpacker {
         if names.is_empty() {
             return Ok(names);
         }
-        Ok([
-            components(&self.destination.directory, self.archive_kind)?,
-            names,
-        ]
-        .concat())
+
+        let directory = components(&self.destination.directory, self.archive_kind)?;
+        Ok([directory, names].concat())
     }
 
     fn owner<R>(&self, entry: &Entry<'_, R>) -> Result<(Uid, Gid), ImageError> {
-        self.destination.owner.map_or_else(|| owner(entry), Ok)
+        match self.destination.owner {
+            Some(owner) => Ok(owner),
+            None => owner(entry),
+        }
     }
 
     fn unpack<R: Read>(&mut self, entry: &mut Entry<'_, R>) -> Result<(), ImageError> {
         self.count_entry()?;
+
         let kind = entry.kind();
         let is_directory = kind == EntryType::Directory
             || (self.archive_kind == ArchiveKind::Volume && kind.as_byte() == LISTING);
         let path = self.target_components(entry.path())?;
         let Some((name, parents)) = path.split_last() else {
-            // This is the target itself. A volume decides on its attributes; the root of an image always has the same
-            // ones.
-            return if is_directory && self.archive_kind == ArchiveKind::Volume {
-                self.finish_root(entry)
-            } else {
-                Ok(())
-            };
+            // This is the target itself. A volume sets its attributes; those of an image's root are fixed.
+            if is_directory && self.archive_kind == ArchiveKind::Volume {
+                return self.finish_root(entry);
+            }
+            return Ok(());
         };
+
         let display_path = String::from_utf8_lossy(&path.join(&b'/')).into_owned();
         let failed = |error: Errno| ImageError::entry(&display_path, error);
         let parent = self.parent(&parents.join(&b'/'))?;
+
         if self.archive_kind == ArchiveKind::Layer
             && whiteout::unpack(&parent, name).map_err(failed)?
         {
@@ -383,12 +411,14 @@ impl Unpacker {
         if self.destination.no_overwrite_dir_non_dir {
             check_kind(&parent, name, is_directory, &display_path)?;
         }
+
         if is_directory {
             self.ensure_directory(&parent, name).map_err(failed)?;
             self.defer_mtime(path.join(&b'/'), mtime(entry, self.archive_kind))?;
             let directory = openat(&parent, name, DIRECTORY, Mode::empty()).map_err(failed)?;
             return self.finish_directory(entry, &directory, &display_path);
         }
+
         match kind {
             EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
                 self.remove_existing(&parent, name).map_err(failed)?;
@@ -401,7 +431,7 @@ impl Unpacker {
         }
     }
 
-    /// Counts an entry of a layer, or a directory that is made without one.
+    /// Counts an entry, or a parent directory that is created implicitly, against [`ENTRIES_MAX`].
     fn count_entry(&mut self) -> Result<(), ImageError> {
         self.entries += 1;
         if self.archive_kind != ArchiveKind::Volume && self.entries > ENTRIES_MAX {
@@ -428,21 +458,15 @@ impl Unpacker {
         display_path: &str,
     ) -> Result<(), ImageError> {
         if entry.kind().as_byte() == LISTING {
-            let mut listed = Vec::new();
+            let mut listing = Vec::new();
             entry
                 .take(LISTING_BYTES_MAX)
-                .read_to_end(&mut listed)
+                .read_to_end(&mut listing)
                 .map_err(ImageError::archive)?;
-            let listed: BTreeSet<&[u8]> = listed.split(|byte| *byte == 0).collect();
-            let failed = |error: Errno| ImageError::entry(display_path, error);
-            for found in Dir::read_from(directory).map_err(failed)? {
-                let found = found.map_err(failed)?;
-                let name = found.file_name().to_bytes();
-                if !matches!(name, b"." | b"..") && !listed.contains(name) {
-                    remove(directory, name).map_err(failed)?;
-                }
-            }
+            remove_unlisted(directory, &listing)
+                .map_err(|error| ImageError::entry(display_path, error))?;
         }
+
         self.set_metadata(entry, directory, display_path)
     }
 
@@ -455,41 +479,47 @@ impl Unpacker {
         display_path: &str,
     ) -> Result<(), ImageError> {
         let failed = |error: Errno| ImageError::entry(display_path, error);
+
         let (uid, gid) = self.owner(entry)?;
         fchown(file, Some(uid), Some(gid)).map_err(failed)?;
+
         if matches!(entry.kind().as_byte(), LISTING | PATCH) {
             clear_xattrs(file).map_err(failed)?;
         }
         for (name, value) in xattrs(entry, self.archive_kind) {
             fsetxattr(file, name, value, XattrFlags::empty()).map_err(failed)?;
         }
+
         fchmod(file, Mode::from_raw_mode(mode(entry)?)).map_err(failed)?;
         rustix::fs::futimens(file, &times(mtime(entry, self.archive_kind))).map_err(failed)?;
+
         if self.durably {
-            fsync(file).map_err(failed)
-        } else {
-            Ok(())
+            fsync(file).map_err(failed)?;
         }
+        Ok(())
     }
 
+    /// Records the time of a directory for [`Self::set_directory_times`].
     fn defer_mtime(&mut self, path: Vec<u8>, time: Timespec) -> Result<(), ImageError> {
-        // An archive of a volume's changes names a new directory twice: before its files, and after them.
+        // An incremental archive of a volume lists a new directory twice: before its files, and after them.
         self.path_bytes += match self.archive_kind {
             ArchiveKind::Volume => path.len().div_ceil(2),
             ArchiveKind::Layer | ArchiveKind::Copy => path.len(),
         };
+
         if self.path_bytes > PATHS_BYTES_MAX {
             let noun = self.archive_kind.noun();
             let limit =
                 format!("the paths of the {noun}'s directories exceed {PATHS_BYTES_MAX} bytes");
             return Err(ImageError::Invalid(limit));
         }
+
         self.directory_times.push((path, time));
         Ok(())
     }
 
     /// Sets the times of directories. This comes last, because creating entries changes them. Skips directories that
-    /// were replaced meanwhile.
+    /// have been replaced since.
     fn set_directory_times(&self) -> rustix::io::Result<()> {
         for (path, time) in &self.directory_times {
             if let Ok(directory) = self.open(path) {

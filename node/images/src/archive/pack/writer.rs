@@ -1,6 +1,6 @@
 //! A tar writer that keeps paths and link targets unchanged.
 //!
-//! The `tar` crate would normalize both. But a link's target has to stay as it is, and Docker's client relies on names
+//! The `tar` crate would normalize both, but a link's target must be preserved, and Docker's client relies on names
 //! that begin with `./` or `/`. Source for long names: GNU tar, "Basic Tar Format".
 
 use std::io::{self, Read, Write};
@@ -25,7 +25,7 @@ impl<W: Write> TarWriter<W> {
         }
     }
 
-    /// Writes a directory. The top one has an empty path.
+    /// Writes a directory. The root has an empty path.
     pub fn directory(&mut self, header: Header, path: &[u8], content: &[u8]) -> io::Result<()> {
         match path {
             [] if self.prefix.is_empty() => self.file(header, b"./", content),
@@ -34,7 +34,7 @@ impl<W: Write> TarWriter<W> {
         }
     }
 
-    /// Writes a symbolic link, a hard link to an earlier entry, or with an empty target a FIFO or a device.
+    /// Writes a symbolic link, a hard link to an earlier entry, or, with an empty target, a FIFO or a device.
     pub fn link(&mut self, mut header: Header, path: &[u8], target: &[u8]) -> io::Result<()> {
         let prefix = if header.entry_type() == EntryType::Link {
             &self.prefix[..]
@@ -76,13 +76,14 @@ impl<W: Write> TarWriter<W> {
         self.out.into_inner()?.flush()
     }
 
-    /// Fills a field of a header. A name that does not fit gets an entry of its own.
+    /// Fills a name field of a header. A name that does not fit is also written as an entry of the type `long`.
     fn name(&mut self, field: &mut [u8], name: &[u8], long: EntryType) -> io::Result<()> {
         let fitting = name.len().min(field.len());
         field[..fitting].copy_from_slice(&name[..fitting]);
         if fitting == name.len() {
             return Ok(());
         }
+
         let mut header = Header::new_gnu();
         header.as_old_mut().name[..LONG_LINK_NAME.len()].copy_from_slice(LONG_LINK_NAME);
         header.set_entry_type(long);

@@ -1,7 +1,7 @@
-//! The records of a PAX header, which replace fields of an entry's own header and add attributes to it.
+//! The records of a PAX header, which override fields of an entry's own header and add attributes to it.
 //!
-//! A record is its length, a key and a value: `30 mtime=1350244992.023960108` and a line end. The value may have line
-//! ends itself. Source: POSIX, `pax`, "pax Extended Header".
+//! A record consists of its length, a key, a value and a newline: `30 mtime=1350244992.023960108`. The value may itself
+//! contain newlines. Source: POSIX, `pax`, "pax Extended Header".
 
 use std::io;
 
@@ -21,7 +21,7 @@ impl PaxRecords {
         Ok(Self(bytes))
     }
 
-    /// Returns keys and values in their order.
+    /// Returns the keys and values in archive order.
     pub fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         let mut rest = &self.0[..];
         std::iter::from_fn(move || {
@@ -31,7 +31,7 @@ impl PaxRecords {
         })
     }
 
-    /// Returns the value of a key; the last one, if there are several. An empty value is none.
+    /// Returns the last value of a key. An empty value counts as missing.
     pub fn get(&self, key: &[u8]) -> Option<&[u8]> {
         self.iter()
             .filter(|(found, _)| *found == key)
@@ -40,7 +40,7 @@ impl PaxRecords {
             .filter(|value| !value.is_empty())
     }
 
-    /// Returns the value of a key as a whole number.
+    /// Returns the value of a key as an integer.
     pub fn number(&self, key: &[u8]) -> io::Result<Option<u64>> {
         self.get(key).map(number).transpose()
     }
@@ -60,7 +60,7 @@ pub(super) fn number(digits: &[u8]) -> io::Result<u64> {
 
 type Record<'a> = (&'a [u8], &'a [u8]);
 
-/// Splits the first record off.
+/// Splits off the first record.
 fn split(bytes: &[u8]) -> Option<(Record<'_>, &[u8])> {
     let space = bytes.iter().position(|byte| *byte == b' ')?;
     let length = usize::try_from(number(&bytes[..space]).ok()?).ok()?;

@@ -1,7 +1,7 @@
 //! Sparse files in tar archives, which store only the data and a map of its offsets.
 //!
-//! GNU tar has written the map in four forms: in blocks after the header, in records (versions 0.0 and 0.1), and before
-//! the data (1.0). Source: GNU tar, "Storing Sparse Files".
+//! GNU tar has used four formats for the map: in blocks after the header, in PAX records (versions 0.0 and 0.1), and
+//! before the data (1.0). Source: GNU tar, "Storing Sparse Files".
 
 use std::collections::VecDeque;
 use std::io::{self, Read};
@@ -14,16 +14,16 @@ use super::{BLOCK_BYTES, Source, invalid, truncated};
 /// The offset and length of a run of data, in bytes.
 type Extent = (u64, u64);
 
-/// The rest of a sparse file.
+/// The layout of the unread part of a sparse file.
 pub(super) struct SparseMap {
-    /// The data that is still to come.
+    /// The extents that have not been read completely.
     extents: VecDeque<Extent>,
-    at: u64,
+    position: u64,
     /// Length of the file in bytes.
     size: u64,
 }
 
-/// What comes next in a file, and for how many bytes.
+/// The next run of a file, with its length in bytes.
 pub(super) enum Part {
     Data(u64),
     Hole(u64),
@@ -39,28 +39,24 @@ impl SparseMap {
         let gnu = header
             .as_gnu()
             .ok_or_else(|| invalid("a sparse file has no header of GNU tar"))?;
+
         let mut extents = VecDeque::new();
-        let mut add = |parts: &[GnuSparseHeader]| {
-            for part in parts.iter().filter(|part| !part.is_empty()) {
-                extents.push_back((part.offset()?, part.length()?));
-            }
-            io::Result::Ok(())
-        };
-        add(&gnu.sparse)?;
+        add_extents(&mut extents, &gnu.sparse)?;
         let mut is_extended = gnu.is_extended();
         while is_extended {
             let mut more = GnuExtSparseHeader::new();
             if !source.header(more.as_mut_bytes())? {
                 return Err(truncated());
             }
-            add(more.sparse())?;
+            add_extents(&mut extents, more.sparse())?;
             is_extended = more.is_extended();
         }
+
         Self::new(extents, gnu.real_size()?, stored)
     }
 
-    /// Reads the map of a regular file, if its records say that it has one. `stored` are the bytes that the archive has
-    /// for the file; those of the map are subtracted.
+    /// Reads the map of a regular file if its records mark it as sparse. `stored` is the size of the entry in the
+    /// archive; the size of the map is subtracted from it.
     pub(super) fn from_records(
         records: &PaxRecords,
         source: &mut Source<impl Read>,
@@ -72,6 +68,7 @@ impl SparseMap {
         {
             return Ok(None);
         }
+
         let extents = match (
             records.get(b"GNU.sparse.major"),
             records.get(b"GNU.sparse.minor"),
@@ -80,6 +77,7 @@ impl SparseMap {
             (None, None) | (Some(b"0"), Some(b"0" | b"1")) => pax_extents(records)?,
             _ => return Err(invalid("a sparse file has a version that is not known")),
         };
+
         let size = match records.number(b"GNU.sparse.realsize")? {
             Some(size) => size,
             None => records
@@ -93,37 +91,38 @@ impl SparseMap {
         let mut end = 0;
         let mut bytes = 0u64;
         for (offset, length) in &extents {
-            let fits = offset.checked_add(*length).filter(|end| *end <= size);
-            let Some(next) = fits.filter(|_| *offset >= end) else {
-                return Err(invalid("the extents of a sparse file overlap or exceed it"));
+            end = match offset.checked_add(*length) {
+                Some(next_end) if *offset >= end && next_end <= size => next_end,
+                _ => return Err(invalid("the extents of a sparse file overlap or exceed it")),
             };
-            end = next;
             bytes += length;
         }
+
         if bytes != stored {
             return Err(invalid(
                 "a sparse file has more or less data than its map says",
             ));
         }
+
         Ok(Self {
             extents,
-            at: 0,
+            position: 0,
             size,
         })
     }
 
-    /// Returns the rest of the file in bytes.
+    /// Returns the number of unread bytes.
     pub(super) fn remaining(&self) -> u64 {
-        self.size - self.at
+        self.size - self.position
     }
 
     pub(super) fn part(&mut self) -> Part {
         while let Some((offset, length)) = self.extents.front() {
-            if self.at < *offset {
-                return Part::Hole(offset - self.at);
+            if self.position < *offset {
+                return Part::Hole(offset - self.position);
             }
-            if self.at < offset + length {
-                return Part::Data(offset + length - self.at);
+            if self.position < offset + length {
+                return Part::Data(offset + length - self.position);
             }
             self.extents.pop_front();
         }
@@ -132,11 +131,18 @@ impl SparseMap {
 
     /// Advances within the current part.
     pub(super) fn advance(&mut self, bytes: u64) {
-        self.at += bytes;
+        self.position += bytes;
     }
 }
 
-/// Returns the map in the records: pairs of them, or one with all numbers.
+fn add_extents(extents: &mut VecDeque<Extent>, parts: &[GnuSparseHeader]) -> io::Result<()> {
+    for part in parts.iter().filter(|part| !part.is_empty()) {
+        extents.push_back((part.offset()?, part.length()?));
+    }
+    Ok(())
+}
+
+/// Returns the map in the PAX records: either a pair of records for each extent, or one record with all numbers.
 fn pax_extents(records: &PaxRecords) -> io::Result<VecDeque<Extent>> {
     let mut numbers = Vec::new();
     for (key, value) in records.iter() {
@@ -153,8 +159,8 @@ fn pax_extents(records: &PaxRecords) -> io::Result<VecDeque<Extent>> {
     pairs(&numbers)
 }
 
-/// Reads the map before the data: the number of extents, and offset and length of each, one a line and filled up to
-/// whole blocks.
+/// Reads the map that precedes the data: the number of extents, then the offset and length of each. It has one number
+/// per line, and is padded to whole blocks.
 fn read_extents(source: &mut Source<impl Read>, stored: &mut u64) -> io::Result<VecDeque<Extent>> {
     let mut numbers = Vec::new();
     let mut digits = Vec::new();
@@ -166,11 +172,13 @@ fn read_extents(source: &mut Source<impl Read>, stored: &mut u64) -> io::Result<
         if !source.header(&mut block)? {
             return Err(truncated());
         }
+
         for byte in block {
             if byte != b'\n' {
                 digits.push(byte);
                 continue;
             }
+
             numbers.push(number(&digits)?);
             digits.clear();
             if numbers[0].checked_mul(2) == Some(numbers.len() as u64 - 1) {

@@ -1,7 +1,7 @@
 //! Writes the content of files: all of it, or the parts that changed since an earlier archive.
 
 use std::fs::File;
-use std::io::Read;
+use std::io::{self, Read};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 
@@ -12,7 +12,7 @@ use crate::archive::pack::read_patch_block;
 use crate::archive::reader::Entry;
 use crate::error::ImageError;
 
-/// Number of bytes that are copied at once. If all are zero, the file gets a hole, because databases have large ones.
+/// Number of bytes that are copied at once. A chunk of zeros becomes a hole, because database files have large ones.
 pub(super) const COPY_BUFFER_BYTES: usize = 128 * 1024;
 
 impl Unpacker {
@@ -28,6 +28,7 @@ impl Unpacker {
         let file = openat(parent, name, flags, Mode::from_raw_mode(0o600))
             .map_err(|error| ImageError::entry(display_path, error))?;
         let file = File::from(file);
+
         let bytes_left = self.bytes_max - self.written;
         let copied = copy_with_holes(
             &mut entry.by_ref().take(bytes_left.saturating_add(1)),
@@ -41,6 +42,7 @@ impl Unpacker {
                 self.bytes_max
             )));
         }
+
         self.written += copied;
         self.set_metadata(entry, &file.into(), display_path)
     }
@@ -55,11 +57,10 @@ impl Unpacker {
     ) -> Result<(), ImageError> {
         let mut head = [0; 9];
         entry.read_exact(&mut head).map_err(ImageError::archive)?;
-        let size = head[..8]
-            .iter()
-            .rev()
-            .fold(0, |size, byte| size << 8 | u64::from(*byte));
-        let is_new = head[8] != 0;
+        let [size @ .., is_new] = head;
+        let size = u64::from_le_bytes(size);
+        let is_new = is_new != 0;
+
         let mut flags = OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         if is_new {
             self.remove_existing(parent, name)
@@ -68,38 +69,55 @@ impl Unpacker {
         }
         let file = openat(parent, name, flags, Mode::from_raw_mode(0o600));
         let file = File::from(file.map_err(|error| ImageError::entry(display_path, error))?);
-        let failed = |error| ImageError::io(&format!("failed to unpack {display_path}"), error);
-        file.set_len(size).map_err(failed)?;
+
+        file.set_len(size)
+            .map_err(|error| write_error(display_path, error))?;
         while let Some((offset, bytes)) = read_patch_block(entry).map_err(ImageError::archive)? {
-            file.write_all_at(&bytes, offset).map_err(failed)?;
+            file.write_all_at(&bytes, offset)
+                .map_err(|error| write_error(display_path, error))?;
         }
+
         self.set_metadata(entry, &file.into(), display_path)
     }
 }
 
 /// Copies a file, with holes where it is all zeros. Returns its length in bytes.
 fn copy_with_holes(from: &mut impl Read, to: &File, display_path: &str) -> Result<u64, ImageError> {
-    let failed = |error| ImageError::io(&format!("failed to unpack {display_path}"), error);
     let mut buffer = vec![0; COPY_BUFFER_BYTES];
     let mut length = 0;
+
     loop {
-        let mut filled = 0;
-        while filled < buffer.len() {
-            match from
-                .read(&mut buffer[filled..])
-                .map_err(ImageError::archive)?
-            {
-                0 => break,
-                count => filled += count,
-            }
-        }
+        let filled = fill(from, &mut buffer).map_err(ImageError::archive)?;
         if filled == 0 {
-            to.set_len(length).map_err(failed)?;
-            return Ok(length);
+            break;
         }
-        if buffer[..filled].iter().any(|byte| *byte != 0) {
-            to.write_all_at(&buffer[..filled], length).map_err(failed)?;
+
+        let chunk = &buffer[..filled];
+        if chunk.iter().any(|byte| *byte != 0) {
+            to.write_all_at(chunk, length)
+                .map_err(|error| write_error(display_path, error))?;
         }
         length += filled as u64;
     }
+
+    // The file may end with a hole.
+    to.set_len(length)
+        .map_err(|error| write_error(display_path, error))?;
+    Ok(length)
+}
+
+/// Reads until `buffer` is full or the input ends. Returns the number of bytes read.
+fn fill(from: &mut impl Read, buffer: &mut [u8]) -> io::Result<usize> {
+    let mut filled = 0;
+    while filled < buffer.len() {
+        match from.read(&mut buffer[filled..])? {
+            0 => break,
+            count => filled += count,
+        }
+    }
+    Ok(filled)
+}
+
+fn write_error(display_path: &str, error: io::Error) -> ImageError {
+    ImageError::io(&format!("failed to unpack {display_path}"), error)
 }

@@ -8,33 +8,31 @@ use super::ArchiveKind;
 use crate::archive::reader::Entry;
 use crate::error::ImageError;
 
-/// Splits a path of the archive into its names; the target itself has none.
+/// Splits a path of the archive into its components. The target itself has none.
 ///
-/// A path in a layer is one in a container, as with Docker: it may begin with a slash, and nothing is above the root.
-/// In volumes, there is no reason for such paths. Names are any bytes that a container can choose.
+/// As in Docker, a path in a layer is resolved as in a container: it may begin with a slash, and `..` stops at the
+/// root. Volumes have no need for such paths, so they are refused there. Components may be arbitrary bytes.
 pub(super) fn components(
     path: &[u8],
     archive_kind: ArchiveKind,
 ) -> Result<Vec<Vec<u8>>, ImageError> {
-    let refused = |what: &str| {
-        let noun = archive_kind.noun();
-        let display_path = path.escape_ascii();
-        Err(ImageError::Invalid(format!(
-            "{noun} holds {what}: {display_path}"
-        )))
-    };
     if path.contains(&0) {
-        return refused("a path with a zero byte");
+        return Err(invalid_path(path, archive_kind, "a path with a zero byte"));
     }
     if archive_kind == ArchiveKind::Volume && path.starts_with(b"/") {
-        return refused("an absolute path");
+        return Err(invalid_path(path, archive_kind, "an absolute path"));
     }
+
     let mut names: Vec<Vec<u8>> = Vec::new();
     for name in path.split(|byte| *byte == b'/') {
         match name {
             b"" | b"." => {}
             b".." if archive_kind == ArchiveKind::Volume => {
-                return refused("a path that leads out of it");
+                return Err(invalid_path(
+                    path,
+                    archive_kind,
+                    "a path that leads out of it",
+                ));
             }
             b".." => drop(names.pop()),
             name => names.push(name.to_owned()),
@@ -43,7 +41,13 @@ pub(super) fn components(
     Ok(names)
 }
 
-/// Returns a number of a header. An empty field counts as zero, as with all tools.
+fn invalid_path(path: &[u8], archive_kind: ArchiveKind, what: &str) -> ImageError {
+    let noun = archive_kind.noun();
+    let display_path = path.escape_ascii();
+    ImageError::Invalid(format!("{noun} holds {what}: {display_path}"))
+}
+
+/// Returns the parsed `value` of a numeric header field. An empty field counts as zero, as in other tar readers.
 pub(super) fn number<T: Default>(field: &[u8], value: io::Result<T>) -> Result<T, ImageError> {
     if field.iter().all(|byte| matches!(byte, 0 | b' ')) {
         return Ok(T::default());
@@ -58,17 +62,30 @@ pub(super) fn mode<R>(entry: &Entry<'_, R>) -> Result<u32, ImageError> {
 
 pub(super) fn owner<R>(entry: &Entry<'_, R>) -> Result<(Uid, Gid), ImageError> {
     let header = entry.header();
-    let id = |key: &[u8], field: &[u8], value: io::Result<u64>| {
-        let recorded = entry.records().number(key).map_err(ImageError::archive)?;
-        let id = recorded.map_or_else(|| number(field, value), Ok)?;
-        u32::try_from(id)
-            .ok()
-            .filter(|id| *id != u32::MAX)
-            .ok_or_else(|| ImageError::Invalid("layer holds an owner beyond 32 bits".to_owned()))
-    };
-    let uid = id(b"uid", &header.as_old().uid, header.uid())?;
-    let gid = id(b"gid", &header.as_old().gid, header.gid())?;
+    let uid = owner_id(entry, b"uid", &header.as_old().uid, header.uid())?;
+    let gid = owner_id(entry, b"gid", &header.as_old().gid, header.gid())?;
     Ok((Uid::from_raw(uid), Gid::from_raw(gid)))
+}
+
+/// Returns a user or group ID from the PAX record `key`, or else from a header field and its parsed `value`.
+fn owner_id<R>(
+    entry: &Entry<'_, R>,
+    key: &[u8],
+    field: &[u8],
+    value: io::Result<u64>,
+) -> Result<u32, ImageError> {
+    let id = match entry.records().number(key).map_err(ImageError::archive)? {
+        Some(id) => id,
+        None => number(field, value)?,
+    };
+
+    // `chown` treats `u32::MAX` as "leave unchanged".
+    match u32::try_from(id) {
+        Ok(id) if id != u32::MAX => Ok(id),
+        _ => Err(ImageError::Invalid(
+            "layer holds an owner beyond 32 bits".to_owned(),
+        )),
+    }
 }
 
 /// Returns the extended attributes that an archive of this kind may set.
@@ -90,26 +107,22 @@ pub(super) fn mtime<R>(entry: &Entry<'_, R>, archive_kind: ArchiveKind) -> Times
         .get(b"mtime")
         .and_then(|text| parse_time(std::str::from_utf8(text).ok()?));
     let time = exact.unwrap_or_else(|| {
-        let seconds = entry
-            .header()
-            .mtime()
-            .ok()
-            .and_then(|seconds| i64::try_from(seconds).ok())
-            .unwrap_or(0);
-        Timespec {
-            tv_sec: seconds,
-            tv_nsec: 0,
-        }
+        let seconds = entry.header().mtime().unwrap_or(0);
+        whole_seconds(i64::try_from(seconds).unwrap_or(0))
     });
-    // Docker counts in nanoseconds from 1970 on, and replaces what does not fit.
+
+    // Docker counts nanoseconds since 1970, and resets times that do not fit.
     let fits = (0..=i64::MAX / 1_000_000_000).contains(&time.tv_sec);
     if archive_kind != ArchiveKind::Volume && !fits {
-        Timespec {
-            tv_sec: 0,
-            tv_nsec: 0,
-        }
-    } else {
-        time
+        return whole_seconds(0);
+    }
+    time
+}
+
+fn whole_seconds(seconds: i64) -> Timespec {
+    Timespec {
+        tv_sec: seconds,
+        tv_nsec: 0,
     }
 }
 

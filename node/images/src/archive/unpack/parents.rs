@@ -19,15 +19,14 @@ use shoal_fs::remove_tree;
 use super::{ArchiveKind, Unpacker};
 use crate::error::ImageError;
 
-/// Flags that open a directory to change it.
+/// Flags for opening a directory in order to modify it.
 pub(super) const DIRECTORY: OFlags = OFlags::RDONLY
     .union(OFlags::DIRECTORY)
     .union(OFlags::NOFOLLOW)
     .union(OFlags::CLOEXEC);
-/// Flags that open a directory to find entries in it.
+/// Flags for opening a directory only to look up entries in it.
 const LOOKUP: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
-/// Upper bound on the symbolic links on the way to an entry, which is the kernel's own; an entry behind more is
-/// refused.
+/// Upper bound on the symbolic links in the path of an entry, as in the kernel; entries behind more are refused.
 const LINKS_MAX: usize = 40;
 
 impl Unpacker {
@@ -37,6 +36,7 @@ impl Unpacker {
             ArchiveKind::Layer | ArchiveKind::Copy => ResolveFlags::IN_ROOT,
             ArchiveKind::Volume => ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS,
         };
+
         let current = if path.is_empty() { b"." } else { path };
         openat2(
             &self.root,
@@ -49,14 +49,6 @@ impl Unpacker {
 
     /// Opens the parent directory of an entry. Creates it if the archive has no entry for it.
     pub(super) fn parent(&mut self, path: &[u8]) -> Result<OwnedFd, ImageError> {
-        let noun = self.archive_kind.noun();
-        let display_path = String::from_utf8_lossy(path);
-        let failed = |error: Errno| match error {
-            Errno::LOOP | Errno::NOTDIR | Errno::XDEV => ImageError::Invalid(format!(
-                "{noun} holds an entry below {display_path}, which is not a directory"
-            )),
-            error => ImageError::entry(&display_path, error),
-        };
         if let Some((cached, directory)) = &self.parent
             && cached == path
         {
@@ -64,14 +56,21 @@ impl Unpacker {
                 .try_clone()
                 .map_err(|error| ImageError::io("failed to unpack", error));
         }
+
         let directory = match self.open(path) {
+            Ok(directory) => directory,
             Err(Errno::NOENT) => {
-                let (directory, created) = self.create_parents(path).map_err(failed)?;
-                (0..created).try_for_each(|_| self.count_entry())?;
+                let (directory, created) = self
+                    .create_parents(path)
+                    .map_err(|error| self.parent_error(path, error))?;
+                for _ in 0..created {
+                    self.count_entry()?;
+                }
                 directory
             }
-            other => other.map_err(failed)?,
+            Err(error) => return Err(self.parent_error(path, error)),
         };
+
         let copy = directory
             .try_clone()
             .map_err(|error| ImageError::io("failed to unpack", error))?;
@@ -79,18 +78,27 @@ impl Unpacker {
         Ok(directory)
     }
 
+    fn parent_error(&self, path: &[u8], error: Errno) -> ImageError {
+        let noun = self.archive_kind.noun();
+        let display_path = String::from_utf8_lossy(path);
+        match error {
+            Errno::LOOP | Errno::NOTDIR | Errno::XDEV => ImageError::Invalid(format!(
+                "{noun} holds an entry below {display_path}, which is not a directory"
+            )),
+            error => ImageError::entry(&display_path, error),
+        }
+    }
+
     /// Opens a directory after creating its missing ancestors, including link targets. Returns how many directories
     /// were created.
     fn create_parents(&self, path: &[u8]) -> rustix::io::Result<(OwnedFd, usize)> {
-        let mut remaining: Vec<Vec<u8>> = path
-            .rsplit(|byte| *byte == b'/')
-            .map(<[u8]>::to_owned)
-            .collect();
+        let mut remaining: Vec<Vec<u8>> = reversed_components(path).collect();
         // The components resolved so far, without links.
         let mut resolved: Vec<Vec<u8>> = Vec::new();
         let mut current = self.open(b"")?;
         let mut links = 0;
         let mut created = 0;
+
         while let Some(name) = remaining.pop() {
             match &*name {
                 b"" | b"." => continue,
@@ -101,6 +109,7 @@ impl Unpacker {
                 }
                 _ => {}
             }
+
             let next = match openat(&current, &*name, LOOKUP | OFlags::NOFOLLOW, Mode::empty()) {
                 Err(Errno::NOENT) => {
                     self.create_directory(&current, &name)?;
@@ -114,16 +123,12 @@ impl Unpacker {
                     if links > LINKS_MAX {
                         return Err(Errno::LOOP);
                     }
+
                     if target.as_bytes().starts_with(b"/") {
                         resolved.clear();
                         current = self.open(b"")?;
                     }
-                    remaining.extend(
-                        target
-                            .as_bytes()
-                            .rsplit(|byte| *byte == b'/')
-                            .map(<[u8]>::to_owned),
-                    );
+                    remaining.extend(reversed_components(target.as_bytes()));
                     continue;
                 }
                 other => other?,
@@ -134,7 +139,7 @@ impl Unpacker {
         Ok((current, created))
     }
 
-    /// Makes a directory, unless there is one. Anything else of that name is replaced.
+    /// Creates a directory unless it exists. Anything else with that name is replaced.
     pub(super) fn ensure_directory(
         &mut self,
         parent: &OwnedFd,
@@ -158,11 +163,11 @@ impl Unpacker {
             0o755
         });
         mkdirat(&parent, name, mode)?;
-        // Not by name: a running container may have put a link there by now.
+        // Not by name, because a running container may have replaced it with a link.
         fchmod(openat(&parent, name, DIRECTORY, Mode::empty())?, mode)
     }
 
-    /// Removes what a later entry replaces.
+    /// Removes whatever has this name, so that an entry can replace it.
     pub(super) fn remove_existing(
         &mut self,
         parent: &OwnedFd,
@@ -179,6 +184,11 @@ impl Unpacker {
     }
 }
 
+/// Returns the components of a path, last first, for use as a stack.
+fn reversed_components(path: &[u8]) -> impl Iterator<Item = Vec<u8>> {
+    path.rsplit(|byte| *byte == b'/').map(<[u8]>::to_owned)
+}
+
 /// Refuses to replace a directory with a non-directory, or the reverse.
 pub(super) fn check_kind(
     parent: &OwnedFd,
@@ -189,10 +199,9 @@ pub(super) fn check_kind(
     let Ok(status) = statat(parent, name, AtFlags::SYMLINK_NOFOLLOW) else {
         return Ok(());
     };
-    let (old, new) = match (
-        FileType::from_raw_mode(status.st_mode) == FileType::Directory,
-        is_directory,
-    ) {
+
+    let was_directory = FileType::from_raw_mode(status.st_mode) == FileType::Directory;
+    let (old, new) = match (was_directory, is_directory) {
         (true, false) => ("directory", "non-directory"),
         (false, true) => ("non-directory", "directory"),
         (true, true) | (false, false) => return Ok(()),
@@ -202,7 +211,7 @@ pub(super) fn check_kind(
     )))
 }
 
-/// Removes an entry of a directory with everything in it.
+/// Removes an entry of a directory recursively.
 pub(super) fn remove(parent: &OwnedFd, name: &[u8]) -> rustix::io::Result<()> {
     let parent = Path::new("/proc/self/fd").join(parent.as_raw_fd().to_string());
     let removed = remove_tree(&parent.join(OsStr::from_bytes(name)));

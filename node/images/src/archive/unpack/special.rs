@@ -1,6 +1,6 @@
 //! Unpacks special files: links, FIFOs and devices.
 
-use std::io::{self, Read};
+use std::io::Read;
 use std::ops::Range;
 use std::os::fd::{AsRawFd, OwnedFd};
 
@@ -17,6 +17,10 @@ use crate::archive::reader::Entry;
 use crate::error::ImageError;
 use crate::overlayfs::is_in_user_namespace;
 
+/// The header fields that hold the number of a device.
+const DEVICE_MAJOR_FIELD: Range<usize> = 329..337;
+const DEVICE_MINOR_FIELD: Range<usize> = 337..345;
+
 impl Unpacker {
     pub(super) fn create_special<R: Read>(
         &mut self,
@@ -25,20 +29,9 @@ impl Unpacker {
         name: &[u8],
         display_path: &str,
     ) -> Result<(), ImageError> {
-        let failed = |error: Errno| ImageError::entry(display_path, error);
         let (kind, device) = match entry.kind() {
             EntryType::Link => return self.create_hard_link(entry, parent, name, display_path),
-            EntryType::Symlink => {
-                if entry.link().is_empty() || entry.link().contains(&0) {
-                    return Err(ImageError::Invalid(format!(
-                        "{} holds a symbolic link with an invalid target: {display_path}",
-                        self.archive_kind.noun()
-                    )));
-                }
-                self.remove_existing(parent, name).map_err(failed)?;
-                symlinkat(entry.link(), parent, name).map_err(failed)?;
-                return self.set_special_metadata(entry, parent, name, display_path);
-            }
+            EntryType::Symlink => return self.create_symlink(entry, parent, name, display_path),
             EntryType::Fifo => (FileType::Fifo, 0),
             EntryType::Char => (FileType::CharacterDevice, device(entry)?),
             EntryType::Block => (FileType::BlockDevice, device(entry)?),
@@ -50,16 +43,41 @@ impl Unpacker {
                 return Err(ImageError::Invalid(text));
             }
         };
-        self.remove_existing(parent, name).map_err(failed)?;
+
+        self.remove_existing(parent, name)
+            .map_err(|error| ImageError::entry(display_path, error))?;
         match mknodat(parent, name, kind, Mode::empty(), device) {
+            Ok(()) => {}
             // A user namespace cannot create devices. Containers get their own `/dev`, so Docker skips them too.
             Err(Errno::PERM)
                 if self.archive_kind == ArchiveKind::Layer && is_in_user_namespace() =>
             {
+                tracing::debug!(path = ?display_path, "skipping a device, which a user namespace cannot create");
                 return Ok(());
             }
-            created => created.map_err(failed)?,
+            Err(error) => return Err(ImageError::entry(display_path, error)),
         }
+
+        self.set_special_metadata(entry, parent, name, display_path)
+    }
+
+    fn create_symlink<R: Read>(
+        &mut self,
+        entry: &Entry<'_, R>,
+        parent: &OwnedFd,
+        name: &[u8],
+        display_path: &str,
+    ) -> Result<(), ImageError> {
+        if entry.link().is_empty() || entry.link().contains(&0) {
+            return Err(ImageError::Invalid(format!(
+                "{} holds a symbolic link with an invalid target: {display_path}",
+                self.archive_kind.noun()
+            )));
+        }
+
+        self.remove_existing(parent, name)
+            .and_then(|()| symlinkat(entry.link(), parent, name))
+            .map_err(|error| ImageError::entry(display_path, error))?;
         self.set_special_metadata(entry, parent, name, display_path)
     }
 
@@ -70,33 +88,43 @@ impl Unpacker {
         name: &[u8],
         display_path: &str,
     ) -> Result<(), ImageError> {
-        let noun = self.archive_kind.noun();
-        let refused = |what: &str| {
-            let target = String::from_utf8_lossy(entry.link());
-            ImageError::Invalid(format!(
-                "{noun} holds a hard link, {display_path}, to {target}, {what}"
-            ))
-        };
         let target = self.target_components(entry.link())?;
-        let (target_name, target_parents) = target
-            .split_last()
-            .ok_or_else(|| refused("which is the root"))?;
-        let failed = |error: Errno| match error {
-            Errno::NOENT | Errno::NOTDIR | Errno::LOOP => {
-                refused("which is not in it before the link")
-            }
-            Errno::PERM => refused("which is a directory"),
-            error => ImageError::entry(display_path, error),
+        let Some((target_name, target_parents)) = target.split_last() else {
+            return Err(self.invalid_hard_link(entry, display_path, "which is the root"));
         };
-        let target_parent = self.open(&target_parents.join(&b'/')).map_err(failed)?;
-        self.remove_existing(parent, name).map_err(failed)?;
-        linkat(&target_parent, target_name, parent, name, AtFlags::empty()).map_err(failed)?;
-        // With Docker, the last entry of a file decides on its attributes. Volumes have them with the first one.
-        if self.archive_kind != ArchiveKind::Volume {
-            self.set_special_metadata(entry, parent, name, display_path)
-        } else {
-            Ok(())
+
+        let linked = self
+            .open(&target_parents.join(&b'/'))
+            .and_then(|target_parent| {
+                self.remove_existing(parent, name)?;
+                linkat(&target_parent, target_name, parent, name, AtFlags::empty())
+            });
+        linked.map_err(|error| match error {
+            Errno::NOENT | Errno::NOTDIR | Errno::LOOP => {
+                self.invalid_hard_link(entry, display_path, "which is not in it before the link")
+            }
+            Errno::PERM => self.invalid_hard_link(entry, display_path, "which is a directory"),
+            error => ImageError::entry(display_path, error),
+        })?;
+
+        // In Docker, the last entry of a file determines its attributes. In a volume, the first entry has them.
+        if self.archive_kind == ArchiveKind::Volume {
+            return Ok(());
         }
+        self.set_special_metadata(entry, parent, name, display_path)
+    }
+
+    fn invalid_hard_link<R>(
+        &self,
+        entry: &Entry<'_, R>,
+        display_path: &str,
+        what: &str,
+    ) -> ImageError {
+        let noun = self.archive_kind.noun();
+        let target = String::from_utf8_lossy(entry.link());
+        ImageError::Invalid(format!(
+            "{noun} holds a hard link, {display_path}, to {target}, {what}"
+        ))
     }
 
     /// Sets what [`Unpacker::set_metadata`] sets, without opening the entry: opening a device may have side effects.
@@ -108,6 +136,7 @@ impl Unpacker {
         display_path: &str,
     ) -> Result<(), ImageError> {
         let failed = |error: Errno| ImageError::entry(display_path, error);
+
         let (uid, gid) = self.owner(entry)?;
         chownat(
             parent,
@@ -117,10 +146,16 @@ impl Unpacker {
             AtFlags::SYMLINK_NOFOLLOW,
         )
         .map_err(failed)?;
+
         let status = statat(parent, name, AtFlags::SYMLINK_NOFOLLOW).map_err(failed)?;
-        if FileType::from_raw_mode(status.st_mode) != FileType::Symlink {
-            let handle = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            let handle = openat(parent, name, handle, Mode::empty()).map_err(failed)?;
+        let is_symlink = FileType::from_raw_mode(status.st_mode) == FileType::Symlink;
+        if is_symlink && entry.kind() == EntryType::Link {
+            return Ok(());
+        }
+
+        if !is_symlink {
+            let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+            let handle = openat(parent, name, flags, Mode::empty()).map_err(failed)?;
             let node = format!("/proc/self/fd/{}", handle.as_raw_fd());
             for (attribute, value) in xattrs(entry, self.archive_kind) {
                 match setxattr(&*node, attribute, value, XattrFlags::empty()) {
@@ -130,9 +165,8 @@ impl Unpacker {
                 }
             }
             chmod(&*node, Mode::from_raw_mode(mode(entry)?)).map_err(failed)?;
-        } else if entry.kind() == EntryType::Link {
-            return Ok(());
         }
+
         let times = times(mtime(entry, self.archive_kind));
         utimensat(parent, name, &times, AtFlags::SYMLINK_NOFOLLOW).map_err(failed)
     }
@@ -141,16 +175,8 @@ impl Unpacker {
 /// Returns the number of a device. Old headers have none.
 fn device<R>(entry: &Entry<'_, R>) -> Result<u64, ImageError> {
     let header = entry.header();
-    let major = 329..337;
-    let minor = 337..345;
-    let half = |field: Range<usize>, value: io::Result<Option<u32>>| {
-        number(
-            &header.as_bytes()[field],
-            value.map(Option::unwrap_or_default),
-        )
-    };
-    Ok(makedev(
-        half(major, header.device_major())?,
-        half(minor, header.device_minor())?,
-    ))
+    let bytes = header.as_bytes();
+    let major = number(&bytes[DEVICE_MAJOR_FIELD], header.device_major())?;
+    let minor = number(&bytes[DEVICE_MINOR_FIELD], header.device_minor())?;
+    Ok(makedev(major.unwrap_or(0), minor.unwrap_or(0)))
 }

@@ -1,4 +1,4 @@
-//! Turns the whiteouts of a layer, which hide files of the layers below it, into those of overlayfs.
+//! Converts the whiteouts of a layer, which hide files of lower layers, to those of overlayfs.
 
 use std::os::fd::OwnedFd;
 
@@ -11,22 +11,24 @@ use crate::overlayfs::opaque_attribute;
 pub(super) const PREFIX: &[u8] = b".wh.";
 const OPAQUE: &[u8] = b".wh..wh..opq";
 
-/// Unpacks an entry if its name makes it a whiteout. Returns false if it is none.
+/// Unpacks an entry if its name marks it as a whiteout. Returns false if it is not one.
 ///
-/// A directory that the layer has after a whiteout of the same name shows the files of lower layers again, as it does
-/// with Docker.
+/// As in Docker, a directory that follows a whiteout of the same name in the layer exposes the files of lower layers
+/// again.
 pub(super) fn unpack(parent: &OwnedFd, name: &[u8]) -> rustix::io::Result<bool> {
     let Some(hidden) = name.strip_prefix(PREFIX) else {
         return Ok(false);
     };
+
     if name == OPAQUE {
         set_opaque(&openat(parent, ".", DIRECTORY, Mode::empty())?)?;
         return Ok(true);
     }
-    // Other names that begin like this are bookkeeping of aufs.
+    // Other names with a double prefix are aufs metadata.
     if hidden.starts_with(PREFIX) || matches!(hidden, b"" | b"." | b"..") {
         return Ok(true);
     }
+
     match mknodat(
         parent,
         hidden,
@@ -34,7 +36,7 @@ pub(super) fn unpack(parent: &OwnedFd, name: &[u8]) -> rustix::io::Result<bool> 
         Mode::empty(),
         makedev(0, 0),
     ) {
-        // The layer has an entry of this name already. If that is a directory, only its content in lower layers is
+        // The layer already has an entry of this name. If that is a directory, only its content in lower layers is
         // hidden.
         Err(Errno::EXIST) => {
             if let Ok(directory) = openat(parent, hidden, DIRECTORY, Mode::empty()) {

@@ -1,7 +1,7 @@
-//! A client for image registries, by the OCI distribution specification 1.1, with Docker's behaviour where that is
-//! silent.
+//! A client for image registries. It implements the OCI distribution specification 1.1, and follows Docker where the
+//! specification is silent.
 //!
-//! Registries are untrusted: every response has a limit of size and time, and manifests and blobs have to match their
+//! Registries are untrusted: every response has a size limit and a timeout, and manifests and blobs must match their
 //! digests. A user's credentials are sent only to the registry itself and to the token server that it names.
 //!
 //! The client follows no redirect from TLS to plain HTTP.
@@ -74,10 +74,10 @@ pub enum RegistryError {
         reason: String,
         retry_after: Option<Duration>,
     },
-    /// The connection ended in the middle of a response.
+    /// The connection closed in the middle of a response.
     #[error("{registry}: {reason}")]
     Interrupted { registry: String, reason: String },
-    /// The registry does not answer.
+    /// The registry does not respond.
     #[error("failed to reach registry {registry}: {source}")]
     Unreachable { registry: String, source: io::Error },
 }
@@ -85,7 +85,7 @@ pub enum RegistryError {
 /// The client for all registries.
 pub struct Registries {
     settings: RegistrySettings,
-    /// Directory with a directory of certificates for each registry that has its own.
+    /// Directory with a subdirectory of certificates for each registry that has its own.
     certificates: PathBuf,
     proxies: Proxies,
     breaker: CircuitBreaker,
@@ -121,19 +121,18 @@ impl Registries {
         self.open(reference.registry(), reference.repository(), auth)
     }
 
-    /// Opens the repositories that mirror the one of a reference. They get no credentials, which are Docker Hub's.
+    /// Opens the mirrors of a reference's repository. They get no credentials, because those are for Docker Hub.
     pub(crate) fn mirrors(&self, reference: &Reference) -> Vec<Repository<'_>> {
-        let mirrors = self
-            .settings
-            .mirrors
-            .iter()
-            .filter(|_| reference.registry() == HUB);
-        let open = |mirror: &Mirror| Repository {
+        if reference.registry() != HUB {
+            return Vec::new();
+        }
+
+        let mirrors = self.settings.mirrors.iter().map(|mirror| Repository {
             endpoint: mirror.endpoint(&self.settings.insecure),
             path_prefix: mirror.path.clone(),
             ..self.open(&mirror.host, reference.repository(), None)
-        };
-        mirrors.map(open).collect()
+        });
+        mirrors.collect()
     }
 
     fn open(&self, registry: &str, name: String, auth: Option<&RegistryAuth>) -> Repository<'_> {
@@ -166,11 +165,11 @@ pub(crate) struct Repository<'a> {
     /// The path of a mirror's URL, which comes before `/v2`.
     path_prefix: String,
     auth: Option<RegistryAuth>,
-    /// The header that answers the registry's last challenge.
+    /// The `Authorization` header for the registry's last challenge.
     authorization: Option<HeaderValue>,
     /// True if the user wants to push.
     is_push: bool,
-    /// Loaded for each operation, so that a new certificate takes effect at once.
+    /// Loaded for each operation, so that a new certificate takes effect immediately.
     tls_configs: OnceCell<TlsConfigs>,
     pool: Pool,
 }
@@ -212,14 +211,16 @@ impl<'a> Repository<'a> {
             .read_to_end(DOCUMENT_BYTES_MAX)
             .await
             .map_err(|error| self.transport_error(error))?;
+
         let digest = format!("sha256:{}", hex::encode(Sha256::digest(&bytes)));
         if version.contains(':') && !version.eq_ignore_ascii_case(&digest) {
             return Err(self.invalid(format!(
                 "the manifest of {version} does not match that digest"
             )));
         }
+
         let (document, media_type) = manifest::parse(&bytes, &media_type)
-            .map_err(|reason| self.invalid(format!("{version}: {reason}")))?;
+            .map_err(|error| self.invalid(format!("{version}: {error}")))?;
         let descriptor = Descriptor {
             media_type,
             digest,
@@ -229,7 +230,7 @@ impl<'a> Repository<'a> {
         Ok((descriptor, document, bytes))
     }
 
-    /// Fetches a small blob as a whole.
+    /// Fetches a small blob into memory.
     pub async fn document(&mut self, descriptor: &Descriptor) -> Result<Bytes, RegistryError> {
         if descriptor.size > DOCUMENT_BYTES_MAX {
             let digest = &descriptor.digest;
@@ -238,6 +239,7 @@ impl<'a> Repository<'a> {
                 "{digest} of {bytes} bytes exceeds {DOCUMENT_BYTES_MAX} bytes"
             )));
         }
+
         let mut bytes = Vec::new();
         let mut received = DownloadState::default();
         let policy = self.registries.document;

@@ -29,55 +29,53 @@ pub(super) fn bearer(token: &str) -> Option<HeaderValue> {
     sensitive_header(&format!("Bearer {token}"))
 }
 
-/// Creates the request for a token, without a scope if that is empty. Fails with the reason if the address of the token
-/// server is invalid.
+/// Creates the request for a token. An empty `scope` is omitted. Fails if the URL of the token server is invalid.
 pub(super) fn token_request(
     realm: &str,
     service: Option<&str>,
     scope: &str,
     auth: Option<&RegistryAuth>,
-) -> Result<Request<Full<Bytes>>, String> {
-    let mut fields: Vec<(&str, &str)> = Some(("scope", scope))
-        .filter(|_| !scope.is_empty())
-        .into_iter()
-        .collect();
-    fields.extend(service.map(|service| ("service", service)));
-    let malformed = |_| format!("its token server '{realm}' is not a valid address");
-    let request = Request::builder().header(ACCEPT, "application/json");
-    if let Some(auth) = auth.filter(|auth| !auth.identitytoken.is_empty()) {
-        let form = [
+) -> Result<Request<Full<Bytes>>, hyper::http::Error> {
+    let mut fields = Vec::new();
+    if !scope.is_empty() {
+        fields.push(("scope", scope));
+    }
+    if let Some(service) = service {
+        fields.push(("service", service));
+    }
+    let mut request = Request::builder().header(ACCEPT, "application/json");
+
+    if let Some(auth) = auth
+        && !auth.identitytoken.is_empty()
+    {
+        fields.extend([
             ("grant_type", "refresh_token"),
             ("refresh_token", &*auth.identitytoken),
             ("client_id", CLIENT),
-        ];
-        fields.extend(form);
-        let request = request
+        ]);
+        return request
             .method(Method::POST)
             .uri(realm)
-            .header(CONTENT_TYPE, "application/x-www-form-urlencoded");
-        return request
-            .body(Full::new(form_encoded(&fields).into()))
-            .map_err(malformed);
+            .header(CONTENT_TYPE, "application/x-www-form-urlencoded")
+            .body(Full::new(form_encoded(&fields).into()));
     }
-    let request = match auth.filter(|auth| !auth.username.is_empty()) {
-        Some(auth) => {
-            fields.extend([("account", &*auth.username), ("client_id", CLIENT)]);
-            request.header(AUTHORIZATION, basic(auth))
-        }
-        None => request,
-    };
+
+    if let Some(auth) = auth
+        && !auth.username.is_empty()
+    {
+        fields.extend([("account", &*auth.username), ("client_id", CLIENT)]);
+        request = request.header(AUTHORIZATION, basic(auth));
+    }
     let separator = if realm.contains('?') { '&' } else { '?' };
     request
         .uri(format!("{realm}{separator}{}", form_encoded(&fields)))
         .body(Full::default())
-        .map_err(malformed)
 }
 
 fn form_encoded(fields: &[(&str, &str)]) -> String {
-    let escaped = |text| utf8_percent_encode(text, NON_ALPHANUMERIC);
     let fields: Vec<String> = fields
         .iter()
-        .map(|(name, value)| format!("{name}={}", escaped(value)))
+        .map(|(name, value)| format!("{name}={}", utf8_percent_encode(value, NON_ALPHANUMERIC)))
         .collect();
     fields.join("&")
 }
@@ -90,6 +88,7 @@ pub(super) fn parse_token(bytes: &[u8]) -> Option<HeaderValue> {
         token: Option<String>,
         access_token: Option<String>,
     }
+
     let response: Response = serde_json::from_slice(bytes).ok()?;
     let token = response
         .token

@@ -1,4 +1,4 @@
-//! Parses the challenges by which a registry demands authentication. Source: RFC 9110, section 11; Docker, "Token
+//! Parses the challenges with which a registry requests authentication. Source: RFC 9110, section 11; Docker, "Token
 //! authentication". Pure.
 
 use std::collections::BTreeMap;
@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 /// Upper bound on the length of a challenge in bytes; longer ones are ignored.
 const CHALLENGE_BYTES_MAX: usize = 8 * 1024;
 
-/// The way in which a registry wants a user to authenticate.
+/// The authentication scheme that a registry requires.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Challenge {
     /// By user name and password.
@@ -22,67 +22,66 @@ pub(super) enum Challenge {
     },
 }
 
-/// Chooses among the challenges of a response, and prefers tokens to passwords. Fails with the reason if none is
-/// supported.
-pub(super) fn choose(headers: &[String]) -> Result<Challenge, String> {
+/// Chooses among the challenges of a response, preferring tokens to passwords. Returns `None` if none is supported.
+pub(super) fn choose(headers: &[String]) -> Option<Challenge> {
     let challenges: Vec<Challenge> = headers.iter().flat_map(|header| parse(header)).collect();
     let bearer = challenges
         .iter()
         .find(|challenge| matches!(challenge, Challenge::Bearer { .. }));
-    bearer.or(challenges.first()).cloned().ok_or_else(|| {
-        "its authentication scheme is not supported: neither Bearer nor Basic".to_owned()
-    })
+    bearer.or(challenges.first()).cloned()
 }
 
-/// A scheme with its parameters, which are named in lowercase.
+/// A scheme with its parameters, whose names are lowercased.
 type RawChallenge = (String, BTreeMap<String, String>);
 
-/// Parses one header, which may have several challenges: each is a scheme, and parameters `NAME=VALUE` or
-/// `NAME="VALUE"`. Those are separated by commas, or by spaces alone, as some registries write them.
+/// Parses one header, which may have several challenges. Each is a scheme followed by parameters `NAME=VALUE` or
+/// `NAME="VALUE"`, separated by commas or, as some registries write them, only by spaces.
 fn parse(header: &str) -> Vec<Challenge> {
+    if header.len() > CHALLENGE_BYTES_MAX {
+        return Vec::new();
+    }
+
     let mut found: Vec<RawChallenge> = Vec::new();
-    let is_separator = |char: char| char == ',' || char.is_whitespace();
-    let mut rest = if header.len() > CHALLENGE_BYTES_MAX {
-        ""
-    } else {
-        header.trim_start_matches(is_separator)
-    };
+    let mut rest = header.trim_start_matches(is_separator);
     while !rest.is_empty() {
         let end = rest
             .find(|char| char == '=' || is_separator(char))
             .unwrap_or(rest.len());
         let name = rest[..end].to_ascii_lowercase();
-        let after = rest[end..].trim_start();
-        // A name without a value begins the next challenge.
-        rest = match after.strip_prefix('=') {
-            Some(after) => {
-                let Some((value, after)) = value(after.trim_start()) else {
-                    break;
-                };
-                if let Some((_, parameters)) = found.last_mut() {
-                    parameters.insert(name, value);
-                }
-                after
+        rest = rest[end..].trim_start();
+
+        if let Some(assigned) = rest.strip_prefix('=') {
+            let Some((value, after)) = value(assigned.trim_start()) else {
+                break;
+            };
+            if let Some((_, parameters)) = found.last_mut() {
+                parameters.insert(name, value);
             }
-            None => {
-                found.push((name, BTreeMap::new()));
-                after
-            }
+            rest = after;
+        } else {
+            // A name without a value begins the next challenge.
+            found.push((name, BTreeMap::new()));
         }
-        .trim_start_matches(is_separator);
+        rest = rest.trim_start_matches(is_separator);
     }
+
     found.into_iter().filter_map(supported).collect()
 }
 
+fn is_separator(char: char) -> bool {
+    char == ',' || char.is_whitespace()
+}
+
 fn supported((scheme, mut parameters): RawChallenge) -> Option<Challenge> {
-    // Some registries leave a parameter empty in place of leaving it out.
-    let mut take = |name: &str| parameters.remove(name).filter(|value| !value.is_empty());
+    // Some registries send an empty parameter instead of omitting it.
+    parameters.retain(|_, value| !value.is_empty());
+
     match scheme.as_str() {
         "basic" => Some(Challenge::Basic),
         "bearer" => Some(Challenge::Bearer {
-            realm: take("realm")?,
-            service: take("service"),
-            scope: take("scope"),
+            realm: parameters.remove("realm")?,
+            service: parameters.remove("service"),
+            scope: parameters.remove("scope"),
         }),
         _ => None,
     }
@@ -94,6 +93,7 @@ fn value(text: &str) -> Option<(String, &str)> {
         let end = text.find([',', ' ']).unwrap_or(text.len());
         return Some((text[..end].to_owned(), &text[end..]));
     };
+
     let mut value = String::new();
     let mut chars = quoted.char_indices();
     while let Some((at, char)) = chars.next() {
@@ -165,7 +165,7 @@ mod tests {
             (&[], None),
         ] {
             let headers: Vec<String> = headers.iter().map(|header| (*header).to_owned()).collect();
-            assert_eq!(choose(&headers).ok(), want, "{headers:?}");
+            assert_eq!(choose(&headers), want, "{headers:?}");
         }
     }
 }

@@ -1,7 +1,7 @@
-//! A circuit breaker for each host: after a slow connection failure, requests fail at once for a while.
+//! A circuit breaker for each host: after a slow connection failure, requests fail immediately for a while.
 //!
-//! Without this, on a node that reaches no registry, a silent name server would delay every service that is created and
-//! every task whose image is missing, one after another.
+//! Without it, on a node that cannot reach any registry, an unresponsive name server would delay in turn every service
+//! that is created and every task whose image is missing.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Duration from which a failure counts as slow. Faster ones can be repeated at no cost.
+/// Minimum duration of a slow failure. Faster ones are cheap to repeat.
 const SLOW_FAILURE: Duration = Duration::from_secs(1);
 
 /// Time during which a host is not tried again.
@@ -50,6 +50,8 @@ impl CircuitBreaker {
         if now.duration_since(started) < SLOW_FAILURE {
             return;
         }
+
+        tracing::debug!(host, %error, "opening the circuit breaker after a slow connection failure");
         let mut breaker = self.0.lock();
         if breaker.len() >= HOSTS_MAX {
             breaker.clear();

@@ -102,10 +102,12 @@ impl Client {
             connection.wait_for_connection_metadata().await;
             tokio::time::sleep(response_timeout).await;
         };
+
         let result = tokio::select! {
             result = self.inner.request(request) => result,
             () = deadline => return Err(SendError::Request(io::ErrorKind::TimedOut.into())),
         };
+
         let (parts, body) = match result {
             Ok(response) => response.into_parts(),
             Err(error) if error.is_connect() => return Err(SendError::Connect(io_error(&error))),
@@ -114,6 +116,7 @@ impl Client {
                 return Err(SendError::Request(io::Error::other(cause.to_string())));
             }
         };
+
         Ok(Response {
             status: parts.status,
             scheme: parts.extensions.get().cloned().unwrap_or(Scheme::HTTPS),
@@ -159,12 +162,12 @@ impl Response {
             .collect()
     }
 
-    /// Returns true if the body's end is explicit, and so can be distinguished from a broken connection.
+    /// Reports whether the body's end is explicit, and so can be distinguished from a broken connection.
     pub(super) fn has_length(&self) -> bool {
         self.headers.contains_key(CONTENT_LENGTH) || self.headers.contains_key(TRANSFER_ENCODING)
     }
 
-    /// Returns true for a range response.
+    /// Reports whether this is a range response.
     pub(super) fn is_partial(&self) -> bool {
         self.status == StatusCode::PARTIAL_CONTENT
     }
@@ -206,7 +209,8 @@ impl Response {
             }
             Ok(bytes.into())
         };
-        // Without this, a server that sends a chunk now and then could make it endless.
+
+        // Otherwise a server that sends a chunk now and then could prolong the read indefinitely.
         timeout(BODY_TIMEOUT, read).await?
     }
 }

@@ -1,8 +1,8 @@
 //! Resumable downloads of blobs. Source: RFC 9110, section 14, "Range Requests".
 //!
 //! Connections break, and a pull-through cache may need minutes for the first byte. A download resumes with a range
-//! request; if the registry ignores ranges, the bytes that are here already are skipped. The digest is verified over
-//! the whole blob.
+//! request; if the registry ignores ranges, the bytes that were already received are skipped. The digest is verified
+//! over the whole blob.
 
 use bytes::{Buf, Bytes};
 use sha2::{Digest, Sha256};
@@ -14,12 +14,12 @@ use super::{Descriptor, RegistryError, Repository};
 /// Number of downloaded bytes that reset the retry count.
 const PROGRESS_BYTES: u64 = 1 << 20;
 
-/// The state of a blob that was received in part. It can be continued later, and with other credentials.
+/// The state of a partially received blob. The download can be resumed later, even with other credentials.
 #[derive(Debug, Clone, Default)]
 pub struct DownloadState {
     hash: Sha256,
     bytes: u64,
-    /// Number of responses that the bytes are from.
+    /// Number of responses that contributed bytes.
     responses: u32,
 }
 
@@ -56,7 +56,7 @@ pub struct Download<'b, 'a> {
     is_restarted: bool,
 }
 
-/// A response, and the number of its leading bytes that were received before.
+/// A response, and the number of its leading bytes that were already received.
 struct OpenBody {
     response: Response,
     skip_bytes: u64,
@@ -86,27 +86,16 @@ impl<'b, 'a> Download<'b, 'a> {
     /// Returns the next chunk; `None` once the blob is complete and verified. Each call acknowledges that the previous
     /// chunk is stored. It never returns more bytes than the descriptor states.
     pub async fn next(&mut self) -> Result<Option<Chunk>, RegistryError> {
-        let stored = std::mem::take(&mut self.last_chunk);
-        self.received.hash.update(&stored);
-        self.received.bytes += stored.len() as u64;
-        if self.received.bytes >= self.checkpoint_bytes + PROGRESS_BYTES {
-            self.checkpoint_bytes = self.received.bytes;
-            self.retries.reset();
-        }
+        self.acknowledge_last_chunk();
+
         loop {
             if self.received.bytes == self.descriptor.size {
                 if self.digest_matches() {
                     return Ok(None);
                 }
-                let error = self.repository.invalid(self.mismatch());
-                if self.received.responses <= 1 || self.is_restarted {
-                    return Err(error);
-                }
-                // The parts may be of different blobs, each sent by a server that answers for the same name.
-                tracing::debug!(%error, "restarting the download of a blob");
-                *self.received = DownloadState::default();
-                (self.response, self.is_restarted) = (None, true);
+                self.restart()?;
             }
+
             match self.chunk().await {
                 Ok(bytes) => {
                     self.last_chunk = bytes.clone();
@@ -123,7 +112,33 @@ impl<'b, 'a> Download<'b, 'a> {
         }
     }
 
-    /// Returns the next bytes that are new.
+    fn acknowledge_last_chunk(&mut self) {
+        let stored = std::mem::take(&mut self.last_chunk);
+        self.received.hash.update(&stored);
+        self.received.bytes += stored.len() as u64;
+
+        if self.received.bytes >= self.checkpoint_bytes + PROGRESS_BYTES {
+            self.checkpoint_bytes = self.received.bytes;
+            self.retries.reset();
+        }
+    }
+
+    /// Starts over after a digest mismatch. Fails if the blob came in one response, or was already restarted.
+    fn restart(&mut self) -> Result<(), RegistryError> {
+        let error = self.repository.invalid(self.mismatch());
+        if self.received.responses <= 1 || self.is_restarted {
+            return Err(error);
+        }
+
+        // The parts may belong to different blobs, sent by different servers behind the same name.
+        tracing::debug!(%error, "restarting the download of a blob");
+        *self.received = DownloadState::default();
+        self.response = None;
+        self.is_restarted = true;
+        Ok(())
+    }
+
+    /// Returns the next bytes that have not been received before.
     async fn chunk(&mut self) -> Result<Bytes, RegistryError> {
         let mut body = match self.response.take() {
             Some(body) => body,
@@ -131,35 +146,36 @@ impl<'b, 'a> Download<'b, 'a> {
         };
         let Descriptor { digest, size, .. } = self.descriptor;
         let bytes = self.received.bytes;
+
         loop {
-            match body.response.chunk().await {
-                Ok(Some(mut chunk)) => {
-                    let skip_bytes = chunk
-                        .len()
-                        .min(usize::try_from(body.skip_bytes).unwrap_or(usize::MAX));
-                    chunk.advance(skip_bytes);
-                    body.skip_bytes -= skip_bytes as u64;
-                    if bytes.saturating_add(chunk.len() as u64) > *size {
-                        return Err(self
-                            .repository
-                            .invalid(format!("blob {digest} is larger than its {size} bytes")));
-                    }
-                    if !chunk.is_empty() {
-                        self.response = Some(body);
-                        return Ok(chunk);
-                    }
-                }
+            let mut chunk = match body.response.chunk().await {
+                Ok(Some(chunk)) => chunk,
                 // A range response may be short, but a full response may not.
                 Ok(None) if body.response.has_length() && !body.response.is_partial() => {
                     return Err(self.repository.invalid(self.mismatch()));
                 }
                 Ok(None) => return Err(self.interrupted(&"the connection ended")),
                 Err(error) => return Err(self.interrupted(&error)),
+            };
+
+            let skip_bytes = chunk
+                .len()
+                .min(usize::try_from(body.skip_bytes).unwrap_or(usize::MAX));
+            chunk.advance(skip_bytes);
+            body.skip_bytes -= skip_bytes as u64;
+
+            if bytes.saturating_add(chunk.len() as u64) > *size {
+                let reason = format!("blob {digest} is larger than its {size} bytes");
+                return Err(self.repository.invalid(reason));
+            }
+            if !chunk.is_empty() {
+                self.response = Some(body);
+                return Ok(chunk);
             }
         }
     }
 
-    /// Asks for the bytes that are missing.
+    /// Requests the bytes that are missing.
     async fn open(&mut self) -> Result<OpenBody, RegistryError> {
         let from = if self.is_range_unsupported {
             0
@@ -172,12 +188,13 @@ impl<'b, 'a> Download<'b, 'a> {
             .await
         {
             Err(RegistryError::Invalid { reason, .. }) if from > 0 => {
-                // Some storage behind registries refuses ranges as a bad request.
+                // Some storage backends of registries reject ranges as a bad request.
                 self.is_range_unsupported = true;
                 return Err(self.interrupted(&reason));
             }
             response => response?,
         };
+
         let start = if response.is_partial() {
             response.range_start()
         } else {
@@ -188,6 +205,7 @@ impl<'b, 'a> Download<'b, 'a> {
             self.is_range_unsupported = true;
             return Err(self.interrupted(&"the registry sent the wrong range"));
         };
+
         self.received.responses = self.received.responses.saturating_add(1);
         Ok(OpenBody {
             response,

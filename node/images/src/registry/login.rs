@@ -7,7 +7,7 @@ use shoal_protocol::registry_auth::RegistryAuth;
 use super::{InsecureRegistry, RESOLVE_TIMEOUT, Registries, RegistryError};
 
 impl Registries {
-    /// Asks a registry whether it accepts a user's credentials. One without authentication accepts any.
+    /// Checks whether a registry accepts a user's credentials. A registry without authentication accepts any.
     pub async fn log_in(&self, auth: &RegistryAuth) -> Result<(), RegistryError> {
         let registry = auth.registry();
         if registry.parse::<InsecureRegistry>().is_err() {
@@ -20,13 +20,12 @@ impl Registries {
                 "a login needs a user name and a password, or a token".to_owned(),
             ));
         }
+
         let mut repository = self.open(registry, String::new(), Some(auth));
-        let requests = tokio::time::timeout(
-            RESOLVE_TIMEOUT,
-            repository.fetch("/v2/", "*/*", 0, self.document),
-        )
-        .await;
-        match requests {
+        let request = repository.fetch("/v2/", "*/*", 0, self.document);
+        let result = tokio::time::timeout(RESOLVE_TIMEOUT, request).await;
+
+        match result {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(RegistryError::Missing(_))) => {
                 let reason = "it is not an image registry: it has no /v2/".to_owned();

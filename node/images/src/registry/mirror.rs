@@ -10,7 +10,7 @@ use shoal_http::endpoint::{Endpoint, InsecureRegistry};
 pub struct RegistrySettings {
     /// Registries that need neither a valid certificate nor TLS.
     pub insecure: Vec<InsecureRegistry>,
-    /// Registries that are asked for the images of Docker Hub before it, in this order.
+    /// Registries that are tried for Docker Hub's images before Docker Hub itself, in this order.
     pub mirrors: Vec<Mirror>,
 }
 
@@ -33,7 +33,7 @@ impl Mirror {
     }
 }
 
-/// A text is not the URL of a mirror.
+/// A string is not a valid mirror URL.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "expected https://HOST[:PORT][/PATH] or http://HOST[:PORT][/PATH], without a user or a query"
@@ -54,7 +54,7 @@ impl FromStr for Mirror {
             return Err(MirrorError);
         }
 
-        // As with containerd, the URL may include the `/v2` with which the API's paths begin.
+        // As in containerd, the URL may include the API's `/v2` prefix.
         let path = uri.path().trim_end_matches('/');
         Ok(Self {
             host: authority.as_str().to_ascii_lowercase(),

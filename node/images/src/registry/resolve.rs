@@ -1,7 +1,7 @@
 //! Resolves a reference to its digest and platforms.
 //!
-//! Docker Hub counts each `GET` of a manifest as a pull, but no `HEAD`. So a manifest is fetched once, and later lookups
-//! only check with `HEAD` that the reference still leads to it. Source: Docker Hub, "Pull usage and limits".
+//! Docker Hub counts each `GET` of a manifest as a pull, but not a `HEAD`. So a manifest is fetched once, and later
+//! lookups only check with `HEAD` that the reference still resolves to it. Source: Docker Hub, "Pull usage and limits".
 
 use std::collections::BTreeMap;
 use std::io;
@@ -26,7 +26,7 @@ const CACHED_PLATFORMS_MAX: usize = 64;
 
 const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
 
-/// The manifest or index behind a reference.
+/// The manifest or index that a reference resolves to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Resolved {
     /// Its digest, size and media type.
@@ -58,7 +58,7 @@ impl ResolvedCache {
 }
 
 impl Registries {
-    /// Finds the manifest or index behind a reference, and the platforms for which there are images.
+    /// Resolves a reference to its manifest or index, and the platforms for which there are images.
     pub async fn resolve(
         &self,
         image: &str,
@@ -107,8 +107,8 @@ impl Repository<'_> {
         Ok(resolved)
     }
 
-    /// Asks for a digest with this user's credentials. Returns `None` if the registry responds without one: a `GET` is
-    /// then retried, and its response has the reason.
+    /// Requests a digest with this user's credentials. Returns `None` if the registry responds without one; the caller
+    /// then falls back to a `GET`, whose response has the reason.
     async fn head_digest(&mut self, version: &str) -> Result<Option<String>, RegistryError> {
         let request = Request::head(self.manifest_path(version))
             .header(ACCEPT, manifest::ACCEPT_HEADER)

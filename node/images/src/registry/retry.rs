@@ -14,7 +14,7 @@ pub(super) struct RetryPolicy {
     pub(super) response_timeout: Duration,
     /// Upper bound on retries; after them, the last error is returned.
     pub(super) retries_max: u32,
-    /// Delay before the first retry. It doubles with each further one.
+    /// Backoff before the first retry. It doubles with each further one.
     pub(super) initial_backoff: Duration,
     /// Upper bound on `Retry-After`; above it, the error is returned.
     pub(super) retry_after_max: Duration,
@@ -22,8 +22,8 @@ pub(super) struct RetryPolicy {
     pub(super) retries_unreachable: bool,
 }
 
-/// For manifests, configurations and tokens. A user may be waiting for them, perhaps on a machine that reaches no
-/// registry at all.
+/// For manifests, configurations and tokens. A user may be waiting for them, perhaps on a machine that cannot reach any
+/// registry.
 pub(super) const DOCUMENT: RetryPolicy = RetryPolicy {
     response_timeout: Duration::from_secs(30),
     retries_max: 2,
@@ -32,7 +32,7 @@ pub(super) const DOCUMENT: RetryPolicy = RetryPolicy {
     retries_unreachable: false,
 };
 
-/// For layers. Their registry was there a moment ago, and may have to fetch them from another one before it sends the
+/// For layers. Their registry responded a moment ago, and may have to fetch them from another one before it sends the
 /// first byte.
 pub(super) const LAYER: RetryPolicy = RetryPolicy {
     response_timeout: Duration::from_secs(10 * 60),
@@ -42,7 +42,7 @@ pub(super) const LAYER: RetryPolicy = RetryPolicy {
     retries_unreachable: true,
 };
 
-/// Reads the header `Retry-After`: seconds, or a date. Source: RFC 9110, section 10.2.3.
+/// Parses the `Retry-After` header: seconds, or a date. Source: RFC 9110, section 10.2.3.
 pub(super) fn retry_after(text: &str, now: WallTime) -> Option<Duration> {
     let seconds = text.trim().parse().ok().map(Duration::from_secs);
     seconds.or_else(|| Some(WallTime::parse_http(text.trim())?.since(now)))
@@ -67,21 +67,20 @@ impl Retries {
 
     /// Waits for the backoff, or returns the error if the request must not be retried.
     pub(super) async fn back_off(&mut self, error: RegistryError) -> Result<(), RegistryError> {
-        let Some(pause) = self.next(&error) else {
+        let Some(delay) = self.next(&error) else {
             return Err(error);
         };
-        tracing::debug!(%error, pause_ms = pause.as_millis(), "retrying a registry request");
-        tokio::time::sleep(pause).await;
+
+        tracing::debug!(%error, pause_ms = delay.as_millis(), "retrying a registry request");
+        tokio::time::sleep(delay).await;
         Ok(())
     }
 
     fn next(&mut self, error: &RegistryError) -> Option<Duration> {
         let requested = match error {
-            RegistryError::Busy {
-                retry_after: pause, ..
-            } => pause.unwrap_or_default(),
+            RegistryError::Busy { retry_after, .. } => retry_after.unwrap_or_default(),
             RegistryError::Interrupted { .. } => Duration::ZERO,
-            // This is how TLS reports a certificate that is not accepted, which does not change by itself.
+            // This is how TLS reports a rejected certificate, which a retry would not fix.
             RegistryError::Unreachable { source, .. }
                 if source.kind() == std::io::ErrorKind::InvalidData =>
             {
@@ -97,6 +96,7 @@ impl Retries {
         if self.count == self.policy.retries_max || requested > self.policy.retry_after_max {
             return None;
         }
+
         let delay = backoff::exponential(self.policy.initial_backoff, Duration::MAX, self.count);
         self.count += 1;
         Some(delay.max(requested))

@@ -1,5 +1,5 @@
-//! Lists the tags of a repository, for a pull that names none. Source: OCI distribution specification 1.1, "Listing
-//! Tags".
+//! Lists the tags of a repository, for a pull that specifies no tag. Source: OCI distribution specification 1.1,
+//! "Listing Tags".
 
 use std::io;
 
@@ -38,12 +38,16 @@ impl Registries {
                 "repository {name} has no tags"
             )));
         }
-        // A slash would turn the name into that of a registry.
-        let tagged = |tag: String| {
-            Reference::parse(&format!("{name}:{tag}")).filter(|found| found.version() == tag)
-        };
-        let references: Option<_> = tags.into_iter().map(tagged).collect();
-        references.ok_or_else(|| repository.invalid("it lists a tag that is invalid".to_owned()))
+
+        let mut references = Vec::new();
+        for tag in tags {
+            match Reference::parse(&format!("{name}:{tag}")) {
+                // A slash in the tag would turn the name into that of a registry.
+                Some(reference) if reference.version() == tag => references.push(reference),
+                _ => return Err(repository.invalid("it lists a tag that is invalid".to_owned())),
+            }
+        }
+        Ok(references)
     }
 }
 
@@ -52,24 +56,10 @@ impl Repository<'_> {
         let path = format!("/v2/{}/tags/list", self.name);
         let mut query = String::new();
         let mut tags = Vec::new();
+
         loop {
-            let response = self
-                .fetch(
-                    &format!("{path}{query}"),
-                    "application/json",
-                    0,
-                    self.registries.document,
-                )
-                .await?;
-            let next = response.header(LINK).and_then(|link| next_query(&link));
-            let bytes = response
-                .read_to_end(DOCUMENT_BYTES_MAX)
-                .await
-                .map_err(|error| self.transport_error(error))?;
-            let page: Page = serde_json::from_slice(&bytes)
-                .map_err(|error| self.invalid(format!("failed to parse the tag list: {error}")))?;
-            let page = page.tags.unwrap_or_default();
-            let next = next.filter(|_| !page.is_empty());
+            let (page, next) = self.tag_page(&format!("{path}{query}")).await?;
+            let is_empty = page.is_empty();
             tags.extend(page);
             if tags.len() > TAGS_MAX {
                 let reason = format!(
@@ -78,14 +68,36 @@ impl Repository<'_> {
                 );
                 return Err(self.invalid(reason));
             }
-            let Some(next) = next else { return Ok(tags) };
-            query = next;
+
+            match next {
+                Some(next) if !is_empty => query = next,
+                _ => return Ok(tags),
+            }
         }
+    }
+
+    /// Fetches one page of tags. Also returns the query of the next page, if there is one.
+    async fn tag_page(
+        &mut self,
+        path: &str,
+    ) -> Result<(Vec<String>, Option<String>), RegistryError> {
+        let response = self
+            .fetch(path, "application/json", 0, self.registries.document)
+            .await?;
+        let next = response.header(LINK).and_then(|link| next_query(&link));
+
+        let bytes = response
+            .read_to_end(DOCUMENT_BYTES_MAX)
+            .await
+            .map_err(|error| self.transport_error(error))?;
+        let page: Page = serde_json::from_slice(&bytes)
+            .map_err(|error| self.invalid(format!("failed to parse the tag list: {error}")))?;
+        Ok((page.tags.unwrap_or_default(), next))
     }
 }
 
-/// Returns the query of the next page, which a header such as `</v2/a/tags/list?last=x>; rel="next"` names. Its host
-/// and path are not used, so that credentials stay with the registry.
+/// Returns the query of the next page from a header such as `</v2/a/tags/list?last=x>; rel="next"`. Its host and path
+/// are ignored, so that credentials are sent only to the registry.
 fn next_query(link: &str) -> Option<String> {
     let (address, _) = link.split_once('>')?;
     address.find('?').map(|start| address[start..].to_owned())

@@ -29,17 +29,20 @@ impl Repository<'_> {
         }
     }
 
-    /// Returns true if the repository has a blob.
+    /// Reports whether the repository has a blob.
     pub async fn has_blob(&mut self, digest: &str) -> Result<bool, RegistryError> {
         let path = format!("/v2/{}/blobs/{digest}", self.name);
         // Some registries fail this for a repository that does not exist yet. The upload reports any real error.
         match self.send_push_request(Method::HEAD, &path, None).await {
-            Err(RegistryError::Busy { .. } | RegistryError::Interrupted { .. }) => Ok(false),
+            Err(error @ (RegistryError::Busy { .. } | RegistryError::Interrupted { .. })) => {
+                tracing::debug!(digest, %error, "failed to check for a blob; uploading it");
+                Ok(false)
+            }
             response => Ok(response?.status.is_success()),
         }
     }
 
-    /// Uploads a blob, and retries after transient errors. `content` returns it from its start each time.
+    /// Uploads a blob, and retries after transient errors. Each call of `content` must stream it from the start.
     pub async fn put_blob(
         &mut self,
         blob: &Descriptor,
@@ -55,33 +58,29 @@ impl Repository<'_> {
     async fn upload(&mut self, blob: &Descriptor, content: TarStream) -> Result<(), RegistryError> {
         let path = format!("/v2/{}/blobs/uploads/", self.name);
         let session = self.send_push_request(Method::POST, &path, None).await?;
-        let Some(location) = session
-            .header(LOCATION)
-            .filter(|_| session.status == StatusCode::ACCEPTED)
-        else {
-            return Err(self.status_error(&path, session).await);
+        let location = match session.header(LOCATION) {
+            Some(location) if session.status == StatusCode::ACCEPTED => location,
+            _ => return Err(self.status_error(&path, session).await),
         };
         let location = location::resolve(session.scheme.as_str(), &path, &location);
         let (endpoint, target) = self
             .endpoint
             .resolve(&location)
             .map_err(|error| self.invalid(error.to_string()))?;
+
         let separator = if target.contains('?') { '&' } else { '?' };
-        let mut request = Request::put(format!(
-            "{target}{separator}digest={}",
-            blob.digest.replace(':', "%3A")
-        ))
-        .header(CONTENT_TYPE, "application/octet-stream")
-        .header(CONTENT_LENGTH, blob.size);
-        if let Some(authorization) = self
-            .authorization
-            .as_ref()
-            .filter(|_| endpoint.is_same_origin(&self.endpoint))
+        let digest = blob.digest.replace(':', "%3A");
+        let mut request = Request::put(format!("{target}{separator}digest={digest}"))
+            .header(CONTENT_TYPE, "application/octet-stream")
+            .header(CONTENT_LENGTH, blob.size);
+        if let Some(authorization) = &self.authorization
+            && endpoint.is_same_origin(&self.endpoint)
         {
             request = request.header(AUTHORIZATION, authorization);
         }
         let request = request.body(StreamBody::new(content.map_ok(Frame::data)).boxed_unsync());
         let request = request.map_err(|error| self.invalid(error.to_string()))?;
+
         // A streamed body cannot be replayed if a pooled connection is stale, so it gets a new connection.
         let client = self.new_client(&endpoint).await?;
         let response = self.send(&client, request, UPLOAD_TIMEOUT).await?;
@@ -100,11 +99,10 @@ impl Repository<'_> {
     ) -> Result<(), RegistryError> {
         let path = format!("/v2/{}/manifests/{tag}", self.name);
         let mut retries = Retries::new(self.registries.layer);
+
         loop {
-            let error = match self
-                .send_push_request(Method::PUT, &path, Some((media_type, manifest.clone())))
-                .await
-            {
+            let body = Some((media_type, manifest.clone()));
+            let error = match self.send_push_request(Method::PUT, &path, body).await {
                 Ok(response) if response.status.is_success() => return Ok(()),
                 Ok(response) => self.status_error(&path, response).await,
                 Err(error) => error,
@@ -130,6 +128,7 @@ impl Repository<'_> {
             None => request.body(Full::default()),
         };
         let request = request.map_err(|error| self.invalid(error.to_string()))?;
+
         self.send_with_auth(request, self.registries.document).await
     }
 }

@@ -1,9 +1,9 @@
 //! Resolves the reference in a `Location` header. Source: RFC 3986, section 5.2. Pure.
 
 /// Returns the target of a reference, without its fragment: a URL if the reference names a host, and otherwise an
-/// absolute path on the same one. `scheme` and `base` are those of the request, the latter with its query.
+/// absolute path on the same host. `scheme` and `base` are the scheme and the path of the request, with its query.
 ///
-/// An empty reference stays empty, since a redirect to itself leads nowhere.
+/// An empty reference stays empty, since a redirect to the same URL would never end.
 pub(in crate::registry) fn resolve(scheme: &str, base: &str, reference: &str) -> String {
     let reference = reference.split('#').next().unwrap_or_default();
     if reference.is_empty() {
@@ -50,6 +50,7 @@ fn remove_dot_segments(path: &str) -> String {
             _ => kept.push(segment),
         }
     }
+
     if path.ends_with("/.") || path.ends_with("/..") {
         kept.push("");
     }

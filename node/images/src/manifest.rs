@@ -1,4 +1,4 @@
-//! Manifests and indexes of images, as registries and archives have them. Sources: OCI image specification 1.1; Docker,
+//! Image manifests and indexes, as found in registries and archives. Sources: OCI image specification 1.1; Docker,
 //! "Image Manifest Version 2, Schema 2". Pure.
 
 use serde::{Deserialize, Deserializer, Serialize};
@@ -23,6 +23,32 @@ const LEGACY_CONFIG_TYPES: [&str; 4] = [
 /// Upper bound on the layers or images in a manifest or index; those with more are refused.
 const ENTRIES_MAX: usize = 1000;
 
+/// The reason why a manifest or index is invalid or unsupported.
+#[derive(Debug, thiserror::Error)]
+pub enum ManifestError {
+    #[error(
+        "it answers with a web page in place of a manifest: a proxy or a login may be in between"
+    )]
+    WebPage,
+    #[error("failed to parse the manifest: {0}")]
+    Json(serde_json::Error),
+    #[error(
+        "the image has a manifest of Docker's schema 1, which is no longer supported: pull it with Docker 27 or older, \
+         and push it again"
+    )]
+    Schema1,
+    #[error("it is neither an image nor an index of images")]
+    UnknownKind,
+    #[error("the manifest has more than {ENTRIES_MAX} entries")]
+    TooManyEntries,
+    #[error("the manifest has a digest that is not SHA-256: '{0}'")]
+    Digest(String),
+    #[error("it is not an image: its configuration is of the type {0}")]
+    ConfigType(String),
+    #[error("layers of the type {0} are not supported")]
+    LayerType(String),
+}
+
 /// A reference to a blob or a manifest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -32,7 +58,7 @@ pub struct Descriptor {
     pub media_type: String,
     /// `sha256:` and 64 hexadecimal digits.
     pub digest: String,
-    /// Size in bytes. Archives may leave it out.
+    /// Size in bytes. Archives may omit it.
     #[serde(default)]
     pub size: u64,
     /// Platform of an image, in an index.
@@ -40,11 +66,11 @@ pub struct Descriptor {
     pub platform: Option<PlatformName>,
 }
 
-/// An operating system and processor architecture. Their names are normalised as they are read. Source: containerd,
+/// An operating system and CPU architecture. Their names are normalised on deserialization. Source: containerd,
 /// `platforms.Normalize`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlatformName {
-    /// Architecture in Docker's words, such as `amd64`.
+    /// Architecture as Docker names it, such as `amd64`.
     #[serde(default, deserialize_with = "architecture")]
     pub architecture: String,
     /// Operating system, such as `linux`.
@@ -56,7 +82,7 @@ pub struct PlatformName {
 }
 
 impl PlatformName {
-    /// Returns the level of the variant; 0 for the one that every machine of the architecture has.
+    /// Returns the level of the variant, which is 0 for the baseline that every machine of the architecture supports.
     fn level(&self) -> u32 {
         let variant = self.variant.as_deref().unwrap_or_default();
         let version = variant.trim_start_matches(['v', 'V']);
@@ -107,32 +133,30 @@ pub fn platform_architecture() -> &'static str {
 }
 
 impl Descriptor {
-    /// Returns true if the image is for this machine's platform.
+    /// Reports whether the image is for this machine's platform.
     pub(crate) fn matches_this_platform(&self) -> bool {
-        let fits = |platform: &PlatformName| {
-            ["", "linux"].contains(&platform.os.as_str())
-                && platform.architecture == platform_architecture()
+        let Some(platform) = &self.platform else {
+            return false;
         };
-        self.platform.as_ref().is_some_and(fits)
+        ["", "linux"].contains(&platform.os.as_str())
+            && platform.architecture == platform_architecture()
     }
 }
 
 impl Index {
-    /// Returns the image for this machine's platform, or else one for which no platform is stated. Of several variants
-    /// of a platform it is the lowest, as that runs on every machine of the platform.
+    /// Returns the image for this machine's platform, or else one without a platform. Of several variants it chooses
+    /// the lowest, which runs on every machine of the platform.
     pub fn for_this_platform(&self) -> Option<&Descriptor> {
-        let named = self
-            .manifests
+        self.manifests
             .iter()
-            .filter(|entry| entry.matches_this_platform());
-        named
+            .filter(|entry| entry.matches_this_platform())
             .min_by_key(|entry| entry.platform.as_ref().map(PlatformName::level))
             .or_else(|| self.manifests.iter().find(|entry| entry.platform.is_none()))
     }
 }
 
-/// Parses the document behind a tag or digest. Also returns its media type. Fails with the reason if it is invalid.
-pub(crate) fn parse(bytes: &[u8], media_type: &str) -> Result<(Document, String), String> {
+/// Parses the document that a tag or digest refers to. Also returns its media type.
+pub(crate) fn parse(bytes: &[u8], content_type: &str) -> Result<(Document, String), ManifestError> {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
     struct RawDocument {
@@ -142,83 +166,81 @@ pub(crate) fn parse(bytes: &[u8], media_type: &str) -> Result<(Document, String)
         config: Option<Descriptor>,
         layers: Option<Vec<Descriptor>>,
     }
+
     if bytes.trim_ascii_start().starts_with(b"<") {
-        return Err(
-            "it answers with a web page in place of a manifest: a proxy or a login may be in between".to_owned()
-        );
+        return Err(ManifestError::WebPage);
     }
-    let any: RawDocument = serde_json::from_slice(bytes)
-        .map_err(|error| format!("failed to parse the manifest: {error}"))?;
-    if any.schema_version == Some(1) {
-        return Err("the image has a manifest of Docker's schema 1, which is no longer supported: pull it with Docker 27 or older, \
-                    and push it again"
-            .to_owned());
+    let raw: RawDocument = serde_json::from_slice(bytes).map_err(ManifestError::Json)?;
+    if raw.schema_version == Some(1) {
+        return Err(ManifestError::Schema1);
     }
-    let declared_type = any.media_type.unwrap_or_else(|| {
-        media_type
-            .split(';')
-            .next()
-            .unwrap_or_default()
-            .trim()
-            .to_owned()
-    });
-    // Plain web servers send arbitrary content types, so the content decides.
-    let typed = |words: [&str; 2], otherwise: &str| {
-        if words.iter().any(|word| declared_type.contains(word)) {
-            declared_type.clone()
+
+    let document = match (raw.manifests, raw.config, raw.layers) {
+        (Some(manifests), None, None) => Document::Index(Index { manifests }),
+        (None, Some(config), Some(layers)) => Document::Manifest(Manifest { config, layers }),
+        _ => return Err(ManifestError::UnknownKind),
+    };
+    document.check_entries()?;
+
+    let (content_type, _parameters) = content_type.split_once(';').unwrap_or((content_type, ""));
+    let declared_type = raw.media_type.as_deref().unwrap_or(content_type.trim());
+    let media_type = document.media_type(declared_type).to_owned();
+    Ok((document, media_type))
+}
+
+impl Document {
+    /// Returns the `declared` media type if it matches the kind of document, and otherwise the OCI's. Plain web servers
+    /// send arbitrary content types, so the content decides.
+    fn media_type<'a>(&self, declared: &'a str) -> &'a str {
+        let (keywords, default) = match self {
+            Self::Index(_) => (["image.index", "manifest.list"], INDEX_TYPE),
+            Self::Manifest(_) => (["image.manifest", "manifest.v2"], MANIFEST_TYPE),
+        };
+
+        if keywords.iter().any(|keyword| declared.contains(keyword)) {
+            declared
         } else {
-            otherwise.to_owned()
+            default
         }
-    };
-    let (document, media_type) = match (any.manifests, any.config, any.layers) {
-        (Some(manifests), None, None) => (
-            Document::Index(Index { manifests }),
-            typed(["image.index", "manifest.list"], INDEX_TYPE),
-        ),
-        (None, Some(config), Some(layers)) => (
-            Document::Manifest(Manifest { config, layers }),
-            typed(["image.manifest", "manifest.v2"], MANIFEST_TYPE),
-        ),
-        _ => return Err("it is neither an image nor an index of images".to_owned()),
-    };
-    let named: Vec<&Descriptor> = match &document {
-        Document::Index(index) => index.manifests.iter().collect(),
-        Document::Manifest(manifest) => manifest.layers.iter().chain([&manifest.config]).collect(),
-    };
-    if named.len() > ENTRIES_MAX {
-        return Err(format!("the manifest has more than {ENTRIES_MAX} entries"));
     }
-    match named.iter().find(|entry| !is_digest(&entry.digest)) {
-        Some(entry) => Err(format!(
-            "the manifest has a digest that is not SHA-256: '{}'",
-            entry.digest
-        )),
-        None => Ok((document, media_type)),
+
+    /// Checks the number of descriptors, and the form of their digests.
+    fn check_entries(&self) -> Result<(), ManifestError> {
+        let entries: Vec<&Descriptor> = match self {
+            Self::Index(index) => index.manifests.iter().collect(),
+            Self::Manifest(manifest) => manifest.layers.iter().chain([&manifest.config]).collect(),
+        };
+        if entries.len() > ENTRIES_MAX {
+            return Err(ManifestError::TooManyEntries);
+        }
+
+        match entries.iter().find(|entry| !is_digest(&entry.digest)) {
+            Some(entry) => Err(ManifestError::Digest(entry.digest.clone())),
+            None => Ok(()),
+        }
     }
 }
 
 impl Manifest {
-    /// Checks that this node can unpack the image. Fails with the reason if it cannot.
-    pub fn check(&self) -> Result<(), String> {
+    /// Checks that this node can unpack the image.
+    pub fn check(&self) -> Result<(), ManifestError> {
         let config = &self.config.media_type;
         let is_image = config.contains("image.config") || config.contains("container.image");
         if !is_image && !LEGACY_CONFIG_TYPES.contains(&config.as_str()) {
-            return Err(format!(
-                "it is not an image: its configuration is of the type {config}"
-            ));
+            return Err(ManifestError::ConfigType(config.clone()));
         }
-        let is_tar = |name: &str| {
-            let endings = ["tar", "gzip", "tar.gz", "zstd", "tar.zst", "octet-stream"];
-            name.is_empty() || endings.iter().any(|ending| name.ends_with(ending))
-        };
+
         match self.layers.iter().find(|layer| !is_tar(&layer.media_type)) {
-            Some(layer) => Err(format!(
-                "layers of the type {} are not supported",
-                layer.media_type
-            )),
+            Some(layer) => Err(ManifestError::LayerType(layer.media_type.clone())),
             None => Ok(()),
         }
     }
+}
+
+/// Reports whether a layer of this media type may be a tar archive that this node can unpack.
+fn is_tar(media_type: &str) -> bool {
+    let endings = ["tar", "gzip", "tar.gz", "zstd", "tar.zst", "octet-stream"];
+    media_type.is_empty() || endings.iter().any(|ending| media_type.ends_with(ending))
 }
 
 #[cfg(test)]
@@ -282,7 +304,7 @@ mod tests {
                         "{text}"
                     );
                 }
-                (Err(reason), Err(want)) => assert!(reason.contains(want), "{reason}"),
+                (Err(error), Err(want)) => assert!(error.to_string().contains(want), "{error}"),
                 (got, want) => panic!("{got:?} {want:?}"),
             }
         }
@@ -351,6 +373,7 @@ mod tests {
                 layers: vec![one(layer)],
             }
             .check()
+            .map_err(|error| error.to_string())
         };
         let oci = "application/vnd.oci.image.config.v1+json";
         assert_eq!(

@@ -1,4 +1,4 @@
-//! Pulls images from registries and from peers. A pulled image becomes an archive first, and is then stored like any
+//! Pulls images from registries and from peers. A pulled image is first written as an archive, and then stored like any
 //! other archive.
 //!
 //! The archive has the registry's manifests, so that the image is found by their digests, and only the layers that this
@@ -26,13 +26,13 @@ use tokio_util::task::AbortOnDropHandle;
 use self::download_cache::DownloadCache;
 use self::negative_cache::NegativeCache;
 pub use self::peers::LayerPeers;
-use self::peers::PeerExchange;
+use self::peers::{PeerExchange, PendingLayer};
 use self::progress::Progress;
 pub use self::progress::{LayerStage, LayerState, PullState, sum_progress};
 use self::remote_image::{Documents, RemoteImage, blob_path, digest_of};
 use crate::error::ImageError;
-use crate::registry::{Registries, RegistryError, RegistrySettings, Repository};
-use crate::store::ImageStore;
+use crate::registry::{Descriptor, Registries, RegistryError, RegistrySettings, Repository};
+use crate::store::{ImageStore, LayerPin};
 
 mod download_cache;
 mod negative_cache;
@@ -40,7 +40,7 @@ mod peers;
 mod progress;
 mod remote_image;
 
-/// Timeout for pulling an image. When it passes, the task is rejected and tried on another node.
+/// Timeout for pulling an image. When it expires, the task is rejected and retried on another node.
 pub const PULL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// Upper bounds on concurrent pulls, in total and for one registry; further ones wait. Docker downloads three layers at
@@ -96,7 +96,7 @@ pub struct Puller {
     peer_exchange: PeerExchange,
     failures: NegativeCache,
     permits: FairSemaphore<String>,
-    /// The pulls in progress. Each ends with the last caller that waits for it.
+    /// The pulls in progress. Each is cancelled when the last caller stops waiting for it.
     running: Mutex<BTreeMap<PullKey, WeakPullHandle>>,
 }
 
@@ -129,8 +129,8 @@ impl Puller {
         image: &str,
         auth: Option<&RegistryAuth>,
     ) -> Result<(), PullError> {
-        let (_, end) = self.start(image, auth)?;
-        end.await
+        let (_, result) = self.start(image, auth)?;
+        result.await
     }
 
     /// Starts to pull an image, or joins the pull of it that is in progress.
@@ -143,20 +143,20 @@ impl Puller {
             Reference::parse(image).ok_or_else(|| RegistryError::Name(image.to_owned()))?;
         let reference = reference.with_default_tag();
         let key = (reference.to_string(), Some(fingerprint(auth)));
+
         let (this, auth) = (Arc::clone(self), auth.cloned());
         Ok(self.share(key, |progress| async move {
             this.run(&reference, auth.as_ref(), &progress).await
         }))
     }
 
-    /// Like [`Puller::start`], but asks only other nodes. `pin` fixes the content: it is a reference with a digest, or
-    /// the ID of an image, which then gets the `tag`.
+    /// Like [`Puller::start`], but asks only other nodes. `pin` identifies the content: it is a reference with a
+    /// digest, or the ID of an image, which then gets the `tag`.
     pub fn start_from_peers(self: &Arc<Self>, pin: &str, tag: Option<&str>) -> PullHandle {
-        let (this, image, tag) = (
-            Arc::clone(self),
-            pin.to_owned(),
-            tag.and_then(Reference::parse),
-        );
+        let this = Arc::clone(self);
+        let image = pin.to_owned();
+        let tag = tag.and_then(Reference::parse);
+
         self.share((pin.to_owned(), None), |progress| async move {
             let pull = this.pull_from_peers(&image, tag.as_ref(), &progress);
             tokio::time::timeout(PULL_TIMEOUT, pull)
@@ -176,11 +176,13 @@ impl Puller {
                 .upgrade()
                 .is_some_and(|future| future.peek().is_none())
         });
+
         if let Some((state, future)) = running.get(&key)
             && let Some(future) = future.upgrade()
         {
             return (state.clone(), future);
         }
+
         let progress = Progress::default();
         let state = progress.watch();
         // Spawned, so that the pull continues while its caller is not polling it.
@@ -188,8 +190,11 @@ impl Puller {
         let future = AbortOnDropHandle::new(work).map(|result| {
             result.unwrap_or_else(|error| Err(failed(io::Error::other(error)).into()))
         });
+
         let future = future.boxed().shared();
-        running.extend(future.downgrade().map(|weak| (key, (state.clone(), weak))));
+        if let Some(weak) = future.downgrade() {
+            running.insert(key, (state.clone(), weak));
+        }
         (state, future)
     }
 
@@ -200,26 +205,13 @@ impl Puller {
         progress: &Progress,
     ) -> Result<(), PullError> {
         let _permit = self.permits.acquire(reference.registry().to_owned()).await;
-        self.downloads.enforce_limits(); // here too, because a cancelled pull never reaches its end
-        let pull = async {
-            for mirror in self.registries.mirrors(reference) {
-                match self.pull_from(mirror, reference, progress).await {
-                    Err(PullError::Registry(error)) => {
-                        tracing::info!(image = %reference, %error, "failed to pull from a mirror; trying the next source");
-                    }
-                    pulled => return pulled,
-                }
-            }
-            self.pull_from(
-                self.registries.repository(reference, auth),
-                reference,
-                progress,
-            )
-            .await
-        };
+        self.downloads.enforce_limits(); // also here, because a cancelled pull never reaches the call below
+
+        let pull = self.pull_from_registries(reference, auth, progress);
         let pulled = tokio::time::timeout(PULL_TIMEOUT, pull)
             .await
             .unwrap_or(Err(PullError::TimedOut));
+
         match &pulled {
             Ok(()) => tracing::info!(image = %reference, "pulled an image"),
             Err(error) => {
@@ -228,6 +220,26 @@ impl Puller {
             }
         }
         pulled
+    }
+
+    /// Pulls from the first mirror that delivers the image, or else from its registry.
+    async fn pull_from_registries(
+        &self,
+        reference: &Reference,
+        auth: Option<&RegistryAuth>,
+        progress: &Progress,
+    ) -> Result<(), PullError> {
+        for mirror in self.registries.mirrors(reference) {
+            match self.pull_from(mirror, reference, progress).await {
+                Err(PullError::Registry(error)) => {
+                    tracing::info!(image = %reference, %error, "failed to pull from a mirror; trying the next source");
+                }
+                pulled => return pulled,
+            }
+        }
+
+        let repository = self.registries.repository(reference, auth);
+        self.pull_from(repository, reference, progress).await
     }
 
     async fn pull_from(
@@ -249,15 +261,19 @@ impl Puller {
         .await
     }
 
-    /// Nothing that a peer sends is trusted: each document and each layer has to match a digest that leads back to
-    /// `pin`.
+    /// Pulls an image from other nodes. Nothing that they send is trusted: each document and each layer must match a
+    /// digest that is reachable from `pin`.
     async fn pull_from_peers(
         &self,
         pin: &str,
         tag: Option<&Reference>,
         progress: &Progress,
     ) -> Result<(), PullError> {
-        let reference = Reference::parse(pin).filter(|_| !is_digest(pin));
+        let reference = if is_digest(pin) {
+            None
+        } else {
+            Reference::parse(pin)
+        };
         let digest = shoal_control::images::digest_of(pin);
         let nodes = self.peer_exchange.holders(digest).await;
 
@@ -265,7 +281,8 @@ impl Puller {
             let Some(documents) = self.peer_exchange.documents(node, digest).await else {
                 continue;
             };
-            // An image without a registry has no manifest, so the peer makes one up.
+
+            // An image without a registry has no manifest, so the peer generates one.
             let root = match (&reference, documents.first()) {
                 (None, Some(manifest)) => digest_of(manifest.as_bytes()),
                 (Some(_), _) | (None, None) => digest.to_owned(),
@@ -273,23 +290,26 @@ impl Puller {
             let image = match RemoteImage::fetch(Documents::sent(documents), &root).await {
                 Ok(image) if reference.is_some() || image.id == digest => image,
                 Ok(_) | Err(_) => {
-                    tracing::info!(%node, image = pin, "a peer did not send the documents of an image for this machine");
+                    tracing::info!(
+                        %node,
+                        image = pin,
+                        "a peer did not send the documents of an image for this machine"
+                    );
                     continue;
                 }
             };
 
             let _permit = self.permits.acquire(String::new()).await;
-            let names = reference.as_ref().map_or(
-                Names {
+            let names = match &reference {
+                Some(reference) => Names::of(reference),
+                None => Names {
                     tag,
                     repository: None,
                 },
-                Names::of,
-            );
-            let sources = [node]
-                .into_iter()
-                .chain(nodes.iter().copied().filter(|other| *other != node));
-            self.download_and_store(image, names, sources.collect(), None, progress)
+            };
+            let mut sources = vec![node];
+            sources.extend(nodes.iter().filter(|other| **other != node));
+            self.download_and_store(image, names, sources, None, progress)
                 .await?;
             tracing::info!(image = pin, %node, "pulled an image from a peer");
             return Ok(());
@@ -310,10 +330,12 @@ impl Puller {
         if let Some(error) = self.failures.get(&image.manifest_digest, Instant::now()) {
             return Err(PullError::Store(error));
         }
+
         let archive = self.images.temp_file()?;
         image
             .write_layout(names.tag, &archive.file)
             .map_err(failed)?;
+
         let RemoteImage {
             manifest_digest,
             root,
@@ -325,30 +347,11 @@ impl Puller {
         let source = names
             .repository
             .map(|reference| reference.pinned_by(&root.digest));
-        documents.retain(|digest, _| *digest != id && source.is_some());
+        // Only the manifests of a registry are kept. The configuration is stored with the image.
+        documents.retain(|digest, _| source.is_some() && *digest != id);
 
         progress.start(&root.digest, &layers);
-        let mut pending = Vec::new();
-        let mut present = Vec::new();
-        // A user who pulls an image again gets the tar-split data that version 0.1 did not write, if there is room.
-        let is_repeated = diff_ids
-            .iter()
-            .all(|diff_id| self.images.has_layer(diff_id));
-        for (layer, diff_id) in layers.iter().zip(&diff_ids) {
-            let needs_tar_split =
-                is_repeated && layer.size < self.images.free_bytes() / DISK_SPACE_FACTOR;
-            let pin = if needs_tar_split {
-                self.images.pin_exportable(diff_id)
-            } else {
-                self.images.pin(diff_id)
-            };
-            if let Some(pin) = pin {
-                progress.set(&layer.digest, LayerStage::Present);
-                present.push((diff_id, pin));
-            } else {
-                pending.push(self.peer_exchange.expect(layer, diff_id, progress));
-            }
-        }
+        let (pending, present) = self.partition_layers(&layers, &diff_ids, progress);
         let mut blobs = BTreeMap::new();
         for layer in &pending {
             let file = match &mut repository {
@@ -358,41 +361,92 @@ impl Puller {
             layer.mark_complete(&file).map_err(failed)?;
             blobs.insert(blob_path(&layer.blob.digest), file);
         }
+
         let images = Arc::clone(&self.images);
         let loaded = tokio::task::spawn_blocking(move || {
             images.load_with_blobs(archive, &blobs, source.as_deref())?;
             images.keep_manifests(&documents);
             Ok(())
         })
-        .await;
-        match loaded.map_err(|error| failed(io::Error::other(error)))? {
-            Ok(()) => {
-                progress.finish();
-                if let Some(repository) = repository {
-                    self.downloads.forget(
-                        repository.registry(),
-                        pending.iter().map(|layer| layer.blob),
-                    );
-                }
-                Ok(())
+        .await
+        .map_err(|error| failed(io::Error::other(error)))?;
+        if let Err(error) = loaded {
+            let error = Arc::new(error);
+            self.remember_failure(&manifest_digest, &error, &present);
+            return Err(PullError::Store(error));
+        }
+
+        progress.finish();
+        if let Some(repository) = repository {
+            self.downloads.forget(
+                repository.registry(),
+                pending.iter().map(|layer| layer.blob),
+            );
+        }
+        Ok(())
+    }
+
+    /// Splits layers into those to download, which peers can request from now on, and those that the store has.
+    fn partition_layers<'a>(
+        &'a self,
+        layers: &'a [Descriptor],
+        diff_ids: &'a [String],
+        progress: &'a Progress,
+    ) -> (Vec<PendingLayer<'a>>, Vec<PresentLayer<'a>>) {
+        // Pulling an image again adds the tar-split data that version 0.1 did not write, if there is disk space for it.
+        let is_repeated = diff_ids
+            .iter()
+            .all(|diff_id| self.images.has_layer(diff_id));
+
+        let mut pending = Vec::new();
+        let mut present = Vec::new();
+        for (layer, diff_id) in layers.iter().zip(diff_ids) {
+            let needs_tar_split =
+                is_repeated && layer.size < self.images.free_bytes() / DISK_SPACE_FACTOR;
+            let pin = if needs_tar_split {
+                self.images.pin_exportable(diff_id)
+            } else {
+                self.images.pin(diff_id)
+            };
+
+            if let Some(pin) = pin {
+                progress.set(&layer.digest, LayerStage::Present);
+                present.push(PresentLayer { diff_id, _pin: pin });
+            } else {
+                pending.push(self.peer_exchange.expect(layer, diff_id, progress));
             }
-            Err(error) => {
-                let error: Arc<ImageError> = Arc::new(error);
-                // The content is at fault, unless a layer that was there has been removed in the meantime.
-                let is_complete = present
-                    .iter()
-                    .all(|(diff_id, _)| self.images.has_layer(diff_id));
-                if is_complete && matches!(*error, ImageError::Invalid(_)) {
-                    self.failures
-                        .insert(&manifest_digest, &error, Instant::now());
-                }
-                Err(PullError::Store(error))
-            }
+        }
+        (pending, present)
+    }
+
+    /// Adds an image to the negative cache if its content caused the failure to store it.
+    fn remember_failure(
+        &self,
+        manifest_digest: &str,
+        error: &Arc<ImageError>,
+        present: &[PresentLayer<'_>],
+    ) {
+        // The content is not at fault if a layer that was present has been removed in the meantime.
+        let is_complete = present
+            .iter()
+            .all(|layer| self.images.has_layer(layer.diff_id));
+        if is_complete && matches!(**error, ImageError::Invalid(_)) {
+            tracing::debug!(
+                manifest = manifest_digest,
+                "caching the failure of an invalid image"
+            );
+            self.failures.insert(manifest_digest, error, Instant::now());
         }
     }
 }
 
-/// What a pull stores an image under.
+/// A layer that a pull need not download. It stays in the store until this is dropped.
+struct PresentLayer<'a> {
+    diff_id: &'a str,
+    _pin: LayerPin,
+}
+
+/// The names under which a pull stores an image.
 #[derive(Clone, Copy)]
 struct Names<'a> {
     tag: Option<&'a Reference>,
@@ -402,7 +456,7 @@ struct Names<'a> {
 
 impl<'a> Names<'a> {
     fn of(reference: &'a Reference) -> Self {
-        // An image that was requested by digest gets no tag, as with Docker.
+        // As in Docker, an image that was requested by digest gets no tag.
         Self {
             tag: reference.digest.is_none().then_some(reference),
             repository: Some(reference),

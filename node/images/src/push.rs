@@ -1,6 +1,7 @@
-//! Pushes images to registries. A pushed image keeps its identifier. Its layers are compressed again, so their digests
-//! in the registry may differ from those that they came with. Source: Docker, "Image Manifest Version 2, Schema 2".
+//! Pushes images to registries. A pushed image keeps its identifier. Its layers are recompressed, so their digests in
+//! the registry may differ from those that they were pulled with. Source: Docker, "Image Manifest Version 2, Schema 2".
 
+use std::fs::File;
 use std::io::{self, BufWriter, Seek, Write};
 use std::sync::Arc;
 
@@ -16,6 +17,7 @@ use shoal_protocol::registry_auth::RegistryAuth;
 use tokio::sync::mpsc;
 use tokio_util::io::ReaderStream;
 
+use crate::archive::stream::TarStream;
 use crate::archive::tar_split::HashingWriter;
 use crate::error::ImageError;
 use crate::registry::{Descriptor, Registries, RegistryError, Repository};
@@ -28,7 +30,7 @@ const LAYER_TYPE: &str = "application/vnd.docker.image.rootfs.diff.tar.gzip";
 /// Number of bytes that are read and sent at once.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// Upper bound on the steps of a push that wait for its client.
+/// Upper bound on the progress events that are buffered for the client.
 const STEPS_MAX: usize = 16;
 
 /// A progress event of a push. Layers are named by their diff IDs.
@@ -41,7 +43,7 @@ pub enum PushStep {
         total: u64,
     },
     Sent(String),
-    /// The registry had the layer before.
+    /// The registry already had the layer.
     Present(String),
     /// The registry has the image under a tag, with a manifest of this digest and size.
     Tagged {
@@ -79,16 +81,10 @@ pub fn push(
         auth,
         steps,
     };
+
     tokio::spawn(async move {
-        let push_all = async {
-            for image in &exported {
-                if let Err(error) = push.image(image).await {
-                    return drop(push.steps.send(Err(error)).await);
-                }
-            }
-        };
         tokio::select! {
-            () = push_all => {}
+            () = push.run(&exported) => {}
             () = push.steps.closed() => {}
         }
     });
@@ -104,7 +100,17 @@ struct Push {
 }
 
 impl Push {
-    /// Pushes an image under each of its tags, which are all of one repository.
+    /// Pushes images in order, and stops after reporting the first error.
+    async fn run(&self, images: &[ExportedImage]) {
+        for image in images {
+            if let Err(error) = self.image(image).await {
+                let _ = self.steps.send(Err(error)).await;
+                return;
+            }
+        }
+    }
+
+    /// Pushes an image under each of its tags, which all belong to one repository.
     async fn image(&self, image: &ExportedImage) -> Result<(), PushError> {
         let references: Vec<Reference> = image
             .tags
@@ -116,6 +122,7 @@ impl Push {
             .registries
             .repository(first, self.auth.as_ref())
             .for_push();
+
         // The smallest blob comes first, so that a refusal does not wait for the compression of a layer.
         let content = Bytes::from(image.details.config.clone());
         let config = descriptor(
@@ -127,27 +134,22 @@ impl Push {
                 .put_blob(&config, || stream::iter([Ok(content.clone())]).boxed())
                 .await?;
         }
+
         let mut layers = Vec::new();
         for (layer, _) in &image.details.layers {
             layers.push(self.layer(&mut repository, layer).await?);
         }
+
         let manifest = json!({"schemaVersion": 2, "mediaType": MANIFEST_TYPE, "config": config, "layers": layers});
         let manifest = Bytes::from(manifest.to_string());
         let digest = format!("sha256:{}", hex::encode(Sha256::digest(&manifest)));
+
         for tag in references.iter().map(Reference::version) {
             repository
                 .put_manifest(tag, MANIFEST_TYPE, manifest.clone())
                 .await?;
-            let images = self.images.clone();
-            let guard = self.images.lock_changes().await;
-            let id = image.details.info.id.clone();
-            let source = first.pinned_by(&digest);
-            let record = move || {
-                images
-                    .record_push(&id, &source, &guard)
-                    .map_err(io::Error::other)
-            };
-            blocking("failed to record the image's digest", record).await?;
+            self.record(&image.details.info.id, first.pinned_by(&digest))
+                .await?;
             self.report(PushStep::Tagged {
                 tag: tag.to_owned(),
                 digest: digest.clone(),
@@ -158,6 +160,20 @@ impl Push {
         Ok(())
     }
 
+    /// Records in the store that a registry has the image `id` as `source`.
+    async fn record(&self, id: &str, source: String) -> Result<(), ImageError> {
+        let images = self.images.clone();
+        let id = id.to_owned();
+        let guard = self.images.lock_changes().await;
+
+        blocking("failed to record the image's digest", move || {
+            images
+                .record_push(&id, &source, &guard)
+                .map_err(io::Error::other)
+        })
+        .await
+    }
+
     async fn layer(
         &self,
         repository: &mut Repository<'_>,
@@ -165,51 +181,62 @@ impl Push {
     ) -> Result<Descriptor, PushError> {
         let images = self.images.clone();
         let name = layer.to_owned();
-        let what = "failed to compress a layer";
         self.report(PushStep::Preparing(name.clone())).await;
-        let (compressed, blob) = blocking(what, move || compress(&images, &name)).await?;
+        let (compressed, blob) = blocking("failed to compress a layer", move || {
+            compress(&images, &name)
+        })
+        .await?;
+
         if repository.has_blob(&blob.digest).await? {
             self.report(PushStep::Present(layer.to_owned())).await;
             return Ok(blob);
         }
-        let content = || {
-            let file = compressed
-                .file
-                .try_clone()
-                .and_then(|mut file| file.rewind().map(|()| file));
-            let chunks = file.map(|file| {
-                ReaderStream::with_capacity(tokio::fs::File::from_std(file), CHUNK_BYTES)
-            });
-            let steps = self.steps.clone();
-            let name = layer.to_owned();
-            let total = blob.size;
-            let mut bytes = 0;
-            let count = move |chunk: &Bytes| {
-                bytes += chunk.len() as u64;
-                // A slow client only misses a progress update.
-                let _ = steps.try_send(Ok(PushStep::Sending {
-                    layer: name.clone(),
-                    bytes,
-                    total,
-                }));
-            };
-            stream::iter([chunks])
-                .try_flatten()
-                .inspect_ok(count)
-                .boxed()
-        };
-        repository.put_blob(&blob, content).await?;
+
+        repository
+            .put_blob(&blob, || {
+                self.upload_body(&compressed.file, layer, blob.size)
+            })
+            .await?;
         self.report(PushStep::Sent(layer.to_owned())).await;
         Ok(blob)
     }
 
+    /// Streams a compressed layer from its start, and reports the progress.
+    fn upload_body(&self, file: &File, layer: &str, total: u64) -> TarStream {
+        let chunks = match rewound_clone(file) {
+            Ok(file) => ReaderStream::with_capacity(tokio::fs::File::from_std(file), CHUNK_BYTES),
+            Err(error) => return stream::iter([Err(error)]).boxed(),
+        };
+
+        let steps = self.steps.clone();
+        let layer = layer.to_owned();
+        let mut bytes = 0;
+        chunks
+            .inspect_ok(move |chunk| {
+                bytes += chunk.len() as u64;
+                // A slow client only misses a progress update.
+                let _ = steps.try_send(Ok(PushStep::Sending {
+                    layer: layer.clone(),
+                    bytes,
+                    total,
+                }));
+            })
+            .boxed()
+    }
+
     async fn report(&self, step: PushStep) {
-        // The push ends if its client is gone.
+        // If the client is gone, the push is cancelled anyway.
         let _ = self.steps.send(Ok(step)).await;
     }
 }
 
-/// Compresses a layer into a file: a registry wants its digest and its size first.
+fn rewound_clone(file: &File) -> io::Result<File> {
+    let mut file = file.try_clone()?;
+    file.rewind()?;
+    Ok(file)
+}
+
+/// Compresses a layer into a file, because a registry needs its digest and size before its content.
 fn compress(images: &ImageStore, layer: &str) -> io::Result<(TempFile, Descriptor)> {
     let compressed = images.temp_file().map_err(io::Error::other)?;
     let mut out = GzEncoder::new(
@@ -219,6 +246,7 @@ fn compress(images: &ImageStore, layer: &str) -> io::Result<(TempFile, Descripto
     images.write_layer(layer, &mut out)?;
     let mut out = out.finish()?;
     out.flush()?;
+
     let blob = descriptor(LAYER_TYPE, out.finish());
     Ok((compressed, blob))
 }

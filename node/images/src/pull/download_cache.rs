@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
@@ -74,7 +74,7 @@ impl DownloadCache {
         })
     }
 
-    /// Returns a verified layer. Downloads it from one of `nodes`, or else its missing part from the registry.
+    /// Returns a verified layer. Downloads it from one of `nodes`, or else resumes its download from the registry.
     pub(super) async fn get(
         &self,
         pending: &PendingLayer<'_>,
@@ -83,16 +83,9 @@ impl DownloadCache {
     ) -> Result<Arc<TempFile>, PullError> {
         let descriptor = pending.blob;
         let key = (repository.registry().to_owned(), descriptor.digest.clone());
-        let layer = {
-            let mut state = self.state();
-            let entry = state.layers.entry(key).or_insert_with(|| Entry {
-                layer: Arc::default(),
-                last_used: Instant::now(),
-            });
-            entry.last_used = Instant::now();
-            Arc::clone(&entry.layer)
-        };
+        let layer = self.touch(key);
         let mut layer = layer.lock().await;
+
         if layer.file.is_none() {
             layer.file = pending.receive(nodes).await;
             layer.is_complete = layer.file.is_some();
@@ -101,22 +94,40 @@ impl DownloadCache {
             Some(file) => Arc::clone(file),
             None => Arc::clone(layer.file.insert(Arc::new(self.images.temp_file()?))),
         };
-        if !layer.is_complete {
-            if descriptor.size.saturating_sub(layer.received.bytes()) > self.images.free_bytes() {
-                return Err(failed(io::ErrorKind::StorageFull.into()).into());
-            }
-            let received = receive(pending, repository, &mut layer.received, &file).await;
-            if matches!(received, Err(PullError::Store(_))) {
-                // The file's content is unknown, and the disk may be full.
-                *layer = Layer::default();
-            }
-            received?;
-            layer.is_complete = true;
+        if layer.is_complete {
+            return Ok(file);
         }
+
+        if descriptor.size.saturating_sub(layer.received.bytes()) > self.images.free_bytes() {
+            return Err(failed(io::ErrorKind::StorageFull.into()).into());
+        }
+        let received = receive(pending, repository, &mut layer.received, &file).await;
+        if matches!(received, Err(PullError::Store(_))) {
+            // The file's content is unknown, and the disk may be full.
+            tracing::debug!(
+                layer = descriptor.digest,
+                "discarding a partial download after a disk error"
+            );
+            *layer = Layer::default();
+        }
+        received?;
+
+        layer.is_complete = true;
         Ok(file)
     }
 
-    /// Forgets layers that are unpacked now. Other pulls that are about to unpack them still have their files.
+    /// Returns the layer of an entry, which is created if necessary, and marks the entry as used.
+    fn touch(&self, key: Key) -> Arc<AsyncMutex<Layer>> {
+        let mut state = self.state();
+        let entry = state.layers.entry(key).or_insert_with(|| Entry {
+            layer: Arc::default(),
+            last_used: Instant::now(),
+        });
+        entry.last_used = Instant::now();
+        Arc::clone(&entry.layer)
+    }
+
+    /// Removes layers that have been unpacked. Other pulls that are about to unpack them keep their files.
     pub(super) fn forget<'a>(
         &self,
         registry: &str,
@@ -137,22 +148,24 @@ impl DownloadCache {
             state.evict(Instant::now(), BYTES_MAX.min(self.images.free_bytes()));
             std::mem::replace(&mut state.has_evictor, true)
         };
-        if has_evictor {
-            return;
+        if !has_evictor {
+            tokio::spawn(Self::evict_periodically(Arc::downgrade(self)));
         }
-        let this = Arc::downgrade(self);
-        tokio::spawn(async move {
-            loop {
-                tokio::time::sleep(TTL / 10).await;
-                let Some(this) = this.upgrade() else { return };
-                let mut state = this.state();
-                state.evict(Instant::now(), BYTES_MAX.min(this.images.free_bytes()));
-                if state.layers.is_empty() {
-                    state.has_evictor = false;
-                    return;
-                }
+    }
+
+    /// Runs until the cache is empty or dropped.
+    async fn evict_periodically(cache: Weak<Self>) {
+        loop {
+            tokio::time::sleep(TTL / 10).await;
+            let Some(cache) = cache.upgrade() else { return };
+
+            let mut state = cache.state();
+            state.evict(Instant::now(), BYTES_MAX.min(cache.images.free_bytes()));
+            if state.layers.is_empty() {
+                state.has_evictor = false;
+                return;
             }
-        });
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -171,7 +184,10 @@ impl State {
                 bytes: layer.bytes(),
             })
         });
+
         for key in choose_evictions(idle.collect(), bytes_max) {
+            let (registry, layer) = &key;
+            tracing::debug!(registry, layer, "evicting a cached download");
             self.layers.remove(&key);
         }
     }
@@ -180,24 +196,28 @@ impl State {
 /// A layer that no pull is receiving.
 struct Idle {
     key: Key,
-    /// Time since a pull asked for it.
+    /// Time since a pull last used it.
     age: Duration,
     bytes: u64,
 }
 
-/// Chooses the entries to evict.
+/// Chooses the entries to evict: empty and expired ones, and the least recently used that exceed the limits.
 fn choose_evictions(mut idle: Vec<Idle>, bytes_max: u64) -> Vec<Key> {
     idle.sort_by_key(|layer| layer.age);
-    let mut kept = (0, 0u64);
-    idle.retain(|Idle { age, bytes, .. }| {
-        let total = (kept.0 + 1, kept.1.saturating_add(*bytes));
-        let is_kept = *bytes > 0 && *age < TTL && total.0 <= LAYERS_MAX && total.1 <= bytes_max;
-        if is_kept {
-            kept = total;
+
+    let mut evicted = Vec::new();
+    let mut kept_layers = 0;
+    let mut kept_bytes = 0u64;
+    for Idle { key, age, bytes } in idle {
+        let total_bytes = kept_bytes.saturating_add(bytes);
+        if bytes > 0 && age < TTL && kept_layers < LAYERS_MAX && total_bytes <= bytes_max {
+            kept_layers += 1;
+            kept_bytes = total_bytes;
+        } else {
+            evicted.push(key);
         }
-        !is_kept
-    });
-    idle.into_iter().map(|layer| layer.key).collect()
+    }
+    evicted
 }
 
 /// Downloads the missing part of a layer into its file.
@@ -211,6 +231,7 @@ async fn receive(
     while let Some(chunk) = download.next().await? {
         let target = Arc::clone(file);
         let end = chunk.offset + chunk.bytes.len() as u64;
+
         // Requesting the next chunk acknowledges this one, so it must be written first.
         let write = tokio::task::spawn_blocking(move || {
             target.file.write_all_at(&chunk.bytes, chunk.offset)

@@ -1,7 +1,7 @@
-//! A negative cache of images that failed to unpack, so that further pulls fail at once.
+//! A negative cache of images that failed to unpack, so that further pulls fail immediately.
 //!
-//! The key is the manifest's digest, which covers the whole image. With a layer as the key, an image that describes it
-//! wrongly would block other images.
+//! The key is the manifest's digest, which covers the whole image. If the key were a layer, an image that describes the
+//! layer wrongly would block other images.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,9 +1,8 @@
 //! Peer-to-peer exchange of layers, so that a cluster downloads each layer from its registry once.
 //!
-//! A node requests a layer by its diff ID, which it takes from the image's configuration. That comes from the registry,
-//! or from a peer that knows the node to need the image. So no other node gets its layers, and a peer cannot substitute
-//! other content.
-//! A layer that is still downloading is forwarded as it arrives.
+//! A node requests a layer by its diff ID, which it takes from the image's configuration. The configuration comes from
+//! the registry, or from a peer that knows that the node needs the image. So no other node can obtain the layers, and a
+//! peer cannot substitute other content. A layer that is still downloading is forwarded as it arrives.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Seek};
@@ -48,7 +47,7 @@ const PROGRESS_BYTES: u64 = 10 << 20;
 /// Number of bytes that are read at once.
 const CHUNK_BYTES: u64 = 256 << 10;
 
-/// The other nodes of the cluster, from which a pull takes layers before it asks the registry.
+/// The other nodes of the cluster, which a pull asks for layers before it asks the registry.
 #[async_trait]
 pub trait LayerPeers: Send + Sync {
     /// Returns the nodes to ask for the layers of an image, the best one first.
@@ -87,11 +86,11 @@ pub(super) struct PendingLayer<'a> {
     diff_id: &'a str,
     progress: &'a Progress,
     transfer: watch::Sender<Transfer>,
-    sharing: &'a PeerExchange,
+    exchange: &'a PeerExchange,
 }
 
 impl PendingLayer<'_> {
-    /// Records that a file has the first bytes of the layer.
+    /// Records that `file` holds the first `bytes` of the layer.
     pub(super) fn mark_received(&self, file: &Arc<TempFile>, bytes: u64) {
         self.progress.set(
             &self.blob.digest,
@@ -104,7 +103,7 @@ impl PendingLayer<'_> {
         });
     }
 
-    /// Records that a file has all of the layer.
+    /// Records that `file` holds the whole layer.
     pub(super) fn mark_complete(&self, file: &Arc<TempFile>) -> io::Result<()> {
         self.progress.set(&self.blob.digest, LayerStage::Received);
         let bytes = file.file.metadata()?.len();
@@ -122,7 +121,12 @@ impl PendingLayer<'_> {
             match self.download_from(node).await {
                 Ok(file) => return Some(file),
                 Err(error) => {
-                    tracing::info!(%node, layer = self.diff_id, %error, "failed to download a layer from a peer; trying the next source")
+                    tracing::info!(
+                        %node,
+                        layer = self.diff_id,
+                        %error,
+                        "failed to download a layer from a peer; trying the next source"
+                    );
                 }
             }
             self.transfer.send_replace(Transfer::default());
@@ -132,7 +136,7 @@ impl PendingLayer<'_> {
     }
 
     async fn download_from(&self, node: NodeId) -> io::Result<Arc<TempFile>> {
-        let PeerExchange { images, peers, .. } = self.sharing;
+        let PeerExchange { images, peers, .. } = self.exchange;
         let request = peers
             .get()
             .ok_or(io::ErrorKind::NotConnected)?
@@ -140,6 +144,7 @@ impl PendingLayer<'_> {
         let mut chunks = timeout(STALL_TIMEOUT, request)
             .await?
             .ok_or(io::ErrorKind::NotFound)?;
+
         // Peers use zstd level 1, so their blob may be larger than the registry's.
         let bytes_max = self
             .blob
@@ -148,8 +153,9 @@ impl PendingLayer<'_> {
             .saturating_add(CHUNK_BYTES)
             .min(images.free_bytes());
         let file = Arc::new(images.temp_file().map_err(io::Error::other)?);
+
         let mut bytes = 0;
-        let mut goal = PROGRESS_BYTES;
+        let mut next_checkpoint = PROGRESS_BYTES;
         let mut deadline = Instant::now() + STALL_TIMEOUT;
         while let Some(chunk) = timeout_at(deadline, chunks.next()).await?.transpose()? {
             let target = file.clone();
@@ -160,23 +166,27 @@ impl PendingLayer<'_> {
             }
             spawn_blocking(move || target.file.write_all_at(&chunk, offset)).await??;
             self.mark_received(&file, bytes);
-            if bytes >= goal {
-                (goal, deadline) = (bytes + PROGRESS_BYTES, Instant::now() + STALL_TIMEOUT);
+
+            if bytes >= next_checkpoint {
+                next_checkpoint = bytes + PROGRESS_BYTES;
+                deadline = Instant::now() + STALL_TIMEOUT;
             }
         }
+
         // Marked complete first, so that downstream peers verify it in parallel.
         self.mark_complete(&file)?;
-        let checked = file.clone();
-        let digests = (self.blob.digest.clone(), self.diff_id.to_owned());
-        spawn_blocking(move || verify_digest(&checked, &digests)).await??;
+        let received = file.clone();
+        let blob_digest = self.blob.digest.clone();
+        let diff_id = self.diff_id.to_owned();
+        spawn_blocking(move || verify_digest(&received, &blob_digest, &diff_id)).await??;
         Ok(file)
     }
 }
 
 impl Drop for PendingLayer<'_> {
     fn drop(&mut self) {
-        // The map and this have a sender each. Further ones belong to other pulls.
-        self.sharing.transfers.send_modify(|all| {
+        // The map and `self` each hold a sender. Any others belong to other pulls.
+        self.exchange.transfers.send_modify(|all| {
             if self.transfer.sender_count() <= 2 {
                 all.remove(self.diff_id);
             }
@@ -200,6 +210,7 @@ impl PeerExchange {
         let _ = self.peers.set(peers);
     }
 
+    /// Registers a layer that a pull is about to download, so that peers can request it.
     pub(super) fn expect<'a>(
         &'a self,
         blob: &'a Descriptor,
@@ -214,7 +225,7 @@ impl PeerExchange {
             diff_id,
             progress,
             transfer,
-            sharing: self,
+            exchange: self,
         }
     }
 
@@ -239,42 +250,63 @@ impl PeerExchange {
             .ok()?
     }
 
-    /// Returns the documents of an image for another node; `None` if this one lacks them, or shares nothing.
+    /// Returns the documents of an image for another node, or `None` if this node lacks them or does not share images.
     pub async fn send_documents(&self, digest: &str) -> Option<Vec<String>> {
-        self.peers.get().filter(|_| is_digest(digest))?;
+        if self.peers.get().is_none() || !is_digest(digest) {
+            return None;
+        }
+
         let (images, digest) = (self.images.clone(), digest.to_owned());
         spawn_blocking(move || images.documents(&digest))
             .await
             .ok()?
     }
 
-    /// Returns a layer for another node; `None` if this one neither has it nor is about to, or shares nothing.
+    /// Returns a layer for another node, or `None` if this node neither has it nor is pulling it, or does not share
+    /// images.
     pub async fn send(&self, diff_id: &str, to: NodeId) -> Option<TarStream> {
-        self.peers.get().filter(|_| is_digest(diff_id))?;
-        let mut transfers = self.transfers.subscribe();
-        let permit = self.uploads.try_acquire(to)?;
-        let find = async {
-            loop {
-                let arriving = transfers
-                    .borrow_and_update()
-                    .get(diff_id)
-                    .map(watch::Sender::subscribe);
-                if let Some(chunks) = self.stored(diff_id).or_else(|| arriving.map(follow)) {
-                    return Some(chunks);
-                }
-                transfers.changed().await.ok()?;
-            }
+        if self.peers.get().is_none() || !is_digest(diff_id) {
+            return None;
+        }
+        let Some(permit) = self.uploads.try_acquire(to) else {
+            tracing::debug!(node = %to, layer = diff_id, "refusing to send a layer: too many uploads");
+            return None;
         };
-        let mut chunks = timeout(PULL_START_TIMEOUT, find).await.ok()??;
+
+        let mut chunks = timeout(PULL_START_TIMEOUT, self.wait_for_layer(diff_id))
+            .await
+            .ok()??;
+
         let (sender, mut receiver) = mpsc::channel(1);
         // A stalled receiver loses its permit. It gets a truncated layer, which fails its digest check.
         tokio::spawn(async move {
-            while let Ok(Some(chunk)) = timeout(STALL_TIMEOUT, chunks.next()).await
-                && sender.send_timeout(chunk, STALL_TIMEOUT).await.is_ok()
-            {}
+            while let Ok(Some(chunk)) = timeout(STALL_TIMEOUT, chunks.next()).await {
+                if sender.send_timeout(chunk, STALL_TIMEOUT).await.is_err() {
+                    break;
+                }
+            }
             drop(permit);
         });
         Some(stream::poll_fn(move |context| receiver.poll_recv(context)).boxed())
+    }
+
+    /// Waits until a layer is in the store or being pulled, and returns its content.
+    async fn wait_for_layer(&self, diff_id: &str) -> Option<TarStream> {
+        let mut transfers = self.transfers.subscribe();
+        loop {
+            let arriving = transfers
+                .borrow_and_update()
+                .get(diff_id)
+                .map(watch::Sender::subscribe);
+            if let Some(chunks) = self.stored(diff_id) {
+                return Some(chunks);
+            }
+            if let Some(transfer) = arriving {
+                return Some(follow(transfer));
+            }
+
+            transfers.changed().await.ok()?;
+        }
     }
 
     fn stored(&self, diff_id: &str) -> Option<TarStream> {
@@ -292,27 +324,41 @@ impl PeerExchange {
 
 /// Streams a layer as it arrives. Fails if its pull ends, or restarts the download.
 fn follow(transfer: watch::Receiver<Transfer>) -> TarStream {
-    let next = async |(mut transfer, previous, offset): (
-        watch::Receiver<Transfer>,
-        Option<Arc<TempFile>>,
-        u64,
-    )| {
-        let has_more = |transfer: &Transfer| transfer.bytes > offset || transfer.is_complete;
-        let Transfer { file, bytes, .. } = transfer
-            .wait_for(has_more)
+    let follower = Follower {
+        transfer,
+        file: None,
+        offset: 0,
+    };
+    stream::try_unfold(follower, Follower::next_chunk).boxed()
+}
+
+/// A reader of a layer that is still downloading.
+struct Follower {
+    transfer: watch::Receiver<Transfer>,
+    /// The file of the previous chunks.
+    file: Option<Arc<TempFile>>,
+    offset: u64,
+}
+
+impl Follower {
+    async fn next_chunk(mut self) -> io::Result<Option<(Bytes, Self)>> {
+        let offset = self.offset;
+        let Transfer { file, bytes, .. } = self
+            .transfer
+            .wait_for(|transfer| transfer.bytes > offset || transfer.is_complete)
             .await
             .map_err(io::Error::other)?
             .clone();
-        let file = file.filter(|file| {
-            previous
-                .as_ref()
-                .is_none_or(|previous| Arc::ptr_eq(previous, file))
-        });
-        let file =
-            file.ok_or_else(|| io::Error::other("the download of the layer was restarted"))?;
+
+        let file = match (file, &self.file) {
+            (Some(file), None) => file,
+            (Some(file), Some(previous)) if Arc::ptr_eq(previous, &file) => file,
+            _ => return Err(io::Error::other("the download of the layer was restarted")),
+        };
         if bytes <= offset {
             return Ok(None);
         }
+
         let source = file.clone();
         let mut chunk = vec![0; (bytes - offset).min(CHUNK_BYTES) as usize];
         let chunk = spawn_blocking(move || {
@@ -322,30 +368,33 @@ fn follow(transfer: watch::Receiver<Transfer>) -> TarStream {
                 .map(|()| chunk)
         })
         .await??;
-        let offset = offset + chunk.len() as u64;
-        Ok(Some((Bytes::from(chunk), (transfer, Some(file), offset))))
-    };
-    stream::try_unfold((transfer, None, 0), next).boxed()
+
+        self.file = Some(file);
+        self.offset += chunk.len() as u64;
+        Ok(Some((Bytes::from(chunk), self)))
+    }
 }
 
-/// Fails unless a file is the registry's blob, or has the same content with another compression.
-fn verify_digest(received: &TempFile, (blob, diff_id): &(String, String)) -> io::Result<()> {
-    let digest = |from: &mut dyn Read| {
-        let mut hashing = HashingWriter::new(io::sink());
-        io::copy(
-            &mut io::BufReader::with_capacity(1 << 16, from.take(LAYER_BYTES_MAX)),
-            &mut hashing,
-        )
-        .map(|_| hashing.finish().0)
-    };
+/// Fails unless a file is the registry's blob, or has the same content with a different compression.
+fn verify_digest(received: &TempFile, blob_digest: &str, diff_id: &str) -> io::Result<()> {
     let mut file = &received.file;
-    if digest(&mut file)? == *blob {
+    if digest(file)? == blob_digest {
         return Ok(());
     }
+
     file.rewind()?;
-    if digest(&mut decompress(file)?.1)? == *diff_id {
+    let (_, content) = decompress(file)?;
+    if digest(content)? == diff_id {
         Ok(())
     } else {
         Err(io::Error::other("the layer does not match its digest"))
     }
+}
+
+/// Returns the digest of up to [`LAYER_BYTES_MAX`] bytes.
+fn digest(from: impl Read) -> io::Result<String> {
+    let mut from = io::BufReader::with_capacity(1 << 16, from.take(LAYER_BYTES_MAX));
+    let mut hashing = HashingWriter::new(io::sink());
+    io::copy(&mut from, &mut hashing)?;
+    Ok(hashing.finish().0)
 }

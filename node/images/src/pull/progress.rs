@@ -7,7 +7,7 @@ use crate::registry::Descriptor;
 /// The progress of a pull.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PullState {
-    /// Digest that the registry has given for the reference; `None` before it has answered.
+    /// Digest that the registry resolved the reference to, or `None` until it has responded.
     pub digest: Option<String>,
     /// The layers of the image, lowest first.
     pub layers: Vec<LayerState>,
@@ -45,13 +45,13 @@ pub struct LayerState {
 /// The stage of a layer in a pull.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LayerStage {
-    /// Other layers come first, or another pull receives it.
+    /// Other layers come first, or another pull is downloading it.
     Waiting,
     /// Downloading, with the number of bytes received.
     Receiving(u64),
     /// All of it has arrived.
     Received,
-    /// The node had it before.
+    /// The node already had it.
     Present,
     /// It is unpacked.
     Stored,
@@ -68,26 +68,25 @@ impl Progress {
 
     /// Publishes the image's digest and layers.
     pub(super) fn start(&self, digest: &str, layers: &[Descriptor]) {
-        let waiting = |layer: &Descriptor| LayerState {
+        let layers = layers.iter().map(|layer| LayerState {
             digest: layer.digest.clone(),
             bytes: layer.size,
             stage: LayerStage::Waiting,
-        };
-        let layers = layers.iter().map(waiting).collect();
+        });
         self.0.send_replace(PullState {
             digest: Some(digest.to_owned()),
-            layers,
+            layers: layers.collect(),
         });
     }
 
     /// Sets the stage of a layer, which may occur several times in an image.
     pub(super) fn set(&self, digest: &str, stage: LayerStage) {
         self.0.send_modify(|state| {
-            state
-                .layers
-                .iter_mut()
-                .filter(|layer| layer.digest == digest)
-                .for_each(|layer| layer.stage = stage);
+            for layer in &mut state.layers {
+                if layer.digest == digest {
+                    layer.stage = stage;
+                }
+            }
         });
     }
 

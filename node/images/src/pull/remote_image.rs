@@ -1,4 +1,4 @@
-//! Reads the documents of an image, from a registry or from what a peer has sent, and turns them into an archive.
+//! Reads the documents of an image from a registry or a peer, and writes them as an archive.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -10,7 +10,7 @@ use sha2::{Digest, Sha256};
 use shoal_protocol::image::Reference;
 
 use super::PullError;
-use crate::manifest;
+use crate::manifest::{self, Manifest};
 use crate::registry::{Descriptor, Document, RegistryError, Repository};
 use crate::store::{ARCHIVE_BYTES_MAX, Config};
 
@@ -20,14 +20,16 @@ const INDEX_DEPTH_MAX: usize = 3;
 /// Where the indexes, the manifest and the configuration of an image come from.
 pub(super) enum Documents<'a, 'r> {
     Registry(&'a mut Repository<'r>),
-    /// What a peer has sent, by the digests that this node has computed.
+    /// The documents that a peer sent, keyed by digests that this node computed.
     Sent(BTreeMap<String, Bytes>),
 }
 
 impl Documents<'_, '_> {
     pub(super) fn sent(documents: Vec<String>) -> Self {
-        let named = |text: String| (digest_of(text.as_bytes()), Bytes::from(text));
-        Self::Sent(documents.into_iter().map(named).collect())
+        let by_digest = documents
+            .into_iter()
+            .map(|text| (digest_of(text.as_bytes()), Bytes::from(text)));
+        Self::Sent(by_digest.collect())
     }
 
     fn invalid(&self, reason: String) -> RegistryError {
@@ -50,8 +52,9 @@ impl Documents<'_, '_> {
             Self::Sent(sent) => sent.get(version).cloned(),
         };
         let bytes = bytes.ok_or_else(|| self.invalid(format!("it did not send {version}")))?;
+
         let (document, media_type) =
-            manifest::parse(&bytes, "").map_err(|reason| self.invalid(reason))?;
+            manifest::parse(&bytes, "").map_err(|error| self.invalid(error.to_string()))?;
         let descriptor = Descriptor {
             media_type,
             digest: version.to_owned(),
@@ -59,6 +62,24 @@ impl Documents<'_, '_> {
             platform: None,
         };
         Ok((descriptor, document, bytes))
+    }
+
+    /// Checks that this node can unpack an image, and that its size is within the limit.
+    fn check_manifest(&self, manifest: &Manifest) -> Result<(), RegistryError> {
+        manifest
+            .check()
+            .map_err(|error| self.invalid(error.to_string()))?;
+
+        let bytes = manifest
+            .layers
+            .iter()
+            .fold(0u64, |sum, layer| sum.saturating_add(layer.size));
+        if bytes > ARCHIVE_BYTES_MAX {
+            return Err(self.invalid(format!(
+                "the image of {bytes} bytes exceeds {ARCHIVE_BYTES_MAX} bytes"
+            )));
+        }
+        Ok(())
     }
 
     async fn config(&mut self, config: &Descriptor) -> Result<Bytes, RegistryError> {
@@ -77,7 +98,7 @@ pub(super) fn digest_of(bytes: &[u8]) -> String {
 /// An image without its layers.
 pub(super) struct RemoteImage {
     pub(super) manifest_digest: String,
-    /// The document that was asked for: an index, or the manifest.
+    /// The document that was requested: an index, or the manifest.
     pub(super) root: Descriptor,
     /// The digest of its configuration.
     pub(super) id: String,
@@ -96,20 +117,20 @@ impl RemoteImage {
         let (root, mut document, bytes) = source.manifest(version).await?;
         let mut documents = BTreeMap::from([(root.digest.clone(), bytes)]);
         let mut manifest_digest = root.digest.clone();
+
         let mut indexes = 0;
         let manifest = loop {
             let index = match document {
                 Document::Manifest(manifest) => break manifest,
                 Document::Index(_) if indexes == INDEX_DEPTH_MAX => {
-                    return Err(source
-                        .invalid(format!(
-                            "image index is nested deeper than {INDEX_DEPTH_MAX} levels"
-                        ))
-                        .into());
+                    let reason =
+                        format!("image index is nested deeper than {INDEX_DEPTH_MAX} levels");
+                    return Err(source.invalid(reason).into());
                 }
                 Document::Index(index) => index,
             };
             indexes += 1;
+
             let entry = index.for_this_platform().ok_or_else(|| {
                 let architecture = manifest::platform_architecture();
                 RegistryError::Missing(format!(
@@ -120,34 +141,20 @@ impl RemoteImage {
             documents.insert(descriptor.digest.clone(), bytes);
             (manifest_digest, document) = (descriptor.digest, inner);
         };
-
-        manifest.check().map_err(|reason| source.invalid(reason))?;
-        let bytes = manifest
-            .layers
-            .iter()
-            .fold(0u64, |sum, layer| sum.saturating_add(layer.size));
-        if bytes > ARCHIVE_BYTES_MAX {
-            return Err(source
-                .invalid(format!(
-                    "the image of {bytes} bytes exceeds {ARCHIVE_BYTES_MAX} bytes"
-                ))
-                .into());
-        }
+        source.check_manifest(&manifest)?;
 
         let config = source.config(&manifest.config).await?;
         let parsed: Config = serde_json::from_slice(&config).map_err(|error| {
             source.invalid(format!("failed to parse the image configuration: {error}"))
         })?;
         documents.insert(manifest.config.digest.clone(), config);
+
         let diff_ids = parsed.diff_ids().to_vec();
         if diff_ids.len() != manifest.layers.len() {
             let named = diff_ids.len();
             let present = manifest.layers.len();
-            return Err(source
-                .invalid(format!(
-                    "the image names {named} layers, its manifest {present}"
-                ))
-                .into());
+            let reason = format!("the image names {named} layers, its manifest {present}");
+            return Err(source.invalid(reason).into());
         }
 
         Ok(Self {
@@ -160,7 +167,7 @@ impl RemoteImage {
         })
     }
 
-    /// Writes an archive with the documents, which gives the image a `tag` if there is one. Source: OCI image
+    /// Writes an archive of the documents, which tags the image if there is a `tag`. Source: OCI image
     /// specification 1.1, "Image Layout".
     pub(super) fn write_layout(&self, tag: Option<&Reference>, file: &File) -> io::Result<()> {
         let mut entry = json!(self.root);
@@ -168,20 +175,21 @@ impl RemoteImage {
             entry["annotations"] = json!({"io.containerd.image.name": tag.to_string()});
         }
         let index: Value = json!({"schemaVersion": 2, "manifests": [entry]});
-        let blobs = self
-            .documents
-            .iter()
-            .map(|(digest, bytes)| (blob_path(digest), bytes.clone()));
 
         let mut archive = tar::Builder::new(file);
-        for (path, bytes) in blobs.chain([("index.json".to_owned(), index.to_string().into())]) {
-            let mut header = tar::Header::new_gnu();
-            header.set_size(bytes.len() as u64);
-            header.set_mode(0o600);
-            archive.append_data(&mut header, path, &bytes[..])?;
+        for (digest, bytes) in &self.documents {
+            append(&mut archive, &blob_path(digest), bytes)?;
         }
+        append(&mut archive, "index.json", index.to_string().as_bytes())?;
         archive.finish()
     }
+}
+
+fn append(archive: &mut tar::Builder<&File>, path: &str, content: &[u8]) -> io::Result<()> {
+    let mut header = tar::Header::new_gnu();
+    header.set_size(content.len() as u64);
+    header.set_mode(0o600);
+    archive.append_data(&mut header, path, content)
 }
 
 /// Returns the path of a blob in an image layout.

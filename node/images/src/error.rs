@@ -2,7 +2,7 @@
 
 use std::io;
 
-/// A failed operation on images. The images are as they were before.
+/// A failed operation on images. The stored images are unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
     /// The archive or the image is invalid.
@@ -32,8 +32,7 @@ impl ImageError {
         }
     }
 
-    /// Returns the error for an archive that cannot be read. If the system reports no error, the content of the archive
-    /// is at fault.
+    /// Returns the error for an archive that cannot be read. Anything but an OS error means that it is invalid.
     pub fn archive(error: io::Error) -> Self {
         match error.raw_os_error() {
             Some(_) => Self::io("failed to read the archive", error),

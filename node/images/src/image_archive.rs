@@ -16,7 +16,7 @@ use shoal_fs::TempFile;
 use tar::EntryType;
 
 use crate::archive::compression::decompress;
-use crate::archive::reader::read_entries;
+use crate::archive::reader::{Entry, read_entries};
 use crate::error::ImageError;
 use crate::manifest::{Descriptor, Manifest};
 
@@ -26,8 +26,8 @@ const MEMBERS_MAX: usize = 100_000;
 const NAMES_BYTES_MAX: usize = 16 << 20;
 /// Upper bound on a manifest, an index or a configuration in bytes; larger ones are refused.
 const DOCUMENT_BYTES_MAX: u64 = 4 * 1024 * 1024;
-/// Upper bound on all documents that are read, in bytes. Each counts once for every reference to it. Archives that need
-/// more are refused.
+/// Upper bound on the total size of the documents that are read, in bytes. A document counts once for each reference to
+/// it. Archives that need more are refused.
 const DOCUMENTS_BYTES_MAX: u64 = 32 * 1024 * 1024;
 /// Upper bound on the links that are followed from one member to the next.
 const LINKS_MAX: usize = 4;
@@ -36,7 +36,7 @@ const INDEX_DEPTH_MAX: usize = 3;
 /// Upper bound on the images of an archive; archives with more are refused.
 const IMAGES_MAX: usize = 256;
 
-/// An archive on disk, not compressed as a whole.
+/// An uncompressed archive on disk. Its members may be compressed.
 pub struct ImageArchive {
     file: File,
     members: BTreeMap<String, Member>,
@@ -51,16 +51,43 @@ enum Member {
     Link(String),
 }
 
+impl Member {
+    /// Returns the member for the entry `name`, or `None` if it is neither a file nor a link.
+    fn of<R>(name: &str, entry: &Entry<'_, R>) -> Result<Option<Self>, ImageError> {
+        let member = match entry.kind() {
+            EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
+                let Some(offset) = entry.position() else {
+                    let remedy = "make the archive without tar's option --sparse";
+                    return Err(ImageError::Invalid(format!(
+                        "{name} of the archive is a sparse file: {remedy}"
+                    )));
+                };
+                Self::File {
+                    offset,
+                    bytes: entry.size(),
+                }
+            }
+            // Older engines store a layer that several images share once, and link to it.
+            EntryType::Symlink => {
+                Self::Link(resolve_path(name, &String::from_utf8_lossy(entry.link())))
+            }
+            EntryType::Link => Self::Link(resolve_path("", &String::from_utf8_lossy(entry.link()))),
+            _ => return Ok(None),
+        };
+        Ok(Some(member))
+    }
+}
+
 /// An image as an archive describes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ArchivedImage {
     /// References, such as `shoal/whoami:latest`, not normalized yet.
     pub references: Vec<String>,
-    /// Digests of its manifest and of the indexes that lead to it, if the archive has any.
+    /// Digests of its manifest and of the indexes that contain it, if the archive has any.
     pub digests: Vec<String>,
-    /// Its configuration as the archive has it. Its digest was checked if the archive names one.
+    /// Its configuration, unparsed. Its digest was verified if the archive states one.
     pub config: Vec<u8>,
-    /// Names of the members with its layers, lowest first.
+    /// Names of the members that hold its layers, lowest first.
     pub layers: Vec<String>,
 }
 
@@ -69,6 +96,7 @@ impl ImageArchive {
     pub fn open(file: File) -> Result<Self, ImageError> {
         let mut members = BTreeMap::new();
         let mut name_bytes = 0;
+
         read_entries(&file, ImageError::archive, |entry| {
             name_bytes += entry.path().len() + entry.link().len();
             if members.len() >= MEMBERS_MAX || name_bytes > NAMES_BYTES_MAX {
@@ -77,37 +105,14 @@ impl ImageArchive {
                     "archive has more than {limits}"
                 )));
             }
+
             let name = resolve_path("", &String::from_utf8_lossy(entry.path()));
-            match entry.kind() {
-                EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
-                    let offset = entry.position().ok_or_else(|| {
-                        let remedy = "make the archive without tar's option --sparse";
-                        ImageError::Invalid(format!(
-                            "{name} of the archive is a sparse file: {remedy}"
-                        ))
-                    })?;
-                    members.insert(
-                        name,
-                        Member::File {
-                            offset,
-                            bytes: entry.size(),
-                        },
-                    );
-                }
-                // Older engines store a layer that several images share once, and link to it.
-                kind @ (EntryType::Symlink | EntryType::Link) => {
-                    let from = if kind == EntryType::Symlink {
-                        &*name
-                    } else {
-                        ""
-                    };
-                    let target = resolve_path(from, &String::from_utf8_lossy(entry.link()));
-                    members.insert(name, Member::Link(target));
-                }
-                _ => {}
+            if let Some(member) = Member::of(&name, entry)? {
+                members.insert(name, member);
             }
             Ok(())
         })?;
+
         Ok(Self {
             file,
             members,
@@ -122,7 +127,7 @@ impl ImageArchive {
         self
     }
 
-    /// Lists the images. Those of an index that are for other platforms are left out.
+    /// Lists the images. Those that an index lists for other platforms are omitted.
     pub fn images(&self) -> Result<Vec<ArchivedImage>, ImageError> {
         let images = if self.members.contains_key("manifest.json") {
             self.docker_images()?
@@ -137,6 +142,7 @@ impl ImageArchive {
                     .to_owned(),
             ));
         };
+
         if images.is_empty() {
             return Err(ImageError::Invalid(
                 "the archive holds no image for this node's platform".to_owned(),
@@ -160,28 +166,28 @@ impl ImageArchive {
             repo_tags: Option<Vec<String>>,
             layers: Option<Vec<String>>,
         }
+
         let entries: Vec<Entry> = self.document("manifest.json", None)?;
         if entries.len() > IMAGES_MAX {
-            return Err(ImageError::Invalid(format!(
-                "archive has more than {IMAGES_MAX} images"
-            )));
+            return Err(too_many_images());
         }
-        let image = |entry: Entry| {
+
+        let mut images = Vec::new();
+        for entry in entries {
             // A file in `blobs/` must match the digest in its name. Other files are not verified, even if their names
             // are digests: users edit configurations of saved images, and Docker loads them.
             let digest = entry.config.strip_prefix("blobs/sha256/");
-            let config = self.bytes(&entry.config, digest)?;
-            let references = entry.repo_tags.unwrap_or_default();
-            Ok(ArchivedImage {
-                references,
+            images.push(ArchivedImage {
+                references: entry.repo_tags.unwrap_or_default(),
                 digests: Vec::new(),
-                config,
+                config: self.bytes(&entry.config, digest)?,
                 layers: entry.layers.unwrap_or_default(),
-            })
-        };
-        entries.into_iter().map(image).collect()
+            });
+        }
+        Ok(images)
     }
 
+    /// Adds the images of an index, following up to `depth` nested ones. Unnamed images get the `inherited` references.
     fn index_images(
         &self,
         index: &AnnotatedIndex,
@@ -192,22 +198,24 @@ impl ImageArchive {
     ) -> Result<(), ImageError> {
         for annotated in &index.manifests {
             if images.len() >= IMAGES_MAX {
-                return Err(ImageError::Invalid(format!(
-                    "archive has more than {IMAGES_MAX} images"
-                )));
+                return Err(too_many_images());
             }
+
             let entry = &annotated.descriptor;
-            let fits = entry.platform.is_none() || entry.matches_this_platform();
+            let is_for_this_platform = entry.platform.is_none() || entry.matches_this_platform();
             let name = blob_path(entry)?;
             // An archive may list platforms whose images it does not have.
-            if !fits || !self.members.contains_key(&name) {
+            if !is_for_this_platform || !self.members.contains_key(&name) {
                 continue;
             }
-            let references = annotated
-                .reference()
-                .map_or_else(|| inherited.to_vec(), |reference| vec![reference]);
+
+            let references = match annotated.reference() {
+                Some(reference) => vec![reference],
+                None => inherited.to_vec(),
+            };
             let digest = digest_hex(entry)?;
             let digests = [parent_digests, std::slice::from_ref(&entry.digest)].concat();
+
             if entry.media_type.contains("index") || entry.media_type.contains("manifest.list") {
                 if depth == 0 {
                     return Err(ImageError::Invalid(format!(
@@ -218,19 +226,22 @@ impl ImageArchive {
                 self.index_images(&inner, &references, &digests, depth - 1, images)?;
                 continue;
             }
+
             let manifest: Manifest = self.document(&name, Some(digest))?;
+            let config = self.bytes(
+                &blob_path(&manifest.config)?,
+                Some(digest_hex(&manifest.config)?),
+            )?;
+            let layers = manifest
+                .layers
+                .iter()
+                .map(blob_path)
+                .collect::<Result<_, _>>()?;
             images.push(ArchivedImage {
                 references,
                 digests,
-                config: self.bytes(
-                    &blob_path(&manifest.config)?,
-                    Some(digest_hex(&manifest.config)?),
-                )?,
-                layers: manifest
-                    .layers
-                    .iter()
-                    .map(blob_path)
-                    .collect::<Result<_, _>>()?,
+                config,
+                layers,
             });
         }
         Ok(())
@@ -246,7 +257,7 @@ impl ImageArchive {
         })
     }
 
-    /// Reads a small member. Checks its digest if that is known.
+    /// Reads a small member, and verifies its digest if one is given.
     fn bytes(&self, name: &str, digest: Option<&str>) -> Result<Vec<u8>, ImageError> {
         let mut bytes = Vec::new();
         self.member(name)?
@@ -258,6 +269,7 @@ impl ImageArchive {
                 "{name} of the archive exceeds {DOCUMENT_BYTES_MAX} bytes"
             )));
         }
+
         self.read.set(self.read.get() + bytes.len() as u64);
         if self.read.get() > DOCUMENTS_BYTES_MAX {
             let limit = format!(
@@ -265,6 +277,7 @@ impl ImageArchive {
             );
             return Err(ImageError::Invalid(limit));
         }
+
         match digest {
             Some(digest) if !digest.eq_ignore_ascii_case(&hex::encode(Sha256::digest(&bytes))) => {
                 Err(ImageError::Invalid(format!(
@@ -285,6 +298,7 @@ impl ImageArchive {
                 end: file.metadata().map_err(ImageError::archive)?.len(),
             });
         }
+
         for _ in 0..=LINKS_MAX {
             match self.members.get(name) {
                 Some(Member::File { offset, bytes }) => {
@@ -304,12 +318,17 @@ impl ImageArchive {
     }
 }
 
-/// Resolves a member's path or a link's target lexically, so the result never leaves the archive.
+fn too_many_images() -> ImageError {
+    ImageError::Invalid(format!("archive has more than {IMAGES_MAX} images"))
+}
+
+/// Resolves `target` lexically, relative to the directory of the member `name`. The result never leaves the archive.
 fn resolve_path(name: &str, target: &str) -> String {
-    let folder = name
-        .rsplit_once('/')
-        .filter(|_| !target.starts_with('/'))
-        .map_or("", |(folder, _)| folder);
+    let folder = match name.rsplit_once('/') {
+        Some((folder, _)) if !target.starts_with('/') => folder,
+        _ => "",
+    };
+
     let mut parts: Vec<&str> = folder.split('/').filter(|part| !part.is_empty()).collect();
     for part in target.split('/') {
         match part {
@@ -323,7 +342,7 @@ fn resolve_path(name: &str, target: &str) -> String {
     parts.join("/")
 }
 
-/// A part of a file, read without moving the file's own position.
+/// A range of a file, read without moving the file's cursor.
 struct Section<'a> {
     file: &'a File,
     offset: u64,
@@ -366,14 +385,14 @@ fn digest_hex(Descriptor { digest, .. }: &Descriptor) -> Result<&str, ImageError
         })
 }
 
-/// Returns the name of the member that has a blob.
+/// Returns the name of the member that holds a blob.
 fn blob_path(descriptor: &Descriptor) -> Result<String, ImageError> {
     Ok(format!("blobs/sha256/{}", digest_hex(descriptor)?))
 }
 
 impl AnnotatedDescriptor {
-    /// Returns the reference of an image. Containerd's annotation has all of it; the standard's may be a tag alone,
-    /// which names no image.
+    /// Returns the reference of an image. Containerd's annotation is a full reference; the standard one may be a bare
+    /// tag, which does not name an image.
     fn reference(&self) -> Option<String> {
         let containerd = self.annotations.get("io.containerd.image.name");
         let standard = self

@@ -12,7 +12,7 @@ pub struct ImageInfo {
     pub id: String,
     /// References, such as `shoal/whoami:latest`.
     pub tags: Vec<String>,
-    /// References by digest, such as `shoal/whoami@sha256:…`, by which registries know it. Empty if it came from an
+    /// References by digest, such as `shoal/whoami@sha256:…`, which identify it in registries. Empty if it came from an
     /// archive.
     pub digests: Vec<String>,
     /// Size of its layers in bytes.
@@ -26,14 +26,14 @@ pub struct ImageInfo {
 pub struct RemovedImage {
     /// The references that were removed.
     pub untagged: Vec<String>,
-    /// Its identifier; `None` if other references keep it.
+    /// Its identifier, or `None` if the image still has other references.
     pub deleted: Option<String>,
 }
 
 /// An image with its configuration and layers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImageDetails {
-    /// The part that a list of images shows.
+    /// The summary that image listings show.
     pub info: ImageInfo,
     /// Its configuration, JSON as it was stored. Source: OCI image specification 1.1, "Image Configuration".
     pub config: String,

@@ -1,7 +1,7 @@
 //! The container images of a node: the local store ([`ImageStore`]), pulls ([`Puller`]) and pushes ([`push()`]).
 //!
 //! They are built on a [`registry`] client and on the tar code in [`archive`]. Registries, peers and archives are
-//! untrusted. This package does not know containers: callers say which images and layers are in use.
+//! untrusted. This package knows nothing about containers: callers say which images and layers are in use.
 
 pub use self::error::ImageError;
 pub use self::info::{ImageDetails, ImageInfo, NewImage, RemovedImage};

@@ -1,7 +1,8 @@
 //! The extended attributes in which overlayfs keeps its state.
 //!
-//! Their names begin with `trusted.`, which the root of a user namespace cannot set, as in an unprivileged LXC container.
-//! There the mount option `userxattr` selects `user.` instead. Source: Linux, `Documentation/filesystems/overlayfs.rst`.
+//! Their names begin with `trusted.`, which root cannot set in a user namespace, such as an unprivileged LXC container.
+//! There the mount option `userxattr` selects `user.` instead. Source: Linux,
+//! `Documentation/filesystems/overlayfs.rst`.
 
 use std::fs;
 use std::sync::LazyLock;
@@ -12,7 +13,7 @@ pub(crate) const USER_PREFIX: &[u8] = b"user.overlay.";
 /// The map of user IDs in the initial user namespace. Source: user_namespaces(7).
 const INITIAL_MAP: [&str; 3] = ["0", "0", "4294967295"];
 
-/// Returns true if this process is not in the initial user namespace.
+/// Reports whether this process is outside the initial user namespace.
 pub fn is_in_user_namespace() -> bool {
     static IS_NESTED: LazyLock<bool> = LazyLock::new(|| {
         fs::read_to_string("/proc/self/uid_map")
@@ -21,7 +22,7 @@ pub fn is_in_user_namespace() -> bool {
     *IS_NESTED
 }
 
-/// Returns the options with which layers have to be mounted, each after a comma.
+/// Returns the options that layers must be mounted with, each preceded by a comma.
 pub fn mount_options() -> &'static str {
     if is_in_user_namespace() {
         ",userxattr"

@@ -1,8 +1,8 @@
 //! The image store: configurations and references in `images/`, unpacked layers in `layers/`.
 //!
 //! A layer is stored under its diff ID and unpacked once, however many images share it. It has a temporary name until
-//! it is complete. The index is replaced atomically, after everything that it references is on the disk. So a crash can
-//! only leave extra files, which are removed when the store is opened. `images/recipes/` has the [tar-split
+//! it is complete. The index is replaced atomically, after everything that it references is on disk. So a crash can
+//! only leave extra files, which are removed when the store is opened. `images/recipes/` holds the [tar-split
 //! data](crate::archive::tar_split) of each layer, except those that version 0.1 stored.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +21,7 @@ use shoal_protocol::WallTime;
 use shoal_protocol::image::{Reference, is_digest};
 
 use crate::archive::compression::{Format, decompress};
-use crate::archive::unpack::{LAYER_BYTES_MAX, unpack};
+use crate::archive::unpack::{LAYER_BYTES_MAX, Unpacked, unpack};
 use crate::error::ImageError;
 use crate::image_archive::{ArchivedImage, ImageArchive};
 use crate::info::{ImageDetails, ImageInfo};
@@ -40,7 +40,7 @@ pub use export::ExportedImage;
 
 /// Upper bound on a decompressed archive in bytes; larger ones are refused.
 pub const ARCHIVE_BYTES_MAX: u64 = 64 << 30;
-/// Upper bound on the layers of an image; the kernel mounts no more.
+/// Upper bound on the layers of an image; the kernel cannot mount more.
 const LAYERS_MAX: usize = 127;
 
 /// An image in the index. Its configuration is in a file of its own.
@@ -53,7 +53,7 @@ struct Record {
     bytes: u64,
     created: WallTime,
     /// Its names at the registries that delivered it, as `NAME@DIGEST`; empty if it came from an archive.
-    #[serde(default)] // as are the fields that earlier versions did not write
+    #[serde(default)] // earlier versions did not write this field or the next
     sources: BTreeSet<String>,
     #[serde(default)]
     usage: Usage,
@@ -65,7 +65,7 @@ struct Index {
     images: BTreeMap<String, Record>,
 }
 
-/// An image that a container can be made from.
+/// An image from which a container can be created.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Image {
     /// Identifier: `sha256:` and 64 hexadecimal digits.
@@ -76,7 +76,7 @@ pub struct Image {
     pub layers: Vec<PathBuf>,
 }
 
-/// The images of a node. Calls block, and changes are made one at a time.
+/// The images of a node. Methods block, and changes are serialized.
 pub struct ImageStore {
     images: PathBuf,
     layers: PathBuf,
@@ -89,8 +89,8 @@ pub struct ImageStore {
 }
 
 impl ImageStore {
-    /// Opens the images below a data directory and removes what a crash left. `used` are the layers of existing
-    /// containers, which stay.
+    /// Opens the images below a data directory and removes the leftovers of a crash. `used` are the layers of existing
+    /// containers, which are kept.
     pub fn open(data_dir: &Path, used: &BTreeSet<PathBuf>) -> Result<Self, ImageError> {
         let images = data_dir.join("images");
         let layers = data_dir.join("layers");
@@ -106,6 +106,7 @@ impl ImageStore {
                 ImageError::io(&format!("failed to create {}", directory.display()), error)
             })?;
         }
+
         let index = read_json(&images.join("index.json"))
             .map_err(|error| ImageError::io("failed to read the index of images", error))?
             .unwrap_or_default();
@@ -117,27 +118,24 @@ impl ImageStore {
             pins: Arc::default(),
             counter: AtomicU64::new(0),
         };
+
         store
             .sweep(used)
             .map_err(|error| ImageError::io("failed to clean up images", error))?;
         Ok(store)
     }
 
-    /// Returns the number of bytes that are free on the disk; `u64::MAX` if that is unknown.
+    /// Returns the free disk space in bytes, or `u64::MAX` if it is unknown.
     pub fn free_bytes(&self) -> u64 {
         rustix::fs::statvfs(&self.layers).map_or(u64::MAX, |space| {
             space.f_bavail.saturating_mul(space.f_frsize)
         })
     }
 
-    /// Returns true if there is a layer whose content has this digest. An archive need not include it then.
+    /// Reports whether the store has the layer with this diff ID, in which case an archive need not include it.
     pub fn has_layer(&self, diff_id: &str) -> bool {
-        let digits = diff_id
-            .strip_prefix("sha256:")
-            .filter(|_| is_digest(diff_id));
-        digits.is_some_and(|digits| {
-            self.layers.join(digits).exists() && self.layers.join(format!("{digits}.size")).exists()
-        })
+        let layer = diff_id.trim_start_matches("sha256:");
+        is_digest(diff_id) && self.layers.join(layer).exists() && self.size_path(layer).exists()
     }
 
     /// Creates a temporary file on the store's disk.
@@ -162,25 +160,34 @@ impl ImageStore {
         source: Option<&str>,
     ) -> Result<Vec<String>, ImageError> {
         let _guard = self.change_lock.blocking_lock();
-        let mut unpacked = None;
-        let rewind = |mut file: &File| file.rewind().map_err(ImageError::archive);
-        rewind(&input.file)?;
-        let (format, decoder) = decompress(&input.file).map_err(ImageError::archive)?;
-        if format != Format::Plain {
-            let plain = self.temp_file()?;
-            let bytes = io::copy(&mut decoder.take(ARCHIVE_BYTES_MAX + 1), &mut &plain.file);
-            if bytes.map_err(ImageError::archive)? > ARCHIVE_BYTES_MAX {
-                return Err(ImageError::Invalid(format!(
-                    "archive exceeds {ARCHIVE_BYTES_MAX} bytes"
-                )));
-            }
-            unpacked = Some(plain);
-        }
-        let plain = unpacked.as_ref().unwrap_or(&input);
-        rewind(&plain.file)?;
+
+        let decompressed = self.decompress_archive(&input)?;
+        let plain = decompressed.as_ref().unwrap_or(&input);
+        (&plain.file).rewind().map_err(ImageError::archive)?;
+
         let file = plain.file.try_clone().map_err(ImageError::archive)?;
         let archive = ImageArchive::open(file)?.with_blobs(blobs);
         self.store_atomically(&archive, &archive.images()?, source)
+    }
+
+    /// Returns a decompressed copy of an archive, or `None` if it is not compressed.
+    fn decompress_archive(&self, input: &TempFile) -> Result<Option<TempFile>, ImageError> {
+        let mut file = &input.file;
+        file.rewind().map_err(ImageError::archive)?;
+        let (format, decoder) = decompress(file).map_err(ImageError::archive)?;
+        if format == Format::Plain {
+            return Ok(None);
+        }
+
+        let plain = self.temp_file()?;
+        let bytes = io::copy(&mut decoder.take(ARCHIVE_BYTES_MAX + 1), &mut &plain.file)
+            .map_err(ImageError::archive)?;
+        if bytes > ARCHIVE_BYTES_MAX {
+            return Err(ImageError::Invalid(format!(
+                "archive exceeds {ARCHIVE_BYTES_MAX} bytes"
+            )));
+        }
+        Ok(Some(plain))
     }
 
     /// Stores all of the images or none. Their layers are in the archive or in the store. The caller holds the change
@@ -196,6 +203,7 @@ impl ImageStore {
         if stored.is_err() {
             // No image references these layers, and none can while the caller holds the lock.
             for layer in new_layers {
+                tracing::debug!(layer, "removing a layer of an image that failed to load");
                 self.discard_layer(&layer);
             }
         }
@@ -215,7 +223,8 @@ impl ImageStore {
         for image in images {
             references.extend(self.store(archive, image, source, &mut index, new_layers)?);
         }
-        // One flush is enough for all layers. The index must not name layers that a power loss can still remove.
+
+        // One flush covers all layers. The index must not reference layers that a power loss could still remove.
         File::open(&self.layers)
             .and_then(|directory| Ok(rustix::fs::syncfs(directory)?))
             .map_err(|error| ImageError::io("failed to write the image to disk", error))?;
@@ -223,6 +232,7 @@ impl ImageStore {
         Ok(references)
     }
 
+    /// Stores the layers and configuration of one image, and adds it to `index`. Returns its tags, or else its ID.
     fn store(
         &self,
         archive: &ImageArchive,
@@ -234,57 +244,26 @@ impl ImageStore {
         let config: Config = serde_json::from_slice(&image.config).map_err(|error| {
             ImageError::Invalid(format!("failed to parse the image configuration: {error}"))
         })?;
-        let diff_ids: Vec<&str> = config
-            .diff_ids()
-            .iter()
-            .map(|id| {
-                id.strip_prefix("sha256:").filter(|digits| {
-                    digits.len() == 64
-                        && digits
-                            .bytes()
-                            .all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))
-                })
-            })
-            .collect::<Option<_>>()
-            .ok_or_else(|| {
-                ImageError::Invalid("the image has a layer digest that is not SHA-256".to_owned())
-            })?;
-        if diff_ids.len() != image.layers.len() || diff_ids.len() > LAYERS_MAX {
-            let named = diff_ids.len();
-            let present = image.layers.len();
-            return Err(ImageError::Invalid(format!(
-                "the image names {named} layers, the archive has {present} (at most {LAYERS_MAX})"
-            )));
-        }
-        let parsed: Vec<Reference> = image
-            .references
-            .iter()
-            .map(|text| Reference::parse(text))
-            .collect::<Option<_>>()
-            .ok_or_else(|| {
-                ImageError::Invalid(format!(
-                    "the archive has an invalid reference: {:?}",
-                    image.references
-                ))
-            })?;
+        let diff_ids = layer_names(&config, image)?;
+        let names = tags(image)?;
+
         let mut bytes = 0;
         for (diff_id, member) in diff_ids.iter().zip(&image.layers) {
             bytes += self.store_layer(archive, member, diff_id, new_layers)?;
         }
-        let digest = hex::encode(Sha256::digest(&image.config));
-        write_blob(
-            &self.images.join("blobs/sha256").join(&digest),
-            &image.config,
-        )
-        .map_err(|error| ImageError::io("failed to store the configuration of the image", error))?;
 
-        let id = format!("sha256:{digest}");
-        let names: Vec<String> = parsed.iter().filter_map(Reference::tagged).collect();
+        let id = format!("sha256:{}", hex::encode(Sha256::digest(&image.config)));
+        write_blob(&self.config_path(&id), &image.config).map_err(|error| {
+            ImageError::io("failed to store the configuration of the image", error)
+        })?;
+
+        // A tag moves from any image that had it before.
         for record in index.images.values_mut() {
             record
                 .references
                 .retain(|reference| !names.contains(reference));
         }
+
         let record = index.images.entry(id.clone()).or_insert_with(|| Record {
             references: BTreeSet::new(),
             manifests: BTreeSet::new(),
@@ -301,6 +280,7 @@ impl ImageStore {
         record.set_source(source);
         record.references.extend(names.iter().cloned());
         record.manifests.extend(image.digests.iter().cloned());
+
         Ok(if names.is_empty() { vec![id] } else { names })
     }
 
@@ -312,55 +292,78 @@ impl ImageStore {
         diff_id: &str,
         new_layers: &mut Vec<String>,
     ) -> Result<u64, ImageError> {
-        let directory = self.layers.join(diff_id);
-        let size = self.layers.join(format!("{diff_id}.size"));
-        let stored_bytes =
-            read_json(&size).map_err(|error| ImageError::io("failed to read a layer", error))?;
-        let stored_bytes: Option<u64> = stored_bytes.filter(|_| directory.exists());
+        let mut stored_bytes: Option<u64> = read_json(&self.size_path(diff_id))
+            .map_err(|error| ImageError::io("failed to read a layer", error))?;
+        if !self.layers.join(diff_id).exists() {
+            stored_bytes = None;
+        }
         if let Some(bytes) = stored_bytes
-            .filter(|_| self.tar_split_path(diff_id).exists() || archive.layer(member).is_err())
+            && (self.tar_split_path(diff_id).exists() || archive.layer(member).is_err())
         {
             return Ok(bytes);
         }
+
         let partial = self.layers.join(format!(
             "partial-{}",
             self.counter.fetch_add(1, Ordering::Relaxed)
         ));
         let tar_split = self.temp_file()?;
-        let failed = |error: io::Error| ImageError::io("failed to store a layer", error);
-        fs::create_dir(&partial).map_err(failed)?;
-        let result = unpack(
-            archive.layer(member)?,
-            &partial,
-            &tar_split.file,
-            LAYER_BYTES_MAX,
-        )
-        .and_then(|unpacked| {
-            if unpacked.diff_id != diff_id {
-                return Err(ImageError::Invalid(format!(
-                    "layer {member} does not match its digest {diff_id}"
-                )));
-            }
-            // The index may name this layer already.
-            stored_bytes
-                .map_or(Ok(()), |_| tar_split.file.sync_all())
-                .map_err(failed)?;
-            fs::rename(&tar_split.path, self.tar_split_path(diff_id)).map_err(failed)?;
-            // Containers may use a layer that lacked only its tar-split data.
-            if stored_bytes.is_none() {
-                write_json(&size, &unpacked.bytes).map_err(failed)?;
-                remove_tree(&directory).map_err(failed)?;
-                new_layers.push(diff_id.to_owned());
-                fs::rename(&partial, &directory).map_err(failed)?;
-            }
-            Ok(unpacked.bytes)
-        });
+        fs::create_dir(&partial).map_err(layer_error)?;
+
+        let layer = archive.layer(member)?;
+        let result =
+            unpack(layer, &partial, &tar_split.file, LAYER_BYTES_MAX).and_then(|unpacked| {
+                if unpacked.diff_id != diff_id {
+                    return Err(ImageError::Invalid(format!(
+                        "layer {member} does not match its digest {diff_id}"
+                    )));
+                }
+
+                let installed = match stored_bytes {
+                    Some(_) => self.install_tar_split(diff_id, &tar_split),
+                    None => self.install_layer(&unpacked, &partial, &tar_split, new_layers),
+                };
+                installed.map_err(layer_error)?;
+                Ok(unpacked.bytes)
+            });
         discard(&partial);
-        // A layer works without its tar-split data.
-        result.or_else(|error| stored_bytes.ok_or(error))
+
+        match (result, stored_bytes) {
+            // A layer works without its tar-split data.
+            (Err(error), Some(bytes)) => {
+                tracing::debug!(layer = diff_id, %error, "failed to add tar-split data; keeping the layer without it");
+                Ok(bytes)
+            }
+            (result, _) => result,
+        }
     }
 
-    /// Returns true if [`ImageStore::find`] finds an image.
+    /// Adds the tar-split data of an existing layer. Its files are left alone, because containers may be using them.
+    fn install_tar_split(&self, layer: &str, tar_split: &TempFile) -> io::Result<()> {
+        // The index may already reference this layer.
+        tar_split.file.sync_all()?;
+        fs::rename(&tar_split.path, self.tar_split_path(layer))
+    }
+
+    /// Moves a layer that was unpacked in `partial` into place, and adds it to `new_layers`.
+    fn install_layer(
+        &self,
+        unpacked: &Unpacked,
+        partial: &Path,
+        tar_split: &TempFile,
+        new_layers: &mut Vec<String>,
+    ) -> io::Result<()> {
+        let layer = &unpacked.diff_id;
+        fs::rename(&tar_split.path, self.tar_split_path(layer))?;
+        write_json(&self.size_path(layer), &unpacked.bytes)?;
+
+        let directory = self.layers.join(layer);
+        remove_tree(&directory)?;
+        new_layers.push(layer.clone());
+        fs::rename(partial, directory)
+    }
+
+    /// Reports whether [`ImageStore::find`] would find an image.
     pub fn has(&self, image: &str) -> bool {
         self.index().find(image).is_some()
     }
@@ -374,12 +377,13 @@ impl ImageStore {
                 .ok_or_else(|| ImageError::Missing(image.to_owned()))?;
             (id.clone(), index.images[&id].layers.clone())
         };
-        let digest = id.trim_start_matches("sha256:");
-        let config = read_json(&self.images.join("blobs/sha256").join(digest))
+
+        let config = read_json(&self.config_path(&id))
             .map_err(|error| {
                 ImageError::io("failed to read the configuration of the image", error)
             })?
             .ok_or_else(|| ImageError::Missing(image.to_owned()))?;
+
         Ok(Image {
             id,
             config,
@@ -395,7 +399,7 @@ impl ImageStore {
             .collect()
     }
 
-    /// Returns all details of an image, which is found as by [`ImageStore::find`].
+    /// Returns all details of an image, which is looked up as by [`ImageStore::find`].
     pub fn details(&self, image: &str) -> Result<ImageDetails, ImageError> {
         let (info, layers) = {
             let index = self.index();
@@ -407,26 +411,35 @@ impl ImageStore {
                 index.images[&id].layers.clone(),
             )
         };
-        let failed = |error| ImageError::io("failed to read the image", error);
-        let config = self
-            .images
-            .join("blobs/sha256")
-            .join(info.id.trim_start_matches("sha256:"));
-        let config = fs::read_to_string(config).map_err(failed)?;
-        let sized = |layer: String| {
-            let bytes = read_json(&self.layers.join(format!("{layer}.size")))?.unwrap_or_default();
-            Ok::<_, io::Error>((format!("sha256:{layer}"), bytes))
-        };
-        let layers = layers
-            .into_iter()
-            .map(sized)
-            .collect::<Result<_, _>>()
-            .map_err(failed)?;
+
+        self.read_details(info, &layers)
+            .map_err(|error| ImageError::io("failed to read the image", error))
+    }
+
+    fn read_details(&self, info: ImageInfo, layer_names: &[String]) -> io::Result<ImageDetails> {
+        let config = fs::read_to_string(self.config_path(&info.id))?;
+
+        let mut layers = Vec::new();
+        for layer in layer_names {
+            let bytes = read_json(&self.size_path(layer))?.unwrap_or_default();
+            layers.push((format!("sha256:{layer}"), bytes));
+        }
+
         Ok(ImageDetails {
             info,
             config,
             layers,
         })
+    }
+
+    fn config_path(&self, id: &str) -> PathBuf {
+        self.images
+            .join("blobs/sha256")
+            .join(id.trim_start_matches("sha256:"))
+    }
+
+    fn size_path(&self, layer: &str) -> PathBuf {
+        self.layers.join(format!("{layer}.size"))
     }
 
     fn tar_split_path(&self, layer: &str) -> PathBuf {
@@ -446,15 +459,18 @@ impl ImageStore {
 }
 
 impl Record {
-    /// Records the registry that the image was pulled from; `None` if it was loaded from an archive. A loaded image
-    /// stops counting as pulled, because its registry may be gone.
+    /// Records the registry that the image was pulled from, or `None` if it was loaded from an archive. A loaded image
+    /// no longer counts as pulled, because its registry may be gone.
     fn set_source(&mut self, source: Option<&str>) {
         match source {
             Some(source) => {
                 self.sources.insert(source.to_owned());
                 self.usage.is_pulled = true;
             }
-            None => (self.sources, self.usage) = Default::default(),
+            None => {
+                self.sources = BTreeSet::new();
+                self.usage = Usage::default();
+            }
         }
     }
 
@@ -470,38 +486,98 @@ impl Record {
 }
 
 impl Index {
+    /// Returns the ID of the image with this reference, ID or unique ID prefix.
     fn find(&self, image: &str) -> Option<String> {
+        self.find_by_reference(image)
+            .or_else(|| self.find_by_id_prefix(image))
+            .cloned()
+    }
+
+    fn find_by_reference(&self, image: &str) -> Option<&String> {
+        let reference = Reference::parse(image)?;
+        let name = reference.tagged();
+
+        let (id, _) = self
+            .images
+            .iter()
+            .find(|(_, record)| match (&reference.digest, &name) {
+                (Some(digest), _) => record.manifests.contains(digest),
+                (None, Some(name)) => record.references.contains(name),
+                (None, None) => false,
+            })?;
+        Some(id)
+    }
+
+    fn find_by_id_prefix(&self, image: &str) -> Option<&String> {
         /// Minimum length of an identifier prefix. Docker accepts fewer digits, but those could also be the name of an
         /// image.
         const PREFIX_DIGITS_MIN: usize = 12;
-        if let Some(reference) = Reference::parse(image) {
-            let name = reference.tagged();
-            let by_name = self
-                .images
-                .iter()
-                .find(|(_, record)| match (&reference.digest, &name) {
-                    (Some(digest), _) => record.manifests.contains(digest),
-                    (None, Some(name)) => record.references.contains(name),
-                    (None, None) => false,
-                });
-            if let Some((id, _)) = by_name {
-                return Some(id.clone());
-            }
-        }
+
         let digits = image.strip_prefix("sha256:").unwrap_or(image);
         if digits.len() < PREFIX_DIGITS_MIN || !digits.bytes().all(|byte| byte.is_ascii_hexdigit())
         {
             return None;
         }
+
         let mut matching = self
             .images
             .keys()
             .filter(|id| id.trim_start_matches("sha256:").starts_with(digits));
-        matching
-            .next()
-            .filter(|_| matching.next().is_none())
-            .cloned()
+        match (matching.next(), matching.next()) {
+            (Some(id), None) => Some(id),
+            _ => None,
+        }
     }
+}
+
+/// Returns the diff IDs of an image without their prefix. Fails if one is malformed, or if the archive has a different
+/// number of layers.
+fn layer_names<'a>(config: &'a Config, image: &ArchivedImage) -> Result<Vec<&'a str>, ImageError> {
+    let mut names = Vec::new();
+    for diff_id in config.diff_ids() {
+        // Unlike `is_digest`, this refuses uppercase digits.
+        match diff_id.strip_prefix("sha256:") {
+            Some(digits) if digits.len() == 64 && is_lowercase_hex(digits) => names.push(digits),
+            _ => {
+                return Err(ImageError::Invalid(
+                    "the image has a layer digest that is not SHA-256".to_owned(),
+                ));
+            }
+        }
+    }
+
+    let named = names.len();
+    let present = image.layers.len();
+    if named != present || named > LAYERS_MAX {
+        return Err(ImageError::Invalid(format!(
+            "the image names {named} layers, the archive has {present} (at most {LAYERS_MAX})"
+        )));
+    }
+    Ok(names)
+}
+
+fn is_lowercase_hex(text: &str) -> bool {
+    text.bytes()
+        .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+}
+
+/// Returns the normalized tags of an image. Fails if one of its references is invalid.
+fn tags(image: &ArchivedImage) -> Result<Vec<String>, ImageError> {
+    let mut tags = Vec::new();
+    for text in &image.references {
+        let Some(reference) = Reference::parse(text) else {
+            return Err(ImageError::Invalid(format!(
+                "the archive has an invalid reference: {:?}",
+                image.references
+            )));
+        };
+        tags.extend(reference.tagged());
+    }
+    Ok(tags)
+}
+
+fn layer_error(error: io::Error) -> ImageError {
+    ImageError::io("failed to store a layer", error)
 }
 
 fn write_blob(path: &Path, bytes: &[u8]) -> io::Result<()> {

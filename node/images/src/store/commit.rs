@@ -17,7 +17,7 @@ use crate::info::NewImage;
 
 impl ImageStore {
     /// Stores an image and returns its identifier. `lower_layers` are directories of layers, lowest first, and `write`
-    /// writes the archive of the layer above them.
+    /// writes the archive of the new layer on top of them.
     pub fn commit(
         &self,
         NewImage { name, mut config }: NewImage,
@@ -36,10 +36,12 @@ impl ImageStore {
                 .map_err(ImageError::archive)?;
             hex::encode(out.hash.finalize())
         };
-        let lower_layers = lower_layers
+
+        let mut layers: Vec<String> = lower_layers
             .iter()
-            .filter_map(|layer| Some(layer.file_name()?.to_string_lossy().into_owned()));
-        let layers: Vec<String> = lower_layers.chain([top.clone()]).collect();
+            .filter_map(|layer| Some(layer.file_name()?.to_string_lossy().into_owned()))
+            .collect();
+        layers.push(top.clone());
         let diff_ids: Vec<String> = layers
             .iter()
             .map(|digits| format!("sha256:{digits}"))
@@ -51,6 +53,7 @@ impl ImageStore {
         let config = Value::Object(config).to_string().into_bytes();
         let id = format!("sha256:{}", hex::encode(Sha256::digest(&config)));
 
+        // The archive consists only of the new layer, as a separate blob.
         let empty = self.temp_file()?;
         let archive = ImageArchive::open(empty.file.try_clone().map_err(ImageError::archive)?)?;
         let archive = archive.with_blobs(&BTreeMap::from([(top, Arc::new(layer))]));
@@ -60,8 +63,10 @@ impl ImageStore {
             config,
             layers,
         };
+
         let _guard = self.change_lock.blocking_lock();
-        self.store_atomically(&archive, &[image], None).map(|_| id)
+        self.store_atomically(&archive, &[image], None)?;
+        Ok(id)
     }
 }
 
@@ -80,6 +85,7 @@ impl Write for LayerWriter<'_> {
                 "a layer has at most {LAYER_BYTES_MAX} bytes"
             )));
         }
+
         self.hash.update(bytes);
         self.file.write_all(bytes).map(|()| bytes.len())
     }

@@ -8,10 +8,10 @@ use serde::{Deserialize, Deserializer};
 /// Configuration".
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub struct Config {
-    /// Architecture as the OCI names it, such as `amd64`; empty if the builder did not say.
+    /// Architecture as the OCI names it, such as `amd64`; empty if the builder did not set it.
     #[serde(default)]
     pub architecture: String,
-    /// Operating system, such as `linux`; empty if the builder did not say.
+    /// Operating system, such as `linux`; empty if the builder did not set it.
     #[serde(default)]
     pub os: String,
     /// Defaults for containers.
@@ -37,25 +37,25 @@ pub struct ContainerConfig {
     pub user: Option<String>,
     /// Variables as `NAME=VALUE`.
     pub env: Option<Vec<String>>,
-    /// The program and its first arguments.
+    /// The executable and its first arguments.
     #[serde(deserialize_with = "words")]
     pub entrypoint: Option<Vec<String>>,
-    /// Further arguments, or the program with its arguments if there is no entrypoint.
+    /// Further arguments, or the executable with its arguments if there is no entrypoint.
     #[serde(deserialize_with = "words")]
     pub cmd: Option<Vec<String>>,
-    /// Working directory of the program.
+    /// Working directory of the process.
     pub working_dir: Option<String>,
-    /// Ports that the image declares, such as `80/tcp`, as the names in an object. They are only shown.
+    /// Ports that the image declares, such as `80/tcp`, as the keys of an object. They are only informational.
     pub exposed_ports: Option<serde_json::Value>,
-    /// Directories that get a volume, as the names in an object.
+    /// Directories that get a volume, as the keys of an object.
     pub volumes: Option<BTreeMap<String, serde_json::Value>>,
-    /// Signal that asks a container to end.
+    /// Signal that stops a container.
     pub stop_signal: Option<String>,
-    /// Health check, parsed when a container is created. So an image with an invalid one can still be stored.
+    /// Health check. It is parsed when a container is created, so an image with an invalid one can still be stored.
     pub healthcheck: Option<serde_json::Value>,
 }
 
-/// Reads a command. In old images, one without arguments may be a text in place of a list. Source: moby, `strslice`.
+/// Deserializes a command. In old images, one without arguments may be a string, not a list. Source: moby, `strslice`.
 fn words<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged)]
@@ -63,6 +63,7 @@ fn words<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String
         One(String),
         Many(Vec<String>),
     }
+
     let words = Option::<Words>::deserialize(deserializer)?;
     Ok(words.map(|words| match words {
         Words::One(word) => vec![word],

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use shoal_protocol::image::Reference;
 
-use super::{ChangeGuard, ImageStore, LayerPin};
+use super::{ChangeGuard, ImageStore, Index, LayerPin};
 use crate::archive::tar_split::assemble;
 use crate::error::ImageError;
 use crate::info::ImageDetails;
@@ -29,10 +29,9 @@ pub struct ExportedImage {
 impl ImageStore {
     /// Pins a layer; `None` if the store lacks it or its tar-split data.
     pub fn pin_exportable(&self, diff_id: &str) -> Option<LayerPin> {
-        self.pin(diff_id).filter(|_| {
-            self.tar_split_path(diff_id.trim_start_matches("sha256:"))
-                .exists()
-        })
+        let pin = self.pin(diff_id)?;
+        let tar_split = self.tar_split_path(diff_id.trim_start_matches("sha256:"));
+        tar_split.exists().then_some(pin)
     }
 
     /// Writes the archive of a layer that the caller has pinned.
@@ -46,149 +45,185 @@ impl ImageStore {
         )
     }
 
-    /// Resolves names to images, and pins their layers. As with Docker, a name without a tag means all tags of its
+    /// Resolves names to images, and pins their layers. As in Docker, a name without a tag means all tags of its
     /// repository.
     pub fn export(&self, names: &[String]) -> Result<Vec<ExportedImage>, ImageError> {
         let mut wanted: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for name in names {
             for (id, tag) in self.resolve_name(name)? {
                 let tags = wanted.entry(id).or_default();
-                tags.extend(tag.filter(|tag| !tags.contains(tag)));
+                if let Some(tag) = tag
+                    && !tags.contains(&tag)
+                {
+                    tags.push(tag);
+                }
             }
         }
-        let export = |(id, tags): (String, Vec<String>)| {
-            let details = self.details(&id)?;
-            let layer_pins = details
-                .layers
-                .iter()
-                .map(|(layer, _)| self.pin_exportable(layer))
-                .collect::<Option<_>>();
-            let name = tags.first().unwrap_or(&id);
-            let text = format!(
-                "an earlier version of shoal has stored the image {name}: pull or load it again first"
-            );
-            Ok(ExportedImage {
-                _layers: layer_pins.ok_or(ImageError::InUse(text))?,
-                details,
-                tags,
-            })
-        };
-        wanted.into_iter().map(export).collect()
+
+        wanted
+            .into_iter()
+            .map(|(id, tags)| self.export_image(&id, tags))
+            .collect()
+    }
+
+    fn export_image(&self, id: &str, tags: Vec<String>) -> Result<ExportedImage, ImageError> {
+        let details = self.details(id)?;
+
+        let mut pins = Vec::new();
+        for (layer, _) in &details.layers {
+            let Some(pin) = self.pin_exportable(layer) else {
+                let name = tags.first().map_or(id, String::as_str);
+                return Err(ImageError::InUse(format!(
+                    "an earlier version of shoal has stored the image {name}: pull or load it again first"
+                )));
+            };
+            pins.push(pin);
+        }
+
+        Ok(ExportedImage {
+            details,
+            tags,
+            _layers: pins,
+        })
     }
 
     /// Returns the identifier and the matching tag of each image that a name matches.
     fn resolve_name(&self, name: &str) -> Result<Vec<(String, Option<String>)>, ImageError> {
         let index = self.index();
-        let reference = Reference::parse(name);
-        let tagged = reference.as_ref().and_then(Reference::tagged);
-        let is_bare =
-            reference.is_some_and(|reference| reference.clone().with_default_tag() != reference);
-        let repository = |tag: &str| {
-            tag.rsplit_once(':')
-                .map(|(repository, _)| repository.to_owned())
-        };
-        let is_match = |tag: &str| {
-            tagged.as_deref().is_some_and(|wanted_tag| {
-                wanted_tag == tag || is_bare && repository(wanted_tag) == repository(tag)
-            })
-        };
-        let tags = index
-            .images
-            .iter()
-            .flat_map(|(id, record)| record.references.iter().map(move |tag| (id, tag)));
-        let found: Vec<_> = tags
-            .filter(|(_, tag)| is_match(tag))
-            .map(|(id, tag)| (id.clone(), Some(tag.clone())))
-            .collect();
-        if found.is_empty() || name.contains('@') {
-            return Ok(vec![(
-                index
-                    .find(name)
-                    .ok_or_else(|| ImageError::Missing(name.to_owned()))?,
-                None,
-            )]);
+        let found = matching_tags(&index, name);
+        if !found.is_empty() {
+            return Ok(found);
         }
-        Ok(found)
+
+        let id = index
+            .find(name)
+            .ok_or_else(|| ImageError::Missing(name.to_owned()))?;
+        Ok(vec![(id, None)])
     }
 
     /// Writes images as `docker save` does.
     pub fn write_archive(&self, images: &[ExportedImage], mut out: impl Write) -> io::Result<()> {
-        let mut documents = BTreeMap::new();
-        let mut listed = Vec::new();
-        let mut indexed = Vec::new();
-        for ExportedImage { details, tags, .. } in images {
-            let ImageDetails {
-                info,
-                config,
-                layers,
-            } = details;
-            let manifest = make_manifest(details);
-            let digest = format!("sha256:{}", hex::encode(Sha256::digest(&manifest)));
-            let entry = descriptor(MANIFEST_TYPE, &digest, manifest.len() as u64);
-            indexed.extend(tags.is_empty().then(|| entry.clone()));
-            indexed.extend(tags.iter().filter_map(|tag| annotate(entry.clone(), tag)));
-            let paths: Vec<String> = layers.iter().map(|(digest, _)| blob_path(digest)).collect();
-            let tags = Some(tags).filter(|tags| !tags.is_empty());
-            listed.push(json!({"Config": blob_path(&info.id), "RepoTags": tags, "Layers": paths}));
-            documents.extend([
-                (blob_path(&info.id), config.clone()),
-                (blob_path(&digest), manifest),
-            ]);
-        }
-        let index = json!({"schemaVersion": 2, "mediaType": INDEX_TYPE, "manifests": indexed});
-        let top = [
-            ("index.json", index),
-            ("manifest.json", listed.into()),
-            ("oci-layout", json!({"imageLayoutVersion": "1.0.0"})),
-        ];
-        documents.extend(top.map(|(path, document)| (path.to_owned(), document.to_string())));
+        let documents = layout_documents(images);
         let layers: BTreeMap<_, _> = images
             .iter()
             .flat_map(|image| image.details.layers.iter().cloned())
             .collect();
+
         for (digest, bytes) in layers {
             write_member(&mut out, &blob_path(&digest), bytes, |out| {
                 self.write_layer(&digest, out)
             })?;
         }
+
         // These come last, so that a truncated archive has no image.
         for (path, text) in documents {
             write_member(&mut out, &path, text.len() as u64, |out| {
                 out.write_all(text.as_bytes())
             })?;
         }
+
         out.write_all(&[0; 2 * BLOCK_BYTES])
     }
 
-    /// Records the name under which a registry has an image now, as `NAME@DIGEST`.
+    /// Records the name under which an image was pushed to a registry, as `NAME@DIGEST`.
     pub fn record_push(&self, id: &str, source: &str, _: &ChangeGuard) -> Result<(), ImageError> {
         let mut index = self.index().clone();
         let Some(record) = index.images.get_mut(id) else {
             return Ok(());
         };
-        record
-            .manifests
-            .extend(source.split_once('@').map(|(_, digest)| digest.to_owned()));
+
+        if let Some((_, digest)) = source.split_once('@') {
+            record.manifests.insert(digest.to_owned());
+        }
         record.sources.insert(source.to_owned());
         self.replace_index(index)
     }
 }
 
-/// Returns a manifest that names an image's configuration and its uncompressed layers.
+/// Returns the tags that a name without a digest matches, each with the ID of its image.
+fn matching_tags(index: &Index, name: &str) -> Vec<(String, Option<String>)> {
+    let reference = match Reference::parse(name) {
+        Some(reference) if !name.contains('@') => reference,
+        _ => return Vec::new(),
+    };
+    let Some(wanted) = reference.tagged() else {
+        return Vec::new();
+    };
+    let has_no_tag = reference.clone().with_default_tag() != reference;
+
+    let mut found = Vec::new();
+    for (id, record) in &index.images {
+        for tag in &record.references {
+            if *tag == wanted || (has_no_tag && repository(tag) == repository(&wanted)) {
+                found.push((id.clone(), Some(tag.clone())));
+            }
+        }
+    }
+    found
+}
+
+fn repository(tag: &str) -> Option<&str> {
+    tag.rsplit_once(':').map(|(repository, _)| repository)
+}
+
+/// Returns all files of an archive of these images except the layers, by path.
+fn layout_documents(images: &[ExportedImage]) -> BTreeMap<String, String> {
+    let mut documents = BTreeMap::new();
+    let mut oci_entries = Vec::new();
+    let mut docker_entries = Vec::new();
+
+    for ExportedImage { details, tags, .. } in images {
+        let manifest = make_manifest(details);
+        let digest = format!("sha256:{}", hex::encode(Sha256::digest(&manifest)));
+        let entry = descriptor(MANIFEST_TYPE, &digest, manifest.len() as u64);
+        if tags.is_empty() {
+            oci_entries.push(entry);
+        } else {
+            oci_entries.extend(tags.iter().filter_map(|tag| annotate(entry.clone(), tag)));
+        }
+
+        let config_path = blob_path(&details.info.id);
+        let layer_paths: Vec<String> = details
+            .layers
+            .iter()
+            .map(|(digest, _)| blob_path(digest))
+            .collect();
+        let repo_tags = if tags.is_empty() { None } else { Some(tags) };
+        docker_entries
+            .push(json!({"Config": config_path, "RepoTags": repo_tags, "Layers": layer_paths}));
+
+        documents.insert(config_path, details.config.clone());
+        documents.insert(blob_path(&digest), manifest);
+    }
+
+    let index = json!({"schemaVersion": 2, "mediaType": INDEX_TYPE, "manifests": oci_entries});
+    for (path, document) in [
+        ("index.json", index),
+        ("manifest.json", docker_entries.into()),
+        ("oci-layout", json!({"imageLayoutVersion": "1.0.0"})),
+    ] {
+        documents.insert(path.to_owned(), document.to_string());
+    }
+    documents
+}
+
+/// Returns a manifest that references an image's configuration and its uncompressed layers.
 pub(super) fn make_manifest(details: &ImageDetails) -> String {
     let ImageDetails {
         info,
         config,
         layers,
     } = details;
-    let layer = |(digest, size): &(String, u64)| {
-        descriptor("application/vnd.oci.image.layer.v1.tar", digest, *size)
-    };
+    let layers: Vec<Value> = layers
+        .iter()
+        .map(|(digest, size)| descriptor("application/vnd.oci.image.layer.v1.tar", digest, *size))
+        .collect();
+
     let manifest = json!({
         "schemaVersion": 2,
         "mediaType": MANIFEST_TYPE,
         "config": descriptor("application/vnd.oci.image.config.v1+json", &info.id, config.len() as u64),
-        "layers": layers.iter().map(layer).collect::<Vec<_>>(),
+        "layers": layers,
     });
     manifest.to_string()
 }
@@ -197,7 +232,7 @@ fn descriptor(media_type: &str, digest: &str, size: u64) -> Value {
     json!({"mediaType": media_type, "digest": digest, "size": size})
 }
 
-/// Annotates an index entry with a name, for containerd and for tools of the OCI.
+/// Annotates an index entry with a name, for containerd and for OCI tools.
 fn annotate(mut entry: Value, tag: &str) -> Option<Value> {
     let reference = Reference::parse(tag)?;
     let full = format!(
@@ -206,7 +241,11 @@ fn annotate(mut entry: Value, tag: &str) -> Option<Value> {
         reference.repository(),
         reference.version()
     );
-    entry["annotations"] = json!({"io.containerd.image.name": full, "org.opencontainers.image.ref.name": reference.version()});
+
+    entry["annotations"] = json!({
+        "io.containerd.image.name": full,
+        "org.opencontainers.image.ref.name": reference.version(),
+    });
     Some(entry)
 }
 
@@ -228,6 +267,7 @@ fn write_member<W: Write>(
     header.set_uid(0);
     header.set_gid(0);
     header.set_cksum();
+
     out.write_all(header.as_bytes())?;
     write(out)?;
     let padding = bytes.next_multiple_of(BLOCK_BYTES as u64) - bytes;

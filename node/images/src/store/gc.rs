@@ -6,7 +6,7 @@ use shoal_control::images::{DiskSpace, GcPolicy, Reason, Usage, mark_needed, nex
 use shoal_protocol::WallTime;
 use shoal_protocol::image::is_built;
 
-use super::{ChangeGuard, ContainerUsage, ImageStore, UnusedLayers};
+use super::{ChangeGuard, ContainerUsage, ImageStore, Record, UnusedLayers};
 use crate::error::ImageError;
 
 /// An image that garbage collection has removed.
@@ -18,8 +18,8 @@ pub struct CollectedImage {
 }
 
 impl ImageStore {
-    /// Records which images are needed, and removes the next one that is not; `None` if all stay. `wanted` are
-    /// references of images that are needed besides those of the containers.
+    /// Records which images are needed, and removes the next one that is not. Returns `None` if all are kept. `wanted`
+    /// are references of images that are needed in addition to those of the containers.
     pub fn remove_unused(
         &self,
         wanted: &BTreeSet<String>,
@@ -31,20 +31,15 @@ impl ImageStore {
         let mut index = self.index().clone();
         let wanted = wanted.iter().filter_map(|reference| index.find(reference));
         let needed: BTreeSet<String> = in_use.images.keys().cloned().chain(wanted).collect();
-        let usage = |(id, record): (&String, &super::Record)| {
-            let is_built =
-                !record.references.is_empty() && record.references.iter().all(|tag| is_built(tag));
-            (
-                id.clone(),
-                Usage {
-                    is_built,
-                    ..record.usage.clone()
-                },
-            )
-        };
-        let mut images: BTreeMap<String, Usage> = index.images.iter().map(usage).collect();
+
+        let mut images: BTreeMap<String, Usage> = index
+            .images
+            .iter()
+            .map(|(id, record)| (id.clone(), usage(record)))
+            .collect();
         mark_needed(&mut images, &needed, now);
         let next = next_to_remove(&images, self.disk_space(), rules, now);
+
         let mut is_changed = false;
         for (id, record) in &mut index.images {
             let updated = images.remove(id).unwrap_or_default();
@@ -54,6 +49,7 @@ impl ImageStore {
         if is_changed {
             self.replace_index(index)?;
         }
+
         let Some((id, reason)) = next else {
             return Ok(None);
         };
@@ -69,12 +65,17 @@ impl ImageStore {
     /// Returns the names of an image, or its identifier if it has none.
     fn name(&self, id: &str) -> String {
         let index = self.index();
-        let record = index.images.get(id);
-        let names: Vec<&str> = record
-            .iter()
-            .flat_map(|record| record.references.iter().chain(&record.sources))
-            .map(String::as_str)
-            .collect();
+        let mut names: Vec<&str> = Vec::new();
+        if let Some(record) = index.images.get(id) {
+            names.extend(
+                record
+                    .references
+                    .iter()
+                    .chain(&record.sources)
+                    .map(String::as_str),
+            );
+        }
+
         if names.is_empty() {
             id.to_owned()
         } else {
@@ -82,7 +83,7 @@ impl ImageStore {
         }
     }
 
-    /// Returns the free and total disk space. If that is unknown, reports enough.
+    /// Returns the free and total disk space. If they are unknown, the disk appears to have enough space.
     pub fn disk_space(&self) -> DiskSpace {
         let total = rustix::fs::statvfs(&self.layers)
             .map_or(0, |space| space.f_blocks.saturating_mul(space.f_frsize));
@@ -90,5 +91,15 @@ impl ImageStore {
             free: self.free_bytes(),
             total,
         }
+    }
+}
+
+/// Returns the usage of an image, with `is_built` derived from its current tags.
+fn usage(record: &Record) -> Usage {
+    let is_built =
+        !record.references.is_empty() && record.references.iter().all(|tag| is_built(tag));
+    Usage {
+        is_built,
+        ..record.usage.clone()
     }
 }

@@ -17,13 +17,17 @@ impl ImageStore {
     pub(crate) fn keep_manifests(&self, manifests: &BTreeMap<String, Bytes>) {
         for (digest, bytes) in manifests {
             if let Err(error) = write_blob(&self.manifest_path(digest), bytes) {
-                tracing::warn!(%digest, %error, "failed to store a manifest; other nodes need the registry for its image");
+                tracing::warn!(
+                    %digest,
+                    %error,
+                    "failed to store a manifest; other nodes need the registry for its image"
+                );
             }
         }
     }
 
-    /// Returns the documents that lead from a digest to the layers of an image: manifests first, then the
-    /// configuration. For an image's ID that is one manifest which is made up for the purpose.
+    /// Returns the documents that link a digest to the layers of an image: manifests first, then the configuration. For
+    /// an image's ID, there is one manifest, which is generated for the purpose.
     pub fn documents(&self, digest: &str) -> Option<Vec<String>> {
         let (id, manifests) = {
             let index = self.index();
@@ -46,6 +50,7 @@ impl ImageStore {
         if documents.is_empty() {
             return None;
         }
+
         documents.push(details.config);
         Some(documents)
     }
@@ -55,11 +60,11 @@ impl ImageStore {
         for entry in fs::read_dir(self.images.join("manifests"))? {
             let entry = entry?;
             let digest = format!("sha256:{}", entry.file_name().to_string_lossy());
-            if index
+            let is_used = index
                 .images
                 .values()
-                .all(|record| !record.manifests.contains(&digest))
-            {
+                .any(|record| record.manifests.contains(&digest));
+            if !is_used {
                 discard(&entry.path());
             }
         }

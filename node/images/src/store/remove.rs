@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use shoal_fs::discard;
 use shoal_protocol::image::Reference;
 
-use super::ImageStore;
+use super::{ImageStore, Index};
 use crate::error::ImageError;
 use crate::info::RemovedImage;
 
@@ -27,7 +27,7 @@ const TRASH_PREFIX: &str = "removed-";
 /// The images and layers that containers use.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ContainerUsage {
-    /// Identifiers of the images of containers, with true if one of those containers runs.
+    /// Identifiers of the images of containers, each with true if one of its containers is running.
     pub images: BTreeMap<String, bool>,
     /// Directories of their layers.
     pub layers: BTreeSet<PathBuf>,
@@ -70,7 +70,7 @@ impl UnusedLayers {
 }
 
 impl ContainerUsage {
-    /// Fails if a running container keeps the image, or, unless `force` is set, one that has stopped.
+    /// Fails if a running container uses the image, or, unless `force` is set, a stopped one.
     fn check(&self, image: &str, id: &str, force: bool) -> Result<(), ImageError> {
         match self.images.get(id) {
             Some(true) => Err(ImageError::InUse(format!(
@@ -90,8 +90,8 @@ impl ImageStore {
         Arc::clone(&self.change_lock).lock_owned().await
     }
 
-    /// Removes a reference, and the image with its last one. Fails if containers use the image; `force` removes it if
-    /// they have all stopped.
+    /// Removes a reference, and the image if that was its last one. Fails if containers use the image, unless `force`
+    /// is set and they have all stopped.
     pub fn remove(
         &self,
         image: &str,
@@ -106,23 +106,24 @@ impl ImageStore {
         let Some(record) = index.images.get_mut(&id) else {
             return Err(ImageError::Missing(image.to_owned()));
         };
+
+        let mut removed = RemovedImage::default();
         let name = Reference::parse(image).and_then(|reference| reference.tagged());
-        let name = name.filter(|name| record.references.remove(name));
-        let mut removed = RemovedImage {
-            untagged: name.into_iter().collect(),
-            deleted: None,
-        };
+        if let Some(name) = name
+            && record.references.remove(&name)
+        {
+            removed.untagged.push(name);
+        }
+
+        // An image that was specified by ID or digest is deleted with all of its tags.
         if removed.untagged.is_empty() || record.references.is_empty() {
             in_use.check(image, &id, force)?;
-            removed.untagged.extend(
-                index
-                    .images
-                    .remove(&id)
-                    .into_iter()
-                    .flat_map(|record| record.references),
-            );
+            if let Some(record) = index.images.remove(&id) {
+                removed.untagged.extend(record.references);
+            }
             removed.deleted = Some(id);
         }
+
         self.replace_index(index)?;
         let trash = self
             .trash_unused(&in_use.layers)
@@ -133,11 +134,12 @@ impl ImageStore {
     /// Pins a layer, so that an archive need not include it; `None` if the store lacks it.
     pub fn pin(&self, diff_id: &str) -> Option<LayerPin> {
         let layer = diff_id.strip_prefix("sha256:")?.to_owned();
-        // The lock keeps the layer from being removed between both steps.
+        // The lock prevents the layer from being removed between the check and the pin.
         let mut pins = self.pins.lock();
         if !self.has_layer(diff_id) {
             return None;
         }
+
         *pins.entry(layer.clone()).or_default() += 1;
         Some(LayerPin {
             layer,
@@ -151,15 +153,16 @@ impl ImageStore {
         discard(&self.layers.join(layer));
     }
 
-    /// Removes the size and the tar-split data of a layer: without the size, the rest does not count as a layer.
+    /// Removes the size file and the tar-split data of a layer. Without its size file, a directory is not a layer.
     fn remove_layer_metadata(&self, layer: &str) {
-        discard(&self.layers.join(format!("{layer}.size")));
+        discard(&self.size_path(layer));
         discard(&self.tar_split_path(layer));
     }
 
     /// Removes unused layers and configurations, and finishes the deletions of an earlier process.
     pub(super) fn sweep(&self, used: &BTreeSet<PathBuf>) -> io::Result<()> {
         self.trash_unused(used)?.delete();
+
         for entry in fs::read_dir(&self.layers)? {
             let entry = entry?;
             if entry
@@ -173,14 +176,27 @@ impl ImageStore {
         Ok(())
     }
 
-    /// Renames unused layers for later deletion, and removes unused configurations.
+    /// Renames unused layers for later deletion, and removes unused configurations and manifests.
     fn trash_unused(&self, used: &BTreeSet<PathBuf>) -> io::Result<UnusedLayers> {
         let index = self.index().clone();
+        let trash = self.trash_unused_layers(&index, used)?;
+        self.remove_unused_configs(&index)?;
+        self.remove_unused_manifests(&index)?;
+        Ok(trash)
+    }
+
+    fn trash_unused_layers(
+        &self,
+        index: &Index,
+        used: &BTreeSet<PathBuf>,
+    ) -> io::Result<UnusedLayers> {
         let layers: BTreeSet<&String> = index
             .images
             .values()
             .flat_map(|record| &record.layers)
             .collect();
+
+        // Held until the layers are renamed, so that none of them is pinned in between.
         let pins = self.pins.lock();
         let mut unused = BTreeSet::new();
         for entry in fs::read_dir(&self.layers)? {
@@ -193,32 +209,36 @@ impl ImageStore {
                 unused.insert(layer);
             }
         }
+
         let trash = unused
             .iter()
             .filter_map(|layer| self.trash_layer(layer))
             .collect();
-        drop(pins);
+        Ok(UnusedLayers(trash))
+    }
+
+    fn remove_unused_configs(&self, index: &Index) -> io::Result<()> {
         for entry in fs::read_dir(self.images.join("blobs/sha256"))? {
             let entry = entry?;
-            if !index
-                .images
-                .contains_key(&format!("sha256:{}", entry.file_name().to_string_lossy()))
-            {
+            let id = format!("sha256:{}", entry.file_name().to_string_lossy());
+            if !index.images.contains_key(&id) {
                 discard(&entry.path());
             }
         }
-        self.remove_unused_manifests(&index)?;
-        Ok(UnusedLayers(trash))
+        Ok(())
     }
 
     /// Renames a layer for deletion and returns its new path; `None` if it is gone, or had to be deleted in place.
     fn trash_layer(&self, layer: &str) -> Option<PathBuf> {
+        tracing::debug!(layer, "removing an unused layer");
         self.remove_layer_metadata(layer);
+
         let directory: &Path = &self.layers.join(layer);
         let trash = self.layers.join(format!(
             "{TRASH_PREFIX}{}",
             self.counter.fetch_add(1, Ordering::Relaxed)
         ));
+
         match fs::rename(directory, &trash) {
             Ok(()) => Some(trash),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,

@@ -85,7 +85,7 @@ fn split_statement(text: &str, line: usize) -> Result<(Statement<'_>, &str), Fau
     let Some((value, rest)) = split_value(rest.trim_start_matches(is_blank)) else {
         return Err(Fault::on_line(
             line,
-            format!("the quote of {name} is not closed"),
+            format!("the quote in the value of {name} is not closed"),
         ));
     };
     if !interpolate::is_well_formed(&value) {
@@ -256,7 +256,11 @@ mod tests {
         );
         for (text, line, want) in [
             ("A=1\nB C=2", 2, "'B C' is not a variable name"),
-            ("A=\"1\n2\"\n\nB='x", 4, "the quote of B is not closed"),
+            (
+                "A=\"1\n2\"\n\nB='x",
+                4,
+                "the quote in the value of B is not closed",
+            ),
             ("A=1\n=2", 2, "'' is not a variable name"),
             ("A=${", 1, "invalid interpolation format"),
         ] {

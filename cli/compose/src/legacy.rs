@@ -214,7 +214,10 @@ fn is_unescaped(old: &str, new: &str) -> bool {
 }
 
 fn change(spec: &ServiceSpec, what: &str, why: &str) -> String {
-    format!("{}: {what} gets another value, as {why}", spec.name)
+    format!(
+        "{}: {what} gets a different value, because {why}",
+        spec.name
+    )
 }
 
 impl Effect {

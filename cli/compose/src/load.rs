@@ -172,7 +172,7 @@ impl<'a> Loader<'a> {
     fn include(&mut self, entry: &Json, origin: Origin<'_>, depth: usize) -> Result<Json, Fault> {
         if depth >= DEPTH_MAX {
             return Err(Fault::new(format!(
-                "more than {DEPTH_MAX} files include each other: is it a circle?"
+                "more than {DEPTH_MAX} files include each other; check for a cycle"
             )));
         }
 
@@ -267,7 +267,7 @@ impl<'a> Loader<'a> {
     ) -> Result<Json, Fault> {
         if depth > DEPTH_MAX {
             return Err(Fault::new(format!(
-                "more than {DEPTH_MAX} services extend each other: is it a circle?"
+                "more than {DEPTH_MAX} services extend each other; check for a cycle"
             )));
         }
 
@@ -364,7 +364,7 @@ impl<'a> Loader<'a> {
 
         for name in interpolator.unset {
             self.reader.warn(format!(
-                "the variable {name} is not set, so it is replaced by an empty text; set it, \
+                "the variable {name} is not set, so it is replaced by an empty string; set it, \
                  or write $$ for a plain $"
             ));
         }

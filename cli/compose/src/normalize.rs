@@ -334,7 +334,7 @@ fn scalar(node: &Node, kind: &Kind) -> Result<Json, Fault> {
             let word = text.filter(|text| text.is_empty() || words.contains(&text.as_str()));
             require(node, &format!("one of {}", words.join(", ")), word)
         }
-        Kind::TextOrNumber => require(node, "a text or number", text),
+        Kind::TextOrNumber => require(node, "a string or number", text),
         _ => strict_text(node),
     }
 }
@@ -357,7 +357,7 @@ fn strict_text(node: &Node) -> Result<Json, Fault> {
     let quotes = if is_scalar { "; put it in quotes" } else { "" };
     Err(Fault::on_line(
         node.line,
-        format!("expected a text, not {}{quotes}", node.value.describe()),
+        format!("expected a string, not {}{quotes}", node.value.describe()),
     ))
 }
 
@@ -394,7 +394,7 @@ fn pairs_from_mapping(entries: &BTreeMap<String, Node>, missing: &Json) -> Resul
         let value = match as_text(&item.value) {
             Some(_) if item.value == Value::Null => missing.clone(),
             Some(text) => text.into(),
-            None => return Err(type_error(item.line, "a text", &item.value).within(name)),
+            None => return Err(type_error(item.line, "a string", &item.value).within(name)),
         };
         object.insert(name.clone(), value);
     }

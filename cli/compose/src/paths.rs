@@ -82,7 +82,7 @@ impl Resolver<'_> {
     pub(crate) fn local_file(&self, path: &str) -> Result<String, Fault> {
         if is_remote(path) {
             return Err(Fault::new(format!(
-                "remote files are not supported; download {path} and name the copy"
+                "remote files are not supported; download {path} and use the local copy"
             )));
         }
         Ok(self.absolute(path))

@@ -422,7 +422,7 @@ fn split_command(
     let warn = |text: &str| reader.warn(format!("{key}: {field} {text}"));
     if let Some(operator) = split.operator {
         warn(&format!(
-            "has '{operator}', but no shell runs it: the program gets all words, while docker compose drops the rest; \
+            "has '{operator}', but no shell runs it: the process gets all words, while docker compose drops the rest; \
              use sh -c '...', or put the word in quotes"
         ));
     }

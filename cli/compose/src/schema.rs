@@ -294,7 +294,7 @@ pub(crate) const SERVICE: &[Field] = &[
     ),
     refused(
         "pre_stop",
-        "a cluster runs no hooks: handle the stop signal in the program",
+        "a cluster runs no hooks: handle the stop signal in the application",
     ),
     refused("use_api_socket", "mount the socket with volumes"),
     refused(

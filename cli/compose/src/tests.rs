@@ -387,7 +387,7 @@ fn errors_say_where_and_what_to_do() {
         ),
         (
             &web("command: [sleep, 5]"),
-            "a.yml:4: services.web.command[1]: expected a text, not the number 5; put it in quotes",
+            "a.yml:4: services.web.command[1]: expected a string, not the number 5; put it in quotes",
         ),
         (
             &web("deploy:\n  replicas: many"),
@@ -403,7 +403,7 @@ fn errors_say_where_and_what_to_do() {
         ),
         (
             &web("healthcheck:\n  test: [curl, x]"),
-            "a.yml:5: services.web.healthcheck.test: a list begins with CMD or",
+            "a.yml:5: services.web.healthcheck.test: a list must begin with CMD or",
         ),
         (
             &web("deploy: {update_config: {order: start_first}}"),
@@ -417,7 +417,7 @@ fn errors_say_where_and_what_to_do() {
             &web("ulimits: {nofile: {soft: 1}}"),
             "services.web: ulimits: expected a number, or both soft and hard",
         ),
-        (&web("image: b"), "a.yml:4: the key image is there twice"),
+        (&web("image: b"), "a.yml:4: the key image appears twice"),
         (
             &web("environment:\n  A: ${NO:?set it}"),
             "a.yml:5: services.web.environment.A: required variable NO is missing a value: set it",
@@ -465,7 +465,7 @@ fn errors_say_where_and_what_to_do() {
         ),
         (
             "services: {a: {image: x, depends_on: [b]}, b: {image: x, depends_on: [a]}}",
-            "services: these depend on each other in a circle: a, b",
+            "services: dependency cycle among these services: a, b",
         ),
         (
             &(web("secrets: [s]") + "secrets: {s: {driver: x}}"),
@@ -785,5 +785,5 @@ fn files_for_docker_compose_are_read() {
     );
     let circle =
         Case::of(&["services: {a: {image: x, extends: b}, b: {image: x, extends: a}}"]).refusal();
-    assert!(circle.contains("is it a circle?"), "{circle}");
+    assert!(circle.contains("check for a cycle"), "{circle}");
 }

@@ -73,7 +73,7 @@ impl Value {
             Self::Bool(value) => format!("the word {value}"),
             Self::Integer(number) => format!("the number {number}"),
             Self::Float(number) => format!("the number {}", go_float(*number)),
-            Self::Text(text) if text.chars().count() > 40 => "a text".to_owned(),
+            Self::Text(text) if text.chars().count() > 40 => "a string".to_owned(),
             Self::Text(text) => format!("'{text}'"),
             Self::List(_) => "a list".to_owned(),
             Self::Map(_) => "a mapping".to_owned(),
@@ -254,7 +254,7 @@ impl Builder<'_> {
         let Some(node) = self.anchors.get(&anchor) else {
             return Err(Fault::on_line(
                 line,
-                "the alias is part of what it stands for",
+                "the alias refers to a value that contains it",
             ));
         };
         self.budget.charge(node.size())?;
@@ -334,7 +334,10 @@ impl Builder<'_> {
 }
 
 fn too_deep(line: usize) -> Fault {
-    Fault::on_line(line, format!("the file has more than {DEPTH_MAX} levels"))
+    Fault::on_line(
+        line,
+        format!("the file has more than {DEPTH_MAX} levels of nesting"),
+    )
 }
 
 fn scalar_node(
@@ -389,7 +392,7 @@ fn mapping(children: Vec<Node>) -> Result<Value, Fault> {
         if earlier.is_some() {
             return Err(Fault::on_line(
                 key.line,
-                format!("the key {name} is there twice: keep one of them"),
+                format!("the key {name} appears twice; keep one of them"),
             ));
         }
     }

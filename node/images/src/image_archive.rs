@@ -138,7 +138,8 @@ impl ImageArchive {
             images
         } else {
             return Err(ImageError::Invalid(
-                "not an image: the archive has neither manifest.json nor index.json (`docker save` writes them, `docker export` does not)"
+                "not an image: the archive has neither manifest.json nor index.json ('docker save' writes them, \
+                 'docker export' does not)"
                     .to_owned(),
             ));
         };
@@ -273,7 +274,7 @@ impl ImageArchive {
         self.read.set(self.read.get() + bytes.len() as u64);
         if self.read.get() > DOCUMENTS_BYTES_MAX {
             let limit = format!(
-                "the archive names more than {DOCUMENTS_BYTES_MAX} bytes of configurations and manifests"
+                "the archive references more than {DOCUMENTS_BYTES_MAX} bytes of configurations and manifests"
             );
             return Err(ImageError::Invalid(limit));
         }

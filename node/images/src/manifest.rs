@@ -27,13 +27,13 @@ const ENTRIES_MAX: usize = 1000;
 #[derive(Debug, thiserror::Error)]
 pub enum ManifestError {
     #[error(
-        "it answers with a web page in place of a manifest: a proxy or a login may be in between"
+        "it responded with a web page instead of a manifest; a proxy or a login page may be in between"
     )]
     WebPage,
     #[error("failed to parse the manifest: {0}")]
     Json(serde_json::Error),
     #[error(
-        "the image has a manifest of Docker's schema 1, which is no longer supported: pull it with Docker 27 or older, \
+        "the image has a Docker schema 1 manifest, which is no longer supported; pull it with Docker 27 or older, \
          and push it again"
     )]
     Schema1,

@@ -57,7 +57,7 @@ pub enum PushStep {
 #[derive(Debug, thiserror::Error)]
 pub enum PushError {
     /// The image was named by its ID or digest.
-    #[error("an image is pushed by its name and tag: use 'shoal tag' first")]
+    #[error("an image can only be pushed by its name and tag; run 'shoal tag' to give it one")]
     Untagged,
     #[error(transparent)]
     Registry(#[from] RegistryError),

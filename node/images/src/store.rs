@@ -550,7 +550,7 @@ fn layer_names<'a>(config: &'a Config, image: &ArchivedImage) -> Result<Vec<&'a 
     let present = image.layers.len();
     if named != present || named > LAYERS_MAX {
         return Err(ImageError::Invalid(format!(
-            "the image names {named} layers, the archive has {present} (at most {LAYERS_MAX})"
+            "the image configuration lists {named} layers, the archive has {present} (at most {LAYERS_MAX})"
         )));
     }
     Ok(names)

@@ -215,8 +215,9 @@ fn healthcheck(check: &model::Healthcheck) -> Result<Healthcheck, Fault> {
 
     let kind = check.test.first().map_or("CMD", String::as_str);
     if !["NONE", "CMD", "CMD-SHELL"].contains(&kind) {
-        let reason =
-            format!("a list begins with CMD or CMD-SHELL, not '{kind}'; a text needs neither");
+        let reason = format!(
+            "a list must begin with CMD or CMD-SHELL, not '{kind}'; a string needs neither"
+        );
         return Err(Fault::new(reason).within("test").within("healthcheck"));
     }
 

@@ -13,7 +13,7 @@ pub(super) fn sorted(services: &Services) -> Result<Vec<&str>, Fault> {
     let sorted = topological_sort(services, true).or_else(|_| topological_sort(services, false));
     sorted.map_err(|cycle| {
         Fault::new(format!(
-            "these depend on each other in a circle: {}",
+            "dependency cycle among these services: {}",
             cycle.join(", ")
         ))
         .within("services")
@@ -39,7 +39,7 @@ pub(super) fn conditions(context: &Context<'_>, key: &str, service: &Service) ->
         let problem = match context.project.inactive.get(other) {
             Some(_) if !is_required => continue,
             Some(_) => "whose profile is not active; add --profile, or 'required: false'",
-            None => "which is no service of this stack; remove it from depends_on",
+            None => "which is not a service of this stack; remove it from depends_on",
         };
         context
             .reader

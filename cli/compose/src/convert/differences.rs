@@ -94,7 +94,7 @@ fn fixed_address(context: &Context<'_>, key: &str, address: &str) -> Result<Stri
     let mut remedies = Vec::new();
     for (user, service) in &context.project.services {
         if settings_have_address(context, service, address)? {
-            remedies.push(format!("write {key} for it in the settings of {user}"));
+            remedies.push(format!("replace it with {key} in the settings of {user}"));
         }
         if service
             .extra_hosts
@@ -113,11 +113,11 @@ fn fixed_address(context: &Context<'_>, key: &str, address: &str) -> Result<Stri
     }
 
     if remedies.is_empty() {
-        remedies.push(format!("write {key} for it in any mounted file"));
+        remedies.push(format!("replace it with {key} in any mounted file"));
     }
     Ok(format!(
-        "ignoring ipv4_address: the cluster assigns addresses, so {address} does not lead to this service; {}; then \
-         remove the key",
+        "ignoring ipv4_address: the cluster assigns addresses, so {address} does not route to this service; {}; \
+         then remove the key",
         remedies.join("; ")
     ))
 }

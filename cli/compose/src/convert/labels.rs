@@ -19,7 +19,7 @@ pub(super) fn convert(context: &Context<'_>, key: &str, service: &Service) -> La
             context.warn(
                 key,
                 &format!(
-                    "{name} has another value in deploy.labels, which counts; remove it from labels"
+                    "{name} has a different value in deploy.labels, which takes precedence; remove it from labels"
                 ),
             );
         }

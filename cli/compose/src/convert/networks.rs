@@ -95,8 +95,9 @@ pub(super) fn link_aliases<'a>(
         for link in &service.links {
             let (target, alias) = link.split_once(':').unwrap_or((link, link));
             if !services.contains_key(target) {
-                reader
-                    .warn(format!("{key} links to {target}, which is no service of this stack; remove it from links"));
+                reader.warn(format!(
+                    "{key} links to {target}, which is not a service of this stack; remove it from links"
+                ));
             }
 
             for network in attached(service) {
@@ -109,7 +110,7 @@ pub(super) fn link_aliases<'a>(
                 let owner = *owners.entry((network, alias)).or_insert(target);
                 if owner != target {
                     let reason = format!(
-                        "the name {alias} already leads to {owner} in this network; choose another one"
+                        "the name {alias} already resolves to {owner} in this network; choose another one"
                     );
                     return Err(Fault::new(reason).within("links").in_service(key));
                 }
@@ -218,7 +219,8 @@ fn check_network_mode(context: &Context<'_>, key: &str, service: &Service) -> Re
         // The other container is often a VPN, which this one's traffic would bypass if the key were ignored.
         mode if mode.contains(':') => Err(Fault::new(
             "a task cannot share the network of another container, and without it this one would connect directly; \
-             run both programs in one container, or run these two with 'docker compose' on a machine with Docker Engine",
+             run both processes in one container, or run these two with 'docker compose' on a machine with Docker \
+             Engine",
         )),
         mode => Err(Fault::new(format!(
             "expected host, none or bridge; to join the network {mode}, list it under networks"

@@ -90,7 +90,7 @@ pub(super) fn convert(context: &Context<'_>, section: Section) -> Result<Vec<Fil
         if section == Section::Secrets && is_line_with_bom_or_crlf(&data) {
             context.warn(
                 key,
-                "the secret has a byte order mark or CRLF, which become part of a password; save it without",
+                "the secret has a byte order mark or CRLF, which would become part of a password; save it without them",
             );
         }
 

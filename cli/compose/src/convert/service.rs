@@ -185,7 +185,7 @@ fn restart_policy(
         }
         "always" | "unless-stopped" if attempts > 0 => {
             return Err(invalid_restart(format!(
-                "only on-failure takes a number of attempts, not {word}"
+                "only on-failure accepts a number of attempts, not {word}"
             )));
         }
         "always" | "unless-stopped" => (RestartCondition::Any, 0),

@@ -167,7 +167,7 @@ fn what_a_cluster_cannot_do_is_refused() {
         (
             "links: ['a:web']",
             "  a: {image: a}",
-            "the name web already leads to web",
+            "the name web already resolves to web",
         ),
         (
             "",
@@ -237,7 +237,7 @@ fn values_that_docker_stack_reads_differently_are_named() {
         (
             "env_file: e",
             "environment: {A: '\"pike\"'}",
-            "the variable A gets another value, as quotes",
+            "the variable A gets a different value, because quotes",
         ),
         ("env_file: e", "environment: {A: edited}", ""),
         (
@@ -249,9 +249,9 @@ fn values_that_docker_stack_reads_differently_are_named() {
         (
             "command: 'a #b'",
             "command: a",
-            "command gets another value",
+            "command gets a different value",
         ),
-        ("entrypoint: []", "", "entrypoint gets another value"),
+        ("entrypoint: []", "", "entrypoint gets a different value"),
         ("network_mode: host", "", "network_mode takes effect now"),
         ("container_name: x", "", "container_name takes effect now"),
         ("tmpfs: /t", "", "tmpfs takes effect now"),
@@ -284,7 +284,7 @@ fn a_label_of_shoal_works_in_either_place() {
         (
             "labels: [shoal.standby=1m]\ndeploy: {labels: [shoal.standby=2m]}",
             json!("2m"),
-            "has another value in deploy.labels",
+            "has a different value in deploy.labels",
         ),
     ] {
         let case = Case::of(&[&web(keys)]);
@@ -334,8 +334,8 @@ fn values_that_docker_stack_merges_differently_are_named() {
         service(&[&(web("environment: [A=1, B=2]\nvolumes: ['v:/v']") + "volumes: {v: }")]).spec;
     let changes = service(&[&base, &over]).reinterpreted(&running).concat();
     for want in [
-        "A gets another value, as an empty",
-        "B gets another value, as environment wins",
+        "A gets a different value, because an empty",
+        "B gets a different value, because environment wins",
         "'name: st_v'",
     ] {
         assert!(changes.contains(want), "{changes}");

@@ -84,11 +84,11 @@ fn the_remedy_for_a_fixed_address_fits_its_use() {
     for (keys, want) in [
         (
             "environment: ['DB=tcp://10.0.0.9:5432']",
-            "write web for it in the settings of app",
+            "replace it with web in the settings of app",
         ),
         (
             "environment: [DB=10.0.0.90]",
-            "write web for it in any mounted file",
+            "replace it with web in any mounted file",
         ),
         (
             "extra_hosts: ['db:10.0.0.9']",
@@ -109,7 +109,7 @@ fn no_advice_takes_a_program_out_of_its_vpn() {
     let file = web("network_mode: service:vpn") + "  vpn: {image: a}";
     let refusal = Case::of(&[&file]).refusal();
     assert!(
-        refusal.contains("run both programs in one container") && !refusal.contains("remove"),
+        refusal.contains("run both processes in one container") && !refusal.contains("remove"),
         "{refusal}"
     );
 }

@@ -239,7 +239,7 @@ fn shared_includes_are_loaded_once() {
     assert!(
         Case::of(&["include: [a.yml, a.yml]"])
             .refusal()
-            .contains("is it a circle?")
+            .contains("check for a cycle")
     );
 }
 

@@ -119,16 +119,20 @@ fn malformed_yaml_is_refused_with_its_line() {
     let deep = "[".repeat(200);
     for (text, line, want) in [
         ("a: 1\nb: [", 2, "the YAML is malformed"),
-        ("a: 1\nb: 2\na: 3", 3, "the key a is there twice"),
+        ("a: 1\nb: 2\na: 3", 3, "the key a appears twice"),
         (
             "a: &a {}\nb:\n  <<: *a\n  <<: *a\n",
             4,
-            "the key << is there twice",
+            "the key << appears twice",
         ),
         ("a:\n  <<: 5", 2, "<< expects a mapping"),
         (&deep_by_alias, 2, "more than 100 levels"),
         ("a: !vault x", 1, "the tag !vault is not supported"),
-        ("a: &a [*a]", 1, "the alias is part of what it stands for"),
+        (
+            "a: &a [*a]",
+            1,
+            "the alias refers to a value that contains it",
+        ),
         ("a: !!int x", 1, "'x' is not of the type int"),
         ("[1]: 2", 1, "a list cannot be a key"),
         (&deep, 1, "more than 100 levels"),

@@ -153,7 +153,9 @@ impl RemoteImage {
         if diff_ids.len() != manifest.layers.len() {
             let named = diff_ids.len();
             let present = manifest.layers.len();
-            let reason = format!("the image names {named} layers, its manifest {present}");
+            let reason = format!(
+                "the image configuration lists {named} layers, but its manifest has {present}"
+            );
             return Err(source.invalid(reason).into());
         }
 

@@ -237,7 +237,7 @@ async fn a_failed_pull_leaves_no_image() {
             "fewer layers than named",
             &fewer,
             None,
-            "the image names 1 layers, its manifest 2",
+            "the image configuration lists 1 layers, but its manifest has 2",
         ),
     ] {
         let more = more

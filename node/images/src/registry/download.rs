@@ -154,7 +154,7 @@ impl<'b, 'a> Download<'b, 'a> {
                 Ok(None) if body.response.has_length() && !body.response.is_partial() => {
                     return Err(self.repository.invalid(self.mismatch()));
                 }
-                Ok(None) => return Err(self.interrupted(&"the connection ended")),
+                Ok(None) => return Err(self.interrupted(&"the connection was closed")),
                 Err(error) => return Err(self.interrupted(&error)),
             };
 

@@ -44,7 +44,7 @@ impl Registries {
             match Reference::parse(&format!("{name}:{tag}")) {
                 // A slash in the tag would turn the name into that of a registry.
                 Some(reference) if reference.version() == tag => references.push(reference),
-                _ => return Err(repository.invalid("it lists a tag that is invalid".to_owned())),
+                _ => return Err(repository.invalid("it lists an invalid tag".to_owned())),
             }
         }
         Ok(references)
@@ -63,7 +63,7 @@ impl Repository<'_> {
             tags.extend(page);
             if tags.len() > TAGS_MAX {
                 let reason = format!(
-                    "{} has more than {TAGS_MAX} tags: name the one to pull",
+                    "{} has more than {TAGS_MAX} tags; specify the one to pull",
                     self.name
                 );
                 return Err(self.invalid(reason));
@@ -142,10 +142,10 @@ mod tests {
         for (reply, want) in [
             (
                 with_next(&endless),
-                "more than 1000 tags: name the one to pull",
+                "more than 1000 tags; specify the one to pull",
             ),
             (with_next(r#"{"tags":null}"#), "has no tags"),
-            (ok(br#"{"tags":["5000/b"]}"#), "a tag that is invalid"),
+            (ok(br#"{"tags":["5000/b"]}"#), "an invalid tag"),
             (ok(b"<html>"), "failed to parse the tag list"),
             (Reply::Endless, "larger than 4194304 bytes"),
         ] {

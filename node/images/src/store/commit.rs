@@ -82,7 +82,7 @@ impl Write for LayerWriter<'_> {
         self.bytes += bytes.len() as u64;
         if self.bytes > LAYER_BYTES_MAX {
             return Err(io::Error::other(format!(
-                "a layer has at most {LAYER_BYTES_MAX} bytes"
+                "the layer exceeds the limit of {LAYER_BYTES_MAX} bytes"
             )));
         }
 

@@ -74,7 +74,7 @@ impl ImageStore {
             let Some(pin) = self.pin_exportable(layer) else {
                 let name = tags.first().map_or(id, String::as_str);
                 return Err(ImageError::InUse(format!(
-                    "an earlier version of shoal has stored the image {name}: pull or load it again first"
+                    "the image {name} was stored by an earlier version of shoal; pull or load it again first"
                 )));
             };
             pins.push(pin);

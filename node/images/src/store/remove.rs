@@ -74,10 +74,10 @@ impl ContainerUsage {
     fn check(&self, image: &str, id: &str, force: bool) -> Result<(), ImageError> {
         match self.images.get(id) {
             Some(true) => Err(ImageError::InUse(format!(
-                "image {image} is used by a running container: first remove its service, or update that to another image"
+                "image {image} is used by a running container; first remove its service, or update it to another image"
             ))),
             Some(false) if !force => Err(ImageError::InUse(format!(
-                "image {image} is used by a container that has stopped: remove it with --force"
+                "image {image} is used by a stopped container; use --force to remove the image"
             ))),
             Some(false) | None => Ok(()),
         }

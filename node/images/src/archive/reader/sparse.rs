@@ -38,7 +38,7 @@ impl SparseMap {
     ) -> io::Result<Self> {
         let gnu = header
             .as_gnu()
-            .ok_or_else(|| invalid("a sparse file has no header of GNU tar"))?;
+            .ok_or_else(|| invalid("a sparse file has no GNU tar header"))?;
 
         let mut extents = VecDeque::new();
         add_extents(&mut extents, &gnu.sparse)?;
@@ -75,7 +75,7 @@ impl SparseMap {
         ) {
             (Some(b"1"), Some(b"0")) => read_extents(source, stored)?,
             (None, None) | (Some(b"0"), Some(b"0" | b"1")) => pax_extents(records)?,
-            _ => return Err(invalid("a sparse file has a version that is not known")),
+            _ => return Err(invalid("a sparse file has an unknown format version")),
         };
 
         let size = match records.number(b"GNU.sparse.realsize")? {
@@ -100,7 +100,7 @@ impl SparseMap {
 
         if bytes != stored {
             return Err(invalid(
-                "a sparse file has more or less data than its map says",
+                "the data size of a sparse file does not match its map",
             ));
         }
 

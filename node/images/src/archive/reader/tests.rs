@@ -249,7 +249,7 @@ fn damaged_maps_of_sparse_files_are_refused() {
         ("beyond the end", b"0,1,9,1", Some("overlap or exceed")),
         ("twice", b"0,1,0,1", Some("overlap or exceed")),
         ("backwards", b"8,1,0,1", Some("overlap or exceed")),
-        ("too much data", b"0,1", Some("more or less data")),
+        ("too much data", b"0,1", Some("does not match its map")),
         ("half a piece", b"0,1,8", Some("lacks a length")),
         (
             "far beyond the end",
@@ -274,7 +274,11 @@ fn damaged_maps_of_sparse_files_are_refused() {
     let mut unknown =
         records(&[("GNU.sparse.major", b"2"), ("GNU.sparse.minor", b"0")]).into_inner();
     unknown.extend(header(EntryType::Regular, 0).as_bytes());
-    assert!(contents(&unknown).unwrap_err().contains("not known"));
+    assert!(
+        contents(&unknown)
+            .unwrap_err()
+            .contains("unknown format version")
+    );
 }
 
 struct Repeat([u8; 512], usize);

@@ -28,11 +28,7 @@ pub(super) fn components(
         match name {
             b"" | b"." => {}
             b".." if archive_kind == ArchiveKind::Volume => {
-                return Err(invalid_path(
-                    path,
-                    archive_kind,
-                    "a path that leads out of it",
-                ));
+                return Err(invalid_path(path, archive_kind, "a path that escapes it"));
             }
             b".." => drop(names.pop()),
             name => names.push(name.to_owned()),
@@ -83,7 +79,7 @@ fn owner_id<R>(
     match u32::try_from(id) {
         Ok(id) if id != u32::MAX => Ok(id),
         _ => Err(ImageError::Invalid(
-            "layer holds an owner beyond 32 bits".to_owned(),
+            "layer holds a user or group ID beyond 32 bits".to_owned(),
         )),
     }
 }

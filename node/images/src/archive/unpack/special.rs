@@ -101,7 +101,7 @@ impl Unpacker {
             });
         linked.map_err(|error| match error {
             Errno::NOENT | Errno::NOTDIR | Errno::LOOP => {
-                self.invalid_hard_link(entry, display_path, "which is not in it before the link")
+                self.invalid_hard_link(entry, display_path, "which does not precede the link")
             }
             Errno::PERM => self.invalid_hard_link(entry, display_path, "which is a directory"),
             error => ImageError::entry(display_path, error),

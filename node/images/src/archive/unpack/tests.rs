@@ -230,12 +230,12 @@ fn layers_that_docker_refuses_are_refused_with_a_reason() {
         (
             "a hard link before its file",
             vec![link("a", "b"), file("b", "x")],
-            "a, to b, which is not in it before",
+            "a, to b, which does not precede the link",
         ),
         (
             "a hard link to a lower layer",
             vec![link("a", "lower/file")],
-            "to lower/file, which is not in it before",
+            "to lower/file, which does not precede the link",
         ),
         (
             "a hard link to a directory",

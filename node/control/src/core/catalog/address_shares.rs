@@ -40,6 +40,7 @@ pub(crate) fn changes(store: &Store) -> Changes {
     for network in networks.chain(store.ingress()) {
         let key = Key::Shares(network);
         let block = store.network(network).and_then(NetworkState::block_in_use);
+        // An unreadable record would be treated as empty, and addresses that are in use would be assigned again.
         let (Some(block), None) = (block, store.unreadable(&key)) else {
             continue;
         };
@@ -138,6 +139,8 @@ fn need(store: &Store, node: NodeId, network: ObjectId, current: &Shares) -> (Ne
         return (Need::default(), false);
     };
 
+    // The node promises not to use the returned shares only while the record has the stamp that it saw. After any other
+    // write it may use them again.
     let returned = if Some(demand.seen) == store.stamp(&Key::Shares(network)) {
         demand.returned.clone()
     } else {

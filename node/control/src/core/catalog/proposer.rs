@@ -367,6 +367,7 @@ impl Proposer {
             return Some(Dequeued::Resolved(origin, Ok(planned.written)));
         }
 
+        // A first step is not logged, or the write itself would be skipped as a duplicate afterwards.
         let purpose = if planned.is_first_step {
             Purpose::FirstStep(origin, write)
         } else {
@@ -556,6 +557,7 @@ impl Proposer {
 
     /// Handles a voter's response.
     pub(crate) fn handle_appended(&mut self, from: NodeId, response: Appended) {
+        // A late response under an earlier voter set must not count towards the majority of the current one.
         if self.voters.version != response.voters || !self.voters.contains(from) {
             return;
         }
@@ -594,6 +596,7 @@ impl Proposer {
             }
             Purpose::Claim => {
                 decided.is_claim = true;
+                // The previous holder may have stopped before it updated the address shares.
                 self.mark_shares();
             }
             Purpose::Inherited | Purpose::Maintenance => {}

@@ -86,6 +86,8 @@ impl PendingWrite {
         !is_in_flight && !is_backing_off
     }
 
+    /// Returns whether to give up on the write. After a lasting loss of the quorum, a write that no holder can have
+    /// started fails before its timeout, because its refusal is certain.
     fn is_expired(&self, is_quorum_lost: bool, now: Time) -> bool {
         now.since(self.since) >= REQUEST_TIMEOUT || (is_quorum_lost && !self.may_have_started())
     }
@@ -205,6 +207,7 @@ impl Requests {
         now: Time,
     ) -> Vec<(RequestNumber, Write)> {
         let incarnation = self.incarnation;
+        // The holder may forget its responses to all requests below the oldest one that is still pending.
         let waits_from = self.waiting.keys().next().copied().unwrap_or(self.last);
 
         let mut due = Vec::new();

@@ -48,6 +48,7 @@ impl TimedWrites {
             requests.add_internal(write, now);
         }
 
+        // This only tests whether a step is due, so the index 0 is a placeholder. The write computes the step again.
         let due_jobs = jobs_by_wait(store).filter(|&id| {
             schedule::advance(id, store, |node| health(node).is_gone(), agreed, 0).is_some()
         });

@@ -46,6 +46,7 @@ pub struct PlannedWrite {
 }
 
 impl PlannedWrite {
+    /// Returns the plan of a write that changes one record. `index` is the version that the response reports.
     fn one(key: Key, value: Option<Value>, index: u64) -> Self {
         let written = Written {
             index,
@@ -73,6 +74,7 @@ impl PlannedWrite {
             updated: at.wall,
             ..cluster.clone()
         };
+        // An empty value lists the node without a copy of the key, which it gets over a connection.
         cluster.keys.insert(node, Vec::new());
         self.changes
             .push((Key::Cluster, Some(Value::Cluster(cluster))));
@@ -219,6 +221,7 @@ fn create_service(
     credentials::check(credentials)?;
     let spec = read_service_spec(json)?;
 
+    // Tombstones have stamps too, so this also refuses the ID of a removed service.
     if store.stamp(&Key::Service(id)).is_some() {
         return Err(WriteError::Conflict(format!(
             "service {id} already exists or was removed"
@@ -317,6 +320,7 @@ fn update_service(
         credentials,
         previous_credentials,
         update,
+        // `with_runs` restores the runs and the ingress addresses that still apply. A rebalancing ends with its spec.
         runs: None,
         rebalance: None,
         front_doors: Vec::new(),
@@ -613,6 +617,7 @@ fn minority_among(
     (present * 2 <= voters.len()).then_some((present, voters.len()))
 }
 
+/// Returns whether a node is known to have the current managers' key.
 fn has_key(node: NodeId, store: &Store) -> bool {
     store
         .cluster()
@@ -639,6 +644,7 @@ fn update_cluster(
     }
     objects::check_named(cluster, current, store)?;
 
+    // The root certificate and the managers' key are always replaced together, as one key generation.
     let is_new_root = current.root_pem != cluster.root_pem;
     let key_generation = if is_new_root {
         current.key_generation + 1
@@ -654,6 +660,7 @@ fn update_cluster(
         check_new_key_owners(cluster, store)?;
     }
 
+    // `lock` numbers the unlock keys from 1, so 0 means that there has been none.
     let is_same_or_next_lock = (current.lock..=current.lock + 1).contains(&cluster.lock);
     let lacks_unlock_key = cluster.settings.auto_lock && cluster.lock == 0;
     if !is_same_or_next_lock || lacks_unlock_key {

@@ -22,6 +22,7 @@ impl DeniedRequests {
         let waits_from = self.waits_from.entry(node).or_default();
         *waits_from = (*waits_from).max((request.incarnation, request.waits_from));
 
+        // The errors of requests that the node no longer waits for are not needed: copies of those are dropped.
         self.errors.retain(|(other, incarnation, number), _| {
             *other != node || (*incarnation, *number) >= *waits_from
         });

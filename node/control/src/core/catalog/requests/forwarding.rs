@@ -155,6 +155,7 @@ impl Requests {
         } = origin;
 
         let is_first_hop = via == node;
+        // The holder accepts a write only for its own epoch, so there is no point in forwarding one for another.
         if is_first_hop
             && let Some((holder, holder_epoch)) = leases.holder(LeaseId::CATALOG)
             && holder_epoch == epoch
@@ -178,6 +179,8 @@ impl Requests {
     /// Ends the proposer's term because the catalog lease is lost, and returns its queued writes to their managers.
     pub(crate) fn handle_lease_lost(&mut self, proposer: &mut Proposer, outbox: &mut Outbox) {
         let (in_flight, queued) = proposer.end_term();
+        // The write in flight is not returned, as that would promise that it was not started. If it is from another
+        // manager, that manager sends it again on its own.
         if let Some(origin) = in_flight
             && origin.node == self.me
         {
@@ -236,6 +239,7 @@ impl Requests {
         nodes: &Nodes,
         now: Time,
     ) {
+        // Lineage 0 means that the cluster was never recovered.
         if store.lineage_id() == 0
             || leadership
                 .writable_epoch(LeaseId::CATALOG, store, now)
@@ -246,6 +250,8 @@ impl Requests {
 
         let key_generation = store.cluster().map_or(0, |cluster| cluster.key_generation);
         for (&id, grant) in nodes.connected() {
+            // A removed node is not unknown, as its tombstone has a stamp. A certificate of a former root is not proof
+            // enough, because that root's key may be compromised.
             let is_unknown = store.stamp(&Key::Node(id)).is_none();
             if is_unknown && grant.key_generation == key_generation {
                 let write = Write::AdmitNode {

@@ -55,6 +55,7 @@ pub(super) fn reseal(
         return Err(WriteError::OutOfSequence); // the credentials may have changed since
     }
 
+    // The credentials cannot be decrypted here, but re-encrypting them does not change their size.
     if !has_same_size(&current.credentials, credentials)
         || !has_same_size(&current.previous_credentials, previous)
     {

@@ -65,6 +65,7 @@ pub(super) fn create(
     };
     check_limits(kind, data.len(), store)?;
 
+    // Only secrets are encrypted.
     let key_generation = if kind == Kind::Secret {
         key_generation
     } else {
@@ -90,6 +91,7 @@ fn parse_spec(
 ) -> Result<(String, Option<NetworkSpec>), SpecError> {
     match kind {
         Kind::Secret | Kind::Config => {
+            // A secret arrives encrypted, but the limit applies to its plaintext.
             let overhead = if kind == Kind::Secret { SEAL_BYTES } else { 0 };
             object::check_data(kind, data.len().saturating_sub(overhead))?;
             Ok((FileSpec::parse(kind, json)?.name, None))
@@ -272,6 +274,7 @@ pub(super) fn reseal(
     if current.head.key_generation >= key_generation {
         return Ok(PlannedWrite::unchanged(index));
     }
+    // The data cannot be decrypted here, but re-encrypting it does not change its size.
     if current.data.len() != data.len() {
         return Err(WriteError::Invalid(format!(
             "the resealed data of secret {id} does not match the current data"
@@ -444,6 +447,7 @@ fn check_files_exist(kind: Kind, spec: &ServiceSpec, store: &Store) -> Result<()
 
 /// Checks that all cluster networks that a service uses exist, and that none of them is the ingress network.
 fn check_networks(spec: &ServiceSpec, store: &Store) -> Result<(), WriteError> {
+    // Predefined networks, such as `host`, are not objects of the cluster.
     let targets: Vec<&str> = spec
         .networks()
         .iter()

@@ -25,8 +25,11 @@ pub(super) fn with_runs(
     store: &Store,
     at: WriteVersion,
 ) -> Result<PlannedWrite, WriteError> {
+    // An invalid schedule is refused only in the write that introduces it. Versions before 0.3 stored any label, and
+    // such a service can still be updated and rolled back.
     let is_new = !service.rolled_back && schedule::is_changed(spec, store.service_spec(id));
     let warning = match Schedule::of(spec) {
+        // Below the level that a schedule needs, no runs are stored, as some members might be unable to read them.
         Ok(Some(schedule))
             if schedule.follows_front_doors() && store.level() < Level::FRONT_DOORS =>
         {

@@ -47,6 +47,7 @@ pub(super) fn history(
         (true, _) => (Some(current.spec.clone()), credentials),
         // The tasks that the rollback replaces may still need their credentials.
         (false, true) => (None, credentials),
+        // The current version is not known to be good, so an earlier rollback target stays in place.
         (false, false) => match &current.previous_spec {
             Some(previous) => (Some(previous.clone()), current.previous_credentials.clone()),
             None => (Some(current.spec.clone()), credentials),
@@ -72,6 +73,7 @@ fn is_known_good(id: ServiceId, current: &ServiceObject, store: &Store) -> bool 
         Some(UpdateState::Completed | UpdateState::RollbackCompleted) => true,
         Some(UpdateState::Paused | UpdateState::RollbackPaused) => false,
         Some(UpdateState::Updating | UpdateState::RollbackStarted) => current.rolled_back,
+        // Without recorded progress, the update either has yet to start or has no tasks to replace.
         None => {
             let previous = current
                 .previous_spec
@@ -105,6 +107,7 @@ fn unfinished(
     let previous = match &current.previous_spec {
         Some(json) => {
             let previous = ServiceSpec::read(json).ok()?;
+            // The last write did not change the tasks, so there is no update to continue.
             if spec.has_same_tasks(&previous) {
                 return None;
             }

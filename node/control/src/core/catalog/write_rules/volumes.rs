@@ -67,12 +67,14 @@ fn may_share_node(id: ServiceId, specs: [&ServiceSpec; 2], store: &Store) -> boo
     })
 }
 
+/// Checks a service that uses standby copies: the cluster's level, its settings, and the limit on volumes with one.
 fn check_standby(id: ServiceId, spec: &ServiceSpec, store: &Store) -> Result<(), WriteError> {
     // An earlier version accepted the label with any value. Such a service can be updated if the label is unchanged.
     let is_inherited = store.service_spec(id).is_some_and(|before| {
         let is_idle = before.standby().is_none() || store.level() < Level::STANDBY;
         is_idle && before.labels.get(STANDBY) == spec.labels.get(STANDBY)
     });
+    // The cluster's default, the second argument, does not matter: only a label can ask for promotion.
     let promotes = matches!(
         OnNodeLoss::effective(&spec.labels, true),
         OnNodeLoss::Promote(_)

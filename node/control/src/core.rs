@@ -277,6 +277,7 @@ impl Control {
             .unwrap_or(self.next_tick)
     }
 
+    /// Returns whether so little has happened that the view ticks less often than usual at that time.
     fn is_idle(&self, at: Time) -> bool {
         self.nodes.tick_period(at) > view::TICK_EVERY
     }
@@ -302,6 +303,7 @@ impl Control {
                 );
             }
             Event::Driver { task, report } => {
+                // The agent has to know of an expired lease first, to attribute a killed container to the watchdog.
                 self.note_expired_leases(now.time);
                 self.tasks.handle_report(task, report, now);
             }
@@ -431,6 +433,7 @@ impl Control {
             self.outbox.push(Action::BeginLineage);
         }
 
+        // Only a sole voter, which has every decided write, may begin the lineage that supersedes stray ones.
         let is_alone = !self.strays.to_supersede().is_empty();
         self.leadership
             .propose_voters(store, &self.nodes, is_alone, now.time);

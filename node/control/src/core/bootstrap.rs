@@ -88,6 +88,7 @@ pub(super) fn record(
 pub(super) fn voters_stamp(voters: &VoterSet) -> Stamp {
     Stamp {
         lineage: voters.lineage(),
+        // The cast keeps the lower half of the version. The upper half is the lineage.
         epoch: voters.version as u64,
         seq: 0,
     }

@@ -135,6 +135,7 @@ impl KeyRotation {
             return;
         };
 
+        // Only a listed manager may have the key, and only the demotion of a listed one causes a rotation.
         if let Some(updated) = with_all_managers(store, cluster) {
             debug!("adding managers to the owners of the managers' key");
             let cluster = Box::new(updated);

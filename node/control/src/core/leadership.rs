@@ -147,6 +147,7 @@ impl Leadership {
     /// Returns whether a node may be a candidate for leases.
     fn is_eligible(&self, node: NodeId, store: &Store, nodes: &Nodes) -> bool {
         let roles = Roles::new(store, nodes, self.leases.voters());
+        // A demoted manager acts as one while its vote is needed, but is not wanted as one and gets no leases.
         store.node_spec(node).is_some()
             && roles.is_manager(node)
             && roles.is_wanted_as_manager(node)
@@ -191,6 +192,7 @@ impl Leadership {
         let lineage = self.leases.voters().lineage();
         let mut has_changed = false;
         for lease in std::mem::take(&mut self.changed_claims) {
+            // A claim of another lineage says nothing about whom the current voters have granted the lease to.
             if let Some((stamp, claim)) = store.claim(lease)
                 && stamp.lineage == lineage
             {

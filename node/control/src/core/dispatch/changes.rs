@@ -63,6 +63,7 @@ impl Control {
                 self.tasks.mark_stale();
                 self.traffic.mark_stale();
             }
+            // The links depend on volumes too: in a star, a primary stays linked to the standby that renews its lease.
             Key::Other {
                 tag: VOLUME_TAG, ..
             } => {
@@ -77,6 +78,7 @@ impl Control {
             Key::Lineage => self.leadership.mark_all_claims(),
             // A task that waits for a secret or config retries on its own.
             Key::Object(..) => {
+                // A secret may be encrypted with an earlier managers' key, and a network needs address shares.
                 self.key_rotation.mark_stale();
                 self.proposer.mark_shares();
             }

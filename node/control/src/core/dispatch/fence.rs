@@ -110,6 +110,8 @@ impl Control {
                 voters,
                 claims,
             } => {
+                // A lease counts from its request, so a delayed grant cannot extend it. The peer echoes that time,
+                // which must not lie in the future.
                 let requested = Time(sent_ms).min(now);
                 for (claim, predecessor) in claims {
                     let grant = Grant {

@@ -93,6 +93,7 @@ impl Control {
             PeerMessage::Sync(message) => self.handle_sync(from, message, now),
             PeerMessage::Append(append) => self.handle_append(from, append),
             PeerMessage::Appended(response) => self.proposer.handle_appended(from, response),
+            // A write of another lineage is not part of this node's history.
             PeerMessage::Decided { at, .. }
                 if at.stamp.lineage != self.replica.store().lineage_id() => {}
             PeerMessage::Decided { after, at, records } => {
@@ -104,6 +105,7 @@ impl Control {
                     .send(from, PeerMessage::Reported { round, report });
             }
             PeerMessage::Reported { round, report } => {
+                // Both a new holder and a new voter make quorum reads. Each ignores the reports for other reads.
                 self.proposer.handle_report(from, round, &report);
                 self.catch_up.handle_report(from, round, &report);
             }
@@ -161,6 +163,7 @@ impl Control {
             PeerMessage::Silent { node } => self
                 .nodes
                 .handle_view_event(view::Event::Silent { by: from, node }, now.time),
+            // Only managers pass statuses and health on to followers.
             PeerMessage::Follow { .. } if !self.roles().is_manager(self.me) => {}
             PeerMessage::Follow { seen } => self.relay.subscribe(from, seen, now.time),
             PeerMessage::Absent { number, nodes } => {

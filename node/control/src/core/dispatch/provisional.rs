@@ -62,6 +62,7 @@ impl Control {
             .provisional_tasks(self.me)
             .cloned()
             .unwrap_or_default();
+        // With a quorum there is work only while provisional tasks remain, or this node still reports no quorum.
         let is_idle = has_quorum && !store.has_stand_ins() && !reported.lacks_quorum;
         if (is_idle && !self.provisional.must_publish) || store.level() < Level::PEERS {
             presence.forget_nodes();
@@ -79,6 +80,7 @@ impl Control {
         let next = self.next_provisional_tasks(reported.clone(), now);
         if std::mem::take(&mut self.provisional.must_publish) || next != reported {
             self.write_local_record(Key::provisional(self.me), Value::Provisional(next));
+            // The record just written may have changed which tasks count.
             self.count_stand_ins(now);
         }
     }
@@ -119,6 +121,7 @@ impl Control {
         if !report.lacks_quorum {
             *starter = Starter::default();
         } else if *next_scan <= now.time && self.tasks.are_listed() {
+            // The scan waits for the driver's listing, before which this node does not know which of its tasks run.
             *next_scan = now.time + SCAN_INTERVAL;
             let known = report.tasks.len();
             starter.start_due(

@@ -89,6 +89,7 @@ impl Control {
         !self.leases().voters().members.is_empty() && self.nodes.hears_majority()
     }
 
+    /// Returns whether failed disks leave too few of the live voters able to vote.
     pub(in crate::core) fn disks_prevent_quorum(&self) -> bool {
         fitness::disks_prevent_quorum(self.store(), self.leases().voters(), |voter| {
             self.nodes.is_alive(voter)
@@ -210,6 +211,7 @@ impl Control {
             self.store(),
             &self.nodes,
             leaving,
+            // This query is not given the time, so the next tick stands in for it.
             self.requests.are_refused(self.next_tick),
         )
     }

@@ -430,12 +430,14 @@ impl Control {
     /// Commits the proposal in flight if it is decided, or aborts it if too few voters have disk space for it.
     fn finish_proposal(&mut self, now: Now) -> bool {
         let Some(decided) = self.proposer.take_decided() else {
+            // An abort is a new proposal, which only the current holder may make.
             let is_held = self.leases().held(LeaseId::CATALOG, now.time).is_some();
             return is_held && self.proposer.abort_if_disks_full(&self.replica);
         };
 
         if decided.is_claim {
             self.leadership.set_catalog_ready();
+            // Only the holder rotates keys, so this node's earlier checks left any due work undone.
             self.key_rotation.mark_stale();
         }
         if let Some((origin, response)) =
@@ -483,6 +485,7 @@ impl Control {
 
     /// Tells the agent which tasks to run, and executes its actions. Returns whether there were any.
     fn run_agent(&mut self, now: Now) -> bool {
+        // A node that may soon switch to a later lineage could otherwise start tasks that were replaced long ago.
         let is_synced = self.catch_up.is_synced() && !self.strays.is_undecided();
         let attached = self.tasks.update(self.replica.store(), is_synced, now);
         if attached.is_changed {
@@ -504,6 +507,7 @@ impl Control {
                 }
                 AgentAction::Adopt(task) => self.outbox.push(Action::Adopt { task }),
                 AgentAction::Report(task, mut report) => {
+                    // Below this level, members may run a version that does not know the field.
                     if self.replica.store().level() < Level::MOUNTED_DATA {
                         report.unnamed_volumes = None;
                     }

@@ -269,6 +269,7 @@ impl Nodes {
     fn record_health_change(&mut self, node: NodeId, health: Health, now: Time) {
         match health {
             Health::Alive => {
+                // A suspicion or an announced restart does not reset the time for which the node has been alive.
                 self.alive_since.entry(node).or_insert(now);
                 self.failed_since.remove(&node);
                 self.restarting_since.remove(&node);
@@ -371,6 +372,7 @@ impl Nodes {
         now: Time,
     ) {
         if let Some(mut probe) = self.probes.remove(&request) {
+            // Behind NAT or on a lossy path a failed dial proves little, so recent data on the link counts too.
             let is_alive = outcome == ProbeOutcome::Answered || self.view.vouches_for(node, now);
             probe.respond(is_alive, outbox);
         } else {
@@ -393,6 +395,7 @@ impl Nodes {
         listed.remove(&self.me);
 
         let topology = self.topology();
+        // Far nodes are connected only on demand. Partners in a volume lease are never far, as they have to renew it.
         let far: BTreeSet<NodeId> = listed
             .difference(&fence::partners(store, self.me))
             .copied()

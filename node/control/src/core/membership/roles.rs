@@ -100,6 +100,7 @@ impl<'a> Roles<'a> {
             (Some(record), Some(spec)) if has_former_root || record.index >= granted.index => {
                 spec.role
             }
+            // A certificate of a former root proves no role, and there is no readable record to confirm one.
             (None, _) | (_, None) if has_former_root => Role::Worker,
             _ => granted.role,
         }
@@ -207,6 +208,7 @@ impl<'a> Roles<'a> {
 /// case it was demoted while this node was away, and may be the only node that can vouch for the current root. Trusting
 /// it gives it no additional power, because it could claim any role in a certificate that cannot be verified.
 pub(crate) fn vouches_for_root(store: &Store, nodes: &Nodes, node: NodeId) -> bool {
+    // The key generation is 0 if the root that signed the certificate is unknown.
     let is_unverified_worker = nodes
         .certificate(node)
         .is_some_and(|granted| granted.key_generation == 0 && granted.role == Role::Worker);

@@ -160,6 +160,7 @@ impl TopologyTracker {
             let has_manager_spec = store
                 .node_spec(node)
                 .is_some_and(|spec| spec.role == Role::Manager);
+            // A demoted manager stays a hub while it votes. This node's certificate may be newer than its record.
             if has_manager_spec
                 || roles.is_voter(node)
                 || (node == nodes.me() && roles.is_manager(node))
@@ -182,6 +183,7 @@ impl TopologyTracker {
 
     /// Replaces a star whose hubs are lost with a mesh, if the cluster is small enough.
     fn with_fallback(&self, topology: Topology, store: &Store) -> Topology {
+        // The extra links serve only to cover for lost nodes, which the cluster's settings may forbid.
         if self.is_falling_back && topology.size() <= FALLBACK_MESH_MAX && store.covers_lost_nodes()
         {
             return topology.members().collect();

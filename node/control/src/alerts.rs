@@ -98,6 +98,7 @@ impl Alerter {
         }
         let events: BTreeMap<String, Vec<String>> =
             present.extract_if(.., |key, _| is_event(key)).collect();
+        // An event is stored only so that it is not sent twice, which cannot happen once it is no longer reported.
         alerts
             .firing
             .retain(|key, _| !is_event(key) || events.contains_key(key));
@@ -106,6 +107,7 @@ impl Alerter {
 
         let message = compose_events(&events, alerts.firing.clone())
             .or_else(|| self.compose_alerts(&present, alerts.firing.clone(), delay, now));
+        // With nothing left to send, no successful delivery would clear the error.
         if self.observed.is_empty() && message.is_none() {
             alerts.webhook_error = None;
         }
@@ -130,6 +132,7 @@ impl Alerter {
         delay: Duration,
         now: Time,
     ) {
+        // Stored alerts are observed too, so that a new holder resolves those whose problem has already ended.
         let firing = alerts.firing.keys().filter(|key| !is_event(key));
         for key in present.keys().chain(firing) {
             self.observed.entry(key.clone()).or_insert(Observed {
@@ -139,6 +142,7 @@ impl Alerter {
             });
         }
 
+        // A cause keeps its entry after the problem ends. Without a limit, entries would pile up while deliveries fail.
         let has_capacity = self.observed.len() <= FIRING_MAX;
         self.observed.retain(|key, observed| {
             if let Some(causes) = present.get(key) {
@@ -183,8 +187,10 @@ impl Alerter {
 
             let (status, cause) = match (present.get(key), firing.get(key), &observed.cause) {
                 (None, Some(cause), _) => ("RESOLVED", cause.clone()),
+                // This comes after the arm above, so that alerts are still resolved at the limit.
                 _ if firing.keys().filter(|key| !is_event(key)).count() >= FIRING_MAX => continue,
                 (Some(causes), None, _) => ("PROBLEM", one_line(&causes.join("; "))),
+                // The problem lasted for the delay, but ended before its message was delivered.
                 (None, None, Some(cause)) => ("PROBLEM", cause.clone()),
                 (Some(_), Some(_), _) | (None, None, None) => continue,
             };

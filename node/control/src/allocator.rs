@@ -73,6 +73,7 @@ pub fn allocate(
     // Numbers to keep are assigned first, so that no other port of the service takes them.
     let mut allocated = ports.to_vec();
     for port in allocated.iter_mut().filter(|port| is_unassigned(port)) {
+        // A number outside the dynamic range was the user's choice, and is released once the spec no longer has it.
         let kept = before.iter().find(|old| {
             old.publish_mode == PublishMode::Ingress
                 && old.target_port == port.target_port

@@ -63,9 +63,12 @@ impl History {
     /// the report is on disk.
     pub fn append(&mut self, proposal: Proposal) -> (Vec<Record>, Result<(), AppendError>) {
         let pending = self.report.pending.as_ref();
+        // A delayed proposal must not replace one with a greater ballot, which may have been decided.
         if pending.is_some_and(|pending| proposal.ballot < pending.ballot) {
             return (Vec::new(), Err(AppendError::Fenced));
         }
+        // The write is already applied or stored, as a ballot identifies one proposal. The holder may have missed the
+        // first acknowledgement, so it gets another.
         if self.report.applied == proposal.at
             || pending.is_some_and(|pending| pending.ballot == proposal.ballot)
         {

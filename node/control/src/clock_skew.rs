@@ -32,6 +32,7 @@ pub(crate) struct ClockSkew {
 impl ClockSkew {
     /// Records the time in a peer's ping.
     pub(crate) fn heard(&mut self, node: NodeId, theirs: WallTime, now: Now) {
+        // The time is 0 in pings from versions that do not send it.
         if theirs != WallTime(0) {
             self.ahead
                 .insert(node, i128::from(theirs.0) - i128::from(now.wall.0));

@@ -52,7 +52,8 @@ struct Connection<T> {
     handle: T,
 }
 
-/// The shares that a connection's client and port exceed.
+/// The shares that a connection's client and port exceed. The order of the fields matters: in comparisons, a client's
+/// excess outweighs a port's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Excess {
     client: bool,
@@ -167,6 +168,7 @@ impl<T> ConnectionTable<T> {
         let mut ranked = Vec::with_capacity(self.open.len());
         for (id, open) in &self.open {
             let excess = self.excess(open.port, open.client, 0);
+            // The greatest excess comes first, and among equals the connection that has been idle longest.
             ranked.push((Reverse(excess), used(&open.handle), *id));
         }
 

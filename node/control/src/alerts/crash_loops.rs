@@ -40,6 +40,8 @@ fn last_crash(slot: &Slot, now: WallTime) -> Option<&SlotTask> {
         return None;
     }
 
+    // `span` is the combined lifetime of the two tasks before the current one. The age is compared in both directions,
+    // so that a creation time far in the future, from a wrong clock, does not count as recent.
     let span = current.created.since(past[FAILURES_MIN - 2].created);
     let is_recent =
         span < WINDOW && now.since(current.created).max(current.created.since(now)) <= span;

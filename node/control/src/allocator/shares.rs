@@ -105,6 +105,7 @@ pub fn add_spares(
     nodes: &BTreeMap<NodeId, Need>,
     replicas: u64,
 ) {
+    // A single node has no other node to cover for.
     if nodes.len() < 2 {
         return;
     }
@@ -120,6 +121,7 @@ pub fn add_spares(
             .addresses
             .saturating_add(spare)
             .saturating_sub(assigned);
+        // A share may be rounded up to `share_size_min`, so the budget has to cover that size too.
         while missing > 0
             && missing.max(free.share_size_min) <= budget
             && let Some(share) = free.allocate(missing)
@@ -163,6 +165,7 @@ impl FreeRanges {
             .map(|share| bounds(share.subnet()))
             .collect();
         taken.extend(shares.services.values().copied().map(address_bounds));
+        // The first and the last address are the network and broadcast addresses.
         let reserved = [
             block.subnet.host(0),
             block.gateway,
@@ -209,6 +212,7 @@ impl FreeRanges {
     /// Takes a free aligned block with at most `wanted` addresses, or `share_size_min` if that is more. The largest
     /// size that is available is preferred, then the lowest address.
     fn allocate(&mut self, wanted: u64) -> Option<Share> {
+        // A share is a subnet, so its size is rounded down to a power of two. Callers ask again for the remainder.
         let mut size = 1 << wanted.max(self.share_size_min).ilog2();
         loop {
             let index = self

@@ -270,6 +270,7 @@ impl Outbox {
     pub(super) fn handle_persisted(&mut self, token: u64) -> Option<AfterPersist> {
         self.disk_errors.accepted();
         let (after, _) = self.take_batch(token)?;
+        // Other batches may have left out the queued records, so their success does not show that those would fit.
         if after == AfterPersist::Background {
             self.retry_at = None;
         }
@@ -333,6 +334,7 @@ impl Outbox {
 
         let has_unsaved = !self.unsaved.is_empty() || self.unsaved_report.is_some();
         let is_backing_off = self.retry_at.is_some_and(|at| now < at);
+        // One write at a time: records that change meanwhile are coalesced by key, and go into the next batch.
         if has_unsaved && !self.is_background_in_flight && !is_backing_off {
             self.is_background_in_flight = true;
             self.persist(PersistBatch::default(), AfterPersist::Background);
@@ -377,6 +379,7 @@ fn chunks(records: Vec<Record>) -> Vec<Vec<Record>> {
     let mut chunks: Vec<Vec<Record>> = Vec::new();
     let mut remaining = 0usize;
     for record in records {
+        // The constant is an allowance for the key, the stamp and the author.
         let bytes = 128 + body_bytes(&record);
         let is_full = chunks
             .last()

@@ -75,6 +75,7 @@ pub(super) fn check_allowed(
         return Err(WriteError::Precondition(text.to_owned()));
     }
 
+    // Voters whose disks have failed still respond, but grant no lease and acknowledge no write.
     let lacks_disks =
         fitness::disks_prevent_quorum(store, leases.voters(), |voter| nodes.is_alive(voter));
     if leases.has_quorum(now.time) && !lacks_disks {
@@ -89,6 +90,7 @@ pub(super) fn check_allowed(
         return Err(WriteError::Precondition(text));
     }
 
+    // The leases may lack a quorum only for the moment. If a majority is reachable, a recovery could drop its writes.
     let voters = leases.voters();
     let reachable: Vec<NodeId> = voters
         .members
@@ -181,6 +183,7 @@ pub fn recover(
     let lineage = next_lineage(&state, applied.index, me, start);
     // These are the upper bits of `random`; the lower ones are in the lineage.
     let index = applied.index + INDEX_GAP + (start.random >> 24);
+    // The records keep their epochs in the new lineage, so new holders need higher ones to overwrite them.
     let grants = used_epochs(&state, leases);
     move_to_lineage(&mut state, lineage.id, index)?;
 

@@ -78,6 +78,7 @@ pub fn credentials_for(
     let object = store.service(service).ok_or_else(|| {
         AccessError::NotYet(format!("service {service} has not arrived yet, or is gone"))
     })?;
+    // A slot can arrive before the version of the service that created its task, which may have other credentials.
     if !object.covers(wanted.index) {
         return Err(AccessError::NotYet(format!(
             "the spec of task {task} has not arrived yet"

@@ -65,6 +65,7 @@ impl VolumeTracker {
             .is_some_and(|plan| plan.copies_image_volumes)
     }
 
+    /// Returns whether the plan has any volumes. Without them, changes of nodes do not affect it.
     fn is_in_use(&self) -> bool {
         self.plan.as_ref().is_some_and(|plan| {
             !plan.records.is_empty() || !plan.groups.is_empty() || !plan.unrecorded.is_empty()
@@ -87,6 +88,7 @@ impl VolumeTracker {
 
     /// Returns the writes that the holder of the catalog lease has to request now.
     pub(crate) fn review(&mut self, store: &Store, nodes: &Nodes, now: Now) -> Vec<Write> {
+        // Without a majority, this node may be partitioned and would treat unreachable nodes as down.
         if now.time < self.next_review || !nodes.hears_majority() {
             return Vec::new();
         }
@@ -131,7 +133,8 @@ fn liveness(node: NodeId, store: &Store, nodes: &Nodes, now: Time) -> Liveness {
 
     match nodes.health(node) {
         Health::Failed | Health::Left => Liveness::Down(away_for),
-        // A volume lease also expires during a restart, and the promotion has to follow that.
+        // A primary's volume lease expires even if its daemon only restarts. Its standby then has to be promoted, so
+        // a node that is away for the shortest term, and that no other node reaches, counts as down.
         Health::Restarting { .. } | Health::Suspect
             if away_for >= fence::TERM_MIN
                 && nodes.reached_by_others().all(|other| other != node) =>

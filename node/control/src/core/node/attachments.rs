@@ -168,6 +168,7 @@ impl Attachments {
         store: &Store,
         now: Time,
     ) {
+        // A task that the agent does not know yet keeps its addresses for as long as a slot assigns it to this node.
         self.assigned.retain(|id| {
             self.standalones.contains(id) || agent.may_run(id).unwrap_or(wanted.contains_key(&id))
         });
@@ -240,6 +241,7 @@ impl Attachments {
 
     /// Returns the addresses that this node needs in a network, and the shares that it releases.
     fn demand_in(&self, network: ObjectId, missing: u32, store: &Store) -> NetworkDemand {
+        // Addresses in cooldown count as used, because other services cannot have them yet.
         let used = self.assigned.in_network(network).map_or(0, BTreeMap::len)
             + self.quarantine.count(network);
         let addresses = used as u32 + missing;
@@ -265,6 +267,7 @@ impl Attachments {
             .filter(|share| !kept.contains(share))
             .copied()
             .collect();
+        // Spare shares are given back only when other nodes may run short of addresses.
         if is_nearly_full(&block, shares) {
             let unused = self
                 .assigned
@@ -301,6 +304,7 @@ impl Assigner<'_> {
         // once.
         let mut results = Vec::new();
         for NetworkAttachment { target, .. } in networks {
+            // Predefined networks, such as `host`, have no addresses that the cluster allocates.
             if NodeNetwork::named(target).is_some() {
                 continue;
             }
@@ -388,6 +392,8 @@ fn usable_shares(store: &Store, me: NodeId, network: ObjectId) -> Vec<Share> {
     };
 
     let mut usable = shares.of_node(me).to_vec();
+    // A release is valid only for the version of the record that the node saw. Any later version has either reclaimed
+    // the shares, or left them to this node.
     if let Some(demand) = store.demand(me)
         && let Some(reported) = demand.networks.get(&network)
         && Some(reported.seen) == store.stamp(&Key::Shares(network))

@@ -19,6 +19,7 @@ pub(crate) fn pending(store: &Store, me: NodeId) -> usize {
         .count()
 }
 
+/// Returns whether the shutdown should wait for a task: it has not ended, and another node can take it over.
 fn is_pending(
     store: &Store,
     me: NodeId,

@@ -95,6 +95,8 @@ impl LocalStatus {
     /// Returns the stamp for the next status. While the disk `is_unverified`, the status is written only once, with the
     /// lowest stamp of this incarnation.
     pub(crate) fn status_stamp(&mut self, is_unverified: bool) -> Option<Stamp> {
+        // After a disk rollback, peers may have a status of a forgotten start with the same incarnation. Overwriting
+        // it would hide the rollback.
         let lowest = Stamp {
             lineage: 0,
             epoch: self.incarnation,

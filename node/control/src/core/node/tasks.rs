@@ -141,7 +141,8 @@ impl Tasks {
         &self.fenced
     }
 
-    /// Lets new provisional tasks start. Those of an earlier daemon may be out of date like any other task.
+    /// Lets provisional tasks that this daemon has just created start. Those that it found on disk stay fenced, because
+    /// they may be out of date like any other task.
     pub(crate) fn release(&mut self, tasks: impl Iterator<Item = TaskId>) {
         self.released.extend(tasks);
     }
@@ -287,6 +288,8 @@ impl Tasks {
             return true;
         }
 
+        // A new holder restamps or rewrites the slots of its shard. A slot with an older stamp is not confirmed yet,
+        // and the new holder may have replaced its task.
         let key = Key::Slot(service, slot);
         let claim = lease_of(&key).and_then(|lease| store.claim(lease));
         let is_of_earlier_holder = match (claim, store.stamp(&key)) {
@@ -340,6 +343,7 @@ fn expected_port(
     let mut ports = task.ports.iter();
     let port = ports.find(|port| port.protocol == Transport::Tcp)?;
 
+    // A slot lists its tasks newest first.
     let current = store.slot(service, slot)?.current();
     let mut older = current.skip_while(|other| other.id != task.id).skip(1);
     let template = store.template(service, task);

@@ -101,6 +101,7 @@ impl Traffic {
     /// Returns whether this node was just started and has not received the reports of all running tasks yet. Until then
     /// its networks stay as they are, because they have worked while no daemon ran.
     fn waits_for_reports(&self, store: &Store, nodes: &Nodes, tasks: &Tasks, now: Now) -> bool {
+        // Before the driver has listed the containers, the plan would lack their addresses.
         if !tasks.are_listed() {
             return true;
         }

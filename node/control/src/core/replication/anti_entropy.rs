@@ -44,10 +44,13 @@ pub(crate) fn handle_digest(
 ) {
     let mine = store.digest();
     sessions.handle_digest(from, theirs, mine, now, &mut outbox.telemetry.counts);
+    // A spoke gets statuses later than managers, so in a busy star the digests differ although nothing was lost.
     if nodes.is_spoke() || nodes.topology().is_spoke(from) {
         sessions.debounce_difference(from, (theirs, mine), now);
     }
 
+    // This peer was demoted while this node was away, and may be its only source of the current root. Sessions accept
+    // no desired state from a worker, so the cluster's record is requested explicitly.
     if theirs != mine && roles::vouches_for_root(store, nodes, from) {
         let request = SyncMessage::Exchange {
             records: Vec::new(),
@@ -104,7 +107,10 @@ pub(crate) fn handle_summary(
     } = summary;
     let role = Roles::new(replica.store(), nodes, voters).role_of(from);
 
+    // This precedes the comparison, so that removed objects whose tombstones are gone are neither sent nor requested.
     replica.drop_collected(role, applied, &buckets, &mut records, outbox);
+    // A worker yields to a manager that keeps rejecting its records, such as those that it wrote just before its
+    // demotion. Otherwise the two states would differ forever.
     if role == Role::Manager && !Roles::new(replica.store(), nodes, voters).is_manager(nodes.me()) {
         replica.drop_rejected(
             &buckets,
@@ -120,7 +126,10 @@ pub(crate) fn handle_summary(
         &exchange,
         Some(SyncMessage::Exchange { wanted, .. }) if wanted.iter().any(|key| is_needed(key, nodes))
     );
+    // With `more`, the summary covers only a part of the differences.
     let is_complete = !more && !needs_records;
+    // Only managers may send records of the catalog, so only a session with one proves that this node has every write
+    // up to the peer's position.
     if is_complete && role == Role::Manager {
         replica.caught_up(applied, outbox);
         replica.finish_lineage_switch(applied, now, outbox);
@@ -179,6 +188,7 @@ pub(crate) fn merge_records(
 
         // Records that were merged before may have changed the role of the sender.
         let store = replica.store();
+        // A demoted manager that vouches for the current root is trusted with the cluster's record alone.
         let vouches = record.key == Key::Cluster && roles::vouches_for_root(store, nodes, from);
         let role = if vouches {
             Role::Manager

@@ -112,12 +112,14 @@ impl CatchUp {
         is_manager: bool,
         voters: Option<&VoterSet>,
     ) {
+        // A worker may send only its own statuses, so a sync with one says nothing about the desired state.
         if !self.is_synced && is_manager {
             self.compared.insert(node);
             self.check(voters);
         }
 
         for joining in self.joining.values_mut() {
+            // A session that began before the join may have missed the last writes under the previous voters.
             if joining.session_id <= session_id {
                 joining.done.insert(node);
             }

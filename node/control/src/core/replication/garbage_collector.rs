@@ -114,10 +114,12 @@ impl GarbageCollector {
             let Some(epoch) = leadership.writable_epoch(lease, replica.store(), now.time) else {
                 continue;
             };
+            // The confirmations answer an earlier sweep, and the key may have been written again since.
             if !owned.iter().any(|(tombstone, _)| *tombstone == key) {
                 continue;
             }
 
+            // Records of the catalog change only by a write that the voters decide.
             if is_catalog(&key) {
                 proposer.collect(key);
             } else {

@@ -44,6 +44,7 @@ impl Replica {
             // cannot read them.
             store.merge(record);
         }
+        // Records that were loaded from the disk are not changes.
         store.take_dirty();
 
         Self {
@@ -169,6 +170,7 @@ impl Replica {
             return false;
         }
 
+        // If this node has abandoned its own version of the record, a manager's version wins even with a lower stamp.
         let is_replaced = role == Role::Manager && self.rejected.take_abandoned(&key);
         let merged = if is_replaced {
             self.store.replace(record)
@@ -222,6 +224,7 @@ impl Replica {
             .iter()
             .any(|record| disk_full::record_needs_space(record, &self.store));
 
+        // A proposal shows that its predecessor was decided. That is applied even if the proposal itself is refused.
         let (decided, result) = self.history.append(proposal);
         for record in decided {
             self.apply_record(record, outbox);
@@ -229,6 +232,7 @@ impl Replica {
         outbox.save_report(self.history.report());
 
         result?;
+        // A write that adds nothing may be the one that frees space, so it has to succeed on a nearly full disk.
         if is_growth {
             Ok(SpaceNeeded::ForGrowth)
         } else {
@@ -260,6 +264,7 @@ impl Replica {
     /// Returns the response to the digests of another node.
     pub(crate) fn answer_digest(&mut self, buckets: &[u64]) -> SyncMessage {
         let applied = self.history.applied();
+        // Equal states get a response too, because only a summary completes the peer's session.
         let empty = SyncMessage::Summary {
             buckets: Vec::new(),
             records: Vec::new(),
@@ -319,6 +324,7 @@ impl Replica {
     pub(crate) fn prune(&mut self, outbox: &mut Outbox) {
         let reports = self.store.prune_reports(self.me);
         let tombstones = self.store.collect();
+        // The task reports of other nodes are never on this node's disk.
         let persisted = tombstones
             .into_iter()
             .chain(reports)

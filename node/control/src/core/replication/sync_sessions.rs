@@ -117,11 +117,13 @@ impl SyncSessions {
         let Some(diverged_since) = peer.diverged_since else {
             return;
         };
+        // The wait starts again after each session, or a lasting difference would start a session with every ping.
         let since = diverged_since.max(peer.last_session_at);
         peer.differs_since = if skips_debounce || now.since(since) >= DEBOUNCE_MAX {
             // Backdate the difference, so that it counts immediately.
             Some(now - DIFFERENCE_DEBOUNCE)
         } else if now.since(stable_since) >= DIFFERENCE_DEBOUNCE / 2 {
+            // Neither state is changing, so records in flight do not explain the difference.
             Some(stable_since.max(since))
         } else {
             None
@@ -183,6 +185,7 @@ impl SyncSessions {
     ) -> Vec<NodeId> {
         let mut due = self.due_requests(is_sequential, now, &pick);
 
+        // Requested sessions go first. Other differences are repaired with one peer per interval, to bound the load.
         if due.is_empty() && self.next_repair <= now && !self.faults.has(Fault::NoRepair) {
             self.next_repair = now + REPAIR_INTERVAL;
             let differing: Vec<NodeId> = eligible

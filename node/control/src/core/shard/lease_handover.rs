@@ -35,6 +35,7 @@ pub(crate) fn claim_shard(
         seq: 0,
     };
 
+    // Nodes of earlier versions cannot restamp. They get only the claim, and the holder's plans rewrite the records.
     if store.level() < Level::STAR {
         let claim = Value::Claim(Claim {
             lease,
@@ -74,6 +75,7 @@ pub(crate) fn handle_claim(
     let (mut keys, local_digest) = inherited_records(store, lease, stamp);
     if local_digest != digest {
         debug!(%lease, %holder, "records of the shard differ from those of its new holder; requesting a sync");
+        // The claim is still recorded, so that late writes of the previous holder are refused.
         keys.clear();
         sessions.request(holder);
     }

@@ -184,6 +184,7 @@ impl Planner {
             services.extend(store.all_slots().map(|(service, _, _)| service));
         }
 
+        // Another holder may change a shard while this node lacks its lease, so what was observed does not carry over.
         self.memory
             .retain(|service, _| held.contains_key(&LeaseId::of_service(*service)));
         self.deadlines
@@ -239,6 +240,8 @@ fn scheduler_nodes(store: &Store, nodes: &Nodes) -> BTreeMap<NodeId, Node> {
             joined: object.created,
             ..Node::new(spec, status)
         };
+        // If most nodes report a fault, the cause is a common one and moving tasks would only spread it. Such nodes
+        // stay usable, but rank last. A node that shuts down remains unfit.
         if is_fault_widespread {
             node.is_last_resort = node.unfit.take_if(|kind| kind.is_fault()).is_some();
         }
@@ -292,6 +295,7 @@ fn rollback_request(store: &Store, service: ServiceId) -> Option<Write> {
     Some(Write::UpdateService {
         id: service,
         version: object.index,
+        // A rollback takes its spec and its credentials from the stored service.
         spec: String::new(),
         rollback: true,
         credentials: CredentialsChange::Keep,

@@ -36,6 +36,7 @@ pub(super) fn share(
         let known = store.shared_template(service, hash);
         let written = store.stamp(&key);
 
+        // A template of an earlier epoch has to be rewritten. Sequence number 0 is the lowest stamp of this epoch.
         let is_current = known.is_some() && written >= Some(Stamp { seq: 0, ..stamp });
         if !is_current && !missing.contains_key(&key) {
             let json = task

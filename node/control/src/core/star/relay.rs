@@ -83,6 +83,7 @@ impl Relay {
         let followers: Vec<NodeId> = self.followers.keys().copied().collect();
         if std::mem::take(&mut self.is_absent_stale) {
             let absent = nodes.absent();
+            // Number 0 means that no list has arrived, so the first list gets a number even if it is empty.
             if absent != self.absent || self.number == 0 {
                 self.absent = absent;
                 self.number += 1;

@@ -129,6 +129,7 @@ fn covering_mount<'a>(
     if !target.is_empty() {
         return mount_at(spec, target);
     }
+    // The path is unknown, but the volume's name was derived from it. So the name is derived for each mount instead.
     let mut mounts = spec.task_template.container_spec.mounts.iter();
     mounts.find(|mount| owner.volume(&clean_path(&mount.target)) == volume)
 }
@@ -136,12 +137,14 @@ fn covering_mount<'a>(
 /// Returns the mount that provides a path of the container.
 fn mount_at<'a>(spec: &'a ServiceSpec, path: &str) -> Option<&'a Mount> {
     let mounts = spec.task_template.container_spec.mounts.iter();
+    // Mounts can be nested, and the innermost one hides the others.
     mounts
         .filter(|mount| Path::new(path).starts_with(clean_path(&mount.target)))
         .max_by_key(|mount| clean_path(&mount.target).len())
 }
 
 impl Held {
+    /// Describes data that is not tied to a known node.
     fn anywhere(mount: DataMount) -> Self {
         Self {
             mount,
@@ -156,6 +159,7 @@ impl Held {
 fn last_nodes(store: &Store, service: ServiceId) -> Vec<(SlotName, NodeId)> {
     let mut nodes = Vec::new();
     for (name, slot) in store.slots(service) {
+        // `home` takes precedence: the newest task may have been placed on a node that does not have the data.
         let placed = slot.tasks.iter().find_map(|task| task.node);
         if let Some(node) = slot.home.or(placed) {
             nodes.push((name, node));
@@ -256,6 +260,7 @@ fn slot_of_volume(
 /// configuration file), unless the service declares that it waits for shared storage.
 fn in_host_path(store: &Store, service: Service<'_>, mount: &Mount) -> Vec<Held> {
     let (id, spec) = service;
+    // Without tasks, no report tells whether the path holds data or on which node, so it is assumed to hold some.
     if spec.tasks_at_once() == Some(0) {
         return Vec::from_iter(mount.data().map(Held::anywhere));
     }
@@ -289,6 +294,7 @@ fn keeps_data(store: &Store, service: ServiceId) -> bool {
     })
 }
 
+/// Returns the data that a mount holds for one slot on one node, with its template expanded.
 fn held_by_slot(
     store: &Store,
     service: Service<'_>,

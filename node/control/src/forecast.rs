@@ -124,7 +124,8 @@ impl Scene {
         voters >= self.voters.majority()
     }
 
-    /// A new voter votes only once it has reached a majority of the previous voters, which a loss may prevent.
+    /// Returns whether a voter reports that it is ready to vote in the current voter set. A new voter is ready only
+    /// once it has reached a majority of the previous voters, which a loss may prevent.
     fn has_caught_up(&self, voter: NodeId) -> bool {
         let status = self.store.node_status(voter);
         status.is_some_and(|status| status.votes >= self.voters.version)
@@ -132,6 +133,7 @@ impl Scene {
 }
 
 impl<'a> Loss<'a> {
+    /// Simulates the loss on a copy of the cluster: marks `lost` as failed, and finds the nodes that stay connected.
     fn new(scene: &'a Scene, lost: NodeId) -> Self {
         let mut cluster = scene.cluster.clone();
         if let Some(node) = cluster.nodes.get_mut(&lost) {
@@ -140,7 +142,7 @@ impl<'a> Loss<'a> {
             node.failed_since = Some(scene.now.time);
         }
 
-        // Without a quorum a node that is gone stays suspect.
+        // Without a quorum, a node that is gone is never declared failed. So suspect nodes do not count as survivors.
         let alive: BTreeSet<NodeId> = cluster
             .nodes
             .iter()
@@ -148,6 +150,7 @@ impl<'a> Loss<'a> {
             .map(|(id, _)| *id)
             .collect();
         let survivors = groups::largest(&alive, &scene.indirect, &scene.voters.members);
+        // Live nodes outside that group are cut off from it, so they can take no tasks.
         set_ready(&mut cluster, alive.difference(&survivors).copied(), false);
 
         Self {
@@ -159,6 +162,7 @@ impl<'a> Loss<'a> {
         }
     }
 
+    /// Predicts the outcome for one service. Its new tasks stay in `cluster`, so later services see the capacity used.
     fn of_service(&mut self, service: Affected<'_>) -> ServiceLoss {
         let store = &self.scene.store;
         let needs = Needs::find(self.scene, service.spec, &self.survivors);
@@ -177,6 +181,7 @@ impl<'a> Loss<'a> {
         } else {
             self.cover(service, &needs, cluster)
         };
+        // The nodes were excluded for this service only.
         set_ready(&mut cluster, needs.unfit(), true);
         self.cluster = cluster;
 
@@ -239,6 +244,7 @@ impl<'a> Loss<'a> {
             ..*now
         };
 
+        // The plan is never applied, so any distinct IDs will do.
         let mut ids = (1..).map(TaskId);
         let plan = stored.plan(
             cluster,
@@ -262,12 +268,15 @@ impl<'a> Loss<'a> {
                 .is_some_and(|report| report.keeps_data);
 
             fates.push(match next {
+                // The planner has left the task on the lost node.
                 Some(Some(node)) if node == self.lost => self.wait(service, has_data, cluster),
                 Some(Some(node)) => Fate::Moves {
                     node,
                     leaves_data: has_data || self.leaves_image_volumes(service, name),
                     is_provisional: false,
                 },
+                // No task was placed. If the scheduler would find a node, the task is assumed to be held back for its
+                // data; otherwise the refusals say why it stays down.
                 Some(None) | None => match scheduler::place(&service.request(store), cluster) {
                     Err(refusals) => needs.explain(&refusals),
                     Ok(_) => Fate::Waits {
@@ -350,12 +359,14 @@ impl<'a> Loss<'a> {
 
         let mut fates = Vec::new();
         for (&name, &task) in service.tasks {
+            // The lost task may itself be provisional. The rules then apply to the task that it replaced.
             let stand_in = store
                 .stand_ins(service.id, name)
                 .iter()
                 .find(|stand_in| stand_in.id == task);
             let replaced = stand_in.map_or(task, |stand_in| stand_in.task.replaces);
             if let Some(original) = Original::find(store, service.id, name, replaced) {
+                // A minority starts only one replica of a service, so the first task handled here counts as that one.
                 let is_served = is_reached || !fates.is_empty();
                 fates.push(self.cover_task(&original, is_served, needs, &mut survivors));
             }
@@ -402,6 +413,8 @@ impl<'a> Loss<'a> {
     fn excluded_fate(&self, original: &Original<'_>, excluded: Excluded) -> Fate {
         let policy =
             OnNodeLoss::effective(&original.spec.labels, self.scene.store.waits_for_data());
+        // A task that would wait for its node even with a quorum is reported as waiting, as more managers would not
+        // help it.
         let waits = !matches!(policy, OnNodeLoss::Promote(_)) && policy.timeout(true).is_none();
 
         match excluded {
@@ -434,6 +447,7 @@ impl<'a> Loss<'a> {
             return Some(without_quorum("provisional tasks are off", remedy));
         }
 
+        // Members are counted before the loss: without a quorum, the lost node is never declared failed.
         let nodes = self.scene.cluster.nodes.values();
         let members = nodes.filter(|node| !node.failed).count();
         let is_minority = !placement::is_enough(self.survivors.len(), members);
@@ -444,6 +458,7 @@ impl<'a> Loss<'a> {
             ));
         }
 
+        // Spokes that hear no hub link to each other, but only in clusters of up to `FALLBACK_MESH_MAX` nodes.
         let has_hub = !topology.is_star()
             || topology
                 .hubs()

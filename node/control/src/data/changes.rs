@@ -41,6 +41,7 @@ pub fn discarded_image_volumes(store: &Store, (id, after): Service<'_>) -> Vec<S
     let (Some(before), Some(mounted)) = (store.service_spec(id), unnamed_volumes(store, id)) else {
         return Vec::new();
     };
+    // A user who has set the label has already decided whether to keep these volumes.
     let has_chosen = before.labels.contains_key(IMAGE_VOLUMES);
     if has_chosen || before.tasks_at_once() != Some(1) || before.mode.is_job() {
         return Vec::new();
@@ -51,6 +52,7 @@ pub fn discarded_image_volumes(store: &Store, (id, after): Service<'_>) -> Vec<S
 
     let mut warnings = Vec::new();
     for (target, volume) in mounted {
+        // An empty name marks a volume that is removed with its task.
         if volume.is_empty() && mount_at(before, target).is_none() {
             warnings.push(format!(
                 "{}: its image declares a volume at {target}, and this update replaces that with an empty one; copy \
@@ -87,8 +89,11 @@ struct Comparison<'a> {
 }
 
 impl Comparison<'_> {
+    /// Describes why tasks of the new spec would not see all of `held`. Returns `None` if there is nothing to report.
     fn change(&mut self, held: &Held) -> Option<StorageChange> {
         let (_, after) = self.after;
+        // A replica that is scaled away has no next task to compare with. The first slot is compared even at 0
+        // replicas, so that a change of storage is also reported for a stopped service.
         if let SlotName::Replica(number @ 2..) = held.slot
             && after
                 .tasks_at_once()
@@ -126,8 +131,10 @@ impl Comparison<'_> {
         Some(expand_source(mount, &context).unwrap_or_else(|| mount.clone()))
     }
 
+    /// Returns whether the new spec has the same storage at the path of `held`. `next` is its mount for that path.
     fn is_same_storage(&self, held: &Held, next: Option<&Mount>) -> bool {
         let Some(next) = next else {
+            // Without a mount, only an image's volume stays, and only if the new spec keeps it under the same name.
             let (id, after) = self.after;
             let owner = Owner::of(id, &after.name, &after.labels);
             return are_kept(&after.labels, FIRST_SLOT)
@@ -219,6 +226,7 @@ impl Comparison<'_> {
     /// Describes new constraints that exclude the node with the data.
     fn other_node(&self, held: &Held) -> Option<String> {
         let node = held.node?;
+        // Only a node that this change excludes is reported.
         if self.may_run_on(self.after, node) || !self.may_run_on(self.before, node) {
             return None;
         }
@@ -270,6 +278,7 @@ impl Comparison<'_> {
                 Storage::HostPath(path) => CopySource::HostPath(path),
             },
             volume: volume.clone(),
+            // If the name means one volume in the whole cluster, a volume of that name on another node counts too.
             replaces: is_on_node || is_single && self.exists(volume),
         })
     }

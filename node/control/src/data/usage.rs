@@ -111,6 +111,7 @@ impl<'a> Usage<'a> {
             || self.left_by(node, volume).is_some()
     }
 
+    /// Returns the services whose identifier is in the name of a volume that is kept for an image.
     fn keepers(&self, volume: &str) -> &[Service<'a>] {
         match keeper(volume).and_then(|id| self.by_keeper.get(id)) {
             Some(services) => services,
@@ -141,11 +142,13 @@ impl<'a> Usage<'a> {
         let mut services = self.store.services();
         let (_, _, spec) = services.find(|(_, object, _)| {
             let previous = object.previous_spec.as_deref();
+            // The substring search avoids parsing most specs.
             previous.is_some_and(|json| json.contains(volume) && writes(json, volume))
         })?;
         Some(&spec.name)
     }
 
+    /// Returns the stack whose name prefixes `name`. Stack names may contain `_` too, so the longest match wins.
     fn stack_of(&self, name: &str) -> Option<&String> {
         let mut ends = name.rmatch_indices('_');
         ends.find_map(|(end, _)| self.stacks.get(&name[..end]))

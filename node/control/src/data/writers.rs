@@ -49,6 +49,7 @@ pub fn needs_stop_first(spec: &ServiceSpec, observed: Observed) -> bool {
         holds_data(&mount, &spec.labels, observed.keeps_data)
             && !sharing.allows(mount.storage.is_template())
     });
+    // An image's volumes belong to one slot, so permission to share common storage does not cover them.
     has_exclusive_mount || observed.has_image_volumes && !sharing.allows(true)
 }
 
@@ -73,6 +74,7 @@ pub fn overridden_order(store: &Store, service: Service<'_>) -> Option<String> {
     if spec.mode.is_job() || spec.update_policy().order != UpdateOrder::StartFirst {
         return None;
     }
+    // The warning is not repeated for an update that replaces no task.
     if let Some(before) = store.service_spec(id)
         && before.update_policy().order == UpdateOrder::StartFirst
         && spec.as_shown().has_same_tasks(&before.as_shown())
@@ -109,6 +111,7 @@ fn more_replicas(store: &Store, (former, before): Service<'_>, after: Service<'_
         return Vec::new();
     };
     let placement = &spec.task_template.placement;
+    // With at most one replica on each node, no two tasks write to the same local directory.
     if before.mode.is_job() || placement.max_replicas == 1 {
         return Vec::new();
     }
@@ -148,6 +151,7 @@ fn is_only_writer(store: &Store, spec: &ServiceSpec, mount: &DataMount) -> bool 
     }
 }
 
+/// Returns the number of nodes that match a service's placement, whatever their health or free resources.
 fn count_nodes(store: &Store, (id, spec): Service<'_>) -> usize {
     let request = Request::new(id, &spec.task_template, &[]);
     let nodes = store.nodes().filter(|(node, _, settings)| {
@@ -167,10 +171,12 @@ fn second_service(store: &Store, (id, spec): Service<'_>) -> Vec<String> {
         let mut others = store
             .services()
             .filter(|(other, _, theirs)| *other != id && theirs.writes_to(&mount));
+        // Storage that already has several writers is not exclusive, so only a single other writer is of interest.
         let (Some((other, _, theirs)), None) = (others.next(), others.next()) else {
             continue;
         };
 
+        // A service that replaces the other one waits for it to stop, so the two never write at once.
         let is_ordered = replaced(&spec.labels).contains(&theirs.name);
         let is_exclusive = !mount.storage.is_template() && !spec.may_share_with(theirs);
         if is_exclusive && !is_ordered && writes_now(store, (other, theirs), &mount) {

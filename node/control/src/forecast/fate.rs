@@ -73,6 +73,7 @@ pub(super) fn summarize(
     };
     let lost = store.hostname_or_id(lost);
 
+    // `false` sorts first, so this picks a task that does not run again, if there is one.
     let worst = fates.into_iter().min_by_key(Fate::runs_again);
     match worst.unwrap_or(Fate::Continues) {
         Fate::Continues if untouched > 0 => {

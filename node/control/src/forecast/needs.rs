@@ -67,6 +67,8 @@ impl Needs {
             .collect();
 
         let names = names_of(container);
+        // A node can get a missing image in three ways. Nodes without Docker Engine share pinned images with each
+        // other, managers serve built images, and a registry has those that were neither loaded nor built.
         let is_shared = !images::pins(container).is_empty()
             && nodes
                 .iter()
@@ -83,6 +85,7 @@ impl Needs {
             ..Self::default()
         };
 
+        // Matching a node does not depend on the service's ID.
         let request = Request::new(ServiceId(0), &spec.task_template, &[]);
         for (id, node) in nodes {
             if !request.matches_node(id, node) {
@@ -179,6 +182,8 @@ fn names_of(container: &ContainerSpec) -> BTreeSet<String> {
         .map(|pin| images::digest_of(pin).to_owned())
         .collect();
 
+    // A tag may name other content on another node, so it does not count for a pinned image. The exception is the tag
+    // of a built image, which is unique to its build.
     if pins.is_empty() || is_built(&container.image) {
         let tag = Reference::parse(&container.image)
             .and_then(|reference| reference.with_default_tag().tagged());

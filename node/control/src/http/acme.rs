@@ -70,8 +70,11 @@ struct FollowUp {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     wait: Duration,
+    /// Open orders are finished before new ones are placed.
     has_no_order: bool,
+    /// Sites that need a certificate go before those that only need a revocation or a renewal window.
     is_before_renewal: bool,
+    /// The site that has waited longest goes first, so that none is starved.
     waiting_since: Time,
 }
 
@@ -125,6 +128,7 @@ impl Acme {
             return self.next_step(store, now);
         }
 
+        // A running backoff is kept even without a record, because a record is only stored once it has changed.
         self.timers
             .retain(|key, timer| now < timer.until || store.tls_version(*key).is_some());
         let (wait, call) = self.earliest_call(&declared, &account, store, now);
@@ -394,6 +398,7 @@ fn next_operation(
         {
             return (Duration::ZERO, Operation::Revoke(chain.clone()));
         }
+        // The CA may move the renewal window, so it is read again until the renewal is due.
         if renewal_info_in < site.renew_at.since(now) {
             let operation = Operation::RenewalInfo(certificate.chain.clone());
             return (renewal_info_in, operation);

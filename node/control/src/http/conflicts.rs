@@ -284,6 +284,7 @@ fn check_networks(spec: &ServiceSpec, store: &Store) -> Result<(), WriteError> {
         )));
     }
 
+    // A published port makes a task reachable even if all of its networks are internal.
     let are_all_internal =
         !networks.is_empty() && networks.iter().all(|network| is_internal(network, store));
     if are_all_internal && spec.endpoint_spec.ports.is_empty() {

@@ -52,6 +52,7 @@ impl Declared {
             return Self::default();
         }
 
+        // The sort is stable, so of two equal routes the one of the service with the lower ID is kept.
         routes.sort_by(|(_, a), (_, b)| (&a.host, &a.path).cmp(&(&b.host, &b.path)));
         routes.dedup_by(|(_, a), (_, b)| (&a.host, &a.path) == (&b.host, &b.path));
 
@@ -96,7 +97,8 @@ impl Declared {
                 Some((&site.issuer, key, site.certificate.as_ref()?))
             });
 
-        // In order of preference: a live one while staging, the configured issuer's, a non-staging one, the newest.
+        // In order of preference: a certificate that browsers may trust if the configured issuer is a staging one, then
+        // that of the configured issuer, then any that is not from staging, then the newest.
         let best = candidates.max_by_key(|&(from, _, certificate)| {
             let is_live = matches!(from, Issuer::Acme(_) | Issuer::Secret(_)) && !is_staging(from);
             (

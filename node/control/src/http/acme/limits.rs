@@ -119,6 +119,7 @@ fn is_renewal_suggested(site: &Site) -> bool {
 fn failed_orders(site: &Site) -> Vec<WallTime> {
     let mut failed = site.ordered.clone();
     for issued in &site.issued {
+        // A certificate belongs to the last order that was placed before it.
         if let Some(order) = failed.iter().rposition(|ordered| ordered <= issued) {
             failed.remove(order);
         }

@@ -70,6 +70,7 @@ impl Transition<'_> {
             Reply::Registered(_) | Reply::Ordered(_) | Reply::Issued(_) | Reply::Revoked
         ) {
             self.account.backoff = Backoff::default();
+            // The error of a refused name stays until it gets a certificate. Others, such as an outage, are obsolete.
             if self.site.backoff.failures == 0 {
                 self.site.backoff.error.clear();
             }
@@ -105,6 +106,7 @@ impl Transition<'_> {
         Next::Continue
     }
 
+    /// Records the result of a self-check, and places an order unless a backoff or a rate limit delays it.
     fn order_if_allowed(&mut self, self_check: Result<(), Unreachable>) -> Next {
         let site = &mut self.site;
         let is_requested = limits::is_requested(site);
@@ -112,6 +114,8 @@ impl Transition<'_> {
             Ok(()) if site.unreachable.is_some() => {
                 debug!(host = %site.host, "a name passes the self-check again");
                 site.unreachable = None;
+                // The cause of earlier failures may be fixed, so the backoff ends. For a user's request the field
+                // holds the sentinel `REQUESTED`, which has to stay.
                 if !is_requested {
                     site.backoff.until = WallTime(0);
                 }
@@ -134,6 +138,7 @@ impl Transition<'_> {
             return Next::Poll(Duration::ZERO);
         }
 
+        // This also clears the sentinel of a user's request, which this order fulfils.
         site.backoff.until = WallTime(0);
         limits::record(&mut site.ordered, self.now);
         if site.unreachable.is_some() {
@@ -280,6 +285,7 @@ impl Transition<'_> {
         }
     }
 
+    /// Gives up the site's order after a refusal, and backs off before the next one.
     fn refuse_site(&mut self, error: String) {
         self.site.order = None;
         back_off(&mut self.site.backoff, AFTER_REFUSAL, error, self.now);

@@ -113,6 +113,7 @@ struct Target {
 impl Target {
     /// Reports whether the member needs an attempt, and has none in flight.
     fn is_waiting(&self) -> bool {
+        // A relayed link still needs direct attempts, so that a direct link can replace it.
         let needs_attempt = if self.is_linked {
             self.is_relayed
         } else {
@@ -285,6 +286,7 @@ impl Dialer {
             let Some(target) = self.targets.get_mut(&node) else {
                 continue;
             };
+            // The connection in progress may become the link, so a dial would only add a second handshake.
             if is_connecting(node) {
                 target.due = now + HEAD_START;
                 continue;
@@ -310,6 +312,7 @@ impl Dialer {
         outcome: Outcome,
         now: Time,
     ) {
+        // Each attempt took a token when it started, but only failures are rate limited.
         if matches!(outcome, Outcome::Admitted | Outcome::SimultaneousOpen) {
             self.rate_limit.refund();
         }
@@ -318,12 +321,14 @@ impl Dialer {
         let Some(target) = self.targets.get_mut(&node) else {
             return;
         };
+        // The result of an attempt that was abandoned for a new address does not affect the backoff.
         let Some((_, began)) = target.attempt.take_if(|(to, _)| *to == address) else {
             return;
         };
 
         let backoff_max = match outcome {
             Outcome::Admitted | Outcome::SimultaneousOpen => {
+                // The link is reported separately. The delay prevents another dial in the meantime.
                 target.due = now + BACKOFF_MAX + jitter;
                 target.reached_at = Some(address);
                 return;
@@ -338,6 +343,7 @@ impl Dialer {
         let delay = backoff::exponential(BACKOFF_MIN, backoff_max, target.failures);
         target.failures = target.failures.saturating_add(1);
         target.should_dial = !self.on_demand.contains(&node);
+        // The backoff counts from the start of the attempt, so one that timed out is not followed by a further wait.
         target.due = now.max(began + delay) + jitter;
     }
 

@@ -209,6 +209,7 @@ impl Discovery {
     }
 
     fn on_announcement(&mut self, node: NodeId, address: SocketAddr, now: Time) {
+        // A far member is not missing: this node keeps no permanent link to it.
         if node == self.me
             || self.linked.contains(&node)
             || self.far.contains(&node)
@@ -224,6 +225,7 @@ impl Discovery {
             return;
         }
 
+        // Anyone can invent IDs, so all unknown nodes share one rate limit.
         let due = if is_known {
             self.dialled.get(&node).copied().unwrap_or(now)
         } else {

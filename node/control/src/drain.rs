@@ -96,9 +96,11 @@ impl Drain {
     fn needed_request(&self, status: DrainStatus) -> Option<DrainRequest> {
         match (self.is_leaving(), status.availability?) {
             (true, Availability::Active | Availability::Pause) => {
+                // Without another node to take the tasks, a drain would only stop them.
                 status.others.then_some(DrainRequest::Drain)
             }
             (true, Availability::Drain) => None,
+            // A label is left over from a drain before the daemon last exited.
             (false, _) => status.is_marked.then_some(DrainRequest::Resume),
         }
     }

@@ -55,6 +55,7 @@ impl Fitness {
         let was_full = !self.has_passed && failure.kind == ImpairmentKind::DiskFull;
         let is_confirmed = was_full || self.failures >= FAILURES_MIN || self.reported.is_some();
 
+        // A failure that continues keeps its first time and text, so that the status does not change with each check.
         match &mut self.latest {
             Some(latest)
                 if latest.kind == failure.kind
@@ -165,6 +166,7 @@ pub fn is_movable(
     let anonymous = report.and_then(|report| report.unnamed_volumes.as_ref());
     let keeps_volumes =
         anonymous.is_some_and(|volumes| volumes.values().any(|name| !name.is_empty()));
+    // The arguments select the policy's wait for a task without data, which the cluster's default does not affect.
     let grace_period = OnNodeLoss::effective(&spec.labels, true).timeout(false);
     is_stateless(template, report) && !keeps_volumes && grace_period == Some(Duration::ZERO)
 }

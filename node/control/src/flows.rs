@@ -161,6 +161,7 @@ impl<T> Flows<T> {
                 .and_then(|flow| self.remove(&flow))
         };
 
+        // A client may exceed its share while there is room. The share only decides whose flow is evicted.
         self.client_quota.force_acquire(&client, 1);
         self.order.insert((false, now, key));
         self.flows.insert(

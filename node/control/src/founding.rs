@@ -153,6 +153,7 @@ impl Founding {
         if self.members.len() < MEMBERS_MAX || self.members.contains_key(&address) {
             self.members.insert(address, now);
         }
+        // Other seeds then see that this node has found nothing, and do not create a cluster either.
         self.found.clear();
     }
 
@@ -262,6 +263,7 @@ impl Founding {
             let Answer::Waiting { found, .. } = response else {
                 continue;
             };
+            // A seed reports no nodes while it cannot rule out that a cluster exists.
             if found.is_empty() {
                 return Err(Wait::Blocked { address });
             }

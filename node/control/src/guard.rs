@@ -18,6 +18,7 @@ pub fn verdicts(service: ServiceId, store: &Store) -> Option<Verdicts> {
     let object = store.service(service)?;
     let state = object.progress_of_update(store.progress(service))?.state;
     let is_undecided = matches!(state, UpdateState::Updating | UpdateState::RollbackStarted);
+    // A rollback is not guarded, as there is nothing further to go back to.
     if !is_undecided || object.rolled_back || !is_judged(store.service_spec(service)?, store) {
         return None;
     }
@@ -32,6 +33,7 @@ pub fn verdicts(service: ServiceId, store: &Store) -> Option<Verdicts> {
         .into_iter()
         .filter_map(|node| store.node_status(node));
     for (task, verdict) in statuses.flat_map(|status| &status.verdicts) {
+        // Verdicts are ordered `Waiting`, `Passed`, `Failed`, so a failure that any ingress node reports wins.
         if verdicts.get(task).is_none_or(|known| known < verdict) {
             verdicts.insert(*task, verdict.clone());
         }

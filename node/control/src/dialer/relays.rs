@@ -19,6 +19,7 @@ impl Dialer {
     /// Replaces the possible relays.
     pub fn set_relays(&mut self, relays: Relays) {
         for (node, target) in &mut self.targets {
+            // The count is an index into the ranking, so a new ranking starts again with its best relay.
             if relays.ranked.get(node) != self.relays.ranked.get(node) {
                 target.relay_failures = 0;
             }
@@ -33,7 +34,7 @@ impl Dialer {
         let mut relays = self.relays.ranked.get(&node).cloned().unwrap_or_default();
         let mut managers = self.relays.managers.clone();
         managers.retain(|manager| !relays.contains(manager));
-        // IDs are hashes, so the pairs spread over the managers.
+        // IDs are hashes, so this order differs between pairs of nodes, which spreads relayed links over the managers.
         managers.sort_by_key(|manager| manager.0 ^ node.0 ^ self.me.0);
         relays.extend(managers);
 

@@ -62,12 +62,14 @@ pub(super) fn without_database(
         .collect()
 }
 
+/// Returns true if a service keeps data, is not a job, and has placed tasks that are all on lost nodes.
 fn is_lost_database(
     store: &Store,
     id: ServiceId,
     spec: &ServiceSpec,
     health: &impl Fn(NodeId) -> Health,
 ) -> bool {
+    // A slot gets a home once its task reports that it keeps data, which the spec alone may not show.
     let has_home = store.slots(id).any(|(_, slot)| slot.home.is_some());
     if spec.mode.is_job() || !has_home && spec.data_mounts().next().is_none() {
         return false;

@@ -80,6 +80,7 @@ fn plan_certificates(store: &Store, now: WallTime) -> Vec<(Key, Work)> {
     batch
 }
 
+/// Returns the signing or import that a site needs now, if any. ACME sites need a CA, and are handled by `acme`.
 fn work_for(site: &Site, store: &Store, now: WallTime) -> Option<Work> {
     // A certificate from the future was signed while the clocks were wrong.
     let is_due = site.renew_at <= now
@@ -110,6 +111,7 @@ fn unused(declared: &Declared, store: &Store, now: WallTime) -> Vec<Key> {
         .collect();
     sites.sort();
 
+    // `None` sorts first, so a site that has never ordered counts as expired.
     let expired = sites.partition_point(|(until, _)| *until < Some(now));
     let excess = sites.len().saturating_sub(UNUSED_MAX);
     sites.truncate(expired.max(excess));
@@ -165,6 +167,7 @@ pub fn renew(request: &RenewRequest, store: &Store) -> Result<Option<Write>, Wri
 
     let acme = declared::settings(store).acme;
     if let Some(mut account) = store.acme_account(acme.directory()).cloned() {
+        // The account's backoff would delay the requested order.
         account.backoff.until = WallTime(0);
         if request.new_account {
             account.registration = None;
@@ -172,6 +175,7 @@ pub fn renew(request: &RenewRequest, store: &Store) -> Result<Option<Write>, Wri
         changes.extend(store.tls_change(account));
     }
 
+    // Removing the root is enough: `plan_certificates` creates the next one when a site needs it.
     if request.new_root && store.private_root().is_some() {
         changes.push(TlsChange {
             key: TlsRecord::ROOT,
@@ -203,6 +207,7 @@ fn made_due(mut site: Site, revoke: bool) -> Result<Site, WriteError> {
     }
 
     site.renew_at = WallTime(0);
+    // This sentinel ends the backoff, and marks the next order as requested by a user.
     site.backoff.until = REQUESTED;
     if revoke && site.revoke.is_none() {
         site.revoke = site

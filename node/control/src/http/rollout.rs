@@ -96,7 +96,7 @@ impl Update {
                 rollout.scrutiny = self.scrutiny(task);
                 match self.verdicts.get(&task.id) {
                     Some(Verdict::Passed) => has_passed = true,
-                    // Its verdict may have been lost with an ingress node.
+                    // No old task could serve in its place, and its verdict may have been lost with an ingress node.
                     None if !has_old_tasks => {}
                     Some(_) | None => rollout.role = Role::Held,
                 }

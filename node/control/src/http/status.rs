@@ -279,6 +279,8 @@ fn published_by(owner: ServiceId, store: &Store) -> String {
     format!("service {} publishes it", service_name(owner, store))
 }
 
+/// Returns what is wrong with a site's certificate: it cannot be issued, or the one that is `served` expires soon or
+/// has expired.
 fn certificate_problem(
     site: &Site,
     served: Option<&Certificate>,

@@ -278,6 +278,7 @@ fn upstream(
                 continue;
             };
 
+            // `former_port` parses specs, so its result is shared by all tasks with the same index.
             let former = ports_by_index
                 .entry(task.index)
                 .or_insert_with(|| former_port(id, task, route, store));
@@ -293,6 +294,7 @@ fn upstream(
                 upstream.not_listening =
                     Some(format!("task {} {}", backend.name, one_line(&report.error)));
                 last_resort.insert(task.id, backend.clone());
+                // The task is overdue and may never listen, so requests do not wait for its slot.
                 is_expected = false;
             }
             if report.state != TaskState::Running {

@@ -174,6 +174,7 @@ pub fn mark_needed(images: &mut BTreeMap<String, Usage>, needed: &BTreeSet<Strin
             usage.was_needed = true;
             usage.idle_since = None;
         } else if usage.idle_since.is_none_or(|since| since > now) {
+            // A time in the future means that the clock was set back. Keeping it would postpone the removal.
             usage.idle_since = Some(now);
         }
     }

@@ -115,6 +115,7 @@ impl<'a> Share<'a> {
         logs.sort_by_key(|log| log.ended);
         let newest: BTreeMap<&str, TaskId> =
             logs.iter().map(|log| (&*log.slot, log.task)).collect();
+        // `false` sorts first and the sort is stable: repetitions are evicted first, and in each group the oldest.
         logs.sort_by_key(|log| log.position < SERIES_HEAD || newest[&*log.slot] == log.task);
 
         Self {

@@ -32,6 +32,7 @@ pub fn peers_for(
             continue;
         }
 
+        // Templates are searched as JSON text. The quotes keep `app:1` from matching `app:10`.
         let quoted = format!("\"{named}\"");
         for task in store.slots(service).flat_map(|(_, slot)| &slot.tasks) {
             let Some(node) = task.node else { continue };
@@ -45,6 +46,7 @@ pub fn peers_for(
             }
 
             let report = store.report(node, task.id);
+            // A node that has created the container must have the image.
             if report.is_some_and(|report| !report.container_id.is_empty()) {
                 holders.insert(node);
             } else if task.desired <= TaskState::Running
@@ -64,7 +66,10 @@ fn choose(me: NodeId, holders: &BTreeSet<NodeId>, pulling: &BTreeSet<NodeId>) ->
     // Each node sorts these differently, which spreads the load.
     order.sort_by_key(|node| node.0 ^ me.0);
 
+    // Only pulling nodes with a lower ID are asked, so that no two nodes wait for each other.
     let before: Vec<NodeId> = pulling.range(..me).copied().collect();
+    // The position of `me` among the children in the tree. If no node has the image, the first pulling node is the
+    // root, which is not a child.
     let position = before.len().saturating_sub(usize::from(order.is_empty()));
     order.extend(before);
 

@@ -124,7 +124,8 @@ impl<'a> Keepers<'a> {
 
         let mut holders: Vec<NodeId> = with_tasks.union(&with_spares).copied().collect();
         holders.retain(|node| *node != me && self.is_member(*node));
-        // Each node sorts these differently, which spreads the load.
+        // Nodes with a task come first, as a keeper may not have fetched its spare yet. Within each group, every node
+        // sorts differently, which spreads the load.
         holders.sort_by_key(|node| (!with_tasks.contains(node), node.0 ^ me.0));
         holders
     }
@@ -157,12 +158,14 @@ impl<'a> Keepers<'a> {
         })
     }
 
+    /// Returns whether a task's node has created its container, which shows that the node has the image.
     fn is_prepared(&self, task: &SlotTask) -> bool {
         let report = task.node.and_then(|node| self.store.report(node, task.id));
         report.is_some_and(|report| !report.container_id.is_empty())
     }
 
     fn runs_image(&self, service: ServiceId, task: &SlotTask, digest: &str) -> bool {
+        // The text search only avoids parsing. It is not enough, as the digest may also occur in another field.
         let json = self
             .store
             .template(service, task)

@@ -142,6 +142,7 @@ impl Leases {
             now,
         };
 
+        // This node's own requests have to exceed the epochs that it has granted.
         for (&lease, slot) in &leases.slots {
             leases.candidate.observe_epoch(lease, slot.epoch());
         }
@@ -162,6 +163,7 @@ impl Leases {
             Event::Persisted(token) => self.on_persisted(token, now),
             Event::PersistFailed(token) => self.journal.failed(token),
             Event::Candidates { eligible, settled } => {
+                // This node could hold no lease while the list was empty, so it does not wait for the next round.
                 if self.candidate.eligible.is_empty() {
                     self.candidate.next_round = now;
                 }
@@ -255,6 +257,8 @@ impl Leases {
     /// The caller has to apply the write in the same step: later holders and the next voters merge what was applied.
     pub fn may_append(&self, voters: SetVersion, lease: LeaseId, epoch: u64) -> bool {
         let granted = self.slots.get(&lease).map_or(0, GrantState::epoch);
+        // After a grant under a higher epoch, the next holder may already have merged this voter's state, and would
+        // miss the write.
         let is_fenced = granted > epoch && !self.faults.has(Fault::NoEpochFence);
         lease.is_valid()
             && voters == self.voters().version
@@ -378,6 +382,7 @@ impl Leases {
                 answers,
                 ending,
             } => {
+                // Only the current voters count towards a majority, and only with responses under the current set.
                 if voters != self.voters().version || !self.voters().contains(from) {
                     return;
                 }
@@ -460,6 +465,7 @@ impl Leases {
             }
         }
 
+        // The response is sent even without answers: it shows that the voter is reachable, and which leases are free.
         let ending = self.expiring(now);
         let message = LeaseMessage::Answers {
             voters,

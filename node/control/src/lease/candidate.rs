@@ -214,6 +214,8 @@ impl Leases {
             .is_some_and(|&at| now.since(at) <= QUORUM_WINDOW)
     }
 
+    /// Returns whether this node may acquire and keep leases. A node whose disk was rolled back may, although it does
+    /// not vote.
     fn may_hold(&self) -> bool {
         let knows_epochs = matches!(self.disk_trust, DiskTrust::Trusted | DiskTrust::RolledBack);
         knows_epochs
@@ -228,6 +230,7 @@ impl Leases {
     /// a majority.
     pub(super) fn next_request_at(&self, lease: LeaseId, now: Time) -> Option<Time> {
         let candidate = &self.candidate;
+        // Until the first write has stored the incarnation, a crash would make the next start use the same one.
         if !self.may_hold() || !self.journal.started || candidate.claims.contains_key(&lease) {
             return None;
         }
@@ -237,6 +240,7 @@ impl Leases {
             .get(&lease)
             .copied()
             .unwrap_or_default();
+        // The holder has released the lease for this node, so neither its rank nor the voters' last reports matter.
         if candidate.invited.contains(&lease) {
             return Some(not_before);
         }
@@ -372,6 +376,7 @@ impl Leases {
         ending: &[ExpiringLease],
         now: Time,
     ) {
+        // A grant counts from the time of its request, so it is of no use once that time is forgotten.
         let Some(asked) = self.candidate.sent_at(round) else {
             return;
         };
@@ -439,6 +444,7 @@ impl Leases {
         let Some(until) = valid_until(&claim.granted, majority) else {
             return;
         };
+        // The grants arrived so late that they may have expired already.
         if until <= now {
             return;
         }
@@ -471,6 +477,7 @@ impl Leases {
 
         let refused = claim.refused.clone();
         let voters = self.voters();
+        // Silent voters are not waited for: meanwhile, a minority of the grants would block other candidates.
         let possible_grants = voters
             .members
             .iter()
@@ -494,6 +501,7 @@ impl Leases {
             epoch: claim.epoch,
             used,
         });
+        // The backoff depends on the rank, so that candidates that have split the votes do not retry together.
         self.candidate
             .not_before
             .insert(lease, now + self.candidate.delay(lease) + RANK_DELAY);
@@ -617,6 +625,7 @@ impl Leases {
             .or_insert((holder, epoch));
         if epoch > known.1 {
             *known = (holder, epoch);
+            // The lease was acquired again, so the times at which the voters reported it as free are out of date.
             for leases in self.candidate.free_at.values_mut() {
                 leases.remove(&lease);
             }

@@ -25,6 +25,7 @@ impl Leases {
                 self.drop_claims(now);
 
                 let state = &mut self.journal.state;
+                // This node has to catch up like a new voter before it votes again.
                 state.ready = 0;
                 state.promised = Ballot::default();
                 state.accepted = None;

@@ -98,6 +98,7 @@ impl Journal {
         message: LeaseMessage,
     ) -> Option<LeaseMessage> {
         let token = match self.writing {
+            // The write in progress, if any, lacks the latest changes, so the message waits for the next one.
             _ if self.is_dirty => self.next_token,
             Some((token, _)) => token,
             None => return Some(message),

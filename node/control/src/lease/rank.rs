@@ -43,6 +43,8 @@ pub fn desired_voters(
         return current.members.clone();
     }
 
+    // The minimum of three applies only to losses. It does not grow a smaller set, or keep the set from shrinking when
+    // fewer managers are listed.
     let size_min = current.members.len().min(3).min(voter_count(listed.len()));
     let target = voter_count(listed.difference(lost).count()).max(size_min);
 
@@ -80,7 +82,7 @@ pub fn desired_voters(
     members
 }
 
-/// Returns the number of voters for a number of managers.
+/// Returns the number of voters for a number of managers. It is odd, as one more voter would tolerate no more failures.
 fn voter_count(managers: usize) -> usize {
     match managers {
         0..=2 => 1,

@@ -207,6 +207,8 @@ impl Leases {
         }
     }
 
+    /// Proposes the accepted set again if this voter has been sealed for too long. The proposer may have died, and a
+    /// sealed voter grants nothing until the next set is decided.
     fn complete_if_stuck(&mut self, now: Time) {
         let Some((_, value)) = self.journal.state.accepted.clone() else {
             return;
@@ -268,6 +270,7 @@ impl Leases {
         next: VoterSet,
         now: Time,
     ) {
+        // The next voters learn the grants from `next.previous`, so that has to be exactly the current set.
         let is_successor = next.is_valid() && next.version == version.saturating_add(1);
         if !self.is_acceptor(from, version)
             || !is_successor
@@ -332,6 +335,7 @@ impl Leases {
             .max_by_key(|(ballot, _)| *ballot)
         {
             proposal.value = value.clone();
+            // That value may have been chosen before this node's rollback, so it does not restore the node's vote.
             proposal.renews = false;
         }
 
@@ -403,8 +407,10 @@ impl Leases {
     pub(super) fn on_stale_voters(&mut self, from: NodeId, theirs: VoterSet, now: Time) {
         if theirs.version < self.voters().version {
             self.send(from, LeaseMessage::Decided(self.voters().clone()));
+            // The sender may have ignored an earlier request for its grants, as it did not know the new set.
             self.request_grants_from(from);
         } else if theirs.version == self.voters().version {
+            // A voter reports the same set if it is sealed. It then grants nothing, and does not count for a quorum.
             self.candidate.forget_voter(from);
         } else {
             self.learn_voters(theirs, now);
@@ -435,6 +441,7 @@ impl Leases {
 
         self.candidate.voters_changed(now);
         self.push_action(Action::VotersChanged(set.clone()));
+        // A node with a cloned disk stops voting. One with a rolled-back disk waits for a set that it proposed itself.
         if set.contains(self.me)
             && matches!(self.disk_trust, DiskTrust::Trusted | DiskTrust::Unverified)
         {
@@ -493,6 +500,7 @@ impl Leases {
         let may_know =
             voters.previous.contains(&node) || (voters.contains(node) && node != self.me);
         if self.change.joining.is_some() && may_know {
+            // The request names the set under which the grants were made, which is the previous one.
             let version = voters.version - 1;
             self.send(node, LeaseMessage::GrantsRequest { version });
         }
@@ -506,6 +514,7 @@ impl Leases {
             self.send_voters(from);
             return;
         }
+        // A voter that cannot trust its disk, or has not caught up under that set, may not know all of its grants.
         if self.disk_trust != DiskTrust::Trusted || self.journal.ready() < version {
             return;
         }
@@ -517,6 +526,7 @@ impl Leases {
             .collect();
         let message = LeaseMessage::Grants {
             version,
+            // A voter that is ready under a later set has adopted the grants of a majority, so its report suffices.
             is_complete: self.journal.ready() > version,
             grants,
         };

@@ -111,9 +111,11 @@ impl GrantState {
         let remaining = self.remaining(now);
         if let Some(granted) = self.granted {
             let same_node = granted.holder.node == requester.node;
+            // A delayed request from before the holder's restart must not take the grant from its later incarnation.
             let is_stale = same_node && granted.holder.incarnation > requester.incarnation;
             let is_free = remaining.is_zero() || same_node;
             if epoch <= granted.epoch || is_stale || !is_free {
+                // The requester has to wait only for an unexpired grant to another node.
                 let remaining = if is_free { Duration::ZERO } else { remaining };
                 return Vote::Refused { granted, remaining };
             }

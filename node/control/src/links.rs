@@ -181,6 +181,7 @@ impl Links {
             .iter()
             .map(|(node, peer)| peer.describe(*node))
             .collect();
+        // `false` sorts first: black holes, then missing links, then relayed ones, then slow or lossy ones.
         links.sort_by_key(|link| {
             (
                 link.packet_bytes_max.is_none(),
@@ -208,6 +209,7 @@ impl Links {
 
     fn update_packet_limits(&mut self, actions: &mut Vec<Action>, now: Time) {
         for (node, peer) in &mut self.peers {
+            // The end that dialled finds a black hole. The other end learns the limit from its report.
             let theirs = peer
                 .reported(self.me)
                 .and_then(|link| link.packet_bytes_max);
@@ -247,6 +249,7 @@ impl Links {
         let mut report = self.own();
         report.retain(|link| {
             let missing_since = self.peers[&link.id].missing_since;
+            // A link that has been missing only briefly may still be connecting, and is not reported as a problem.
             let is_connecting = missing_since.is_some_and(|at| now.since(at) < CONNECT_GRACE);
             !is_connecting && (!self.is_star || is_troubled(link))
         });
@@ -274,7 +277,8 @@ impl Links {
             return false;
         }
 
-        // The other end of a black hole cannot wait for gossip, whose large messages it fails to send.
+        // The other end of a black hole cannot wait for gossip, whose large messages it fails to send. It is also told
+        // directly when the limit is lifted.
         let was_limited = self
             .report
             .iter()

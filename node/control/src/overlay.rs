@@ -236,6 +236,7 @@ impl Plan {
     /// Returns the node to whose share an address belongs; `None` if this is the local node or the address is unknown.
     pub fn node_of(&self, address: impl Into<IpAddr>) -> Option<NodeId> {
         let address = self.ipv4_of(address.into())?;
+        // Shares do not overlap, so only the last one that begins at or before the address can contain it.
         let upper_bound = Share {
             first: address,
             prefix: u8::MAX,

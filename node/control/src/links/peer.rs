@@ -93,6 +93,7 @@ impl Peer {
             && old.segments.sent <= new.segments.sent
         {
             self.sent += f64::from(new.segments.sent - old.segments.sent);
+            // The counter of lost segments falls when a retransmission turns out to be spurious, hence the clamp.
             self.lost = (self.lost + f64::from(new.segments.lost) - f64::from(old.segments.lost))
                 .clamp(0.0, self.sent);
         }
@@ -139,6 +140,7 @@ impl Peer {
             relay: self.sample.link.and_then(|link| link.relay),
             address: self.sample.link.and_then(|link| link.address),
             round_trip_ms: self.round_trip_ms(),
+            // A relayed link has no segment counters, so its loss is unknown rather than zero.
             loss: (self.path() == LinkPath::Direct).then_some(loss),
             packet_bytes_max: self.black_hole,
             overlay: String::new(),

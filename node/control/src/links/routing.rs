@@ -69,6 +69,7 @@ impl Links {
             let first_hop = cost_ms(&peer.describe(*relay));
             for link in self.direct_links_of(peer) {
                 let cost = ((first_hop + cost_ms(link)) / COST_STEP_MS) as u64;
+                // Each pair of nodes orders relays of equal cost differently, which spreads the load.
                 let tie_breaker = relay.0 ^ link.id.0 ^ self.me.0;
                 candidates.push((link.id, cost, tie_breaker, *relay));
             }
@@ -101,6 +102,7 @@ impl Links {
 
         let mut observed: BTreeMap<NodeId, Vec<SocketAddr>> = BTreeMap::new();
         for (node, address) in own.chain(reported) {
+            // A loopback address leads each node to its own machine, whichever node has observed it.
             if is_dialable(address) && !address.ip().is_loopback() {
                 let addresses = observed.entry(node).or_default();
                 if addresses.len() < OBSERVED_MAX && !addresses.contains(&address) {

@@ -100,6 +100,7 @@ impl Desired {
             ports = allocator::allocate(wanted, &ports, &BTreeMap::new())
                 .unwrap_or_else(|_| wanted.clone());
             spec = spec.with_tasks_of(before);
+            // With an index below that of the update, `is_updated` is false for all tasks of the paused version.
             index = object.update_index() - 1;
         }
 
@@ -141,6 +142,7 @@ impl Desired {
             template.container_spec.env.push(variable);
         }
         if let Some(run) = run {
+            // The first 19 characters are the date and the time without fractions of a second.
             let variable = format!("{TIME_VARIABLE}={:.19}Z", run.time.to_string());
             template.container_spec.env.push(variable);
         }
@@ -151,7 +153,7 @@ impl Desired {
         }
 
         let index = run.map_or(0, |run| run.index);
-        // Every node takes part in the run of a global job, whenever it joined.
+        // With the latest possible `updated`, every node takes part in the run of a global job, whenever it joined.
         Self {
             index,
             update: index,

@@ -116,6 +116,7 @@ impl Observations {
     pub(super) fn nodes_to_avoid(&self, now: Time) -> BTreeSet<NodeId> {
         let mut nodes = BTreeSet::new();
         for (&node, times) in &self.failures {
+            // Only the last `FAILURES_MAX` failures are kept. If the oldest of them is recent, all are.
             let is_recent = times
                 .first()
                 .is_some_and(|first| now.since(*first) < FAILURES_WINDOW);

@@ -90,6 +90,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
 
         let mut starts_first = !desired.spec.mode.is_job()
             && desired.spec.update_policy().order == UpdateOrder::StartFirst;
+        // Start-first would let two tasks of a slot write to the same data, so stateful services stop first.
         let has_one_writer = (starts_first || policy.order == UpdateOrder::StartFirst)
             && home::needs_stop_first(&input, desired, cluster);
         if has_one_writer {
@@ -223,6 +224,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             self.cluster.vacate(node, self.input.service, resources);
         }
 
+        // The placer has ranked the nodes by the former counts.
         self.placer = None;
         self.needs_another_round = true;
     }
@@ -257,6 +259,8 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         }
     }
 
+    /// Calls `change` with a slot, which is created if it is missing. During the call, `self.slots` has only the other
+    /// slots.
     fn with_slot(&mut self, name: SlotName, change: impl FnOnce(&mut Self, SlotName, &mut Slot)) {
         let mut slot = self.slots.remove(&name).unwrap_or_default();
         change(self, name, &mut slot);
@@ -292,6 +296,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             self.observations.running.entry(task.id).or_insert(now);
         }
         self.observe_candidate(task, state);
+        // Later plans see the same report again, but each end must be counted only once.
         if !state.is_terminal() || self.observations.ended.contains_key(&task.id) {
             return;
         }
@@ -334,6 +339,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
 
         let monitor = Duration::from_nanos(self.policy.monitor);
         let since = self.observations.running.get(&task.id);
+        // A task that was never seen running counts as having ended within the monitor period.
         since.is_none_or(|since| self.input.now.time.since(*since) < monitor)
     }
 
@@ -347,6 +353,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
 
         match head(slot) {
             None => {
+                // A replicated job fills only the slots that were chosen within its limit of concurrent tasks.
                 let may_fill = !matches!(self.mode, ModeKind::ReplicatedJob { .. })
                     || self.fillable.contains(&name);
                 if may_fill && !self.is_finished(slot) && !self.is_stopping(slot) {
@@ -385,6 +392,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
     /// Returns whether a task that was told to stop may still run on a live node, so that its successor has to wait.
     fn is_stopping(&self, slot: &Slot) -> bool {
         slot.tasks.iter().any(|task| {
+            // With start-first, tasks that are left from a removal of the slot do not delay a new one.
             let counts = task.desired == TaskState::Shutdown || !self.starts_first;
             counts && !should_run(task) && !self.runs_nowhere(task)
         })
@@ -430,6 +438,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
                 slot.tasks[position].desired =
                     self.initial_desired_state(slot, position, stops_first);
 
+                // A lost task stayed wanted in case its node returned first. That ends now, unless it may resume.
                 self.stop_predecessors(slot, position, |reconciler, task| {
                     (reconciler.is_abandoned(task) && !reconciler.may_resume(task))
                         || reconciler.state(task).is_some_and(TaskState::is_terminal)
@@ -484,6 +493,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         } else if self.is_abandoned(task) {
             // The slot of a global service belongs to its node, so its task cannot run elsewhere.
             if matches!(name, SlotName::Replica(_)) {
+                // A task that has to leave its node anyway cannot be adopted if that node returns.
                 let until = if self.eviction_reason(task).is_some() {
                     KeepUntil::Now
                 } else {
@@ -500,6 +510,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             }
         } else if state == Some(TaskState::Running) {
             if self.desired.matches(task) {
+                // The desired version runs, which resets the slot's backoff after rejections.
                 self.observations.rejections.remove(&name);
             }
             if !self.withdraw_outdated(slot, position) {
@@ -542,6 +553,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         let task = SlotTask {
             id: (self.ids)(),
             node,
+            // The task is not in the slot yet, so `usize::MAX` makes all tasks of the slot count as other tasks.
             desired: self.initial_desired_state(slot, usize::MAX, stops_first),
             created: self.input.now.wall,
             index: self.desired.index,
@@ -583,6 +595,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         self.node_with_image_volumes(name, slot)
     }
 
+    /// Trims the history of each slot, and returns the plan with what differs from the input.
     fn finish(mut self) -> Plan {
         let mut slots = Vec::new();
         let mut kept = BTreeMap::new();

@@ -38,6 +38,7 @@ pub fn allows(policy: &RestartPolicy, state: TaskState, attempts: Attempts<'_>, 
     };
 
     let restarts = match policy.window.unwrap_or(0) {
+        // No window. The two counts overlap, and either may be incomplete, so the larger one is used.
         0 => attempts.seen.len().max(attempts.recorded),
         window => {
             let window = Duration::from_nanos(window);
@@ -49,5 +50,6 @@ pub fn allows(policy: &RestartPolicy, state: TaskState, attempts: Attempts<'_>, 
         }
     };
 
+    // A `max_attempts` of 0 means no limit.
     is_condition_met && (policy.max_attempts == 0 || (restarts as u64) < policy.max_attempts)
 }

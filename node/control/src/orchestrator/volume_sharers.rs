@@ -42,6 +42,7 @@ impl VolumeSharers {
             .services()
             .filter(|(id, _, other)| *id != service && shares_volume(spec, other));
         for (id, object, other) in others {
+            // A service that should have no task at the moment will not be placed, so it must not be waited for.
             let mut is_planned = object.is_idle()
                 || store.slots(id).next().is_some()
                 || other.tasks_at_once() == Some(0);
@@ -55,8 +56,10 @@ impl VolumeSharers {
                     Some(known) if !known.failed => {
                         sharers.nodes.insert(node, other.name.clone());
                     }
+                    // The task stays with its lost node, so there is no new placement to wait for.
                     Some(known)
                         if known.failed_since.is_some() && waits_indefinitely(other, store) => {}
+                    // The task will be replaced, and the node of its replacement is not known yet.
                     Some(_) | None => is_planned = false,
                 }
             }

@@ -22,6 +22,7 @@ impl Reconciler<'_, '_> {
         let Some(node) = task.node else {
             return false;
         };
+        // A node that has left gracefully has no `failed_since`, and is not expected back.
         let may_return = self
             .cluster
             .nodes
@@ -39,6 +40,7 @@ impl Reconciler<'_, '_> {
     /// Cancels the replacement at `position` if it does not serve yet and the original does. Returns whether it did.
     pub(super) fn resume_original(&mut self, slot: &mut Slot, position: usize) -> bool {
         let replacement = &slot.tasks[position];
+        // A held-back task is a planned successor, whose predecessor is meant to keep serving for now.
         if self.mode.is_job() || is_held_back(replacement) || self.serves(replacement) {
             return false;
         }

@@ -42,6 +42,7 @@ fn shut_down_slot(reconciler: &mut Reconciler<'_, '_>, name: SlotName) {
         return;
     };
 
+    // Tasks that never had a node are not kept as history.
     slot.tasks
         .retain(|task| task.node.is_some() || !slot::should_run(task));
     for position in slot::current_positions(&slot, 0) {

@@ -26,6 +26,7 @@ impl Reconciler<'_, '_> {
             progress.state,
             UpdateState::Updating | UpdateState::RollbackStarted
         );
+        // A rollback is not guarded, as there is nothing further to go back to.
         let is_current = progress.index == self.desired.update && !self.desired.rolled_back;
         (is_undecided && is_current).then_some((self.guard?, progress.state))
     }
@@ -53,6 +54,7 @@ impl Reconciler<'_, '_> {
 
         let has_passed = match self.verdict(task) {
             Some(verdict) => *verdict == Verdict::Passed,
+            // If the service's responses are not judged at all, a task passes by running.
             None => self.input.verdicts.is_none() || self.is_overlooked(task, guard),
         };
         if has_passed {
@@ -90,6 +92,7 @@ impl Reconciler<'_, '_> {
         };
 
         let (failures, _) = self.observations.update_failures(self.desired.update);
+        // Once the update has failed, or is about to, no task counts as proven, so that the old tasks keep running.
         let is_proven = state == UpdateState::Updating
             && !self.policy.is_exceeded_by(failures, self.input.slots.len())
             && self.observations.proven_update == self.desired.update
@@ -138,6 +141,7 @@ impl Reconciler<'_, '_> {
             return false;
         };
 
+        // The task's own slot is not in `self.slots` while it is reconciled, so its predecessor is not counted.
         let is_last = !self
             .slots
             .values()
@@ -174,6 +178,7 @@ impl Reconciler<'_, '_> {
                 "it was not ready when the node of the old version failed; deploy again".to_owned(),
             );
         }
+        // The loss of its node says nothing about the new version. The task is replaced like any other.
         if self.is_abandoned(task) {
             return None;
         }

@@ -64,11 +64,13 @@ impl Reconciler<'_, '_> {
         let Some(home) = slot.home else {
             return Ok(());
         };
+        // A service that waits for a lost node only for a limited time accepts to continue without its data.
         if self.on_node_loss.timeout(true).is_some() {
             return Ok(());
         }
 
         let node = self.cluster.nodes.get(&home);
+        // A failed node without `failed_since` has left gracefully.
         let has_left = node.is_none_or(|node| node.failed && node.failed_since.is_none());
         let hostname = match node {
             Some(node) => node.hostname.clone(),
@@ -92,6 +94,7 @@ impl Reconciler<'_, '_> {
         let state = match node {
             _ if has_left => "has left the cluster",
             Some(node) if node.ready && !self.accepts_task(home) => "cannot run it now",
+            // The home accepts the task, or is down. If it is down, `wait_for` makes the task wait for it.
             Some(_) | None => return Ok(()),
         };
         Err(format!(
@@ -158,6 +161,7 @@ impl Reconciler<'_, '_> {
         let mut mounts = spec.task_template.container_spec.mounts.clone();
         mounts.retain(|mount| mount.data().is_some());
 
+        // A name that is the same on two made-up nodes does not depend on the node.
         let on_one_node = self.sample_volume_names(&mounts, name, NodeId(1));
         let on_another_node = self.sample_volume_names(&mounts, name, NodeId(2));
         let on_any_node = &on_one_node & &on_another_node;
@@ -165,6 +169,7 @@ impl Reconciler<'_, '_> {
             return on_any_node;
         }
 
+        // Likewise, a name that another slot would have too does not belong to this replica alone.
         let of_another_slot = self.sample_volume_names(&mounts, SlotName::Replica(0), NodeId(1));
         &on_any_node - &of_another_slot
     }
@@ -207,6 +212,7 @@ impl Reconciler<'_, '_> {
             return !self.request.matches_node(home, node);
         }
 
+        // The node is no longer known, so it cannot be checked. Any new constraints count as ruling it out.
         let constraints = &self.desired.spec.task_template.placement.constraints;
         let last = slot.tasks.iter().find(|task| task.node == Some(home));
         let before = last.and_then(template_of);

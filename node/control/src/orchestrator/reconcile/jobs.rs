@@ -40,6 +40,7 @@ impl Reconciler<'_, '_> {
             .map(SlotName::Replica)
             .filter(|name| self.needs_job_task(*name));
         let chosen: Vec<SlotName> = waiting.by_ref().take(free.min(SLOTS_CREATED_MAX)).collect();
+        // If `SLOTS_CREATED_MAX` has cut the batch short, the next plan is due at once.
         if chosen.len() < free && waiting.next().is_some() {
             self.wake_at(self.input.now.time);
         }
@@ -70,6 +71,7 @@ impl Reconciler<'_, '_> {
         for position in 0..slot.tasks.len() {
             let task = &slot.tasks[position];
             if Some(position) == done {
+                // The slot records the completion, so that it is still known once the node's report is gone.
                 if should_run(task) || task.last_seen != Some(TaskState::Complete) {
                     self.shut_down(slot, position, Some(TaskState::Complete), "");
                 }

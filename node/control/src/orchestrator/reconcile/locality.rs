@@ -79,6 +79,7 @@ impl Reconciler<'_, '_> {
             return Ok(Some(node));
         }
 
+        // The requested node applies only to the first task of a version that is placed in the slot.
         let was_placed = slot
             .tasks
             .iter()
@@ -91,6 +92,7 @@ impl Reconciler<'_, '_> {
             return Ok(Some(requested));
         }
 
+        // Some of the volumes exist, but no node has all of them. The task must not start with a part of its data.
         if volumes.holders.is_empty() && !volumes.by_node.is_empty() && !self.is_data_disposable() {
             return Err(self.scattered_volumes_message(&volumes.by_node));
         }
@@ -150,6 +152,8 @@ impl Reconciler<'_, '_> {
                 }
             }
 
+            // Without holders, the data may be in a host directory. If only other nodes hold the volumes, the task
+            // follows them.
             if holders.is_empty() || holders.contains(&last) {
                 return Ok(Some(last));
             }
@@ -213,6 +217,7 @@ impl Reconciler<'_, '_> {
                 "its data is on node {hostname}, which cannot run it now; {remedy}"
             ));
         }
+        // The slot's last node is unknown, but its volumes exist only on nodes that are down, which may return.
         if last.is_none() && !holders.iter().any(|id| self.is_up(*id)) {
             self.wait_for(home)?;
         }
@@ -336,6 +341,7 @@ impl Reconciler<'_, '_> {
         let mut holders = BTreeSet::new();
         for id in by_node.keys() {
             let node = &self.cluster.nodes[id];
+            // A volume that exists nowhere yet will be created, so a node need not have it.
             let has_all = wanted[id]
                 .iter()
                 .all(|volume| node.volumes.contains_key(volume) || !existing.contains(volume));
@@ -457,6 +463,7 @@ impl Reconciler<'_, '_> {
     /// that task, too. `on` is the task's node, or `None` if the scheduler may choose any.
     pub(super) fn wait_for_backup(&self, slot: SlotName, on: Option<NodeId>) -> Result<(), String> {
         let mounts = &self.desired.spec.task_template.container_spec.mounts;
+        // The first slot may keep the volumes of its image, even if the service mounts none.
         if !mounts.iter().any(Mount::is_local_volume) && slot != FIRST_SLOT {
             return Ok(());
         }

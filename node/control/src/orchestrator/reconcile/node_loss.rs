@@ -29,6 +29,7 @@ impl Reconciler<'_, '_> {
 
     /// Returns the time until which the service waits for the lost node of a task; `None` if it does not wait for it.
     fn task_wait_deadline(&self, task: &SlotTask) -> Option<Time> {
+        // The node's return would not help if the user has moved the service, or the data is now on another node.
         if self.is_requested_elsewhere(task) || self.is_superseded(task) {
             return None;
         }
@@ -64,6 +65,7 @@ impl Reconciler<'_, '_> {
     /// Schedules another plan for the time at which the wait for a lost node ends.
     pub(super) fn schedule_wait_deadline(&mut self) {
         let tasks = self.input.slots.values().flat_map(|slot| slot.tasks.iter());
+        // A task without a node may wait for the home of its slot.
         let homes = self.input.slots.values().filter_map(|slot| slot.home);
         let next = tasks
             .filter_map(|task| self.task_wait_deadline(task))

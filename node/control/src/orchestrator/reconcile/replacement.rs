@@ -47,6 +47,7 @@ impl Reconciler<'_, '_> {
                 Request::new(self.input.service, &template, &[]).matches_node(id, node)
             })
         };
+        // A node that is not ready may not have reported the description that the constraints are checked against.
         if node.ready && !fits {
             return Some("its node does not satisfy the constraints any more");
         }

@@ -112,6 +112,7 @@ fn surplus(reconciler: &Reconciler<'_, '_>, names: &[SlotName], count: usize) ->
         }
     }
 
+    // Nodes are interleaved first and the outermost groups last, because the last pass takes precedence.
     interleave(&mut running, |(_, groups, node)| (groups.clone(), *node));
     for depth in (1..=reconciler.request.spread.len()).rev() {
         interleave(&mut running, |(_, groups, _)| groups[..depth].to_vec());

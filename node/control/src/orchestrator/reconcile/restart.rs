@@ -44,6 +44,7 @@ impl Reconciler<'_, '_> {
             .iter()
             .any(|task| should_run(task) && !self.is_abandoned(task));
         if !is_rejected && !self.may_restart(name, slot, position, state) {
+            // Shutting the task down finishes the slot, which is too early while an older task is still wanted.
             if !has_older_task {
                 self.stop_predecessors(slot, position, |_, _| true);
                 self.shut_down(slot, position, Some(state), &note);
@@ -88,6 +89,7 @@ impl Reconciler<'_, '_> {
         let was_update =
             was_held_back || (self.starts_first && !self.desired.matches(&slot.tasks[staying]));
         if !was_update {
+            // At the front of the slot, the ended replacement could later make the slot look finished.
             reinstate(slot, staying);
             self.needs_another_round = true;
         }

@@ -63,6 +63,7 @@ impl Reconciler<'_, '_> {
 
     /// Returns whether a running task has to stop before its successor starts.
     pub(super) fn stops_first(&self, slot: &Slot) -> bool {
+        // A move or backup of a volume waits for the task to stop, so it overrides start-first.
         !self.starts_first
             || slot
                 .current()
@@ -106,6 +107,7 @@ impl Reconciler<'_, '_> {
     pub(super) fn reconcile_held_back(&mut self, slot: &mut Slot, position: usize) {
         let task = &slot.tasks[position];
         let state = self.state(task);
+        // The successor is no longer needed if an older task may stay after all, as after a rollback.
         let is_redundant = slot.tasks[position + 1..]
             .iter()
             .any(|other| self.serves(other) && self.desired.matches(other));
@@ -250,6 +252,7 @@ impl Reconciler<'_, '_> {
         }
     }
 
+    /// Returns the task of a slot that keeps running until its successor is ready, and then leaves it its resources.
     fn predecessor(&self, slot: &Slot) -> Option<Predecessor> {
         let task = slot
             .current()

@@ -153,6 +153,7 @@ impl Reconciler<'_, '_> {
             });
         }
 
+        // An update does not complete while all its tasks wait for a node, so its message has to say why they wait.
         let has_dirty_slot = phases
             .iter()
             .any(|(_, phase)| matches!(phase, Phase::Dirty { .. }));
@@ -202,6 +203,7 @@ impl Reconciler<'_, '_> {
             } = phase
             {
                 let node = self.node_fitting_successor(*name);
+                // A node counts for one successor only, as the check ignores the others that would go there.
                 *successor_fits = node.is_some_and(|node| reserved.insert(node));
             }
         }
@@ -239,12 +241,15 @@ impl Reconciler<'_, '_> {
     /// lost its node.
     fn replaces_old_version(&self, slot: &Slot, position: usize) -> bool {
         slot.tasks.get(position + 1).is_some_and(|predecessor| {
+            // An update stops a task without a note, while an eviction or a node failure leaves its reason there.
             predecessor.note.is_empty()
                 && !predecessor.last_seen.is_some_and(TaskState::is_terminal)
                 && !self.is_abandoned(predecessor)
         })
     }
 
+    /// Begins to replace the task of a slot that the updater has picked. If the old task has to end before a successor
+    /// can be added, a later plan adds it.
     fn start_update(&mut self, name: SlotName, slot: &mut Slot) {
         if self.keep_up_to_date_task(slot) {
             return;

@@ -187,6 +187,7 @@ impl Paths {
     /// Returns the path for one network's packets to a node; `None` for the stream.
     pub fn best(&self, node: NodeId, is_encrypted: bool) -> Option<PathConfig> {
         let peer = self.peers.get(&node)?;
+        // The faster kind sorts first.
         peer.paths
             .values()
             .map(|path| path.config)
@@ -196,6 +197,7 @@ impl Paths {
     /// Returns the obstacles to faster paths that an operator could remove.
     pub fn obstacles(&self) -> Obstacles {
         let mut obstacles = Obstacles::new();
+        // Without peers, no packets take a slower path because of a device that does not work.
         if !self.plan.peers.is_empty() {
             for (kind, device) in &self.devices {
                 if let Err(obstacle) = device {
@@ -219,6 +221,7 @@ impl Paths {
     }
 
     fn set_plan(&mut self, plan: PathPlan, now: Time) {
+        // Learning the first generation, as after a restart of the daemon, is not a change of the cluster's keys.
         if self.plan.key_generation.is_some() && plan.key_generation != self.plan.key_generation {
             self.key_due = now;
         }
@@ -324,6 +327,8 @@ impl Paths {
                 self.accept(node, &offer, candidates, now);
             }
             Signal::Close => {
+                // The peer does not want paths now, so the next offer waits for the longest delay. On-demand paths
+                // are opened again by traffic instead.
                 *peer = Peer::new(now + OFFER_DELAY_MAX);
                 if self.plan.is_on_demand {
                     self.peers.remove(&node);
@@ -350,6 +355,7 @@ impl Paths {
             let Some(listener) = listener else { continue };
 
             let mut path = match earlier {
+                // Offers are repeated, so a path whose key is unchanged keeps its state and stays up.
                 Some(path) if path.config.key == listener.key => path,
                 Some(_) | None => {
                     peer.offers = 0;
@@ -378,6 +384,7 @@ impl Paths {
 
     /// Returns false for a key with which a node would overwrite another node's entry in the device.
     fn is_key_free(&self, node: NodeId, kind: PathKind, listener: &Listener) -> bool {
+        // VXLAN uses only the MAC address in a key. With other padding, another node's address would pass as a new key.
         let is_canonical =
             kind != PathKind::Vxlan || PathKey::from_mac(listener.key.mac()) == listener.key;
         is_canonical
@@ -405,6 +412,7 @@ impl Paths {
 
         let Listener { port, key } = self.devices.get(&kind)?.ok()?;
         let key = match kind {
+            // Each sender gets a secret MAC address of its own, with which only its shares are accepted.
             PathKind::Vxlan => PathKey::from_mac(key.mac_for(node)),
             PathKind::WireGuard => key,
         };
@@ -439,6 +447,7 @@ impl Paths {
                     .push_back(Action::Probe(path.config.router_address(), bytes));
                 has_failed |= was_up && !path.config.is_up;
             }
+            // The peer may have a new key or address, which its answer brings.
             if has_failed {
                 peer.offer_again(now);
             }

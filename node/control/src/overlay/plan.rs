@@ -39,6 +39,7 @@ pub fn initial(records: &[Record]) -> Plan {
     }
 }
 
+/// Returns whether a node can still be downgraded to version 0.1. Level 3 is that of version 0.2.
 fn may_downgrade(level: Level) -> bool {
     level < Level(3)
 }
@@ -155,6 +156,7 @@ fn add_local_tasks(plan: &mut Plan, store: &Store, me: NodeId, templates: &Templ
             add_routes_to_self(plan, service, task.id, template, store);
         }
 
+        // A task that reaches nothing outside its networks gets no DNS servers, so other names are not looked up.
         let is_isolated =
             task.ports.is_empty() && plan.networks_of(task.id).all(|network| network.is_internal);
         let servers = template.map(|template| &template.container_spec.dns.nameservers);
@@ -178,6 +180,7 @@ fn add_routes_to_self(
 ) {
     let check = template.container_spec.healthcheck.as_ref();
     let spec = store.service_spec(service);
+    // As with Compose, a single replica may listen on its service's name, which then has to be its own address.
     let may_listen =
         spec.is_some_and(|spec| spec.has_compose_discovery() && spec.tasks_at_once() == Some(1));
 
@@ -301,6 +304,7 @@ fn add_service(
             let Some((address, container, readiness)) = address(task, id, store, health) else {
                 continue;
             };
+            // Compose resolves a container's names before it is healthy; Swarm does not.
             if readiness == Readiness::Starting && !spec.has_compose_discovery() {
                 continue;
             }
@@ -326,6 +330,7 @@ fn add_service(
         }
     }
 
+    // The best readiness sorts first.
     let tasks = by_readiness.into_values().next().unwrap_or_default();
     let virtual_address = if spec.endpoint_spec.mode == EndpointMode::Vip {
         let shares = store.shares(id);

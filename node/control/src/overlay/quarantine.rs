@@ -37,6 +37,7 @@ impl Quarantine {
         has_capacity: impl Fn(ObjectId) -> bool,
         now: Time,
     ) {
+        // This adds all recorded addresses. The next loop takes out those that are still assigned.
         for (network, owners) in std::mem::take(&mut self.last) {
             let quarantined = self.quarantined.entry(network).or_default();
             for (address, service) in owners {
@@ -90,6 +91,7 @@ impl Quarantine {
             .quarantined
             .get(&network)
             .and_then(|quarantined| quarantined.get(&address));
+        // Standalone containers all have `None` as their service, but are unrelated to each other.
         entry.is_none_or(|(last, _)| last.is_some() && *last == service)
     }
 

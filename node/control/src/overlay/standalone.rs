@@ -84,6 +84,7 @@ impl Standalones {
         }
         self.containers = containers;
 
+        // A reservation ends once a container has one of its addresses: `adopt` has made that container the owner.
         self.reserved
             .retain(|id, reserved| match &reserved.attachments {
                 Ok(attachments) => attachments.iter().all(|attachment| {
@@ -128,6 +129,7 @@ impl Standalones {
             .sum();
 
         for (id, reserved) in &mut self.reserved {
+            // Reservations that already have their addresses count towards the limit too.
             count += reserved.networks.len();
             if reserved.attachments.is_ok() {
                 continue;

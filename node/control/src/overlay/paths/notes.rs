@@ -58,6 +58,7 @@ fn places_by_obstacle(
             let place = match *peer {
                 None => store.hostname_or_id(node),
                 Some(peer) if is_alive(peer) => {
+                    // Both ends may report the obstacle. Sorting makes that one entry.
                     let mut names = [store.hostname_or_id(peer), store.hostname_or_id(node)];
                     names.sort();
                     names.join(" and ")

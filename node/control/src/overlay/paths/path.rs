@@ -144,6 +144,7 @@ impl Path {
         }
 
         let (is_full_size, next_probe) = if self.config.is_up {
+            // This schedules the retry. A reply postpones the next probe to the regular interval.
             (self.next_full_size <= now, now + RETRY_DELAY)
         } else {
             let may_pass = self.unanswered == 0 || now < self.next_full_size;
@@ -164,6 +165,7 @@ impl Path {
     }
 
     pub(super) fn handle_reply(&mut self, bytes: u16, now: Time) {
+        // Ignore duplicates, and late replies to a probe of another size.
         if self.unanswered == 0 || bytes != self.probe_bytes {
             return;
         }
@@ -176,6 +178,7 @@ impl Path {
 
         if !self.config.is_up {
             self.last_reply = Some(now);
+            // Only full-size replies score, so a path that loses large packets stays down.
             self.score += u32::from(is_full_size) * REPLY_SCORE;
             self.config.is_up = self.score >= SCORE_TO_RECOVER;
         }
@@ -184,6 +187,7 @@ impl Path {
             self.obstacle = None;
             self.next_probe = next_interval(now);
         } else {
+            // Probing again at once brings a working path up within a few round trips.
             self.next_probe = now;
         }
     }
@@ -210,6 +214,7 @@ impl Path {
         let current = candidates
             .iter()
             .position(|candidate| self.config.endpoint == (candidate.address, port).into());
+        // Keep an endpoint that replies, or that is still a candidate and has not had its full time yet.
         if has_replies || (current.is_some() && !has_timed_out) {
             return;
         }
@@ -246,6 +251,7 @@ impl Path {
             return;
         }
 
+        // The outer headers in bytes: 20 for IPv4 or 40 for IPv6, and 8 for UDP.
         let ip_and_udp = if address.is_ipv4() { 28 } else { 48 };
         let header = match self.config.kind {
             PathKind::Vxlan => 22, // with the inner Ethernet header

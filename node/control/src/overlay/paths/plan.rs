@@ -56,6 +56,7 @@ impl PathPlan {
 
         let mut peers: BTreeMap<NodeId, PlannedPeer> = BTreeMap::new();
         for (node, _, network) in plan.remote_subnets() {
+            // A removed node may still have shares, but its packets must not be accepted.
             if store.node(node).is_none() {
                 continue;
             }

@@ -34,22 +34,26 @@ pub fn counted(situation: Situation<'_>) -> StandIns {
     counted
 }
 
+/// Returns whether this node accepts a reported provisional task into its slot.
 fn counts(situation: Situation<'_>, stand_in: &StandIn) -> bool {
     let store = situation.store;
     let (service, name) = stand_in.task.place();
     let Some(slot) = store.written_slot(service, name) else {
         return false;
     };
+    // The task has been adopted, or the one that it replaces is no longer in the slot.
     if has_task(slot, stand_in.id) || !has_task(slot, stand_in.task.replaces) {
         return false;
     }
 
+    // For this node's own tasks, `withdrawal` decides when they stop.
     if stand_in.node == situation.me {
         return true;
     }
     if situation.is_satisfied(slot) {
         return false;
     }
+    // A task that counts already is not checked again: the evidence below expires after the quorum has returned.
     if store.is_provisional(service, name, stand_in.id) {
         return true;
     }
@@ -76,6 +80,7 @@ fn is_missed(situation: Situation<'_>, original: &Original<'_>) -> bool {
         .current()
         .filter(|task| task.desired == TaskState::Running);
 
+    // Only with a quorum are nodes declared failed. Without one, weaker evidence has to do.
     match presence.with_quorum_for() {
         Some(time) => time < LATE_ACCEPTANCE && tasks.all(|task| is_gone(situation, task)),
         None => {

@@ -23,6 +23,8 @@ pub fn adopt(store: &Store, service: ServiceId, cluster: &Cluster) -> Vec<(SlotN
     adopting
 }
 
+/// Returns the slot with a provisional task in place of its current tasks. Returns `None` unless all of those are out
+/// of service and a provisional task can be adopted.
 fn adopt_into(
     store: &Store,
     slot: &Slot,
@@ -37,12 +39,14 @@ fn adopt_into(
         return None;
     }
 
+    // Of several, choose the one that `withdrawal` keeps: the one on the node with the lowest ID.
     let stand_in = stand_ins
         .iter()
         .filter(|stand_in| is_adoptable(stand_in, cluster))
         .min_by_key(|stand_in| stand_in.node)?;
 
     let mut slot = slot.clone();
+    // A task that still waits for a node has no container to stop, so it is dropped.
     slot.tasks
         .retain(|task| task.node.is_some() || task.desired > TaskState::Running);
     for task in &mut slot.tasks {

@@ -83,6 +83,7 @@ impl<'a> Original<'a> {
             return Err(Excluded::Data);
         }
 
+        // The task is stateless here, so the cluster's default for stateful tasks makes no difference.
         OnNodeLoss::effective(&self.spec.labels, true)
             .timeout(false)
             .ok_or(Excluded::Policy)
@@ -118,10 +119,12 @@ impl<'a> Original<'a> {
         if !self.has_its_volumes() {
             return false;
         }
+        // The task of a global service is never moved, so no other node can have started a second writer.
         if matches!(self.name, SlotName::Node(_)) {
             return true;
         }
 
+        // Unless the cluster would wait for this node, a majority elsewhere may have started a second writer.
         let is_waited_for = !matches!(policy, OnNodeLoss::Promote(_))
             && policy.timeout(self.keeps_data()).is_none();
         // An operator may have promoted the copy, or given shared storage to another node.
@@ -174,6 +177,7 @@ impl<'a> Original<'a> {
     }
 
     fn has_volume(&self, node: &Node, name: &str) -> bool {
+        // The inner `None` means that the volume is not being copied to any node.
         let is_at_rest = node.volumes.get(name) == Some(&None);
         let is_primary = self
             .store

@@ -75,10 +75,12 @@ impl<'a> Survivors<'a> {
             });
 
         let mut request = Request::new(original.service, &original.template, &original.task.ports);
+        // Only the tasks on survivors count for the placement preferences.
         request.staying = self.cluster.tasks_of(original.service).clone();
         request
             .staying
             .retain(|node, _| with_addresses.contains(node) || without.contains(node));
+        // Without a quorum, a node that has no spare address cannot get one, so it is a last resort too.
         request.avoid = &avoid | &without;
         for _ in 0..skip {
             let skipped = scheduler::place(&request, &self.cluster)?;
@@ -95,6 +97,7 @@ impl<'a> Survivors<'a> {
         })
     }
 
+    /// Returns whether a node has a spare address in a network, beyond its own demand and the tasks placed so far.
     fn has_address(&self, node: NodeId, network: ObjectId) -> bool {
         let shares = self
             .store

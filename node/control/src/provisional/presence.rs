@@ -106,6 +106,7 @@ impl Presence {
     /// Returns how long a node has been unreachable; zero if it is reachable.
     pub(super) fn silent_for(&self, node: NodeId) -> Duration {
         match self.nodes.get(&node) {
+            // A node that is not a member counts as lost, whatever the grace period.
             None => Duration::MAX,
             Some((_, reachable)) if reachable.holds => Duration::ZERO,
             Some((_, reachable)) => self.now.since(reachable.since),

@@ -72,6 +72,7 @@ impl Starter {
 
         let group = Group::find(situation);
         let mut missing = Vec::new();
+        // The services that have a task on a node that is not lost.
         let mut reached = BTreeSet::new();
         for (service, name, slot) in store.all_slots() {
             let need = need(situation, slot, fenced);
@@ -91,6 +92,7 @@ impl Starter {
                         continue;
                     }
 
+                    // A task that was rejected or never started uses up none of the restart policy's attempts.
                     let has_run = situation
                         .state(task)
                         .is_some_and(|state| state.is_terminal() && state != TaskState::Rejected);
@@ -147,6 +149,7 @@ impl Starter {
 
             let rejected = rejections(situation, place);
             let avoid = rejected.keys().copied().collect();
+            // While the slot stays uncovered, each turn passes it to the next best node, and finally back to the best.
             let turns = (now.since(since).as_secs() / TURN.as_secs()) as usize;
             let Ok(cover) = survivors.place(&original, avoid, turns % group.nodes.len()) else {
                 continue;
@@ -177,6 +180,7 @@ impl Starter {
         }
 
         match situation.state(task).filter(|state| state.is_terminal()) {
+            // The task is fenced or held back. It has not ended, so the restart policy does not apply.
             None => true,
             Some(TaskState::Rejected) => self.has_ended_for(task.id, REJECTED_DELAY, now),
             Some(state) => {
@@ -222,6 +226,7 @@ fn need<'a>(situation: Situation<'_>, slot: &'a Slot, fenced: &BTreeSet<TaskId>)
     if let Some(task) = wanted_tasks(slot).find(|task| task.node == Some(situation.me)) {
         return Need::Restart(task);
     }
+    // Restarting a task is up to its own node, as long as that is not lost.
     if wanted_tasks(slot).any(|task| has_live_node(situation, task)) {
         return Need::Nothing;
     }

@@ -44,11 +44,13 @@ pub fn review(situation: Situation<'_>, tasks: &mut Vec<ProvisionalTask>) {
     });
 }
 
+/// Returns whether a provisional task covers for a task of another node, rather than restarting one of this node.
 fn is_cover(situation: Situation<'_>, task: &ProvisionalTask) -> bool {
     Original::find(situation.store, task.service, task.slot, task.replaces)
         .is_some_and(|original| original.node != situation.me)
 }
 
+/// Returns why this node has to stop its provisional task, for the log; `None` if the task stays.
 fn reason_to_stop(
     situation: Situation<'_>,
     task: &ProvisionalTask,
@@ -72,6 +74,7 @@ fn reason_to_stop(
     }
 
     let is_running = situation.serves(me, id);
+    // A slot lists its newest task first.
     let mut newer = original
         .slot
         .tasks
@@ -80,6 +83,7 @@ fn reason_to_stop(
     if newer.any(|other| other.desired == TaskState::Running && other.node == Some(me)) {
         return Some("its successor starts on this node");
     }
+    // A stateless task that runs keeps serving until the replacement does. A stateful one would be a second writer.
     if !original.is_current() && (!is_running || original.writes_data()) {
         return Some("the managers have replaced its task");
     }
@@ -96,6 +100,7 @@ fn reason_to_stop(
 /// that cover for one task, the one with the lower ID never gives way, so one of them remains.
 fn prevails(situation: Situation<'_>, other: &StandIn, is_running: bool) -> bool {
     let is_reachable = situation.presence.reachable_for(other.node).is_some();
+    // A task that runs gives way only to one that is known to run, so that the slot keeps serving.
     other.node < situation.me
         && other.task.desired == TaskState::Running
         && (situation.serves(other.node, other.id) || (is_reachable && !is_running))

@@ -27,10 +27,12 @@ pub(crate) fn is_service_gone(store: &Store, applied: Position, service: Service
     if store.is_removed(&key) {
         return true;
     }
+    // Indexes of different lineages cannot be compared.
     if store.stamp(&key).is_some() || applied.stamp.lineage != store.lineage_id() {
         return false;
     }
 
+    // A task with a later index may belong to a service whose record has not arrived yet.
     store
         .slots(service)
         .flat_map(|(_, slot)| &slot.tasks)

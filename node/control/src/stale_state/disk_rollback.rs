@@ -131,6 +131,7 @@ impl RollbackDetector {
             }
         };
 
+        // Until this node has synced, peers may reveal several forgotten starts in turn. Those do not indicate a clone.
         self.was_overtaken |= is_synced;
         if let Some(status) = store.node_status(self.me) {
             let address = status

@@ -217,6 +217,7 @@ impl LineageSwitch {
         let retention = u64::try_from(WARNING_RETENTION.as_nanos()).unwrap_or(u64::MAX);
         let is_expired = noticed.0.saturating_add(retention) <= now.0;
         if is_expired {
+            // An empty list rather than `None`, which would leave the old list on disk.
             self.lost_changes = Some(LostChanges {
                 noticed: Some(now),
                 ..LostChanges::default()

@@ -156,6 +156,7 @@ impl QuorumContinuity {
         reported: &[(WallTime, WallTime)],
         now: Now,
     ) {
+        // The first tick counts as well, which gives a daemon that has just started `GAP_MAX` to find the others.
         if has_quorum || self.quorum_at.is_none() {
             self.quorum_at = Some(now.time);
         }
@@ -181,6 +182,7 @@ impl QuorumContinuity {
                 self.begin(since, clock.since(since), now.time);
             }
             None if self.since == WallTime(0) => {
+                // 0 stands for no period, so it cannot be a start time.
                 self.begin(now.wall.max(WallTime(1)), Duration::ZERO, now.time)
             }
             Some(_) | None => {}

@@ -60,6 +60,7 @@ impl RejectedRecords {
     /// Returns the keys to remove because the manager has no record of them. Keys for which it has had another record
     /// for long are added to `abandoned`.
     fn track(&mut self, buckets: &[u16], excess: &BTreeMap<Key, Excess>, now: Time) -> Vec<Key> {
+        // A summary says nothing about the keys of other buckets, so their timers keep running.
         self.watched
             .retain(|key, _| excess.contains_key(key) || !buckets.contains(&key.bucket()));
 

@@ -192,6 +192,7 @@ impl StrayLineages {
         true
     }
 
+    /// Decides whether to follow a peer's lineage. It is stray if it began while this node's majority stayed alive.
     fn decide(
         &self,
         lineage: &Lineage,
@@ -202,12 +203,15 @@ impl StrayLineages {
     ) -> LineageDecision {
         let continuity = &self.continuity;
         let current = store.lineage_id();
+        // A lineage that rejects this node's as stray, or that this node's majority has started, is always followed.
         let is_successor = lineage.rejects(current) || lineage.continues_majority_of(current);
         // A node without a state of its own has nothing to lose.
         if store.cluster().is_none() || lineage.id <= current || is_successor {
             return LineageDecision::Follow;
         }
 
+        // A lineage from a machine that is not a member is a restored backup. It is never proven stray, and a worker
+        // proves none stray. In both cases the lineage is ignored only while the voters have a quorum.
         if store.node(lineage.from).is_none() || role == LocalRole::Worker {
             return if continuity.has_recent_quorum(now.time) {
                 LineageDecision::Wait
@@ -215,6 +219,7 @@ impl StrayLineages {
                 LineageDecision::Follow
             };
         }
+        // No period with a majority is known. A daemon that has just started may still find one.
         if continuity.since().0 == 0 {
             return if continuity.has_recent_majority(now.time) {
                 LineageDecision::Wait
@@ -259,6 +264,7 @@ impl StrayLineages {
     ) -> bool {
         let current = store.lineage_id();
         let before = self.proven.clone();
+        // A stray lineage that is not later than the current one needs no superseding any more.
         self.proven.retain(|stray| *stray > current);
 
         self.is_undecided = false;
@@ -281,6 +287,7 @@ impl StrayLineages {
             self.ignored.insert(node, lineage);
         }
 
+        // The proof rests on a majority that has stayed alive, so it lapses when that majority is lost.
         if self.continuity.since().0 == 0 {
             self.proven.clear();
         }

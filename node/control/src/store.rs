@@ -102,10 +102,12 @@ pub struct Store {
     /// The tasks that readable slots assign to nodes.
     assigned: BTreeSet<(NodeId, TaskId, ServiceId, SlotName)>,
     provisional: provisional::Provisional,
+    /// The keys whose records this version cannot read.
     quarantined: BTreeSet<Key>,
     /// Stored keys that do not count as part of the replicated state. The value is true if the last sweep has already
     /// seen the key.
     uncounted: BTreeMap<Key, bool>,
+    /// The keys that have changed since the last call of `take_dirty`.
     dirty: BTreeSet<Key>,
     /// The number of the current lineage, kept here because every write needs it.
     lineage: u64,
@@ -335,6 +337,8 @@ impl Store {
             return Err(RecordError::BodyTooLarge { bytes });
         }
 
+        // The limit on the number of reports exempts those of provisional tasks, which no written slot names, and
+        // updates of stored ones, which add no key.
         let is_known = !is_ahead || self.provisional.is_reported(node, task);
         if is_known || self.entries.contains_key(&record.key) {
             return Ok(());
@@ -383,6 +387,7 @@ impl Store {
             self.assigned.remove(gone);
         }
         self.assigned.extend(after.difference(&before));
+        // Whether a task's report and its node's status count depends on the slots that name the task.
         for (node, task, ..) in before.symmetric_difference(&after) {
             self.update_digests(Key::TaskStatus(*node, *task));
             self.update_digests(Key::NodeStatus(*node));
@@ -439,20 +444,25 @@ impl Store {
     /// alone.
     fn is_in_digest(&self, key: &Key) -> bool {
         match *key {
+            // A report counts while a slot names its task, or a member reports that task as provisional.
             Key::TaskStatus(node, task) => {
                 self.is_assigned(node, task)
                     || (self.provisional.is_reported(node, task) && self.is_listed(node))
             }
+            // A removed node's status stays while slots name its tasks, so that users still see its host name.
             Key::NodeStatus(node) => {
                 self.is_listed(node) || self.written_tasks_on(node).next().is_some()
             }
             Key::Demand(node) => self.is_listed(node),
+            // Tags from `STATUS_TAGS` on are further kinds of status, in which `about` is the node.
             Key::Other {
                 tag: STATUS_TAGS..,
                 about,
                 ..
             } => self.is_listed(NodeId(about)),
+            // These are never collected. The tombstone of a node is its ban.
             Key::Cluster | Key::Voters | Key::Claim(_) | Key::Node(_) | Key::Lineage => true,
+            // Each node drops a collected tombstone at its own time, which must not make the digests differ.
             Key::Service(_)
             | Key::Progress(_)
             | Key::Slot(..)

@@ -135,6 +135,7 @@ impl Store {
             self.provisional.reported.insert(node, after.clone())
         };
 
+        // The report of a provisional task counts only while its node lists that task.
         for task in before.into_iter().flatten().chain(after) {
             self.update_digests(Key::TaskStatus(node, task));
         }

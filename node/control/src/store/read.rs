@@ -237,6 +237,7 @@ impl Store {
             .flat_map(|kind| self.objects(*kind))
             .map(|(_, head, _)| head.index);
         let nodes = self.nodes().map(|(_, node, _)| node.index);
+        // A run of a scheduled job takes the index of its write, but leaves the service's own index as it is.
         let runs = self
             .services()
             .filter_map(|(_, service, _)| Some(service.runs.as_ref()?.last?.index));

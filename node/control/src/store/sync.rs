@@ -58,6 +58,7 @@ impl Store {
         let mut buckets = BTreeSet::new();
         for &bucket in &differing {
             let summaries = self.summaries(bucket);
+            // The first bucket is always included, or one that exceeds the limit by itself would block all others.
             if !buckets.is_empty() && records.len() + summaries.len() > SUMMARIES_MAX {
                 break;
             }
@@ -177,6 +178,7 @@ impl Store {
 
         match register.stamp().unwrap_or_default().cmp(&theirs.stamp) {
             Ordering::Less => (false, true),
+            // Different records with one stamp: both sides send theirs, and the merge breaks the tie.
             Ordering::Equal => (true, true),
             Ordering::Greater => (true, false),
         }

@@ -86,13 +86,16 @@ impl Rebalancer {
                 None | Some((_, RebalanceState::Completed))
                     if is_scan_due && is_automatic(spec) =>
                 {
+                    // A scan that finds nothing to move causes no write.
                     self.choose(id, &Rebalance::new(false), store, &mut cluster, now)
                         .filter(Rebalance::is_active)
                 }
+                // After a failure, even automatic rebalancing stays off until a user resumes it.
                 None | Some((_, RebalanceState::Completed | RebalanceState::Failed(_))) => None,
             };
             let Some(after) = after else { continue };
 
+            // A node gets one task at a time. This move is chosen again by a later call.
             if let Some(moving) = after.moving()
                 && !busy.insert(moving.to)
             {
@@ -164,6 +167,7 @@ impl Rebalancer {
         let tasks = store
             .slot(id, moving.slot)
             .map_or(&[][..], |slot| &slot.tasks);
+        // A slot lists its newest task first, so the direct successor comes just before the task that moves.
         let successor = tasks
             .iter()
             .take_while(|task| task.id != moving.task)
@@ -176,6 +180,7 @@ impl Rebalancer {
                 let policy = spec.update_policy();
                 let period = Duration::from_nanos(policy.monitor.max(policy.delay));
                 let is_monitored = self.waited(id, Wait::Monitor(moving), now) >= period;
+                // The move is complete only once the old task has stopped, too.
                 let live = tasks
                     .iter()
                     .filter(|task| {

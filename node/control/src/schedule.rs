@@ -48,6 +48,7 @@ pub fn advance(
         follow(&mut runs, run, outcome, &schedule, now);
     }
 
+    // `take_time` comes before the check for suspension, so that a job that is resumed does not catch up on a run.
     if let Some(now) = now
         && is_due(stored, now)
         && let Some(time) = take_time(&mut runs, &schedule, now)
@@ -64,6 +65,7 @@ pub fn is_suspended(mode: ModeKind) -> bool {
     matches!(mode, ModeKind::ReplicatedJob { completions: 0, .. })
 }
 
+/// Returns whether the schedule needs a step: it is new, the clock has jumped far back, or its next time has come.
 fn is_due(runs: &Runs, now: WallTime) -> bool {
     runs.handled_until
         .is_none_or(|until| until.since(now) > REWIND_WAIT_MAX)
@@ -80,6 +82,7 @@ fn follow(runs: &mut Runs, run: Run, outcome: Outcome, schedule: &Schedule, now:
         Outcome::Failed { task, reason } => fail(runs, run, reason, task),
         Outcome::InProgress { task, error } => {
             let Some(now) = now else { return };
+            // After a large backward jump of the clock the timeout counts from now, or the jump would extend it.
             let started = run
                 .started
                 .filter(|started| started.since(now) <= REWIND_WAIT_MAX)
@@ -113,6 +116,7 @@ fn follow(runs: &mut Runs, run: Run, outcome: Outcome, schedule: &Schedule, now:
 /// Advances the schedule to `now`. Returns the latest of the scheduled times that have passed since its last step.
 fn take_time(runs: &mut Runs, schedule: &Schedule, now: WallTime) -> Option<WallTime> {
     runs.next = schedule.next_after(now);
+    // The first step of a new schedule only records the time, so that earlier times start no run.
     let until = runs.handled_until.replace(now)?;
     if until > now {
         runs.rewind = Some(Rewind {

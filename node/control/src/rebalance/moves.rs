@@ -62,6 +62,7 @@ pub(super) fn plan(
     Ok(moves)
 }
 
+/// Returns the tasks of a service by node, if it is stateless, is not being updated, and all of its replicas run.
 fn movable_replicas<'a>(
     service: ServiceId,
     object: &ServiceObject,
@@ -169,6 +170,7 @@ fn next_move(
             .collect();
 
         match scheduler::place(request, cluster) {
+            // `avoid` only ranks nodes last, so the scheduler may still have chosen one of them.
             Ok(to) if may_get(to) && evens_out(&counts, from, to) => {
                 scheduler::assign(request, to, cluster);
                 replicas.get_mut(&from)?.pop();
@@ -195,6 +197,7 @@ fn evens_out(counts: &BTreeMap<NodeId, u64>, from: NodeId, to: NodeId) -> bool {
 /// Returns the fullest node in each group of the placement preferences, the fullest first. Paused nodes keep their
 /// tasks.
 fn sources(request: &Request<'_>, replicas: &Replicas<'_>, cluster: &Cluster) -> Vec<NodeId> {
+    // A node with a single task cannot have two more than another node.
     let mut nodes: Vec<NodeId> = replicas
         .iter()
         .filter(|(_, tasks)| tasks.len() > 1)

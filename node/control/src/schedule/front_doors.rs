@@ -83,6 +83,7 @@ impl Trigger {
             let cause = if addresses != job.front_doors {
                 "the ingress nodes have changed"
             } else if job.run_index() < job.index {
+                // Both are positions in the catalog: the spec was written after the last run, or there was no run.
                 "the job has changed"
             } else if runs.is_failing && self.retries.entry(id).or_default().take(now) {
                 "its last run failed"
@@ -135,6 +136,7 @@ impl Retry {
     }
 }
 
+/// Returns the state of each address of the ingress nodes. A node that cannot open port 80 or 443 counts as down.
 fn states(store: &Store, health: impl Fn(NodeId) -> Health) -> BTreeMap<IpAddr, State> {
     let mut states = BTreeMap::new();
     for (node, address) in addresses::of_front_doors(store) {

@@ -41,12 +41,14 @@ pub(super) fn of_run(
             };
         }
         ModeKind::ReplicatedJob { completions, .. } => completions,
+        // The number of slots depends on the nodes, so only one is required.
         ModeKind::GlobalJob | ModeKind::Global | ModeKind::Replicated { .. } => 1,
     };
 
     let mut ended = 0;
     let mut failure = None;
     for (name, slot) in store.slots(service) {
+        // A job's slots are numbered from 0. Further ones are left from a spec with more completions.
         if matches!(name, SlotName::Replica(number) if u64::from(number) >= wanted) {
             continue;
         }
@@ -60,6 +62,7 @@ pub(super) fn of_run(
             continue;
         }
 
+        // Users are pointed to this task's log, and a task without a node has none.
         let task = newest.node.is_some().then_some(newest.id);
         let Some(reason) = failure_reason(name, newest, store, &is_down) else {
             return Outcome::InProgress {
@@ -67,6 +70,7 @@ pub(super) fn of_run(
                 error: error_of(newest, store).unwrap_or_default(),
             };
         };
+        // A failure is reported only once no other slot is in progress.
         failure.get_or_insert(Outcome::Failed { task, reason });
     }
 

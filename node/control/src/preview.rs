@@ -82,6 +82,7 @@ impl Scene {
     fn choose_node(&self, request: &NodeRequest, cluster: &mut Cluster) -> NodeChoice {
         let mut tasks: Vec<Request<'_>> = Vec::new();
         for (number, spec) in (1..).zip(&request.services) {
+            // A service that does not exist yet gets a small number, which no random ID will collide with.
             let id = find_service(&self.store, &spec.name).unwrap_or(ServiceId(number));
             let ports = &spec.endpoint_spec.ports;
             tasks.push(Request::new(id, &spec.task_template, ports));
@@ -152,6 +153,7 @@ fn best_node(
             continue;
         };
 
+        // The tasks have to fit together, so each is counted on a copy of the node before the next is checked.
         let mut trial = Cluster::new([(id, node.clone())].into());
         let refusal = tasks.iter().find_map(|task| {
             let refusal = task.refusal(id, &trial);
@@ -222,6 +224,7 @@ impl Rehearsal<'_> {
         self.last_id += 1;
         let id = existing.unwrap_or(ServiceId(self.last_id));
         let spec = self.with_identifiers(spec.clone());
+        // An interim write only prepares for a later one, whose spec is the one to review.
         if !planned.is_interim {
             self.review_data((id, &spec), &planned.renamed_from);
             self.review.warnings.extend(self.find_misfit((id, &spec)));
@@ -323,6 +326,7 @@ impl Rehearsal<'_> {
         let planned = plan_write(write, &self.store, |_| false, at)?;
 
         for (key, value) in planned.changes {
+            // The stamp only has to win the merge into this copy of the state.
             let last = self.store.stamp(&key).or(self.store.stamp(&Key::Cluster));
             let last = last.unwrap_or_default();
             let stamp = Stamp {

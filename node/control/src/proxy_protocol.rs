@@ -19,6 +19,7 @@ const TCP_OVER_IPV6: u8 = 0x21;
 ///
 /// An IPv4 client of a dual-stack socket appears with its IPv4 address.
 pub fn header(version: ProxyVersion, client: SocketAddr, server: SocketAddr) -> Vec<u8> {
+    // A header has one family for both addresses, so a mixed pair is sent as IPv6.
     let (from, to) = match (client.ip().to_canonical(), server.ip().to_canonical()) {
         (IpAddr::V4(from), IpAddr::V6(to)) => (from.to_ipv6_mapped().into(), to.into()),
         (IpAddr::V6(from), IpAddr::V4(to)) => (from.into(), to.to_ipv6_mapped().into()),

@@ -208,6 +208,7 @@ fn starts_soon(
     }
 }
 
+/// Returns whether the ingress forwards a port. Tasks publish host-mode ports on their own nodes.
 fn is_routed(port: &PortConfig) -> bool {
     let is_forwarded = match port.protocol {
         Transport::Tcp | Transport::Udp => true,

@@ -35,6 +35,7 @@ pub(super) fn rank(request: &Request<'_>, id: NodeId, node: &Node, service_tasks
     let usage = &node.usage;
     let reserved = thousandths(usage.nano_cpus, node.nano_cpus)
         .max(thousandths(usage.memory_bytes, node.memory_bytes));
+    // A node that reports no CPUs counts as one core, which avoids a division by zero below.
     let nano_cpus = if node.nano_cpus == 0 {
         NANOS_PER_CORE
     } else {

@@ -130,6 +130,7 @@ pub fn admit(
     capacity: &Capacity,
     hostname: &str,
 ) -> Admission {
+    // Waiting helps only if the task fits once the tasks that are leaving have stopped.
     let staying = allocations.iter().filter(|held| !held.leaving);
     if let Err(reason) = fit(claims, staying, capacity, hostname) {
         return Admission::Reject(reason);

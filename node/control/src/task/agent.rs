@@ -153,6 +153,7 @@ impl Agent {
     /// only add containers of unknown tasks.
     pub fn found(&mut self, found: Vec<FoundContainer>, now: Now) {
         for container in found {
+            // An entry from before the first listing was created without knowing of its container, so it is replaced.
             if !self.listed || !self.tasks.contains_key(&container.task) {
                 self.add_found(container, now);
             }
@@ -172,6 +173,8 @@ impl Agent {
             FoundState::Running(running) => {
                 tracing::debug!(task = %task.short(), "adopting a container that was found running");
                 self.adopt.insert(task);
+                // A container without a health check is adopted as running, because its ports are not known yet. If the
+                // earlier daemon was still waiting for them to accept connections, that wait has to continue.
                 if running.health.is_none()
                     && running.address.is_some()
                     && self.unready.remove(&task)
@@ -302,8 +305,11 @@ impl Agent {
         }
     }
 
+    /// Moves one task towards its goal, after applying the driver's `report` if there is one, and queues the resulting
+    /// driver calls and status report.
     fn advance(&mut self, task: TaskId, report: Option<DriverReport>, now: Now) {
         if !self.listed {
+            // The task may already have a container, which is unknown until the driver has listed them.
             return;
         }
         let Some(entry) = self.tasks.get(&task) else {
@@ -353,6 +359,7 @@ impl Agent {
         }
         let is_gone = entry.wanted.is_none() && entry.life.status.state == TaskState::Remove;
         if entry.wanted.is_some() && entry.published.as_ref() != Some(&entry.life.status) {
+            // The task may be wanted again before the withdrawal of its report was sent.
             self.forget.remove(&task);
             self.dirty.insert(task);
         }
@@ -402,6 +409,7 @@ impl Agent {
             return Admission::Reject(error.clone());
         }
 
+        // Unlike a template that cannot be read, the service's record and the network addresses may still arrive.
         if let Err(reason) = &wanted.annotations {
             return Admission::Wait(reason.clone());
         }
@@ -420,6 +428,7 @@ impl Agent {
     /// Returns the reason why a task may not start yet, if another one writes to its data.
     fn other_writer(&self, task: TaskId) -> Option<String> {
         let entry = self.tasks.get(&task)?;
+        // Only the start is held back. A task that is already past it is not stopped for another writer.
         if entry.life.status.state > TaskState::Ready {
             return None;
         }
@@ -538,6 +547,8 @@ impl Entry {
             self.written = Some(writers::written(&template.container_spec, &context));
         }
 
+        // A found container may have been adopted before its assignment was known. If the task was meant to stop, its
+        // exit code is interpreted again, so that a normal shutdown is not reported as a failure.
         let should_stop = wanted.desired > TaskState::Running;
         if let Some(found) = self.found.take()
             && should_stop
@@ -689,6 +700,7 @@ impl Entry {
             .map(|attachment| (attachment.network, attachment.address))
             .collect();
 
+        // A predecessor may still run and use the same volumes and ports, so this task is only checked for now.
         if self.held_back_slot().is_some() {
             // `Agent::advance` fills in the ports, which depend on the other tasks.
             let new_ports = Vec::new();
@@ -716,7 +728,8 @@ impl Entry {
     }
 }
 
-/// Returns the goal for a task.
+/// Returns the goal for a task. One without an assignment is discarded only once this node has reached a manager
+/// (`synced`), since its slot may just not have arrived yet.
 fn goal(wanted: Option<&Assignment>, synced: bool) -> Goal {
     let Some(wanted) = wanted else {
         return if synced { Goal::Discard } else { Goal::Keep };
@@ -728,6 +741,7 @@ fn goal(wanted: Option<&Assignment>, synced: bool) -> Goal {
         }
         TaskState::Preparing | TaskState::Ready if !wanted.fenced => Goal::Ready,
         TaskState::Starting | TaskState::Running if !wanted.fenced => Goal::Run,
+        // A fenced slot may be outdated or incomplete, so it starts nothing: see `Assignment::fenced`.
         TaskState::Preparing | TaskState::Ready | TaskState::Starting | TaskState::Running => {
             Goal::Keep
         }

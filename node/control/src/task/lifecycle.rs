@@ -183,7 +183,9 @@ impl Lifecycle {
             FoundState::Created => life.container = Container::Created,
             FoundState::Running(running) => life.on_started(running.clone(), now),
             FoundState::Exited { code, error } => {
+                // `on_exited` ignores the exit of a container that was not running.
                 life.container = Container::Running;
+                // 137 and 143 are the exit codes after SIGKILL and SIGTERM.
                 let stopped = should_stop && matches!(code, 0 | 137 | 143);
                 life.on_exited(*code, error, stopped, now);
             }
@@ -208,7 +210,9 @@ impl Lifecycle {
         ))
     }
 
+    /// Shows the result of the port probes in the task's report, and ends the wait once all ports accept connections.
     fn apply_readiness(&mut self, now: Now) {
+        // The diagnosis is set again below for as long as it applies. Other errors are left alone.
         if TaskBlocker::parse(&self.status.error) == Some(TaskBlocker::NotListening) {
             self.status.error.clear();
         }
@@ -323,6 +327,8 @@ impl Lifecycle {
     /// Returns the next driver call, if one is due, and records it as outstanding.
     fn decide(&mut self, goal: Goal, now: Now) -> Option<Call> {
         if let Some(outstanding) = self.call {
+            // Calls are made one at a time, but a task that is no longer wanted must not wait for a long image pull.
+            // The shutdown makes its state terminal, so the pull is cancelled only once.
             let is_unwanted = outstanding == Call::Prepare && goal.stops_container();
             if is_unwanted && !self.status.state.is_terminal() {
                 self.advance_to_shutdown(now);
@@ -388,6 +394,7 @@ impl Lifecycle {
             TaskState::New | TaskState::Pending | TaskState::Assigned => None, // not admitted
             TaskState::Accepted => {
                 self.advance(TaskState::Preparing, "preparing", now.wall);
+                // Set before the call, so that whatever a failed or cancelled preparation leaves behind is removed.
                 self.container = Container::Created;
                 Some(Call::Prepare)
             }
@@ -446,6 +453,7 @@ impl Lifecycle {
             None => {}
             Some(Call::Prepare) => self.fail(state, error, now),
             Some(Call::Start) => {
+                // The container may run despite the error, so the failure is reported only once it has stopped.
                 self.container = Container::Unknown;
                 self.start_failure = Some((state, error.to_owned()));
             }
@@ -486,6 +494,7 @@ impl Lifecycle {
         self.status.unnamed_volumes = running.unnamed_volumes;
 
         match running.health {
+            // Without a health check, the task counts as running only once its ports accept connections.
             None if running.address.is_some() && self.readiness.pending_port().is_some() => {
                 self.waits_for_ports = true;
                 self.advance(TaskState::Starting, "starting", running.started)
@@ -540,6 +549,8 @@ impl Lifecycle {
         }
     }
 
+    /// Records the exit of the container, and derives the task's final state. `stopped` is true if the task was meant
+    /// to stop, in which case the exit code does not make it a failure.
     fn on_exited(&mut self, code: i32, error: &str, stopped: bool, now: Now) {
         match self.container {
             Container::Absent | Container::Created | Container::Ended => return,

@@ -101,6 +101,7 @@ impl Readiness {
                 if self.expected != Some(port) {
                     self.diagnosis = diagnose(port, &listeners, waited);
                 } else if !listeners.is_empty() || waited >= NOWHERE_GRACE {
+                    // The port was only expected, so the task stops waiting for it and no problem is reported.
                     self.open.insert(port);
                 }
             }
@@ -108,6 +109,8 @@ impl Readiness {
     }
 }
 
+/// Explains why `port` still accepts no connections, given the addresses on which the container listens. Returns `None`
+/// during the grace period, as the task may just be starting.
 fn diagnose(port: u16, listeners: &[SocketAddr], waited: Duration) -> Option<String> {
     let listens_on = TaskBlocker::NotListening;
     if listeners.is_empty() {

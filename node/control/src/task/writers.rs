@@ -76,6 +76,7 @@ impl Writer<'_> {
             ));
         }
 
+        // Any other tasks may share storage, unless a label says that one of their services replaces the other.
         let theirs = other.service?;
         let labelled = if replaced(&own.labels).contains(their_name) {
             &own.name
@@ -103,6 +104,7 @@ impl Writer<'_> {
                 Some(written) => written
                     .iter()
                     .any(|theirs| theirs.mount.overlaps(&own.mount)),
+                // The mounts of the other task are unknown, so it is assumed to write to every volume.
                 None => matches!(own.mount.storage, Storage::Volume(_)),
             };
             if is_written || their_image_volumes.contains(&own.mount.storage.name()) {

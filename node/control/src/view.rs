@@ -224,6 +224,7 @@ impl View {
             Event::Tick => self.on_tick(now),
         }
 
+        // Ticks stay frequent while any node is suspect, so that its verdict is not delayed.
         if !self.suspects.is_empty() {
             self.ticks.record_activity(now);
         }
@@ -242,11 +243,14 @@ impl View {
             .filter_map(|node| self.peers.get(node)?.suspicion.as_ref());
         suspicions
             .map(|suspicion| suspicion.next_step(SUSPICION_MIN))
+            // The last tick has already handled earlier steps. Returning their time would cause a busy loop.
             .filter(|&at| at > self.ticks.last())
             .chain([self.ticks.due()])
             .min()
     }
 
+    /// Records a sign of life, which ends any suspicion of the node. It is ignored right after a departure message, as
+    /// it may come from a frame that was already in flight.
     fn mark_alive(&mut self, node: NodeId, now: Time) {
         let Some(peer) = self.peers.get_mut(&node) else {
             return;

@@ -74,6 +74,7 @@ impl Path {
     }
 
     pub(super) fn record_sample(&mut self, sample: PathSample) {
+        // A relayed connection does not show that either node can dial the other directly.
         self.has_dialled |= !sample.is_outbound && !sample.is_relayed;
         self.round_trip = Some(sample.round_trip);
         self.contradictions = [None; 2];

@@ -23,6 +23,7 @@ impl View {
         }
     }
 
+    /// Handles the report of `by` that `node` has fallen silent. Only a node that watches it closely is believed.
     pub(super) fn on_silent(&mut self, by: NodeId, node: NodeId, now: Time) {
         if !self.topology.watches(by, node) {
             return;
@@ -197,6 +198,7 @@ impl View {
             suspicion.next_round_at = Some(now + PROBE_TIMEOUT + ROUND_MARGIN);
             return;
         }
+        // A refusal can arrive at once. The wait lets a daemon that is restarted immediately keep its tasks.
         if age < SUSPICION_MIN {
             return;
         }

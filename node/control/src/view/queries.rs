@@ -14,6 +14,7 @@ impl View {
         match self.peers.get(&node) {
             _ if node == self.me => Health::Alive,
             Some(peer) if peer.health != Health::Unknown => peer.health,
+            // A spoke relies on its manager for the nodes to which it has no link, or that have not made contact yet.
             Some(_) | None => self.reported_health(node),
         }
     }

@@ -35,6 +35,7 @@ impl View {
             Some(Absence::Unknown) => Health::Unknown,
             Some(Absence::Suspect) => Health::Suspect,
             Some(Absence::Failed) => Health::Failed,
+            // The report carries no deadline, so the restart counts as just begun until the manager reports otherwise.
             Some(Absence::Restarting) => Health::Restarting {
                 until: self.ticks.last() + RESTART_MAX,
             },

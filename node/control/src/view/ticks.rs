@@ -88,6 +88,7 @@ impl Ticks {
         let remembered = self
             .lag
             .saturating_sub(now.since(self.last) / LAG_DECAY_DIVISOR);
+        // Each delay is capped, so that one long stall does not count as an overload. `distrust_until` covers a stall.
         self.lag = (remembered + delay.min(LATE_MAX)).min(LAG_MAX);
         self.last = now;
         self.due = now + self.period(now);

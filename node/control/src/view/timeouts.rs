@@ -37,7 +37,8 @@ impl View {
         }
     }
 
-    /// Returns whether a node was recently seen on a path on which an unanswered probe proves little.
+    /// Returns whether a node was recently seen on a path on which an unanswered probe proves little. If so, a probe on
+    /// behalf of another node reports it as alive even if the dial fails.
     pub fn vouches_for(&self, node: NodeId, now: Time) -> bool {
         let was_just_seen = self
             .peers

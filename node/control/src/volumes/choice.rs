@@ -174,11 +174,13 @@ fn add(
         None => VolumeRecord::new(name, new_identity, node),
     };
 
-    // A later generation sets the former volume aside and overwrites its copy, which may be all that is left of it if
-    // its node is away. A new identity leaves that volume as it is, and sets its copy aside.
+    // By default the data gets a new identity. That leaves the former volume as it is, and sets its copy aside.
     to.identity = new_identity;
     if let Some(record) = from {
+        // The chosen volume is related to the recorded data if it was set aside from it, or has the same ID.
         let is_related = chosen != name || generation_on(store, node, record).is_some();
+        // A related volume becomes a later generation, which sets the former volume aside and overwrites its copy. That
+        // is safe only while the primary is up and has the volume: otherwise the copy may be all that is left of it.
         if is_related && facts.is_up(record.primary) && is_on_primary(store, record) {
             to.identity = after_all_generations(store, record);
         }

@@ -54,6 +54,7 @@ pub(super) fn terms(
     }
 
     match record.fence {
+        // Unchanged terms keep their `since`, or the primary would have to confirm them again.
         Some(fence) if fence.witness == witness && fence.term == term => Some(fence),
         Some(_) | None => Some(Fence {
             witness,
@@ -92,6 +93,7 @@ pub(crate) fn needs_same_voters(store: &Store, node: NodeId, away_for: Duration)
         let Some(fence) = record.fence else { continue };
 
         let is_affected = record.primary == node || record.promoted_from == Some(node);
+        // Voters that are replaced before this window have finished their wait by the end of the grace period.
         let critical =
             grace_period.saturating_sub(fence.term + MARGIN)..grace_period + FAILOVER_TIME;
         if is_affected && critical.contains(&away_for) {
@@ -190,13 +192,16 @@ impl Deadlines {
         self.0
             .retain(|volume, deadline| match leases.volumes.get(volume) {
                 Some(Lease::Requested { .. } | Lease::Granted { .. }) => true,
+                // Another node is the primary now. The deadline stays until the writers here have been stopped.
                 Some(Lease::Foreign) => now < *deadline + MARGIN,
+                // A daemon that has not reached the managers yet may just lack the record.
                 None => !leases.is_complete,
             });
 
         for (volume, lease) in &leases.volumes {
             match *lease {
                 Lease::Requested { until_ms } => {
+                    // Only a grant moves an existing deadline, or restarting the daemon would extend the lease.
                     self.0.entry(volume.clone()).or_insert(Time(until_ms));
                 }
                 Lease::Granted { until_ms, .. } => {

@@ -70,6 +70,8 @@ impl<'a> Group<'a> {
         self.policy = combine(self.policy, other.policy);
     }
 
+    /// Returns true if two groups can be copied in one replication cycle: they have a stack and their primary in
+    /// common, and sharing a standby would not cost either of them its own.
     fn can_join(&self, other: &Self, store: &'a Store) -> bool {
         let shares_stack = self
             .stacks()

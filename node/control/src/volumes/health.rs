@@ -235,6 +235,7 @@ fn check_volumes_without_standby(facts: Facts<'_>, findings: &mut Findings) {
             continue;
         };
 
+        // `standby_status` reports the volumes that have a standby. A service that is scaled to 0 needs no volume.
         let has_standby = users.iter().any(|(_, spec)| spec.standby().is_some());
         let is_needed = users.into_iter().any(|(service, spec)| {
             spec.tasks_at_once() != Some(0) && users::binds(store, record, (service, spec))

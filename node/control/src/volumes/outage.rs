@@ -20,6 +20,7 @@ pub(super) fn outage(facts: Facts<'_>, record: &VolumeRecord) -> Option<String> 
 
     let primary = primary_name(store, record);
     let is_down = facts.is_down(record.primary);
+    // A move in progress is no outage: new tasks are placed on its destination.
     if !is_down && move_destination(store, record).is_some() {
         return None;
     }
@@ -81,6 +82,7 @@ fn transition(facts: Facts<'_>, record: &VolumeRecord) -> Option<String> {
     ))
 }
 
+/// Returns how to recover a volume that its primary cannot provide, depending on what is left of its data.
 fn remedy(facts: Facts<'_>, record: &VolumeRecord) -> String {
     let store = facts.store;
     let name = &record.name;
@@ -91,6 +93,7 @@ fn remedy(facts: Facts<'_>, record: &VolumeRecord) -> String {
             && generation_on(store, node, record) >= Some(record.identity.generation)
     });
     if let Some(node) = other_holder {
+        // Once the primary is removed, the record follows that node's volume: see `records::follow`.
         return format!(
             "node {} has that volume too; run 'shoal node rm {}' to use it",
             store.hostname_or_id(node),

@@ -239,6 +239,7 @@ impl Plan {
     /// Returns true if a task of a service may start with this node's volume, which has this identity or none.
     pub fn admits(&self, service: ServiceId, name: &str, identity: Option<Identity>) -> bool {
         if self.is_primary(name, identity) {
+            // While a promotion is recalled, no task may start: its writes would be lost if the promotion is undone.
             return self.recalled(name).is_none();
         }
         !self
@@ -374,6 +375,7 @@ impl Plan {
         })
     }
 
+    /// Returns the step that brings this node's volume of a name in line with its record, if one is needed and safe.
     fn volume_step(&self, name: &str, disk: &Inventory) -> Option<Step> {
         let volume = disk.volumes.get(name).copied();
         let Some(record) = self.records.get(name) else {
@@ -387,6 +389,7 @@ impl Plan {
         if let Some(at) = self.recalled(name) {
             return Some(Step::AnswerRecall(name.to_owned(), at));
         }
+        // Nothing is changed while the former primary may still write, or while a promotion may still be undone.
         if self.contested.contains(name) || is_on_hold(record, disk) {
             return None;
         }
@@ -426,6 +429,7 @@ impl Plan {
         None
     }
 
+    /// Returns the step that removes this node's copy of a volume or sets it aside, if it is no longer to be kept.
     fn copy_step(&self, name: &str, disk: &Inventory, now: WallTime) -> Option<Step> {
         let record = self.records.get(name);
         let Some(copy) = *disk.copies.get(name)? else {
@@ -445,7 +449,9 @@ impl Plan {
             return Some(Step::SetCopyAside(name.to_owned()));
         };
 
+        // A released copy whose record still names a standby has been replaced by the copy on that node.
         let is_replaced = record.standby.is_some();
+        // Below `Level::REMEMBERED_DATA`, `retired` is not recorded, so the time of the copy stands in for it.
         let has_expired = now.since(record.retired.max(copy.taken)) >= RETIRED_COPY_KEPT;
         let is_due =
             self.released.contains(name) && (is_replaced || has_expired || disk.needs_room);

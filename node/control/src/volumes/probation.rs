@@ -59,6 +59,8 @@ fn set_recalled(record: &mut VolumeRecord, recalled: Option<WallTime>) {
     }
 }
 
+/// Decides whether a promotion on probation becomes final, is undone, or has to wait. One verdict applies to all
+/// volumes of the group, so that they stay on one node.
 fn judge(facts: Facts<'_>, group: &Group<'_>, records: &[&VolumeRecord], now: WallTime) -> Verdict {
     let store = facts.store;
     let (Some(primary), Some(former)) = (group.primary(store), records[0].promoted_from) else {
@@ -74,6 +76,7 @@ fn judge(facts: Facts<'_>, group: &Group<'_>, records: &[&VolumeRecord], now: Wa
     if !facts.is_up(former) {
         return Verdict::Wait;
     }
+    // A new primary that is down cannot confirm that nothing was written, and a running task may have written.
     if facts.is_down(primary) || !primary_loss::lacks_task(store, group, primary) {
         return Verdict::Final;
     }
@@ -90,12 +93,14 @@ fn judge(facts: Facts<'_>, group: &Group<'_>, records: &[&VolumeRecord], now: Wa
     else {
         return Verdict::Recall(now);
     };
+    // The recall may have been issued by another manager, whose clock may be ahead of this one.
     if now.since(at).max(at.since(now)) > RECALL_TIMEOUT {
         return Verdict::Final;
     }
 
     for record in records {
         let response = check_on(store, primary, &record.name).and_then(|check| check.recall);
+        // A response to an earlier recall does not count, as a task may have run since.
         match response.filter(|response| response.at == at) {
             None => return Verdict::Recall(at),
             Some(response) if response.is_written => return Verdict::Final,
@@ -112,6 +117,7 @@ fn has_former_volume(store: &Store, node: NodeId, record: &VolumeRecord) -> bool
         .is_some_and(|probation| identity == Some(probation.former))
 }
 
+/// Returns the record that makes the volume on the `former` primary the data again.
 fn undone(store: &Store, record: &VolumeRecord, former: NodeId, now: WallTime) -> VolumeRecord {
     let summary = format!(
         "volume {} is back on node {} with all its writes: its copy was promoted on node {}, but nothing was written \

@@ -56,6 +56,7 @@ pub fn by_request(
         } => {
             let record = facts.store.volume(name);
             let has_standby = record.is_some_and(|record| record.standby.is_some());
+            // A name such as `db.aside-1` selects the volume that was set aside, unless that has a standby of its own.
             if node.is_some() || set_aside_from(name).is_some() && !has_standby {
                 choice::of_volume(facts, name, node, now)
             } else {
@@ -149,6 +150,7 @@ fn of_record(
         Some(group) => group.records(store),
         None => copied_with(store, record),
     };
+    // Volumes without a copy start empty. `empty` names all of them; `uncopied` has those with a record to update.
     let uncopied: Vec<&VolumeRecord> = records
         .extract_if(.., |other| *other != record && !has_copy(store, other))
         .collect();
@@ -278,6 +280,7 @@ fn newest_copies(
     let copies = store
         .listed()
         .filter_map(|node| Some((oldest_copy(store, node, records)?, node)));
+    // A node that is up ranks first, then copies that are consistent with each other, and only then the newest ones.
     let newest = copies.max_by_key(|(version, node)| {
         let is_of_one_cycle = copied_at(store, *node, records).is_some();
         (facts.is_up(*node), is_of_one_cycle, *version)
@@ -432,6 +435,7 @@ impl Successor {
             Cause::Requested | Cause::Forced => "manually",
         };
 
+        // `:.19` cuts the timestamp after its seconds.
         let summary = format!(
             "the copy of volume {} on node {} was promoted {how}; it lacks what {} wrote after {:.19}Z: {span}",
             record.name,

@@ -77,6 +77,7 @@ pub(super) fn check(
     }
 
     let is_disputed = records.iter().any(|record| rival(store, record).is_some());
+    // Only a user resolves a dispute over the latest generation, or lets a volume without a record start empty.
     if is_disputed || records.len() < group.volumes.len() {
         return Err(Obstacle::Pending);
     }
@@ -92,6 +93,7 @@ pub(super) fn check(
 pub(super) fn warning(facts: Facts<'_>, group: &Group<'_>, now: WallTime) -> Option<Obstacle> {
     let store = facts.store;
     let primary = group.primary(store)?;
+    // If no service asks for an automatic promotion, only the obstacles to a manual one matter.
     if group.patiences().next().is_none() {
         let standby = group.records(store)[0].standby?;
         let obstacle = on_standby(store, group, standby)?;
@@ -102,6 +104,7 @@ pub(super) fn warning(facts: Facts<'_>, group: &Group<'_>, now: WallTime) -> Opt
         return Some(obstacle);
     }
 
+    // A promotion is a write to the catalog, so it also needs a quorum that survives the loss of the primary.
     match check(facts, group, now) {
         Ok(_) | Err(Obstacle::Pending) if keeps_quorum(facts, primary) => None,
         Ok(_) | Err(Obstacle::Pending) if !is_only_voter(store, primary) => {

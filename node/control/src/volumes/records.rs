@@ -40,6 +40,7 @@ pub fn reconcile(facts: Facts<'_>, now: WallTime) -> Vec<Vec<VolumeChange>> {
             ungrouped.remove(name);
             changes.extend(review(facts, &users, name, Some(&group), now));
         }
+        // Each change is a compare-and-set of the group's current records, so only one of these steps can apply.
         if changes.is_empty() {
             changes = probation::review(facts, &group, now);
         }
@@ -102,6 +103,7 @@ fn next_record(facts: Facts<'_>, subject: Subject<'_>, now: WallTime) -> Option<
         return Some(record);
     }
 
+    // Probations are reviewed only for groups, so this one would otherwise never end.
     record.end_probation();
     if is_available(facts, &record) {
         retire(store, record, now)
@@ -128,6 +130,7 @@ fn register(facts: Facts<'_>, subject: Subject<'_>) -> Option<VolumeRecord> {
     let candidates: Vec<NodeId> = holders(store, name)
         .filter(|node| used.is_empty() || used.contains(node))
         .collect();
+    // With several candidates it is unknown which one holds the data, so none gets the record.
     let [primary] = candidates[..] else {
         return None;
     };
@@ -163,6 +166,8 @@ fn follow(store: &Store, record: &VolumeRecord) -> Option<VolumeRecord> {
             continue;
         };
 
+        // While the primary has the volume, only the generation of a move is expected. The exception is a standby
+        // whose promotion a recovery made the cluster forget.
         let may_have_been_promoted = is_standby && was_recovered;
         let is_trusted = has_left || generation == moved || may_have_been_promoted;
         if generation >= oldest && is_trusted {
@@ -212,6 +217,7 @@ fn refreshed(facts: Facts<'_>, subject: Subject<'_>, record: &VolumeRecord) -> V
     }
 
     let destination = move_destination(store, record);
+    // The destination is remembered after the volume has left the primary, until the record follows it.
     if destination.is_some() || is_on_primary(store, record) {
         next.destination = destination;
     }
@@ -256,6 +262,7 @@ fn is_given_up(facts: Facts<'_>, subject: Subject<'_>, record: &VolumeRecord) ->
         return true;
     }
 
+    // Otherwise the record stays while a copy could be promoted, and while services wait for a replacement.
     let is_unwanted = subject.group.is_none() && record.services.is_empty();
     let is_unwanted = is_unwanted || record.primary == EARLIER_CLUSTER;
     !has_copy(store, record) && (is_unwanted || is_replaced(facts, subject, record))

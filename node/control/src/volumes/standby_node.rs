@@ -33,6 +33,7 @@ pub(super) fn assign(facts: Facts<'_>, group: &Group<'_>) -> Vec<VolumeChange> {
     changes
 }
 
+/// Returns the standby for a group. The current one stays while it is suitable, since a new one needs a full copy.
 fn choose(
     facts: Facts<'_>,
     group: &Group<'_>,
@@ -63,7 +64,9 @@ fn choose(
         .filter(|node| *node != primary)
         .filter(|node| facts.is_up(*node) && group.fits(store, *node))
         .filter(|node| group.has_space_on(store, *node))
+        // Prefer a node that already has a copy, as it needs only the changes, and then the least loaded one.
         .min_by_key(|node| (!has_copy(store, *node, records), load(store, *node)));
+    // Without a candidate the current standby stays. As a last resort, the copy is kept on the volume's own node.
     best.or(current).unwrap_or(primary)
 }
 

@@ -52,6 +52,8 @@ pub(super) fn keeps_data_in(store: &Store, spec: &ServiceSpec, name: &str) -> bo
         && !accepts_loss(store, spec)
 }
 
+/// Returns true if a service writes to a volume. A volume that is kept for an image always counts as written, since
+/// the spec has no mount for it.
 fn writes(spec: &ServiceSpec, name: &str) -> bool {
     keeper(name).is_some() || spec.written_volumes().any(|written| written == name)
 }
@@ -97,6 +99,7 @@ pub(super) fn binds(store: &Store, record: &VolumeRecord, user: User<'_>) -> boo
         return false;
     }
 
+    // If constraints keep a service away from the data's node, the name refers to another volume on its own node.
     let mut places = [record.primary].into_iter().chain(record.promoted_from);
     spec.task_template.placement.constraints.is_empty()
         || places.any(|node| may_run_on(store, user, node))
@@ -119,6 +122,7 @@ pub(super) fn remembered(
         }
     }
 
+    // If there are too many names, those of services that no longer mount the volume are dropped first.
     if names.len() > REMEMBERED_MAX {
         names.retain(|name| users.iter().any(|(_, spec)| spec.name == *name));
     }

@@ -66,6 +66,8 @@ impl Grantor {
         granted
     }
 
+    /// Grants a claim if this node's record names `from` as the primary, and returns what this node knows of earlier
+    /// primaries. Returns `None` if the claim is refused.
     fn grant_one(
         &mut self,
         from: NodeId,
@@ -97,13 +99,16 @@ impl Grantor {
         let duration = claim.fence.term + MARGIN;
         let grants = self.grants.entry(claim.volume.clone()).or_default();
         let until = grants.entry(from).or_default();
+        // The term may have become shorter, but the primary may still rely on an earlier, longer grant.
         *until = (now + duration).max(*until);
 
-        // If this node never got to use the volume, the primary before it may still write.
+        // As the former primary, this node can confirm that it has stopped once it no longer has the volume. But if it
+        // never got to use the volume, the primary before it (a third node with a grant) may still write.
         let has_third = grants.keys().any(|node| ![from, self.me].contains(node));
         if record.promoted_from == Some(self.me) && volume.is_none() && !has_third {
             Some(Predecessor::Stopped)
         } else if grants.len() == 1 && now >= self.knows_since + duration {
+            // Only `from` has a grant, and any grant that this node does not know of has expired too.
             Some(Predecessor::Expired)
         } else {
             Some(Predecessor::MayWrite)

@@ -24,7 +24,7 @@ pub(crate) struct Holder {
     next_request: Time,
 }
 
-/// The lease of one claim.
+/// The state of this node's lease on one volume, for as long as its claim (identity and terms) stays the same.
 #[derive(Debug)]
 struct Tenure {
     claim: Claim,
@@ -76,6 +76,7 @@ impl Holder {
             let mut tenure = match before.remove(name) {
                 Some(tenure) if tenure.claim == claim => tenure,
                 Some(_) | None => {
+                    // Earlier grants do not count for another identity or other terms, so new ones are requested now.
                     self.next_request = now;
                     Tenure {
                         claim,
@@ -114,6 +115,8 @@ impl Holder {
         self.next_request = now + RENEW_INTERVAL;
 
         for tenure in self.tenures.values() {
+            // The witness or a majority of the voters renews the lease. This node and the former primary are asked
+            // too, as their responses show when the former primary can no longer write.
             let mut grantors = BTreeSet::from([self.me, tenure.claim.fence.witness]);
             grantors.extend(&voters.members);
             grantors.extend(tenure.predecessor);
@@ -124,7 +127,7 @@ impl Holder {
         requests
     }
 
-    /// Counts the grant of a node.
+    /// Records the grant of the node `from`, and renews the lease if enough nodes have granted it.
     pub(crate) fn handle_grant(
         &mut self,
         from: NodeId,
@@ -133,11 +136,13 @@ impl Holder {
         voters: &VoterSet,
     ) {
         let tenure = self.tenures.get_mut(&claim.volume);
+        // A late grant for an earlier claim says nothing about the current identity and terms.
         let Some(tenure) = tenure.filter(|tenure| tenure.claim == *claim) else {
             return;
         };
         tenure.grants.insert(from, grant);
 
+        // After a promotion, no grant counts while the former primary may still write, or there could be two writers.
         if let Some(former) = tenure.predecessor {
             if !tenure.has_stopped(former, self.me, voters) {
                 return;
@@ -145,6 +150,7 @@ impl Holder {
             tracing::info!(volume = claim.volume, %former, "the former primary can no longer write");
             tenure.predecessor = None;
         }
+        // A grant that arrives out of order, or a change of the voters, must not shorten the lease.
         tenure.renewed = tenure.renewed.max(tenure.latest_renewal(voters));
     }
 
@@ -202,9 +208,12 @@ impl Tenure {
         self.grants.get(&node).map(|grant| grant.predecessor)
     }
 
+    /// Returns the time of the latest request that the witness or a majority of the voters has granted. The lease
+    /// counts from the request rather than the response, so that it ends before the grants do.
     fn latest_renewal(&self, voters: &VoterSet) -> Option<Time> {
         let mut times: Vec<Time> = self.votes(voters).map(|grant| grant.requested).collect();
         times.sort();
+        // Counting from the newest, this is the time that a majority of the grants has reached.
         let by_majority = times.into_iter().nth_back(voters.majority() - 1);
 
         let by_witness = self.grants.get(&self.claim.fence.witness);

@@ -43,6 +43,7 @@ impl TokenBucket {
 
     /// Returns when the next token is available.
     pub fn ready_at(&self) -> Time {
+        // The bucket is empty `burst` intervals before it is full, and has its first token one interval after that.
         (self.full_at + self.refill) - self.refill * self.burst
     }
 

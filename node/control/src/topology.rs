@@ -72,6 +72,7 @@ impl Topology {
             .filter(|node| is_legacy(*node))
             .collect();
 
+        // A hub of an older version would not tell its spokes about the other nodes.
         if hubs.is_disjoint(&legacy) {
             Self::star(members, hubs, legacy)
         } else {

@@ -109,7 +109,7 @@ impl Step {
     }
 }
 
-/// A slot to update.
+/// A slot to update. The order of the fields is the sort order, which puts slots without a running task first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Dirty {
     running: bool,
@@ -133,6 +133,7 @@ pub fn step(input: &Input<'_>) -> Step {
         UpdateState::Completed | UpdateState::RollbackCompleted if dirty.is_empty() => {
             Step::default()
         }
+        // Slots whose new task a node could not prepare are tried again without reopening the completed update.
         UpdateState::Completed | UpdateState::RollbackCompleted
             if dirty.iter().all(|slot| slot.was_refused) =>
         {
@@ -387,6 +388,7 @@ fn next_batch(input: &Input<'_>, dirty: &[Dirty]) -> Step {
     let delay = Duration::from_nanos(input.policy.delay);
     let monitor = Duration::from_nanos(input.policy.monitor);
     let allowed = match usize::try_from(input.policy.parallelism) {
+        // A parallelism of 0 means no limit.
         Ok(0) | Err(_) => usize::MAX,
         Ok(parallelism) => parallelism,
     };
@@ -403,6 +405,7 @@ fn next_batch(input: &Input<'_>, dirty: &[Dirty]) -> Step {
         .count();
     let watched = pending_deadlines(input, monitor).count();
 
+    // The new version is proven once a full batch of its tasks has run for the whole monitor period.
     let is_proven = updated - watched >= allowed.min(input.slots.len());
     let (wait, waiting) = if is_proven {
         (delay, pending_deadlines(input, delay).count())

@@ -46,6 +46,7 @@ impl Tombstones {
         tombstones: impl Iterator<Item = (Key, Stamp)>,
     ) -> Vec<(Key, Stamp)> {
         let current: BTreeMap<Key, Stamp> = tombstones.take(TOMBSTONES_ASKED_MAX).collect();
+        // A key with another stamp was written and removed again, so its earlier confirmations do not count.
         self.asked
             .retain(|key, (stamp, _)| current.get(key) == Some(stamp));
         for (key, stamp) in &current {

@@ -106,6 +106,7 @@ enum Fate {
     Lost(&'static str),
 }
 
+/// Decides whether an anonymous volume gets a name, and which. `running` is the deployed spec of the service, if any.
 fn decide(spec: &ServiceSpec, owner: &str, mount: &Mount, running: Option<&ServiceSpec>) -> Fate {
     let target = clean_path(&mount.target);
     let deployed = running
@@ -119,6 +120,7 @@ fn decide(spec: &ServiceSpec, owner: &str, mount: &Mount, running: Option<&Servi
 
     // A volume that already has a name keeps it, whatever else changes.
     if deployed_name == Some(&per_replica) {
+        // A standby allows no template in a volume's name. For the first replica, both forms name the same volume.
         if spec.labels.contains_key(STANDBY) && !has_replicas {
             return Fate::Named(single);
         }
@@ -130,11 +132,13 @@ fn decide(spec: &ServiceSpec, owner: &str, mount: &Mount, running: Option<&Servi
             return Fate::Disposable;
         }
         if holds_no_data(&target) {
+            // The user is told of this guess only by the deployment that introduces it.
             return match deployed {
                 Some(old) if is_anonymous(old) => Fate::Disposable,
                 Some(_) | None => Fate::DisposableByName,
             };
         }
+        // Naming the volume now would itself replace the running task with one whose volume is empty.
         if deployed.is_some_and(is_anonymous) {
             return Fate::Lost("it was deployed with a volume for each task");
         }

@@ -149,7 +149,10 @@ impl Executor<'_> {
         route::deployed::responding(self.client, self.specs()).await
     }
 
+    /// Makes the plan's changes and, unless detached, waits for the services. `responding` has the routes that
+    /// responded beforehand: if one of them fails afterwards, nothing is pruned.
     async fn make_changes(&self, responding: &BTreeSet<String>) -> Result<Outcome, CliError> {
+        // The rollback record is stored before any other change, so that a deployment that fails halfway can be undone.
         if let RecordChange::Replace(record) = &self.plan.record {
             if let Some(record) = record {
                 self.create_file(Kind::Config, record).await?;
@@ -346,6 +349,7 @@ impl Executor<'_> {
 
         let steps = self.plan.services.iter();
         Ok(steps
+            // One-shot services, such as migrations, are waited for by the services that depend on them.
             .filter(|step| !step.is_one_shot)
             .filter_map(|step| written.remove(&*step.spec.name))
             .collect())
@@ -502,6 +506,7 @@ impl Executor<'_> {
         ids: &NewIds<'_>,
     ) -> Result<Changed, CliError> {
         let mut spec = step.spec.clone();
+        // Secrets and configs that this deployment creates had no ID when the plan was made.
         for (kind, name, id) in versions::references(&mut spec) {
             if let Some(new) = ids.get(&(kind, name)) {
                 id.clone_from(new);
@@ -678,6 +683,7 @@ impl Executor<'_> {
     /// Suggests the command that undoes the first `done` steps, unless it would find nothing to undo.
     fn offer_rollback(&self, done: usize, rolled_back: &[&str]) {
         let has_changes = self.plan.services[..done].iter().any(|step| {
+            // A rollback does not restore the old spec of a one-shot service, as that would run it again.
             let runs_once = step.is_one_shot && step.action != Action::Create;
             step.action != Action::Keep && !runs_once && !rolled_back.contains(&&*step.spec.name)
         });
@@ -702,6 +708,7 @@ impl Executor<'_> {
             return self.remove_records().await;
         }
 
+        // The snapshot in `self.cluster` predates the new rollback record and the services' new specs.
         let current = Cluster::read(self.client, &self.plan.stack).await?;
         self.mark_record_finished(&current).await?;
         self.remove_unused_files(&current).await

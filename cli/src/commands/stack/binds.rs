@@ -135,6 +135,7 @@ pub(super) fn read_sources(stack: &Stack, cluster: &Cluster) -> Sources {
         }
     }
 
+    // Below this level, some nodes cannot unpack archives.
     if !cluster.has_level(Level::SENT_FILES) {
         return sources;
     }
@@ -205,6 +206,8 @@ pub(super) fn translate(
     remarks.extend(explain::explain(stack, sources, &chosen, cluster));
 
     let created = new_storage(sources, &chosen);
+    // An empty volume is created by its first task, wherever that runs. Only a directory, or a volume that the client
+    // fills, needs a node in advance.
     let needs_node = created
         .iter()
         .filter(|(_, new)| new.volume.is_none() || !new.entries.is_empty())
@@ -261,6 +264,7 @@ fn initial_content(source: &Source, volume: &Volume, sources: &Sources) -> Vec<E
     let mut entries = source.entries().to_vec();
     for entry in &mut entries {
         entry.name = join(&volume.subpath, &entry.name);
+        // A secret is mounted over each of these files, so the volume only needs an empty mount point.
         if volume.edits == Edits::Overlaid && entry.kind != EntryKind::Directory {
             entry.kind = EntryKind::Loaded(Vec::new());
         }
@@ -311,6 +315,8 @@ impl Rewriter<'_> {
         let hidden = HiddenPaths::below(&target, targets);
         self.add(spec, source, bind.clone(), &hidden);
 
+        // A host directory already contains the sources below it. Any other storage lacks them, as the scan leaves them
+        // out, so they need mounts of their own.
         if matches!(
             self.chosen[&source.path],
             Storage::Host(_) | Storage::NewDirectory
@@ -345,6 +351,7 @@ impl Rewriter<'_> {
                     mount.source.clone_from(path);
                 }
 
+                // A directory that an earlier deployment created keeps the option. Dropping it would replace the tasks.
                 let running = running_mount(self.cluster, &spec.name, &mount.target);
                 if running.is_some_and(|running| {
                     running.source == mount.source && creates_source(running)
@@ -367,6 +374,7 @@ impl Rewriter<'_> {
                 self.add_secrets(spec, source, &mount.target, hidden);
             }
             Storage::Copy => {
+                // The empty name makes the volume anonymous, so each task gets its own.
                 mounts.push(volume_mount(mount, "", "", self.archive_labels(source)));
                 self.add_archive(spec, source);
             }
@@ -396,6 +404,7 @@ impl Rewriter<'_> {
     fn add_archive(&mut self, spec: &mut ServiceSpec, source: &Source) {
         let archive = object_name(self.stack, &source.key);
         let references = &mut spec.task_template.container_spec.secrets;
+        // The limit on a secret's size is exclusive.
         let parts = source
             .packed()
             .unwrap_or_default()
@@ -561,6 +570,7 @@ fn file_secret(name: String, labels: BTreeMap<String, String>, content: &[u8]) -
 /// Returns the volume mount that replaces a bind mount.
 fn volume_mount(bind: Mount, name: &str, subpath: &str, labels: BTreeMap<String, String>) -> Mount {
     let options = VolumeOptions {
+        // A bind mount hides the image's files at its target, so they must not be copied into the volume.
         no_copy: true,
         labels,
         subpath: subpath.to_owned(),

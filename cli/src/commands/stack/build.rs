@@ -82,6 +82,7 @@ pub(crate) async fn prepare(
             Source::SameAs(_) => {}
             Source::Build if mode.dry_run && !mode.rebuild => {
                 images.unbuilt.push(spec.name.clone());
+                // The ID is not known without a build, so the plan shows a placeholder.
                 set_image(spec, &built_name(spec, &"0".repeat(64))?, Vec::new());
             }
             Source::Build => match builds.iter_mut().find(|(other, _)| *other == build) {
@@ -153,6 +154,7 @@ async fn choose_sources(
 async fn can_build(build: &Build) -> bool {
     let context = Path::new(&build.context);
     let dockerfile = context.join(build.dockerfile.as_deref().unwrap_or("Dockerfile"));
+    // A context that is not an absolute path is a URL, which needs no local files.
     let has_sources =
         !context.is_absolute() || build.dockerfile_inline.is_some() || dockerfile.exists();
     has_sources && build.unsupported.is_empty() && Builder::find().await.is_ok()
@@ -221,6 +223,7 @@ async fn build_image(
         )
     })?;
 
+    // The builder may have chosen the platform, so the result is checked against the nodes too.
     let built_for = [format!("linux/{}", image.architecture)];
     choose_platform(&built_for, architectures).map_err(|cause| build_error(spec, cause))?;
     if architectures.len() > 1 {

@@ -154,6 +154,7 @@ impl Cluster {
             }
         }
 
+        // A node that missed one of the requests counts as not having responded at all.
         self.paths
             .retain(|_, reported| reported.len() == paths.len());
         Ok(())
@@ -293,6 +294,7 @@ pub(super) async fn has_data(
     stored: &File,
     wanted: &FileBody,
 ) -> Result<bool, CliError> {
+    // A config is returned with its data.
     if stored.spec.data.is_some() {
         return Ok(stored.spec.data == wanted.data);
     }

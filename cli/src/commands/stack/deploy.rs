@@ -236,6 +236,7 @@ async fn compare_files(
     let versions = Versions::new(cluster);
     let mut unchanged = Vec::new();
     for (kind, wanted) in versions::defined(stack) {
+        // A plan reuses the newest matching version. Older ones are skipped, as each secret costs a request.
         for stored in versions.of(kind, &wanted.name).iter().rev() {
             if cluster::has_data(client, stored, wanted).await? {
                 unchanged.push(stored.id.clone());

@@ -105,12 +105,15 @@ fn find_culprit<'a>(
         Some(UpdateMessage::InProgress { .. }) | None => None,
     };
 
+    // Only a task that got as far as starting can have output.
     let candidates = all
         .iter()
         .filter(|task| (TaskState::Starting..=TaskState::Failed).contains(&task.status.state))
         .filter(|task| {
             !earlier_ids.contains(&task.id) || current.iter().any(|own| own.id == task.id)
         });
+    // In order of preference: the task that the update blames, unless it predates this deployment; a failed task; any
+    // other that is not running; the newest.
     candidates.max_by_key(|task| {
         (
             Some(&*task.id) == blamed && !earlier_ids.contains(&task.id),
@@ -161,6 +164,7 @@ fn running_versions(service: &Service, current: &[Task], all: &[Task]) -> Vec<St
         .iter()
         .filter(|task| task.desired_state.max(task.status.state) <= TaskState::Running)
     {
+        // After a rollback, the current spec is the previous version.
         let is_new = current.iter().any(|own| own.id == task.id) != is_rolled_back;
         let image = image_name(&task.spec.container_spec.image, false);
         *running.entry((is_new, image)).or_default() +=

@@ -14,6 +14,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the abbreviated commit of the work tree that contains `directory`; empty if there is none, or no git.
 pub(super) async fn commit(directory: &str) -> String {
+    // Excluding all tags makes `describe` print the commit's hash.
     let output = Command::new("git")
         .args(["describe", "--always", "--exclude=*", "--abbrev=10"])
         .arg(format!("--dirty={DIRTY}"))

@@ -130,6 +130,7 @@ fn entries(config: &File, cluster: &Cluster) -> Vec<Entry> {
 
         let reported = config.spec.labels.get(RESULT_LABEL);
         let reported = Outcome::from_name(reported.map_or("", String::as_str));
+        // Taking `expected` keeps it out of the next history, in which this entry's result is final.
         let outcome = outcome::settle(reported, &std::mem::take(&mut last.expected), cluster);
         outcome.name().clone_into(&mut last.result);
     }

@@ -30,6 +30,7 @@ pub(super) async fn pin(
     with_registry_auth: bool,
 ) -> Result<bool, CliError> {
     let named = spec.task_template.container_spec.image.clone();
+    // The tag of a built image already contains its ID, and no registry has it.
     if is_built(&named) {
         return Ok(false);
     }
@@ -41,6 +42,7 @@ pub(super) async fn pin(
     let auth = registry::header(&named, flags).await?;
 
     let same = running.filter(|running| running.spec.labels.get(IMAGE_LABEL) == Some(&named));
+    // If the service ran a build of this name so far, it has no digest to keep.
     let mut kept = same
         .map(|running| &running.spec.task_template)
         .filter(|old| !is_built(&old.container_spec.image));

@@ -86,6 +86,7 @@ pub(super) async fn hold<T>(
     };
     let unhandled_signal = async {
         let signal = interrupted().await;
+        // The first signal is left to `until_interrupted`, so that the work can clean up.
         if lock.is_signal_handled.get() {
             return interrupted().await;
         }
@@ -177,6 +178,7 @@ impl Lock<'_> {
             };
 
             match written {
+                // The new lock only counts once it has been read back: see `Contender::observe`.
                 Ok(true) => continue,
                 Ok(false) => {}
                 // A removal frees capacity, so it must work in a cluster that has none left for a lock.
@@ -214,6 +216,7 @@ impl Lock<'_> {
         let path = format!("/configs?{}", query(&[Filter::new("name", &name)]));
         let configs: Vec<File> = self.client.get(&path).await?;
 
+        // The filter also matches longer names.
         match configs.into_iter().find(|config| config.spec.name == name) {
             Some(config) if !config.spec.labels.contains_key(HOLDER_LABEL) => {
                 Err(CliError::Failed(format!(
@@ -268,6 +271,7 @@ impl Lock<'_> {
 
     /// Renews the lock until it is lost. Other errors are left to the next renewal: the work hits and reports them too.
     async fn renew_until_lost(&self) -> CliError {
+        // A dry run has no lock to lose, nor has a removal that continued without one.
         let Some(path) = self.path() else {
             return std::future::pending().await;
         };
@@ -281,6 +285,7 @@ impl Lock<'_> {
         }
     }
 
+    /// Rewrites the lock unchanged. That increases its version, which is what waiting clients watch.
     async fn renew(&self, path: &str) -> Result<(), CliError> {
         let lock: File = self.client.get(path).await?;
         let path = format!("{path}/update?version={}", lock.version.index);
@@ -382,6 +387,7 @@ impl Contender {
         match stored {
             Some(lock) if own == Some(&lock.id) => Step::Proceed,
             Some(lock) if has_expired => Step::Remove(lock),
+            // A lock that this client has created may not be visible yet, so it is only created again after the expiry.
             None if own.is_none() || has_expired => Step::Create,
             Some(_) | None => Step::Wait,
         }

@@ -41,6 +41,7 @@ pub(super) async fn ask(question: &Question) -> Result<bool, CliError> {
     };
 
     match answer.as_str() {
+        // With nothing to migrate, the question was whether to deploy anyway, so "no" cancels.
         "y" | "yes" => Ok(can_migrate),
         "n" | "no" if can_migrate => Ok(false),
         _ => Err(CliError::Failed(
@@ -84,6 +85,7 @@ fn names(question: &Question) -> String {
 
 /// Copies data whose writers have stopped. Returns once the managers know the new volume.
 pub(super) async fn copy(client: &Client, copy: &DataCopy, quiet: bool) -> Result<(), CliError> {
+    // An existing volume is only replaced by a complete copy, so that is made under another name first.
     let name = if copy.replaces {
         volume::replace::staging_name(client, &copy.volume).await?
     } else {
@@ -114,6 +116,7 @@ pub(super) fn unannounced(plan: &Plan, before: &Cluster, after: &[KnownVolume]) 
         let mut known = before.known_volumes.iter();
         let earlier =
             known.find(|known| known.name == volume.name && known.node_id == volume.node_id);
+        // A volume that was left behind is no longer mounted, so only the earlier snapshot names its service.
         let Some(service) = earlier.unwrap_or(volume).mounted_by.first() else {
             continue;
         };

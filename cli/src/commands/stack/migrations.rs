@@ -25,6 +25,8 @@ pub(super) fn before_deployment<'a>(stack: &Stack, cluster: &'a Cluster) -> Vec<
         .collect()
 }
 
+/// Returns true if other services wait for this one to complete. The file decides; for a service that has left the
+/// file, the rollback record does.
 fn is_migration(service: &Service, stack: &Stack, record: &Record) -> bool {
     let name = &service.spec.name;
     if let Some(new) = stack.services.iter().find(|new| new.spec.name == *name) {

@@ -93,6 +93,7 @@ pub(super) fn expected(plan: &Plan, cluster: &Cluster) -> Vec<Expected> {
 
 /// Returns the actual outcome of a deployment, given the one that its client has `reported`.
 pub(super) fn settle(reported: Outcome, expected: &[Expected], cluster: &Cluster) -> Outcome {
+    // The client saw the services converge, so their later state says nothing about this deployment.
     if matches!(reported, Outcome::Succeeded | Outcome::Unhealthy) || expected.is_empty() {
         return reported;
     }
@@ -101,6 +102,7 @@ pub(super) fn settle(reported: Outcome, expected: &[Expected], cluster: &Cluster
         .iter()
         .map(|change| state(change, cluster))
         .collect();
+    // A task in a crash loop also runs at times, so running tasks do not overrule a failure that the client reported.
     let is_in_doubt = reported == Outcome::Failed && states.contains(&State::Running);
     if states.contains(&State::Failed) {
         Outcome::Failed
@@ -113,9 +115,11 @@ pub(super) fn settle(reported: Outcome, expected: &[Expected], cluster: &Cluster
 
 fn state(expected: &Expected, cluster: &Cluster) -> State {
     let service = cluster.services.get(&expected.name);
+    // Until the index has increased, the change has not been written.
     let Some(service) = service.filter(|service| service.version.index > expected.index) else {
         return State::Pending;
     };
+    // The service was written, but has another version: the update was rolled back or overwritten.
     if diff::version_of(&service.spec.task_template.container_spec) != expected.version {
         return State::Failed;
     }
@@ -131,6 +135,7 @@ fn state(expected: &Expected, cluster: &Cluster) -> State {
         Some(UpdateState::Completed | UpdateState::RollbackCompleted) if !expected.runs_once => {
             State::Complete
         }
+        // A deployment starts no run of a scheduled job, so there are no tasks to wait for.
         Some(_) | None if service.schedule().is_some() => State::Complete,
         Some(_) | None => state_of_tasks(service, expected.runs_once, cluster),
     }
@@ -145,6 +150,7 @@ fn state_of_tasks(service: &Service, runs_once: bool, cluster: &Cluster) -> Stat
     let mut running = 0;
     let mut complete = 0;
     for task in newest {
+        // True if the cluster no longer wants the task to run.
         let is_final = task.desired_state > TaskState::Running;
         match task.status.state {
             TaskState::Running if !runs_once && !is_final => running += 1,

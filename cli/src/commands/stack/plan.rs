@@ -263,6 +263,7 @@ pub(super) fn describe_storage(new: &NewStorage) -> String {
         return format!("directory {}{nodes} (empty)", new.source);
     };
 
+    // Directories and empty files, such as mount points, do not count as content.
     let empty = [EntryKind::Directory, EntryKind::Loaded(Vec::new())];
     let content = if new.is_merged {
         "with your files"

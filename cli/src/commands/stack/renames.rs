@@ -67,6 +67,7 @@ pub(super) fn label(stack: &mut Stack, cluster: &Cluster, inherits: bool) -> Ren
             .get(&spec.name)
             .and_then(|name| cluster.spec(name));
         let value = match (cluster.spec(&spec.name), former) {
+            // A deployed service keeps the owner from an earlier rename, which the file does not mention.
             (Some(running), _) => running.labels.get(DATA_OF).cloned(),
             (None, Some(former)) if has_unnamed_data(former, spec, cluster) => {
                 if !inherits {
@@ -105,6 +106,7 @@ fn find_pairs(stack: &Stack, cluster: &Cluster) -> BTreeMap<String, String> {
     old.retain(|spec| successors.iter().all(|other| !replaces(other, spec)));
 
     let mut pairs = BTreeMap::new();
+    // The strictest test comes first and removes its pairs, so that a looser one cannot make them ambiguous.
     for resembles in [runs_same_program, has_same_image, is_built_with_same_data] {
         for service in &new {
             let mut candidates = old.iter().filter(|spec| resembles(service, spec));
@@ -122,6 +124,7 @@ fn find_pairs(stack: &Stack, cluster: &Cluster) -> BTreeMap<String, String> {
     pairs
 }
 
+/// Returns true if `former` looks like the stopped service that a rename to `successor` has left behind.
 fn replaces(successor: &ServiceSpec, former: &ServiceSpec) -> bool {
     former.tasks_at_once() == Some(0)
         && successor.tasks_at_once() != Some(0)
@@ -179,6 +182,7 @@ fn has_unnamed_data(former: &ServiceSpec, new: &ServiceSpec, cluster: &Cluster) 
 fn owner_before_removal(spec: &ServiceSpec, cluster: &Cluster) -> Option<String> {
     let targets = anonymous_targets(spec);
     let mut volumes = cluster.known_volumes.iter();
+    // Volumes under the service's own name take precedence.
     if volumes.any(|volume| is_named_after(&volume.name, &spec.name, &targets)) {
         return None;
     }

@@ -77,6 +77,7 @@ pub(super) fn snapshot(cluster: &Cluster, stack: &str) -> Option<FileBody> {
 /// Returns the configs that must be removed when the current revision is saved.
 pub(super) fn expired<'a>(cluster: &'a Cluster, stack: &str) -> Vec<&'a File> {
     let newest_first = stored(cluster, stack).into_values().rev();
+    // One place is left for the current revision, which is only saved if it has succeeded.
     let kept =
         REVISIONS_MAX - usize::from(history_record::last_succeeded(cluster, stack).is_some());
     newest_first.skip(kept).collect()
@@ -128,6 +129,7 @@ fn find_entry<'a>(entries: &'a [Entry], name: &str) -> Option<&'a Entry> {
     })
 }
 
+/// Returns true if `name` is the entry's commit. Either may be the shorter one, as the history abbreviates commits too.
 fn is_commit(entry: &Entry, name: &str) -> bool {
     let commit = entry.commit.trim_end_matches(git::DIRTY);
     commit.len().min(name.len()) >= COMMIT_DIGITS_MIN

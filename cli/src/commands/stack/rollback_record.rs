@@ -110,6 +110,7 @@ impl Record {
 
     /// Returns the record for a deployment. If the previous deployment failed, a rollback has to undo both.
     pub(super) fn next(cluster: &Cluster, stack: &str, changed: Vec<Previous>) -> Self {
+        // The label also stays if the client exited early. The history tells whether the cluster succeeded without it.
         let has_failed = stored(cluster, stack)
             .last()
             .is_some_and(|file| file.spec.labels.contains_key(UNFINISHED_LABEL))
@@ -120,6 +121,7 @@ impl Record {
             Self::default()
         };
 
+        // A service that both deployments changed keeps its earlier entry, which has the spec from before the failure.
         let recorded: BTreeSet<String> = record
             .services
             .iter()

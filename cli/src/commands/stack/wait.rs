@@ -139,6 +139,7 @@ fn verdict(condition: Condition, service: &Service, tasks: &[Task]) -> Verdict {
         return Verdict::Done;
     }
 
+    // The condition can only fail once the cluster has given up on all tasks. Until then, a restart may still meet it.
     if tasks.is_empty() || !tasks.iter().all(is_retired) {
         return Verdict::InProgress;
     }
@@ -176,6 +177,7 @@ fn wanted_slots(service: &Service) -> u64 {
 fn meets(task: &Task, condition: Condition) -> bool {
     let state = task.status.state;
     match condition {
+        // A task that has already exited has started too.
         Condition::Started => (TaskState::Starting..=TaskState::Failed).contains(&state),
         // A task only counts as running once its health check succeeds.
         Condition::Healthy => !is_retired(task) && state == TaskState::Running,

@@ -29,6 +29,7 @@ pub(super) fn pack(source: &Source, sources: &Sources) -> io::Result<Vec<u8>> {
             }
         }
 
+        // The node would take a real entry with this mode for a mount point, and ignore its content.
         if entry.mode == MOUNT_POINT_MODE {
             entry.mode = 0o400;
         }

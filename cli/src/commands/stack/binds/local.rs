@@ -202,6 +202,7 @@ pub(super) fn write_tar<W: Write>(entries: &[Entry], writer: W) -> io::Result<W>
             EntryKind::OnDisk(path, bytes) => {
                 header.set_size(*bytes);
                 builder.append_data(&mut header, name, fs::File::open(path)?.take(*bytes))?;
+                // The header already has the size from the scan, so a file that has changed size would arrive corrupt.
                 if fs::metadata(path)?.len() != *bytes {
                     return Err(io::Error::other(format!(
                         "{name} is being written; stop the process that writes to it"

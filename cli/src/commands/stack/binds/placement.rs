@@ -120,6 +120,7 @@ pub(super) fn group(
             .cloned()
             .collect();
 
+        // A global service shares no storage with others, so it is always alone in its group.
         let is_spread = specs[0].tasks_at_once().is_none();
         let has_directory = !is_spread && !used.is_disjoint(&directories);
         let needs_pin = has_directory || specs.iter().any(|spec| together.contains(&spec.name));
@@ -136,6 +137,7 @@ pub(super) fn group(
             continue;
         }
 
+        // Unless the group needs a single copy of its storage, each node that could get a task gets its own.
         let nodes = if needs_pin || specs[0].shares_volumes() {
             narrow(&specs, new, &(&used & &directories), cluster)?
         } else {
@@ -352,6 +354,7 @@ fn ties_to_one_node(bind: &Mount, spec: &ServiceSpec, cluster: &Cluster) -> bool
     if is_deployed {
         pinned_node(spec, cluster).is_some()
     } else {
+        // The data is on one node only if exactly one has the path, and all others have reported that they lack it.
         with_path == 1 && without_path + 1 == eligible.len()
     }
 }
@@ -413,6 +416,7 @@ fn narrow(
     let paths: BTreeSet<String> = binds.map(|mount| mount.source).collect();
 
     let mut candidates = nodes_with_volumes(specs, cluster);
+    // A node that did not respond may have a path, so it is not ruled out. A path is lost if no node that did has it.
     let mut lost = None;
     for path in paths.iter().filter(|path| !new.contains(path.as_str())) {
         if !cluster.nodes_with(path).is_empty() {
@@ -426,7 +430,8 @@ fn narrow(
         }
     }
 
-    // A node on which the services never created their directories does not bind them.
+    // Pinned services stay on their node, even while it does not respond. They are only free to move if they have no
+    // volumes, and never created their directories there.
     let pinned = specs.iter().find_map(|spec| pinned_node(spec, cluster));
     let previous = candidates
         .iter()
@@ -449,6 +454,7 @@ fn narrow(
         });
     }
 
+    // Services only move to a node that has responded, or start on one.
     candidates.retain(|node| cluster.paths.contains_key(&node.id));
     candidates.sort_by_key(|node| &node.description.hostname);
     let mut ranked: BTreeMap<Preference, Vec<String>> = BTreeMap::new();

@@ -92,6 +92,7 @@ pub(crate) fn sources(stack: &Stack) -> Sources {
     for (index, service) in stack.services.iter().enumerate() {
         for bind in &service.binds {
             let path = clean_path(&bind.source);
+            // These always stay bind mounts: a template is expanded on its node, and the others mean the node's own.
             if path.contains("{{") || path == "/" || is_runtime_path(&path) && !bind.is_relative {
                 continue;
             }
@@ -273,6 +274,8 @@ impl Source {
         })
     }
 
+    /// Guesses from names whether services write data to the source. The name of a directory on the client is the
+    /// weakest sign, so any sign of settings overrules it.
     fn looks_like_data(&self) -> bool {
         if self.is_file() {
             // Users create an empty file so that Docker does not create a directory in its place.

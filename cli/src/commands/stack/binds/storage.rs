@@ -115,6 +115,8 @@ pub(super) fn choose(
 
     let mut chosen = BTreeMap::new();
     for (path, source) in sources {
+        // Parents sort first, so their storage is already chosen. A missing source inside a host directory must not
+        // become a volume, as services that mount the parent would not see its files.
         let is_in_host_directory = parents(path).any(|parent| match chosen.get(parent) {
             Some(Storage::Host(host)) => host == parent && sources[parent].is_in_project(),
             Some(Storage::NewDirectory) => true,
@@ -228,6 +230,7 @@ pub(super) fn predecessors<'a>(
             for service_or_target in locations.iter().flatten() {
                 mounts.extend(dropped.get(service_or_target).into_iter().flatten());
             }
+            // This match is only a guess, so a host path must also have the same base name.
             mounts.retain(|mount| {
                 mount.kind != MountKind::Bind || base_name(&mount.source) == base_name(&source.key)
             });
@@ -295,6 +298,7 @@ struct Chooser<'a> {
 }
 
 impl Chooser<'_> {
+    /// Chooses the storage of one source, by the order of precedence that the module describes.
     fn choose(
         &mut self,
         source: &Source,
@@ -302,6 +306,7 @@ impl Chooser<'_> {
     ) -> Result<Storage, MountError> {
         let content = source.content();
         let was_sent = self.sent.contains_key(&source.key);
+        // Otherwise the files that services now have would silently be replaced by an empty mount.
         if was_sent && content == Content::Missing {
             return Err(MountError::Removed {
                 path: source.path.clone(),
@@ -328,6 +333,7 @@ impl Chooser<'_> {
             Content::Missing | Content::Empty if !is_relative || is_in_host_directory => {
                 Storage::NewDirectory
             }
+            // With no files to send, this mounts only an empty, read-only directory, which needs no particular node.
             Content::Missing | Content::Empty if !source.is_writable => Storage::Secrets,
             Content::Data if source.is_file() => Storage::Volume(self.volume(source, Layout::File)),
             Content::Missing | Content::Empty | Content::Data => {
@@ -406,6 +412,7 @@ impl Chooser<'_> {
         {
             return Some(source.path.clone());
         }
+        // Only a path in the project depends on the client's directory. Settings need no old path, as they can be sent.
         if !source.is_in_project() || source.is_plain_settings() {
             return None;
         }
@@ -420,6 +427,8 @@ impl Chooser<'_> {
             .find(|mount| Path::new(&mount.source).ends_with(relative_path.join("/")))?
             .source;
 
+        // If a node has files at the new path, that path is used. An empty directory there does not count, as the data
+        // is then still at the old path.
         let mut statuses = self
             .cluster
             .paths
@@ -440,11 +449,13 @@ impl Chooser<'_> {
     /// Returns the volume that an earlier deployment created for a source or for a directory above it.
     fn existing_volume(&mut self, source: &Source) -> Result<Option<Volume>, MountError> {
         let content = source.content();
+        // Adding `:ro` is how a user corrects settings that were taken for data, so it overrules an existing volume.
         if content == Content::Settings && source.is_declared_read_only() {
             return Ok(None);
         }
 
-        // A file that was missing at first got a volume with the layout of a directory, which cannot replace it.
+        // A file that was missing at the first deployment got a volume with the layout of a directory. That cannot be
+        // mounted as a file, so it is ignored once the file exists. A missing source may be of either kind.
         let layouts: &[Layout] = if source.is_file() {
             &[Layout::File, Layout::SentFile]
         } else if content == Content::Missing {

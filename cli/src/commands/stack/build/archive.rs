@@ -147,6 +147,7 @@ impl SavedImage {
 
         let mut written = BTreeSet::new();
         for Layer { extent, descriptor } in self.layers.iter().skip(skipped) {
+            // An image may have the same layer twice, but a blob is stored only once.
             if written.insert(&descriptor.digest) {
                 let content = extent.open(&self.file)?;
                 archive.append_data(&mut header(extent.bytes), descriptor.path(), content)?;

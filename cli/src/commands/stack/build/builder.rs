@@ -76,6 +76,7 @@ impl Builder {
         )))
     }
 
+    /// Returns true if the builder responds. A `docker` that talks to shoal does not count, as shoal cannot build.
     async fn works(self) -> bool {
         let mut command = self.command();
         command.arg("version");
@@ -105,6 +106,7 @@ impl Builder {
         // Only buildx succeeds without an image, and only it knows `--load`. Source: Docker's manual, "Build drivers".
         if id.is_empty() && self.is_docker() {
             eprintln!("The builder has kept the image in its cache; loading it from there");
+            // The second run has to take the result from the cache instead of building it again.
             arguments.retain(|argument| argument != NO_CACHE);
             arguments.push("--load".to_owned());
             id = self.run_build(build, &arguments, scratch).await?;

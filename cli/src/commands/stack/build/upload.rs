@@ -64,6 +64,7 @@ impl Images {
             .collect()
             .await;
 
+        // Uploads are sent in order, so the manager has the layers of the earlier ones by then.
         let uploaded_layers = self.uploads.iter().map(|earlier| &earlier.image.diff_ids);
         let skipped = stored_layers
             .iter()

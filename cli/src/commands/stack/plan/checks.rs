@@ -39,6 +39,7 @@ enum ServiceError {
 /// Moves the removal of a pruned service before the step that takes over its port or its route, as after a rename.
 pub(super) fn remove_replaced_first(plan: &mut Plan, cluster: &Cluster) {
     let mut first_claimant: BTreeMap<String, usize> = BTreeMap::new();
+    // In reverse, so that the entry of the earliest step overwrites the others.
     for (index, step) in plan.services.iter().enumerate().rev() {
         let before = cluster
             .spec(&step.spec.name)

@@ -133,6 +133,7 @@ fn plan_service(
     }
 
     plan.notes.extend(note_rename(&mut step, renames));
+    // This comes before reruns are planned, as a retry of an unchanged service is nothing to roll back.
     let previous = (step.action != Action::Keep).then(|| Previous {
         name: step.spec.name.clone(),
         spec: running.map(|running| last_good_spec(running).clone()),
@@ -270,6 +271,7 @@ fn has_settings(network: &Network, wanted: &NetworkRequest) -> bool {
     network.internal == wanted.internal && network.attachable == wanted.attachable && has_subnets
 }
 
+/// Returns the step that creates a service, updates it, or keeps it if it does not differ from the `running` one.
 fn service_step(
     mut service: StackService,
     running: Option<&Service>,
@@ -285,6 +287,7 @@ fn service_step(
         ..
     } = service;
 
+    // A deployed spec has the IDs of its networks, so their names would count as a change.
     for attachment in &mut spec.task_template.networks {
         if let Some(network) = cluster.networks.get(&attachment.target) {
             attachment.target.clone_from(&network.id);
@@ -299,6 +302,7 @@ fn service_step(
         ..ServiceStep::default()
     };
     if let Some(running) = running {
+        // The file does not have this counter, and resetting it would replace the tasks.
         step.spec.task_template.force_update = running.spec.task_template.force_update;
         step.changes = diff::changes(&running.spec, &step.spec);
         if cluster.new_images.contains(&step.spec.name) {
@@ -328,6 +332,7 @@ fn plan_rerun(step: &mut ServiceStep, running: &Service, cluster: &Cluster) {
         return;
     }
 
+    // A migration has to complete, so any other end, such as being orphaned, counts as a failure.
     let has_failed = cluster.final_states(running).into_iter().any(|state| {
         state == TaskState::Failed || step.is_one_shot && state != TaskState::Complete
     });
@@ -347,6 +352,7 @@ fn plan_rerun(step: &mut ServiceStep, running: &Service, cluster: &Cluster) {
         .spec
         .as_shown()
         .has_same_tasks(&running.spec.as_shown());
+    // The retry only has to be forced if no other change replaces the tasks.
     if has_same_tasks && !cluster.new_images.contains(&step.spec.name) {
         step.action = Action::Update;
         step.spec.task_template.force_update =
@@ -360,6 +366,7 @@ fn plan_record(changed: Vec<Previous>, cluster: &Cluster, plan: &mut Plan) -> Re
     if changed.is_empty() {
         return Record::last(cluster, &plan.stack).unwrap_or_default();
     }
+    // The first deployment of a stack has no earlier state to return to.
     if cluster.services_of(&plan.stack).next().is_none() {
         plan.record = RecordChange::Replace(None);
         return Record::default();

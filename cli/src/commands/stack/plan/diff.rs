@@ -39,6 +39,7 @@ pub(super) fn changes(old: &ServiceSpec, new: &ServiceSpec) -> Vec<Change> {
     compare_entries(&variables(old), &variables(new), &mut changes);
     compare_entries(&files(old), &files(new), &mut changes);
 
+    // These were compared above. The generic comparison would repeat them, and print the values of variables.
     for spec in &mut specs {
         let container = &mut spec.task_template.container_spec;
         container.env.clear();

@@ -41,6 +41,8 @@ pub(super) fn apply(
             return false;
         }
 
+        // A deployed service keeps its label, or Swarm's settings if it has none. One that had data until now was
+        // unguarded for that reason, so it gets the default like a new one.
         let inherited = match running {
             Some(running) if running.labels.contains_key(UPDATE) => {
                 Some(running.labels[UPDATE].as_str())
@@ -61,6 +63,7 @@ pub(super) fn apply(
     false
 }
 
+/// Sets what a guarded update needs, where the file is silent: the new task starts first, and a failure is rolled back.
 fn fill_defaults(service: &mut StackService) {
     let spec = &mut service.spec;
     let one_at_a_time = UpdateConfig {
@@ -72,6 +75,7 @@ fn fill_defaults(service: &mut StackService) {
     if !service.explicit.failure_action {
         update.failure_action = FailureAction::Rollback;
     }
+    // In the host's network, the new task would compete with the old one for its ports.
     if !service.explicit.order && !service.has_host_network {
         update.order = UpdateOrder::StartFirst;
         spec.labels

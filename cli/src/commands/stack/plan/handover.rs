@@ -111,15 +111,18 @@ impl Claim {
         }
     }
 
+    /// Returns true if the step starts writing to data of `other`, through a mount or by inheriting its volumes.
     fn takes_from(&self, other: &ServiceSpec, cluster: &Cluster) -> bool {
         self.mounts.iter().any(|mount| other.writes_to(mount)) || self.inherits(other, cluster)
     }
 
+    /// Returns true if the service starts with the anonymous and image volumes of `other`, as after a rename.
     fn inherits(&self, other: &ServiceSpec, cluster: &Cluster) -> bool {
         self.is_starting && renames::owner(&self.spec, cluster) == renames::owner(other, cluster)
     }
 }
 
+/// Moves the removal of each pruned service whose data a step takes over from the end of the plan to before that step.
 fn remove_pruned_first(plan: &mut Plan, index: usize, claim: &Claim, cluster: &Cluster) {
     let replaced = plan.pruned.extract_if(.., |removal| {
         let former = cluster.spec(&removal.name);
@@ -159,6 +162,7 @@ fn follow_departed(
     let mut mounts = claim.mounts.iter();
     let takeover = mounts.find_map(|mount| Some((claim.spec.takeover(former, mount)?, mount)));
     match takeover {
+        // Inheriting the volumes of a former name is always a handover, whatever the mounts say.
         _ if claim.inherits(former, cluster) => {}
         None => return Ok(()),
         Some((Takeover::Unrequested, mount)) if !is_stopped(former) => {
@@ -187,6 +191,7 @@ fn exclude(plan: &mut Plan, index: usize, former: &ServiceSpec, cluster: &Cluste
     let mut names = replaced(&step.spec.labels);
     if names.insert(former.name.clone()) {
         step.spec.set_replaced(names);
+        // The daemon's previous spec lacks the new label.
         step.give_up_previous_spec();
     }
 }
@@ -207,6 +212,7 @@ pub(super) fn stop_first(plan: &mut Plan, index: usize, former: &ServiceSpec) {
         .iter_mut()
         .find(|step| step.spec.name == *name)
     {
+        // Stopping the service is an update, which overwrites the previous spec that a rollback would restore.
         own.give_up_previous_spec();
     }
 }

@@ -46,6 +46,7 @@ pub(super) fn hold_back(
 ) -> bool {
     let name = &running.spec.name;
     let has_completed = cluster.final_states(running).contains(&TaskState::Complete);
+    // A tag that resolves to a new image is a new migration, even if its spec equals an earlier one.
     if !step.is_one_shot || !has_completed || cluster.new_images.contains(name) {
         return false;
     }
@@ -73,8 +74,8 @@ pub(super) fn hold_back(
     true
 }
 
-/// Returns the first revision that had the migration `planned`, if none before it had `running`. Variables only
-/// distinguish two migrations that have the same program.
+/// Returns the first revision with the `planned` migration if that is older than the `running` one, that is, if it
+/// appears first in `earlier`. Variables are only compared if the two have the same program.
 fn older_revision(
     planned: &ServiceSpec,
     running: &ServiceSpec,

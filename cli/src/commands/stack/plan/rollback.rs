@@ -73,6 +73,7 @@ fn service_step(spec: ServiceSpec, running: Option<&Service>) -> ServiceStep {
     let action = match running.map(|running| &running.previous_spec) {
         None => Action::Create,
         Some(_) if changes.is_empty() => Action::Keep,
+        // The daemon's own rollback follows the service's rollback policy, but can only restore its previous spec.
         Some(Some(previous)) if differences(previous, &spec).is_empty() => Action::Rollback,
         Some(_) => Action::Update,
     };
@@ -85,6 +86,7 @@ fn service_step(spec: ServiceSpec, running: Option<&Service>) -> ServiceStep {
     }
 }
 
+/// Returns the changes between two specs, including that of the image behind an unchanged tag.
 fn differences(from: &ServiceSpec, to: &ServiceSpec) -> Vec<diff::Change> {
     let mut changes = diff::changes(from, to);
     let [from, to] = [from, to].map(|spec| &spec.task_template.container_spec);

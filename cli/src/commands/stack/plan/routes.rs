@@ -24,6 +24,7 @@ fn names(spec: &ServiceSpec) -> Vec<String> {
 /// comes from their dependencies, and no order would let two services swap their routes.
 pub(super) fn release_first(plan: &mut Plan, cluster: &Cluster) {
     let mut steps = plan.services.as_mut_slice();
+    // Visits the steps from last to first. `steps` shrinks to those before `step`, which may take its routes.
     while let [earlier @ .., step] = steps {
         steps = earlier;
         let Some(mut former) = cluster.spec(&step.spec.name).cloned() else {

@@ -87,6 +87,7 @@ impl<'a> Versions<'a> {
 
     /// Returns the version that its own stack uses, or else the newest.
     fn current(&self, kind: Kind, name: &'a str) -> Option<&'a File> {
+        // Among equal keys, `max_by_key` returns the last, which is the newest version.
         self.of(kind, name).iter().copied().max_by_key(|file| {
             let stack = file.spec.labels.get(NAMESPACE_LABEL);
             self.used.contains(&(stack, &file.id))
@@ -105,6 +106,7 @@ pub(super) fn choose(stack: &Stack, cluster: &Cluster, plan: &mut Plan) -> Chose
         }
     }
 
+    // A name that has no entry yet is external. It gets the current version, which its own stack may have edited.
     for used in stack
         .services
         .iter()
@@ -240,8 +242,7 @@ pub(super) fn sent_names<'a>(
         .collect()
 }
 
-/// Returns the stack's versions that were superseded, or whose mount is gone, and that no spec in `needed` uses. A
-/// secret that the file merely no longer defines stays, as the cluster may have the only copy.
+/// Returns the versions of the stack's secrets and configs that are obsolete, and that no spec in `needed` uses.
 ///
 /// Earlier revisions keep their configs and sent files. They do not keep a declared secret, which may have been
 /// replaced because it leaked.
@@ -268,7 +269,10 @@ pub(super) fn unused<'a>(
         }
 
         let is_obsolete = match chosen.get(&(*kind, first_name(file).clone())) {
+            // The file still has this secret or config, so all versions but the chosen one are superseded.
             Some(current) => *current != file.spec.name,
+            // The file no longer has it. A sent file goes with its bind mount. A declared secret or config stays, as
+            // the cluster may have the only copy.
             None => file.spec.labels.contains_key(SOURCE_LABEL),
         };
         if is_obsolete {

@@ -166,6 +166,7 @@ impl Upstream {
     }
 
     pub(crate) fn record_answer(&self) {
+        // The flag is nearly always set. Reading it first avoids writing to a cache line that all threads share.
         if !self.has_answered() {
             self.has_answered.store(true, Relaxed);
         }
@@ -205,6 +206,7 @@ impl Upstream {
 
     /// Returns the time since which the backend has failed its probes, and the last error; `None` if it responds.
     pub(crate) fn failure(&self) -> Option<(Instant, Error)> {
+        // Any response ends the failure at once. The check also keeps the lock off the path of ordinary requests.
         if self.has_answered() {
             return None;
         }
@@ -251,6 +253,7 @@ impl Upstream {
     }
 
     fn tier(&self, now: Instant) -> Tier {
+        // A backend in reserve ranks like an ejected one: it is a fallback for when no healthy backend is left.
         let is_in_reserve = self.role() == Role::Reserve && self.recalled_until.get() <= now;
         let is_ejected =
             now < self.ejected_until.get() || self.failure().is_some() || is_in_reserve;

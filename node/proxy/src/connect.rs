@@ -87,6 +87,7 @@ fn choose(
     balancer::choose(&route.upstreams, tried, route.is_updating, rng, now)
 }
 
+/// Returns whether a request on a sticky route may stay with the backend that its cookie names.
 fn is_usable(backend: &Upstream) -> bool {
     !backend.is_suspect() && backend.failure().is_none() && backend.role() != Role::Held
 }
@@ -145,6 +146,7 @@ async fn connect(
                 attempts.push(attempt(worker, backend, idle_max));
                 now + hedge_delay
             }
+            // There is nothing to retry until a new table brings backends, which ends this wait early.
             None if is_empty => deadline,
             None => now + RETRY_DELAY,
         };

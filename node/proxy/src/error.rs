@@ -53,6 +53,7 @@ impl Error {
         if error.is_parse() {
             Self::InvalidResponse
         } else if error.is_user() && has_body {
+            // hyper reports a failure to read the request's body as a user error. The backend is not at fault.
             Self::BadRequest("the body of the request is malformed or incomplete")
         } else {
             Self::ConnectionTerminated

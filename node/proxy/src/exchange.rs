@@ -147,6 +147,7 @@ impl Exchange {
 
     /// Returns true if the response must tell an HTTP/1 client to send no further request.
     pub(crate) fn is_last(&self) -> bool {
+        // HTTP/2 forbids the `Connection` header, and announces the end with GOAWAY instead.
         self.version != Version::HTTP_2 && self.session.closing.is_cancelled()
     }
 
@@ -197,6 +198,8 @@ impl Exchange {
     /// Closes the connection of a client that resets too many requests. Each costs a connection to a backend, and
     /// does not count towards the limit on streams (CVE-2023-44487).
     fn limit_resets(&self, now: Instant) {
+        // With HTTP/1, abandoning a request closes its connection anyway. A trusted proxy resets on behalf of many
+        // clients, who would all lose their requests.
         if self.version != Version::HTTP_2 || self.session.is_trusted {
             return;
         }
@@ -231,6 +234,7 @@ impl Exchange {
 impl Drop for Exchange {
     fn drop(&mut self) {
         let now = Instant::now();
+        // Every response records a status, so this request was abandoned before it got one.
         if self.status.is_none() {
             self.record(CLIENT_CLOSED_REQUEST, None);
             self.limit_resets(now);

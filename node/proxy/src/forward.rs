@@ -44,6 +44,7 @@ pub(crate) async fn forward(
         .unwrap_or(worker.shared.limits.response_timeout);
     let progress = request.body().progress();
 
+    // Sending consumes the request, so the copy for a second attempt has to be made in advance.
     let mut spare = copy_if_repeatable(&request);
     let idle_max = if spare.is_some() {
         pool::IDLE_MAX
@@ -85,6 +86,7 @@ pub(crate) async fn forward(
 
                     let chosen = backend.endpoint;
                     let first = Forwarded { response, checkout, chosen };
+                    // During an update, the other version may be able to serve what this one cannot.
                     if visit.is_some() && let Some(spare) = spare {
                         return Ok(Box::pin(rollout::improve(worker, route, first, spare, visit)).await);
                     }
@@ -94,6 +96,7 @@ pub(crate) async fn forward(
                     debug!(task = %backend.name, error = ?failure.error(), "a request to a backend failed");
                     let error = Error::of_request(failure.error(), progress.is_some());
                     let unsent = failure.take_message();
+                    // Neither an unsent request nor a client's broken body is evidence against the backend's version.
                     if unsent.is_none() && error.status().is_server_error() {
                         backend.responses.record(Outcome::Silent(error), visit);
                     }
@@ -110,6 +113,7 @@ pub(crate) async fn forward(
                 (Error::ResponseTimeout, None)
             }
         };
+        // Dropping these starts a probe of the backend, and ends the latency measurement as a failure.
         drop((unanswered, stopwatch));
 
         if attempts >= ATTEMPTS_MAX {
@@ -127,11 +131,13 @@ pub(crate) async fn forward(
         debug!(failed = %backend.name, attempt = attempts, "retrying a request");
 
         let failed = backend.endpoint;
+        // The failed attempt must not keep its connection, or count as load, while the next one connects.
         drop(checkout);
         checkout = connect::reconnect(worker, route, failed).await?;
     }
 }
 
+/// Returns a copy of a request that may be sent twice: a safe method has no effect, and bodies are not buffered.
 fn copy_if_repeatable(request: &Request<RequestBody>) -> Option<Request<RequestBody>> {
     if !request.method().is_safe() || !request.body().is_end_stream() {
         return None;

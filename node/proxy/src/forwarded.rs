@@ -60,6 +60,7 @@ impl Client {
 
         let mut hops = vec![self.address];
         let nearest_first = elements(headers, &X_FORWARDED_FOR).rev().take(HOPS_MAX);
+        // An entry that is not an address cannot be a trusted proxy, so nothing before it is reliable either.
         for hop in nearest_first.map_while(parse_address) {
             hops.insert(0, hop);
             if !trusted.contains(hop) {
@@ -87,6 +88,7 @@ impl Client {
             &X_FORWARDED_PROTO,
             HeaderValue::from_static(self.scheme.as_str()),
         );
+        // A value that is still here comes from a trusted proxy, which saw the host that the client asked for.
         headers
             .entry(&X_FORWARDED_HOST)
             .or_insert_with(|| authority.clone());

@@ -119,9 +119,11 @@ fn decide(
 ) -> Result<Decision, Error> {
     let (mut head, body) = request.into_parts();
     let path = head.uri.path();
+    // This precedes the checks of the host, as a load balancer's health check may not name a valid one.
     if path == HEALTH_PATH {
         return Ok(Decision::Respond(health(&session.worker.shared, &head)));
     }
+    // `OPTIONS *` asks about the server as a whole, so it belongs to no route.
     if path == "*" && head.method == Method::OPTIONS {
         return Ok(Decision::Respond(as_last_hop(&head.method)));
     }
@@ -129,6 +131,7 @@ fn decide(
     let authority = target::authority(&head)?;
     let host = target::host(&authority)?;
     let router = session.worker.shared.router.borrow();
+    // A client may reuse a TLS connection for another host, but only for one that has the same certificate.
     if let Some(server_name) = &session.server_name
         && !router.covers(server_name, &host)
     {
@@ -147,6 +150,7 @@ fn decide(
     let client = session.peer.resolve(&head.headers, &router.trusted_proxies);
     exchange.admit(route, client.address, &host, &head)?;
 
+    // Scheme and host are corrected together, so that a client needs only one redirect.
     let scheme = if route.config.https {
         Scheme::Https
     } else {
@@ -167,6 +171,7 @@ fn decide(
         return Ok(Decision::Respond(as_last_hop(&head.method)));
     }
 
+    // hyper reports a backend's `100 Continue` only on HTTP/1 connections.
     let expects_continue =
         headers::expects_continue(&head) && route.config.protocol != Protocol::H2c;
     let body = if body.is_end_stream() {
@@ -216,6 +221,7 @@ fn reserve_upload(
     version: Version,
 ) -> Result<UploadMemory, Error> {
     let length = body.size_hint().exact();
+    // A small body fits into the memory that every request may use, so it needs no grant for the window.
     let is_small = length.is_some_and(|length| length <= BUFFER_BYTES_MAX as u64);
     let window = if version == Version::HTTP_2 && !is_small {
         Some(session.reserve_window(route)?)
@@ -267,6 +273,7 @@ impl Forwarding {
         backend: Endpoint,
     ) -> Result<Response<Content>, Error> {
         let (mut head, body) = response.into_parts();
+        // The backend has switched protocols without being asked to, so there is no client side to relay to.
         if head.status == StatusCode::SWITCHING_PROTOCOLS && self.upgrade.is_none() {
             return Err(Error::InvalidResponse);
         }
@@ -274,6 +281,7 @@ impl Forwarding {
         let content = Content::Backend(body, head.version);
         headers::prepare_response(&mut head)?;
 
+        // Browsers ignore this header without TLS. A policy that the application sets itself takes precedence.
         if self.scheme == Scheme::Https
             && let Some(hsts) = &self.route.hsts
         {
@@ -294,6 +302,7 @@ impl Forwarding {
     }
 }
 
+/// Records a response or an error, and moves the exchange into the body, so that the request counts until that ends.
 fn finish(
     mut exchange: Box<Exchange>,
     result: Result<Response<Content>, Error>,

@@ -65,6 +65,7 @@ pub(crate) async fn handshake(
 
     let accepts_proxy_header = shared.router.borrow().proxy_protocol;
     if accepts_proxy_header && shared.trusts(peer) {
+        // The short timeout for untrusted clients applies, since the header may yet name one.
         let deadline = activity.deadline(&shared.limits, false);
         let source = timeout_at(deadline, read_proxy_header(&mut socket, &mut unread)).await??;
         if let Some(source) = source {
@@ -78,6 +79,7 @@ pub(crate) async fn handshake(
     let deadline = activity.deadline(&shared.limits, is_trusted);
     let negotiated = match scheme {
         Scheme::Http => negotiate_plain(socket, unread, deadline).await?,
+        // A trusted proxy connects on behalf of many clients, so the rate limit of one client does not apply.
         Scheme::Https if is_trusted => {
             negotiate_tls(shared, &shared.tls_for_proxies, socket, unread, deadline).await?
         }

@@ -74,6 +74,7 @@ pub(crate) fn prepare_response(head: &mut response::Parts) -> Result<(), Error> 
         if !is_at_most_chunked(headers) {
             return Err(Error::InvalidResponse);
         }
+        // The transfer coding overrides the length, which therefore need not match the body.
         headers.remove(CONTENT_LENGTH);
     }
 
@@ -146,6 +147,7 @@ fn set_framing(headers: &mut HeaderMap, method: &Method, length: Option<u64>) {
     }
 }
 
+/// Removes the standard hop-by-hop headers, and any others that `Connection` names as such.
 fn remove_hop_by_hop(headers: &mut HeaderMap) {
     let named: Vec<HeaderName> = elements(headers, &CONNECTION)
         .filter(|option| !option.eq_ignore_ascii_case(b"keep-alive"))
@@ -178,6 +180,8 @@ fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> bool {
     elements(headers, name).any(|element| element.eq_ignore_ascii_case(token.as_bytes()))
 }
 
+/// Returns true if there is no transfer coding, or only `chunked`. hyper decodes no other, so the body would be
+/// forwarded still encoded, but without the header that says so.
 fn is_at_most_chunked(headers: &HeaderMap) -> bool {
     let mut codings = elements(headers, &TRANSFER_ENCODING);
     codings

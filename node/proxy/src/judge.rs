@@ -92,6 +92,8 @@ impl Judge {
         let has_passed = self.verdict == Some(Verdict::Passed);
         let is_worse = match old {
             Some(old) => own.severity() > old.severity(),
+            // With nothing to compare with, the new version is blamed only if it has never passed and the site worked
+            // before it. Otherwise the cause may be a dependency.
             None if has_passed || self.was_site_failing => false,
             None => own.is_failure(),
         };
@@ -99,6 +101,7 @@ impl Judge {
         if !is_worse {
             self.own_failures = None;
             self.shared_failures += 1;
+            // One good response is enough. A failure that is not its fault must repeat before the task passes.
             if !own.is_failure() || self.shared_failures >= PROBES_MIN {
                 self.verdict = Some(Verdict::Passed);
             }
@@ -141,6 +144,8 @@ impl Judge {
             doubt.failed_visits.extend(sample.failed);
         }
 
+        // The doubt ends if the task serves enough visitors, or if the old version fails them too. An old version
+        // without requests keeps it open, so that its tasks are recalled from reserve for a comparison.
         if !is_nearly_all(doubt.own.failed, doubt.own)
             || !is_nearly_all(doubt.old.served, doubt.old)
         {
@@ -173,6 +178,7 @@ impl Doubt {
             .collect();
         let paths: BTreeSet<_> = self.failed_visits.iter().map(|visit| visit.path).collect();
 
+        // The last condition keeps one client that repeats one broken URL from failing an update.
         now - self.since >= WORSE_FOR
             && self.own.failed >= REQUESTS_MIN
             && self.old.served >= REQUESTS_MIN

@@ -63,6 +63,7 @@ impl Latency {
     pub(crate) fn end_request(&mut self, sent: Instant, is_served: bool, now: Instant) {
         self.waiting -= 1;
         self.has_failed = !is_served;
+        // The duration of a failure is not a sample, or a backend that fails fast would look fast.
         if !is_served {
             return;
         }

@@ -77,6 +77,7 @@ impl Proxy {
             Instant::now(),
         ));
 
+        // The table is published first, because new trials and the requests that `retire` wakes read it.
         router.send_replace(next.clone());
         previous.retire(&next);
         trials.follow(&next, &self.workers[0]);
@@ -125,6 +126,7 @@ impl Proxy {
                 continue;
             };
 
+            // If the node is suspect, the failure says nothing about the task.
             if now - since >= duration && !upstream.is_suspect() {
                 failing.insert(upstream.endpoint.task, cause);
             }
@@ -145,6 +147,7 @@ impl Proxy {
     /// Waits, after the listeners have been closed, until all connections have ended or only idle ones are left.
     pub async fn drained(&self) {
         let mut last_busy = Instant::now();
+        // An idle connection may still bring a request during its grace period, so the wait has to outlast that.
         while !self.shared.connections.is_empty() && last_busy.elapsed() < 2 * server::CLOSING_GRACE
         {
             sleep(DRAIN_POLL_INTERVAL).await;
@@ -189,6 +192,7 @@ impl Proxy {
     ) -> io::Result<()> {
         let accepted = Accepted {
             socket: socket.into_std()?,
+            // A dual-stack listener reports IPv4 clients as mapped IPv6 addresses, which match no IPv4 network.
             peer: peer.to_canonical(),
             scheme,
         };

@@ -34,6 +34,7 @@ pub(crate) struct Pacer {
     written: Option<oneshot::Receiver<()>>,
 }
 
+/// A chunk that signals its `Pacer` when hyper drops it, which happens once it has been written.
 struct Chunk {
     data: Bytes,
     _written: oneshot::Sender<()>,
@@ -66,6 +67,7 @@ impl Pacer {
 
     /// Records a chunk. `sent_bytes` is the length of the body so far, including this chunk.
     pub(crate) fn track(&mut self, data: &mut Bytes, sent_bytes: u64, buffers: &Arc<Share>) {
+        // No pacing is needed once large buffers have been granted, or while the body is shorter than one chunk.
         if self.grant.is_some() || sent_bytes < CHUNK_BYTES as u64 || data.is_empty() {
             return;
         }

@@ -150,6 +150,7 @@ impl Pool {
         let mut state = self.0.lock();
         while now - state.idle.back()?.1 < idle_max {
             let (connection, _) = state.idle.pop_back()?;
+            // The backend may have closed the connection while it was idle.
             if connection.is_ready() {
                 return Some(connection);
             }
@@ -179,6 +180,8 @@ impl Pool {
         state.idle.clear();
     }
 
+    /// Closes connections that have been idle for too long. It ends when the pool is empty, so that an unused pool
+    /// costs no timer.
     async fn sweep(self: Arc<Self>) {
         loop {
             sleep(SWEEP_INTERVAL).await;

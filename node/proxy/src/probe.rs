@@ -35,6 +35,7 @@ pub(crate) struct Unanswered<'a> {
 impl Unanswered<'_> {
     pub(crate) fn answered(self) {
         self.backend.record_answer();
+        // Skips `drop`, which would start a probe.
         std::mem::forget(self);
     }
 }
@@ -94,6 +95,8 @@ fn root(route: &Route) -> String {
     format!("{prefix}/")
 }
 
+/// Returns the host name for a probe: the canonical one, as visitors are redirected to it. A wildcard is not a valid
+/// name, so a label is made up for it.
 fn host(route: &Route) -> String {
     route
         .canonical
@@ -116,6 +119,7 @@ fn path_within(route: &Route, location: &str) -> Option<String> {
     let path = location.strip_prefix(&origin).unwrap_or(location);
     let rest = path.strip_prefix(&route.path)?.strip_prefix('/')?;
 
+    // A location that starts with `//` names a host, not a path.
     let is_path = !rest.starts_with('/') && path.parse::<Uri>().is_ok();
     is_path.then(|| format!("{}{rest}", root(route)))
 }
@@ -140,6 +144,7 @@ async fn request(
         .body(RequestBody::default())
         .map_err(|_| Error::NoRoute)?;
 
+    // A probe has no client, so its forwarded headers carry the unspecified address.
     Client::new(Ipv4Addr::UNSPECIFIED.into(), scheme(route))
         .set_headers(request.headers_mut(), &host);
     target::set_form(&mut request, backend.protocol)?;

@@ -93,7 +93,7 @@ fn parse_v2(bytes: &[u8]) -> Option<Parsed> {
         return Some(Parsed::Incomplete);
     };
 
-    // The payload begins with two addresses and two ports.
+    // The payload begins with two addresses and two ports: 12 bytes for IPv4, and 36 for IPv6.
     let source = match (command, family, payload_length) {
         (LOCAL, _, _) | (PROXY, UNSPECIFIED | UNIX_STREAM, _) => None,
         (PROXY, TCP4, 12..) => Some(IpAddr::from(*payload.first_chunk::<4>()?)),

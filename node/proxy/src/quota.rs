@@ -44,6 +44,7 @@ impl RequestQuota {
     /// Counts a request; `None` if the client has used up its share.
     pub(crate) fn acquire(&self, client: IpAddr) -> Option<Ticket> {
         let ticket = Ticket(self.clients.index(client));
+        // The request is counted first and released if refused, so that two threads cannot both take the last place.
         let own = self.clients.values[ticket.0].fetch_add(1, Relaxed);
         let free = self.max.saturating_sub(self.total.fetch_add(1, Relaxed));
         if own * FREE_PER_REQUEST < free {

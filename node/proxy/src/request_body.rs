@@ -138,6 +138,7 @@ impl Body for RequestBody {
             let UploadMemory { pacer, buffers, .. } = &mut upload.memory;
             pacer.track(data, upload.read_bytes, buffers);
         }
+        // A backend may merge trailers into the headers, so they must not carry forged ones either.
         if let Some(trailers) = frame.as_mut().and_then(Frame::trailers_mut) {
             forwarded::remove_forged(trailers, false);
         }

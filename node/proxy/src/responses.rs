@@ -114,14 +114,18 @@ impl History {
         if bits < Self::FULL {
             return Self(bits);
         }
+        // The history is full: the oldest response is dropped, and the length marker stays at bit 32.
         Self((bits % Self::FULL) | Self::FULL)
     }
 
     fn failures(self) -> u32 {
+        // One of the set bits is the length marker.
         self.0.count_ones() - 1
     }
 
+    /// Returns true if at least three responses, and more than half of all, were failures, unless they have stopped.
     pub(crate) fn is_mostly_failures(self) -> bool {
+        // `ilog2` is the position of the length marker, and so the number of responses.
         self.failures() >= 3 && 2 * self.failures() > self.0.ilog2() && !self.has_recovered()
     }
 
@@ -198,6 +202,7 @@ impl Responses {
         let mut state = self.state.lock();
         let (last_error, status) = state.last_error;
 
+        // Between the two thresholds the state is kept, so that a backend near one of them does not flap.
         if history.has_recovered() || now - last_error >= ERRORS_EXPIRY {
             state.failing_since = None;
         } else if history.is_mostly_failures() {

@@ -55,10 +55,12 @@ pub(crate) async fn improve(
     Forwarded {
         response,
         checkout,
+        // A sticky session stays with its backend, although another one has served this request.
         chosen: first.chosen,
     }
 }
 
+/// Returns true for a response that another version might improve on: it may have the file, or lack the bug.
 fn is_miss(status: StatusCode) -> bool {
     status == StatusCode::NOT_FOUND || status.is_server_error()
 }

@@ -231,6 +231,7 @@ impl Router {
     /// Returns the route of `host` with the longest prefix of `path`.
     pub(crate) fn route(&self, host: &str, path: &str) -> Option<&Arc<ActiveRoute>> {
         let host = self.host(host)?;
+        // Only prefixes that end at a segment boundary are looked up. The bound keeps a long path from costing more.
         let longest = path.len().min(host.prefix_length_max);
         (0..=longest)
             .rev()

@@ -78,6 +78,7 @@ pub(crate) async fn serve(
 async fn serve_http1(stream: Box<dyn Stream>, handler: Handler) -> io::Result<()> {
     let stream = PacedStream::new(stream, handler.session.is_bulk_upload.clone());
     let mut connection = http1::Builder::new()
+        // `until_timeout` enforces this timeout, together with the others.
         .header_read_timeout(None)
         .max_header_size(HEAD_BYTES_MAX as usize)
         .max_buf_size(BUFFER_BYTES_MAX)
@@ -93,6 +94,7 @@ async fn serve_http1(stream: Box<dyn Stream>, handler: Handler) -> io::Result<()
     .await?;
 
     let upgrade = handler.upgrade.lock().take();
+    // hyper returns the stream unless it has handed it to an upgrade.
     if let Some(mut stream) = connection.into_parts().map(|parts| parts.io.into_inner()) {
         // After other errors the response is incomplete, which the client must learn immediately.
         if result.as_ref().err().is_none_or(hyper::Error::is_parse) {
@@ -123,6 +125,7 @@ async fn serve_http2(stream: Box<dyn Stream>, handler: Handler) -> io::Result<()
         &mut connection,
         |connection| connection.graceful_shutdown(),
         &handler.session,
+        // HTTP/2 needs no grace period, as GOAWAY tells the client which requests will still be served.
         Duration::ZERO,
     )
     .await?;
@@ -141,6 +144,7 @@ async fn drive<C: Future<Output = hyper::Result<()>> + Unpin>(
     tokio::select! {
         biased;
         ended = until_timeout(&mut *connection, session) => {
+            // A timeout during a request means that it has stalled, so a graceful shutdown would only wait longer.
             if ended.is_ok() || activity.is_busy() {
                 return ended;
             }
@@ -159,6 +163,7 @@ async fn drive<C: Future<Output = hyper::Result<()>> + Unpin>(
     }
 
     shut_down(Pin::new(connection));
+    // The deadline may have just passed, and the shutdown needs time of its own.
     activity.touch(Instant::now());
     until_timeout(connection, session).await
 }

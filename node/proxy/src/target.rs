@@ -45,6 +45,7 @@ pub(crate) fn authority(head: &Parts) -> Result<HeaderValue, Error> {
 /// Returns the host of an authority in lowercase, without the port or a trailing dot.
 pub(crate) fn host(authority: &HeaderValue) -> Result<Cow<'_, str>, Error> {
     let authority = authority.to_str().map_err(|_| BAD_HOST)?;
+    // Trailing digits are a port only if a colon precedes them. An IPv6 address is protected by its brackets.
     let host = authority
         .trim_end_matches(|c: char| c.is_ascii_digit())
         .strip_suffix(':')
@@ -103,6 +104,7 @@ pub(crate) fn strip_prefix(head: &mut Parts, prefix: &str) -> Result<(), Error> 
     const MALFORMED: Error = Error::BadRequest("the path is malformed");
     let target = head.uri.path_and_query().ok_or(MALFORMED)?.as_str();
     let rest = target.strip_prefix(prefix).ok_or(MALFORMED)?;
+    // If the path is just the prefix, the rest is empty or only a query.
     let slash = if rest.starts_with('/') { "" } else { "/" };
 
     head.uri = format!("{slash}{rest}").try_into().map_err(|_| MALFORMED)?;
@@ -160,6 +162,7 @@ fn path_and_query(uri: &Uri) -> Result<PathAndQuery, Error> {
     uri.path_and_query().cloned().ok_or(BAD_HOST)
 }
 
+/// Returns true for non-empty text in the base64url alphabet, which also covers the labels of a host name.
 fn is_word(text: &[u8]) -> bool {
     !text.is_empty()
         && text

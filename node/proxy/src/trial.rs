@@ -71,6 +71,7 @@ impl Trials {
             let Some(verdict) = handle.verdict.lock().clone() else {
                 continue;
             };
+            // Each port of a task has its own trial, and the task passes only once all of them have.
             if verdict == Verdict::Passed && self.has_undecided_port(handle.backend.endpoint.task) {
                 continue;
             }
@@ -155,6 +156,7 @@ impl Trial {
         let before = std::mem::take(&mut self.old_tallies);
         for backend in route.old_backends() {
             let tally = backend.responses.tally();
+            // Tallies are cumulative. A backend without an earlier one adds nothing, as its requests may be old.
             let earlier = before.get(&backend.endpoint).unwrap_or(&tally);
             old.served += tally.served.saturating_sub(earlier.served);
             old.failed += tally.failed.saturating_sub(earlier.failed);
@@ -166,9 +168,11 @@ impl Trial {
         let mut sample = self.backend.responses.take_sample();
         sample.served.retain(|visit| visit.path != root);
 
+        // As with probes, failures on a suspect node say nothing about the version.
         if !self.backend.is_suspect() {
             self.judge.on_visits(sample, old, now);
         }
+        // Old tasks in reserve get no visitors, and without visitors they give no baseline.
         if self.judge.is_in_doubt() {
             for backend in route.old_backends() {
                 backend.recall(now + RECALL_TIME);
@@ -189,6 +193,7 @@ impl Trial {
 
 /// Requests the root of a route from a backend that gets visitors.
 pub(crate) async fn check(shared: Arc<Shared>, route: Route) -> Outcome {
+    // `false` sorts first: a serving backend is preferred, then one whose node is not suspect, then a local one.
     let best = route.backends.iter().min_by_key(|backend| {
         (
             backend.rollout.role != Role::Serving,
@@ -202,6 +207,8 @@ pub(crate) async fn check(shared: Arc<Shared>, route: Route) -> Outcome {
 
     let server_name = ServerName::try_from(route.host.clone()).ok();
     let buffers = shared.budgets.buffers.share();
+    // The route need not be in the table, so the backend gets a temporary state. It has pools for 0 workers, because a
+    // probe always opens its own connection.
     let backend = Upstream::new(
         backend,
         route.protocol,

@@ -97,6 +97,7 @@ impl TaskConnector {
         if !trunks.contains_key(&key) {
             trunks.retain(|_, slot| match slot.try_lock() {
                 Ok(slot) => slot.as_ref().is_some_and(|(trunk, _)| !trunk.has_ended()),
+                // Another request is opening a tunnel or a trunk in this slot.
                 Err(_) => true,
             });
         }

@@ -275,6 +275,7 @@ async fn connect_local(
         // failing the connection.
         match timeout(HEDGE_DELAY, relay::dial(address, Some(source))).await {
             Ok(Ok(task)) => return Ok(Upstream::Task(task, connection)),
+            // The task is not listening, so another source address would not help.
             Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
                 return Err(error.into());
             }

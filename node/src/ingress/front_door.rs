@@ -124,7 +124,9 @@ pub(super) async fn run(
             .keys()
             .all(|host| served.contains_key(host));
         proxy.apply(convert(&table, served, shared.config.node));
+        // The table carries no distances, so new backends would otherwise count as nearby.
         apply_distances(&shared, &proxy);
+        // Port 443 waits for this, so it must not be set before the proxy has the certificates.
         has_keys.send_replace(is_complete);
 
         let unwanted: Vec<_> = listeners
@@ -133,6 +135,7 @@ pub(super) async fn run(
         for (port, listener) in unwanted {
             tracing::debug!(port, "closing the port of HTTP routes");
             listener.abort();
+            // Once the task has ended, its socket is closed and it cannot report another error.
             let _ = listener.await;
             shared.clear_port_error(tcp(port));
         }
@@ -161,6 +164,8 @@ pub(super) fn apply_distances(shared: &Shared, proxy: &Proxy) {
     proxy.set_distances(|node| distances.get(&NodeId(node)).copied().unwrap_or_default());
 }
 
+/// Publishes the proxy's findings about tasks, and releases memory after a load peak. A new verdict is published at
+/// once, as an update waits for it.
 async fn monitor(shared: Arc<Shared>, proxy: Proxy) {
     let mut peak = Peak::default();
     loop {

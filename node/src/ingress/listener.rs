@@ -127,6 +127,7 @@ pub(super) fn listen_address(
     }
 }
 
+/// Binds to `address`, or without one to all addresses: of both families if the machine has IPv6, and else of IPv4.
 fn bind<T>(
     address: Option<IpAddr>,
     port: u16,
@@ -137,6 +138,7 @@ fn bind<T>(
     }
 
     match open(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port)) {
+        // A port that is in use is reported. Falling back would hide the conflict and serve only IPv4 clients.
         Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
             debug!(%error, "failed to listen on IPv6; using only IPv4");
             open(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port))
@@ -160,6 +162,7 @@ fn open_new(address: SocketAddr) -> io::Result<std::net::TcpListener> {
         // One socket serves both families, whatever `net.ipv6.bindv6only` says.
         rustix::net::sockopt::set_ipv6_v6only(&socket, false)?;
     }
+    // Connections of an earlier listener may still be in TIME_WAIT, and would make the bind fail.
     socket.set_reuseaddr(true)?;
     relay::set_socket_options(&socket);
 
@@ -181,6 +184,7 @@ async fn accept(
     loop {
         // Yields to the thread's other connections during a flood of new ones.
         tokio::task::coop::consume_budget().await;
+        // A client is awaited first, so that an idle listener does not take up one of the port's permits.
         let mut waiting = listener.readable().await?;
         let admitted = port.admit().await;
 

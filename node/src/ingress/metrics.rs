@@ -157,6 +157,7 @@ impl Ports {
 
         match self.tracked.get_mut(&published) {
             Some(port) => port.backends.set_backends(route, capacity),
+            // A port without counters of its own has none for its tasks either.
             None => self.others.backends.set_backends(route, 0),
         }
     }

@@ -91,6 +91,7 @@ impl Port {
         balancer.retain(route);
         drop(state);
 
+        // The new route may have a higher connection limit, or none.
         self.capacity_freed.notify_one();
         has_moved
     }
@@ -231,6 +232,7 @@ impl Drop for SelectedBackend {
         let State {
             route, balancer, ..
         } = &mut *state;
+        // The balancer remembers a backend that has left the route only until its last connection ends.
         if !route.backends.contains_key(&self.task) {
             balancer.retain(route);
         }

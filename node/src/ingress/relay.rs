@@ -195,6 +195,7 @@ pub(super) async fn relay<S: AsyncRead + AsyncWrite + Unpin>(
 
         let from_party = async {
             let (from_tcp, mut to_stream) = copy(from_tcp, to_stream, bytes.0, |_, _| {}).await?;
+            // If the write got the reset, this read saw a plain EOF, which must not be passed on as a clean end.
             if was_reset.load(Ordering::Relaxed) {
                 return Err(io::ErrorKind::ConnectionReset.into());
             }
@@ -207,6 +208,7 @@ pub(super) async fn relay<S: AsyncRead + AsyncWrite + Unpin>(
             };
             match sent.await {
                 // A task may respond and close without reading everything. Its response is still in the socket.
+                // `peer_addr` fails once that socket is disconnected, which tells its errors from those of the stream.
                 Err(error) if party == Party::Task && to_tcp.peer_addr().is_err() => {
                     let is_reset = error.kind() == io::ErrorKind::ConnectionReset;
                     was_reset.store(is_reset, Ordering::Relaxed);
@@ -280,6 +282,7 @@ async fn copy<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
         }
 
         before_write(&reader, &writer);
+        // A write that has to wait means that the receiver is the bottleneck, so a larger buffer would not help.
         let keeps_up = {
             let mut write = pin!(writer.write_all(&buffer[..read]));
             match write.as_mut().now_or_never() {

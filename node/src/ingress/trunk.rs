@@ -52,6 +52,7 @@ impl Trunk {
 
         let state = trunk.0.clone();
         tokio::spawn(async move {
+            // Only this end opens channels, so an `Open` frame from the other end is a protocol error.
             drive(stream, &state, |_| Err(io::ErrorKind::InvalidData.into())).await
         });
         (trunk, first)
@@ -103,6 +104,7 @@ async fn drive(
                 (id, Frame::Open) => on_open(id)?,
                 (id, frame) => state.lock().receive(id, frame)?,
             }
+            // Decoding buffered frames never yields by itself, and the channels' readers need a turn too.
             tokio::task::coop::consume_budget().await;
         }
         io::Result::Ok(())
@@ -113,6 +115,7 @@ async fn drive(
         frames.set_backpressure_boundary(DATA_BYTES_MAX);
         while let Some(frame) = poll_fn(|cx| state.lock().poll_outgoing(cx)).await {
             frames.feed(frame).await?;
+            // Flushing only when nothing else is queued passes the frames of many channels to the link in one batch.
             if !state.lock().has_outgoing() {
                 frames.flush().await?;
             }

@@ -77,6 +77,7 @@ impl Decoder for Codec {
         let channel = header.get_u32();
         let length = header.get_u32() as usize;
 
+        // An oversized frame is not buffered: it falls through to the error below.
         let is_data = kind == DATA && length <= DATA_BYTES_MAX;
         if is_data && input.len() < HEADER_BYTES + length {
             input.reserve(2 * DATA_BYTES_MAX - input.len());

@@ -119,6 +119,7 @@ impl State {
                 wake(&mut entry.outbound.writer);
             }
             Frame::Reclaim => {
+                // The smallest window costs no budget, so that much credit is kept and the channel can resume at once.
                 let surplus = entry.outbound.credit.saturating_sub(WINDOW_BYTES_MIN);
                 entry.outbound.credit -= surplus;
                 self.outbox
@@ -146,6 +147,7 @@ impl State {
     /// Returns the next frame to send; `None` once the near end has no channel left.
     pub(super) fn poll_outgoing(&mut self, cx: &Context<'_>) -> Poll<Option<(u32, Frame)>> {
         let Some((id, frame)) = self.outbox.frames.pop_front() else {
+            // Only the near end ends an empty trunk. The far end cannot know whether another channel is on its way.
             if self.opened > 0 && self.channels.is_empty() {
                 self.has_ended = true;
                 return Poll::Ready(None);
@@ -185,9 +187,11 @@ impl State {
             return Poll::Ready(Ok(()));
         }
 
+        // `Entry::reset` leaves this to the reader if data was still unread.
         if *is_reset {
             gone.cancel();
         }
+        // A reset also follows a clean finish, when the other end drops its channel. That is not an error.
         if inbound.is_finished {
             Poll::Ready(Ok(()))
         } else if *is_reset {
@@ -220,6 +224,7 @@ impl State {
         outbound.credit -= length;
         outbound.is_queued = true;
 
+        // This precedes the data, so that the receiver knows of it when its reader catches up, and grows the window.
         if outbound.credit == 0 {
             self.outbox.push(id, Frame::Blocked);
         }
@@ -325,6 +330,7 @@ impl Inbound {
         buffer.put_slice(&oldest[..length]);
         self.unread.drain(..length);
 
+        // The allocation is freed, so that idle channels hold no buffer.
         if self.unread.is_empty() {
             self.unread = VecDeque::new();
         }

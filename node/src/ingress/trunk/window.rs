@@ -98,6 +98,7 @@ impl Window {
     /// Shrinks by the credit that the sender has released. Returns the remainder as new credit, if that is due.
     pub(super) fn release(&mut self, bytes: usize) -> Option<usize> {
         self.owed += bytes;
+        // Each step undoes one doubling. It takes only owed credit, since the sender may still use the rest.
         while self.size > WINDOW_BYTES_MIN && self.owed >= self.size / 2 {
             self.size /= 2;
             self.owed -= self.size;
@@ -126,7 +127,7 @@ impl Window {
         true
     }
 
-    /// Takes the owed credit once it amounts to a quarter of the window.
+    /// Takes the owed credit once it amounts to a quarter of the window, so that small reads do not each cost a frame.
     fn take_credit(&mut self) -> Option<usize> {
         (self.owed >= self.size / 4).then(|| std::mem::take(&mut self.owed))
     }

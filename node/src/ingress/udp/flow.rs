@@ -132,6 +132,7 @@ impl Upstream {
         let Some(frame) = datagrams::frame(datagram) else {
             return Ok(false);
         };
+        // Queued bytes count towards the client's share, as `QUEUE_MAX` does not bound a client with many flows.
         let Some(bytes) = shared
             .queued_bytes
             .try_acquire_many(client_key(client), frame.len())
@@ -216,6 +217,7 @@ impl Flow {
         };
 
         match result {
+            // The far node ends the stream when its task is not listening, so a clean end is a failure too.
             Ok(()) => self.fail(&"the backend's node ended the flow"),
             Err(error) => self.fail(&error),
         }
@@ -245,6 +247,7 @@ impl Flow {
         let now = (self.shared.config.clock)();
         match self.shared.flows().answered(&self.key, self.id, now) {
             Answer::Late => return,
+            // UDP has no handshake, so the first reply takes the place of an accepted connection.
             Answer::First => self.port.record_success(self.task),
             Answer::Subsequent => {}
         }

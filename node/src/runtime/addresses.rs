@@ -69,10 +69,12 @@ pub(super) fn missing_private_address(
     let seed: IpAddr = settings.get(SEED)?.parse().ok()?;
     let previous = resolved(settings)?.advertised.ip();
     let machine = machine::addresses();
+    // Nothing is missing if the flags fix the address, or if the machine still has the previous one.
     if config.advertised(None).is_some() || machine.has(previous) {
         return None;
     }
 
+    // While the private network is down, the seed is either unreachable or covered only by the default route.
     let source = machine::source_address(seed);
     (source.is_none() || source == machine.route).then_some(previous)
 }
@@ -116,6 +118,7 @@ pub(super) fn provisional(config: &Config, settings: &BTreeMap<String, String>) 
         listen: config.listen_addr,
         advertised: config.listen_addr,
     };
+    // `true` allows the fallback to the stored addresses, if there are any.
     choose(config, settings, true).unwrap_or(fallback)
 }
 
@@ -245,6 +248,7 @@ impl Daemon {
 
     /// Removes the stored addresses, at the end of a membership.
     pub(super) fn forget_addresses(&mut self) {
+        // The disk only overwrites settings and never removes them, so an empty value stands for none.
         for name in [LISTEN, ADVERTISE, FLAGS, RESOLVED, SEED] {
             self.settings.insert(name.to_owned(), String::new());
         }

@@ -65,6 +65,7 @@ pub(super) fn spawn(event_loop: LoopHandle, backend: Arc<NodeBackend>) {
 
             match &round {
                 Some(round) if round.is_holder => holder.run(round, &event_loop, &backend).await,
+                // Another holder may send alerts meanwhile, which would make these timers and unsaved alerts stale.
                 Some(_) | None => holder = Holder::default(),
             }
             match &round {
@@ -91,6 +92,7 @@ impl Round {
         let now = clock::now().time;
         let mut voters = control.leases().voters().members.iter().copied();
         let first_alive = voters.find(|voter| control.nodes().health(*voter) == Health::Alive);
+        // One report is enough. A manager that sees no live voter cannot leave it to another node.
         let is_first = first_alive.is_none_or(|first| first == control.me());
 
         Some(Self {
@@ -140,6 +142,7 @@ impl Round {
 
 impl Holder {
     async fn run(&mut self, round: &Round, event_loop: &LoopHandle, backend: &NodeBackend) {
+        // Unsaved alerts have already been sent. Starting from the stored ones would send them again.
         let mut alerts = self.unsaved.take().unwrap_or_else(|| round.stored.clone());
         let webhook = round.webhook.as_ref().map(|webhook| webhook.secret.clone());
         let is_enabled = round.webhook.is_some() || round.heartbeat.is_some();
@@ -171,6 +174,7 @@ impl Holder {
             }
         }
 
+        // Alerts are stored only after they were sent: if this node dies in between, one is repeated instead of lost.
         if alerts == round.stored || !round.is_current(event_loop).await {
             return;
         }

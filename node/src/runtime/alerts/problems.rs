@@ -44,6 +44,7 @@ pub(super) async fn of_cluster(
         .collect();
     let hostname = hostnames.get(&me)?;
 
+    // Problems that only this node knows of are added below, together with those of the other nodes.
     let shared = status
         .problems
         .iter()

@@ -172,6 +172,7 @@ impl NodeBackend {
         findings.local("containers", shells.driver.damage_warnings());
         findings.notes.extend(shells.driver.limitations());
 
+        // Only a node that may bootstrap a cluster by itself can have created a second one by mistake.
         if self.own.may_found {
             let caller = shells.transport.foreign_caller();
             findings.local("second-cluster", caller.map(second_cluster_warning));
@@ -420,6 +421,7 @@ impl SwarmBackend for NodeBackend {
 
     async fn leave(&self, force: bool) -> Result<(), ApiError> {
         if !force {
+            // A manager may only leave by force, but this one may be about to become a worker.
             super::membership::wait_for_demotion(&self.event_loop).await;
         }
         self.change(|reply| Command::Leave { force, reply }).await
@@ -465,6 +467,7 @@ impl LocalBackend for NodeBackend {
 
     async fn execute(&self, task: TaskId, program: &Program) -> Result<ExecProcess, DriverError> {
         let driver = self.driver().await.ok_or(DriverError::NoSuchTask(task))?;
+        // A replication cycle freezes the writers of a volume, and no process can start in a frozen container.
         if let Ok(standby) = self.standby().await {
             standby.wait_for_thaw().await;
         }
@@ -532,6 +535,7 @@ impl LocalBackend for NodeBackend {
 
     async fn release_addresses(&self, id: TaskId) {
         if let Ok(shells) = self.shells().await {
+            // An empty set of networks cancels the reservation.
             let release = Event::Reserve {
                 id,
                 networks: BTreeSet::new(),

@@ -104,6 +104,7 @@ struct Drivers<'a> {
 impl Drivers<'_> {
     /// Opens the Docker driver if an engine responds in time.
     async fn detect_docker(&self) -> Option<Arc<dyn Driver>> {
+        // Otherwise this daemon could connect to its own API and mistake it for an engine.
         if self.config.serves_docker_socket() {
             tracing::debug!(
                 "this daemon serves the Docker Engine's socket itself; using the embedded driver"

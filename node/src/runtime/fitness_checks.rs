@@ -62,11 +62,13 @@ impl Checks {
             volumes.start();
         }
         self.start_engine_check();
+        // The interval is also the timeout: a check that has not finished by then counts as hanging.
         thread::sleep(CHECK_INTERVAL);
 
         let volumes = self.volumes.as_mut().and_then(DiskCheck::failure);
         let data = self.data.failure();
         let engine = self.engine_failure();
+        // Only one failure is reported, but the cluster must learn in any case that this node cannot store a vote.
         let blocks_store = data
             .as_ref()
             .is_some_and(|failure| failure.kind == ImpairmentKind::DiskFailed);
@@ -76,6 +78,7 @@ impl Checks {
         })
     }
 
+    /// Sends a request to the container runtime, unless the last one is still pending.
     fn start_engine_check(&mut self) {
         if self.engine.is_some() {
             return;
@@ -92,6 +95,7 @@ impl Checks {
         self.engine = Some(receiver);
     }
 
+    /// Evaluates the request to the container runtime. Its first success also tells where to check the volumes' disk.
     fn engine_failure(&mut self) -> Option<Impairment> {
         let detail = match take_result(&mut self.engine) {
             Some(Ok(volumes)) => {
@@ -176,6 +180,8 @@ fn write_probe(directory: &Path) -> io::Result<()> {
     file.write_all(&PROBE_BYTES)?;
     file.sync_data()?;
 
+    // The write alone proves too little, as root may use the reserved blocks. A file system that reports no size at
+    // all is not considered full.
     let space = rustix::fs::fstatvfs(&file)?;
     if space.f_blocks > 0 && space.f_bavail.saturating_mul(space.f_frsize) < FREE_BYTES_MIN {
         return Err(io::ErrorKind::StorageFull.into());

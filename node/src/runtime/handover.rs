@@ -24,6 +24,7 @@ const CONTAINERS_UNIT: &str = "shoal-containers.service";
 
 /// Returns true if systemd has a job that stops the containers. Source: systemctl(1), `list-jobs`.
 pub(super) async fn are_containers_ending() -> bool {
+    // Without this variable, systemd does not supervise the daemon.
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return false;
     }
@@ -46,6 +47,7 @@ pub(super) async fn are_containers_ending() -> bool {
 /// Reports the shutdown to the cluster, and waits until the stateless tasks have left this node.
 pub(super) async fn run(event_loop: &LoopHandle, events: &mpsc::Sender<Event>) {
     tracing::info!("the machine is shutting down; handing stateless tasks over to other nodes");
+    // Otherwise systemd's own timeout could kill the daemon during the handover.
     let limit = (2 * HANDOVER_TIMEOUT).as_micros();
     let _ = shoal_network::systemd::notify(&format!("EXTEND_TIMEOUT_USEC={limit}"));
     if events.send(Event::ShuttingDown).await.is_err() {

@@ -56,6 +56,7 @@ pub(super) async fn check_secrets(
     event_loop: &LoopHandle,
     routes: &[HttpRoute],
 ) -> Result<(), WriteError> {
+    // Consecutive routes with the same secret are checked together, so that it is decrypted and parsed only once.
     for routes in routes.chunk_by(|a, b| a.options.tls == b.options.tls) {
         let TlsMode::Secret(name) = &routes[0].options.tls else {
             continue;
@@ -116,6 +117,7 @@ impl Member {
         site: Key,
         id: u128,
     ) -> Result<Zeroizing<Vec<u8>>, AccessError> {
+        // Every refusal is temporary: the caller may know of a route or certificate that has not arrived here yet.
         let keyring = self.keyring().map_err(not_yet)?;
         let table = self.ingress.http_tables().borrow().clone();
         let certificate =

@@ -28,6 +28,7 @@ pub(super) fn spawn(event_loop: LoopHandle, rules: GcPolicy) {
 
     tokio::spawn(async move {
         loop {
+            // Disk pressure cuts the interval short, but never below the minimum, so that the loop cannot spin.
             tokio::time::sleep(INTERVAL_MIN).await;
             let disk_pressure = wait_for_disk_pressure(&event_loop, rules);
             let _ = tokio::time::timeout(interval - INTERVAL_MIN, disk_pressure).await;

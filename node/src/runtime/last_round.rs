@@ -39,6 +39,7 @@ pub(super) fn spawn(member: &Member, event_loop: LoopHandle, data_dir: &Path) ->
     let mut copied = standby
         .map(|standby| standby.copied_volumes())
         .unwrap_or_default();
+    // A cycle to a standby that has failed or left would only delay the exit.
     copied.retain(|node, _| !member.control().nodes().health(*node).is_gone());
 
     tokio::spawn(async move {
@@ -77,6 +78,7 @@ pub(super) fn spawn(member: &Member, event_loop: LoopHandle, data_dir: &Path) ->
     })
 }
 
+/// Stops the tasks that write to any of these volumes.
 async fn stop_writers(
     standby: &Standby,
     driver: &dyn Driver,
@@ -88,6 +90,7 @@ async fn stop_writers(
     let tasks: BTreeSet<TaskId> = writers.iter().filter_map(|writer| writer.task).collect();
 
     // The embedded driver records that a shutdown stopped them, so that they restart regardless of their exit code.
+    // If it stops none, another driver may run them, such as a Docker Engine.
     if stop_tasks(data_dir, |task| tasks.contains(&task)).await? == 0 {
         for stopped in join_all(tasks.iter().map(|task| driver.stop(*task))).await {
             stopped?;

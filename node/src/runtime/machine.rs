@@ -66,7 +66,9 @@ fn ranges(tries: &str) -> Vec<Subnet> {
     for line in tries.lines() {
         let words: Vec<&str> = line.split_ascii_whitespace().collect();
         match words[..] {
+            // A leaf names an address, and is followed by a line for each of its routes: "/prefix scope type".
             ["|--", address] => leaf = address.parse().ok(),
+            // These are the machine's own and broadcast addresses, not routes to a network.
             [_, _, "LOCAL" | "BROADCAST", ..] => {}
             [prefix, ..] => {
                 if let Some(address) = leaf

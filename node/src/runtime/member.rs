@@ -356,6 +356,7 @@ impl Member {
                 Action::Send { to, message, bulk } => {
                     let priority = if bulk { Priority::Bulk } else { Priority::High };
                     self.telemetry.record_sent(to, &message);
+                    // A peer that has restarted must not get replies to requests whose unsaved state it has lost.
                     if let Some(&incarnation) = self.incarnations.get(&to) {
                         self.transport
                             .send_to_incarnation(to, incarnation, &message, priority);
@@ -398,6 +399,7 @@ impl Member {
                     is_star,
                     banned,
                 } => {
+                    // Each digest of gossip lists every node, which is too costly for a cluster as large as a star.
                     self.links.gossip.set_paused(is_star);
                     self.set_peers(known, far, banned);
                 }
@@ -423,6 +425,7 @@ impl Member {
             .retain(|id, waiter| match self.control.reserved(*id) {
                 Some(attachments) => {
                     let is_listening = waiter.send(attachments.clone()).is_ok();
+                    // An error is only the reason for waiting, so its caller needs further updates.
                     is_listening && attachments.is_err()
                 }
                 None => !waiter.is_closed(),
@@ -488,6 +491,7 @@ impl Member {
         });
     }
 
+    /// Dials a node in the background and reports the outcome to `Control`. A node without an address counts as silent.
     fn probe(&self, node: NodeId, address: Option<SocketAddr>, request: u64, timeout: Duration) {
         let transport = self.transport.clone();
         let sender = self.shells.events.clone();
@@ -510,12 +514,14 @@ impl Member {
         });
     }
 
+    /// Dials a node only to measure its path. The transport reports that by itself, so the outcome is ignored.
     fn measure_path(&self, node: NodeId, address: Option<SocketAddr>) {
         let Some(address) = address else { return };
         let transport = self.transport.clone();
         tokio::spawn(async move { transport.probe(node, address, HANDSHAKE_TIMEOUT).await });
     }
 
+    /// Passes the list of members on. `far` ones are dialled only on demand, and `banned` ones were removed for good.
     fn set_peers(
         &mut self,
         known: BTreeMap<NodeId, BTreeSet<SocketAddr>>,

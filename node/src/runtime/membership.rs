@@ -109,6 +109,7 @@ impl Daemon {
 
         let wall = clock::now().wall;
         let key = NodeKey::generate();
+        // Only a peer bootstraps a cluster through seeds. It keeps them to look for the other members later.
         let seeds = if secret.is_some() {
             self.config.join.clone()
         } else {
@@ -170,7 +171,7 @@ impl Daemon {
         self.start_member(start, false).await
     }
 
-    /// Starts `Control` and the shells of a member.
+    /// Starts `Control` and the shells of a member. `is_new` is true if the membership still has to be stored.
     pub(super) async fn start_member(
         &mut self,
         start: InitialState,
@@ -190,6 +191,7 @@ impl Daemon {
         let opened = self
             .open_transport(start.key.clone(), &start.membership, start.transport)
             .await;
+        // Closing the driver removes all containers, so it is left open for a node that was a member before.
         let (transport, transport_events) =
             undo_on_error(opened, driver.as_ref(), is_new && !start.restarted).await?;
         let links = self
@@ -197,6 +199,7 @@ impl Daemon {
             .await?;
 
         let now = clock::now();
+        // Mixed so that the random choices differ between nodes, and between two starts of one node.
         let seed = self.incarnation ^ node.0 as u64 ^ now.wall.0;
         let discovery = PeerDiscovery::start(
             &self.config,
@@ -241,6 +244,7 @@ impl Daemon {
             publisher: EventPublisher::new(
                 self.events.clone(),
                 &control,
+                // A Docker Engine publishes the events of its containers itself.
                 self.engine.get().is_none(),
                 wall_clock(),
             ),
@@ -501,6 +505,8 @@ impl Daemon {
             .capacity()
             .await
             .context("failed to measure this node's CPU and memory")?;
+        // Until the driver has listed the volumes again, an empty report could let a task start elsewhere without its
+        // data.
         let volumes = match driver.volumes() {
             Some(_) => reported.volumes,
             None => BTreeMap::new(),

@@ -122,6 +122,7 @@ fn is_allowed_for_peer(method: &Method, path: &str, is_manager: bool) -> bool {
     let is_exec = task_route.is_some_and(|what| {
         matches!(what, "exec" | "attach" | "resize" | "port-forward") || what.starts_with("exec/")
     });
+    // Moves and promotions are requests of users to the cluster as a whole. Peers only perform their single steps.
     let is_volume = path.starts_with("/shoal/volumes/")
         && !path.ends_with("/move")
         && !path.ends_with("/promote");
@@ -131,6 +132,7 @@ fn is_allowed_for_peer(method: &Method, path: &str, is_manager: bool) -> bool {
         .map(|(_, step)| step);
 
     match *method {
+        // This is `docker cp`, which reads or writes any file in a container.
         Method::GET | Method::HEAD | Method::PUT if task_route == Some("archive") => is_manager,
         Method::GET => {
             let is_for_any_node = GET_BY_ANY_NODE.contains(&path)

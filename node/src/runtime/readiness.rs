@@ -137,6 +137,7 @@ impl Prerequisites {
         } else {
             addresses::choose(&self.config, &self.settings, self.is_member)?.listen
         };
+        // Only a test: the listener is dropped at once, so that the transport can bind the address later.
         if let Err(error) = TcpListener::bind(listen).await {
             return Err(NotReady::Listen { listen, error });
         }

@@ -96,6 +96,7 @@ pub(super) async fn stop_all(driver: &Arc<dyn Driver>) {
         tracing::warn!("killing containers that have not stopped within {STOP_TIMEOUT:?}");
     }
 
+    // Closing the driver also removes the containers that are still running.
     match timeout(CLOSE_TIMEOUT, driver.close()).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => {

@@ -149,6 +149,7 @@ impl Daemon {
         if let Some(member) = &mut self.member {
             member.announce_leave(true);
             member.perform_actions().await;
+            // Nothing confirms that the messages were sent, so the member keeps running for a fixed time.
             let _ = tokio::time::timeout(FLUSH_TIMEOUT, member.run_until_cancelled()).await;
             member.close().await;
         }

@@ -73,7 +73,8 @@ pub(super) fn spawn(event_loop: LoopHandle, errors: PullErrors) {
                 continue;
             };
 
-            // Services that share an image share its attempts, with the credentials of the first.
+            // Services that share an image share its attempts, with the credentials of the first. The list is reversed
+            // because the last entry for a key wins.
             let spares: BTreeMap<Vec<String>, Spare> = spares
                 .into_iter()
                 .rev()

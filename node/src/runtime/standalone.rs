@@ -58,6 +58,7 @@ pub(super) async fn startup_events(
         .map(|found| found.task)
         .collect();
     sent_files::clear(data_dir, &running);
+    // An engine mounts the secrets of a running container again for each `docker cp`, so those have to stay.
     if driver.needs_mount_sources() {
         secrets::clear(node, &running);
     } else {
@@ -145,7 +146,9 @@ async fn wait_for_volumes(
     Ok(Box::new(guard))
 }
 
+/// Lists the standalone containers after each change and at each poll, and reports them to `Control`.
 async fn report_changes(engine: &dyn StandaloneContainers, events: &mpsc::Sender<Event>) {
+    // Repeated empty listings are not reported. The first one is, as the startup events may have named containers.
     let mut had_any = true;
     loop {
         let mut changes = engine.changes();
@@ -163,10 +166,12 @@ async fn report_changes(engine: &dyn StandaloneContainers, events: &mpsc::Sender
                 }
             }
 
+            // The stream ends when the connection to the engine closes, and the outer loop then subscribes again.
             if let Ok(None) = timeout(POLL_INTERVAL, changes.next()).await {
                 break;
             }
             sleep(DEBOUNCE).await;
+            // The next listing covers all changes that have queued up.
             while let Some(Some(())) = changes.next().now_or_never() {}
         }
         sleep(RETRY_DELAY).await;

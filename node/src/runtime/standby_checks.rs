@@ -49,6 +49,7 @@ fn pull_error(container: &ContainerSpec, spares: Option<&PullErrors>) -> Option<
         return spares.of(container);
     }
 
+    // An image that resolved to IDs alone was loaded, so no registry has it. A built one still comes from a manager.
     let ids = container.image_ids().len();
     let is_loaded =
         ids > 0 && ids == container.resolved_images.len() && !is_built(container.image_to_pull());

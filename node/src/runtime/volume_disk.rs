@@ -41,6 +41,7 @@ pub(super) fn check(data_dir: &Path) -> Result<(), NotMounted> {
         return Ok(());
     }
 
+    // An unmounted mount point is empty, so any content means that the operator has moved the volumes here.
     let has_volumes = fs::read_dir(&volumes).is_ok_and(|mut entries| entries.next().is_some());
     if !has_volumes {
         return Err(NotMounted { volumes, marker });

@@ -159,6 +159,7 @@ impl Holder {
                 expected,
                 record: self.perform(key, work, &keyring, now).await?,
             });
+            // Creating keys and signing never yield, and the order loop and the key fetcher run in the same task.
             tokio::task::yield_now().await;
         }
 
@@ -189,6 +190,7 @@ impl Holder {
             }
             Work::Import(mut site, secret) => {
                 match self.read_bundle(&site, secret).await {
+                    // A retry cannot fix the secret, so the error goes into the record instead of failing the batch.
                     Err(WriteError::Invalid(error)) => {
                         site.backoff.error = format!("failed to use its secret: {error}")
                     }
@@ -232,6 +234,7 @@ impl Term {
     /// Handles the pending reply and returns the next step. The state machine is reset when the epoch changes.
     fn advance(mut self, member: &Member) -> (Step, Self) {
         let epoch = epoch(member);
+        // Another holder may have continued the orders meanwhile, so the last term's state and reply are stale.
         if epoch != self.epoch {
             self = Self {
                 epoch,
@@ -317,6 +320,7 @@ fn without_keys(record: TlsRecord) -> Option<TlsRecord> {
             let site = Site {
                 certificate: None,
                 order: None,
+                // Makes a new certificate due at once.
                 renew_at: WallTime(0),
                 ..*site
             };

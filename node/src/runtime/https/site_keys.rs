@@ -52,6 +52,7 @@ impl Fetcher {
         loop {
             let keys = self.tables.borrow_and_update().keys.clone();
             let fetched = self.fetch_missing(&keys, &mut bundles).await;
+            // The cache is updated even if a fetch failed, so that it has the keys that did arrive.
             let result = fetched.and(self.cache(&keys, &bundles).await);
 
             let changed = self.tables.wait_for(|table| table.keys != keys);
@@ -93,11 +94,13 @@ impl Fetcher {
                     Err(error) => result = Err(error),
                 }
             }
+            // The keys that have arrived are served without waiting for the remaining batches.
             self.serve(bundles);
         }
         result
     }
 
+    /// Returns a certificate with its key: decrypted locally if possible, or else by a random connected manager.
     async fn fetch(&self, site: Key, id: u128) -> io::Result<Bundle> {
         let local = self.event_loop.read_member(move |member| {
             Ok(member
@@ -112,6 +115,7 @@ impl Fetcher {
                 let manager = manager.ok_or_else(|| io::Error::other("no manager is connected"))?;
                 let request = self.transport.secret(
                     manager,
+                    // A site's key belongs to no task, and the manager ignores this ID.
                     TaskId::default(),
                     SecretKind::SiteKey(site, id),
                 );
@@ -132,6 +136,7 @@ impl Fetcher {
         self.served.send_replace(certificates);
     }
 
+    /// Stores the bundles on disk, or empties the cache if this node must not keep one.
     async fn cache(&self, keys: &SiteKeys, bundles: &Bundles) -> io::Result<()> {
         let data_dir = self.data_dir.clone();
         let cached = if keys.are_cached {

@@ -92,6 +92,7 @@ impl FileSource for Fetcher {
     async fn credentials(&self, task: TaskId) -> Result<Option<RegistryAuth>, AccessError> {
         let Authorized { location, .. } = self.authorize(task, Requested::Credentials).await?;
         let bytes = self.fetch(task, location, SecretKind::Credentials).await?;
+        // Empty content means that the task's service has no credentials.
         if bytes.is_empty() {
             return Ok(None);
         }
@@ -131,6 +132,7 @@ impl Fetcher {
         for manager in managers.into_iter().take(MANAGERS_TRIED_MAX) {
             match self.transport.secret(manager, task, what).await {
                 Ok(bytes) => return Ok(bytes),
+                // A refusal is final. In the other cases the next manager may be reachable or have newer state.
                 Err(SecretError::Withheld(refused @ AccessError::Refused(_))) => {
                     return Err(refused);
                 }

@@ -55,6 +55,7 @@ impl Member {
             let _ = reply.send(Err(JoinRefusal::Banned));
             return;
         }
+        // The node could not read the data formats that the cluster already uses.
         if request.level < self.control.store().level() {
             tracing::warn!(node = %request.node, source = %request.source, "refused a node of an older version");
             let _ = reply.send(Err(JoinRefusal::Unavailable(transport::outdated_message())));
@@ -145,6 +146,7 @@ impl Member {
 
         let topology = self.control.nodes().topology();
         for peer in self.transport.peers() {
+            // In a star a worker is linked only to the hubs, so the other nodes are of no use as first contacts.
             if !topology.is_star() || topology.is_hub(peer.node) {
                 peers.push((peer.node, peer.address));
             }
@@ -166,6 +168,7 @@ impl Member {
             .map_or(CERTIFICATE_DEFAULT, |cluster| {
                 cluster.settings.certificate()
             });
+        // A manager receives the unlock key together with a certificate, so a change of that key needs a renewal too.
         let is_outdated = self.control.roles().is_outdated() || !has_current_lock;
         if !self.renewer.is_due(is_outdated, lifetime, now) {
             return;
@@ -218,6 +221,7 @@ impl Member {
             .store()
             .cluster()
             .and_then(|cluster| Root::from_pem(&cluster.root_pem).ok());
+        // A node that has just joined has no cluster object yet, only the root from its admission.
         replicated.or_else(|| self.membership.root().ok())
     }
 
@@ -239,6 +243,8 @@ impl Member {
             key_generation: root.key_generation(),
         };
 
+        // A manager's certificate comes with the managers' key, which goes only to the nodes that are listed as its
+        // owners.
         let may_have_key =
             node == self.control.me() || keys::may_have_key(self.control.store(), node);
         let (key, cluster) = self.managers_key().map_err(|error| error.to_string())?;

@@ -111,16 +111,19 @@ impl Member {
         )?;
 
         let mut changed = ClusterObject {
+            // The write is refused unless this is still the current version, so concurrent updates are not lost.
             index: version,
             settings,
             shown: update
                 .shown
                 .clone()
                 .unwrap_or_else(|| cluster.shown.clone()),
+            // An update must not cancel a rotation that is still pending.
             rotate: cluster.rotate || update.keys,
             ..cluster.clone()
         };
         self.check_alert_urls(&changed)?;
+        // The secrets are decrypted and sealed again only if one of them changes.
         if update.tokens.is_empty()
             && !update.cluster_secret
             && unlock_change == UnlockKeyChange::Keep
@@ -140,6 +143,7 @@ impl Member {
             UnlockKeyChange::Drop => secrets.remove_unlock_key(),
             UnlockKeyChange::Replace => {
                 secrets.rotate_unlock_key().map_err(storage_error)?;
+                // The new number makes each manager renew its certificate, and seal its keys with the new unlock key.
                 changed.lock += 1;
             }
         }
@@ -166,6 +170,7 @@ impl Member {
         }
     }
 
+    /// Returns the cluster object with new keys. Needs the current key, unless no manager has that any more.
     fn next_key_generation(&self) -> Result<ClusterObject, WriteError> {
         let key = match self.managers_key() {
             Ok((key, _)) => Some(key),

@@ -29,6 +29,7 @@ impl Member {
         let _ = reply.send(result);
     }
 
+    /// Checks that one of this node's tasks may have its registry credentials, and returns where they can be decrypted.
     fn authorize_credentials(&self, task: TaskId) -> Result<Authorized, AccessError> {
         let me = self.control.me();
         let location = match self.sealed_credentials(me, task)? {
@@ -69,6 +70,7 @@ impl Member {
         })
     }
 
+    /// Decrypts the registry credentials of a task on `node`. The result is empty if there are none.
     fn credentials_for(&self, node: NodeId, task: TaskId) -> Result<Content, AccessError> {
         if !self.can_decrypt() {
             return Err(not_a_manager());
@@ -86,6 +88,7 @@ impl Member {
         })
     }
 
+    /// Checks that one of this node's tasks may read a secret or config, and returns its data or who can decrypt it.
     fn authorize_file(
         &self,
         task: TaskId,
@@ -103,6 +106,7 @@ impl Member {
         let location = match kind {
             Kind::Secret if !self.can_decrypt() => Location::Managers(self.linked_managers()),
             Kind::Secret => Location::Local(self.secret_for(me, task, id)?),
+            // Only secrets are sealed, so every node can read the other kinds from its own state.
             Kind::Config | Kind::Network => {
                 let object = store
                     .object_with_data(kind, id)
@@ -159,6 +163,7 @@ impl Member {
         let decrypted = if key_generation == cluster.key_generation {
             open_secret(&key, cluster.id, purpose, data)
         } else {
+            // After a rotation, data keeps its former key until it has been sealed again.
             let (secrets, _) = self.secrets().map_err(|error| error.to_string())?;
             secrets
                 .former_key(key_generation)

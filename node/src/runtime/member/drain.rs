@@ -140,6 +140,7 @@ impl Drainer {
             .map(|peer| peer.node)
             .collect();
 
+        // Without managers, the divisor of 1 avoids a division by zero and the lookup returns `None`.
         let index = self.request_count % managers.len().max(1);
         self.request_count += 1;
         managers.get(index).copied()

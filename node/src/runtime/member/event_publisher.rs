@@ -315,6 +315,7 @@ fn attributes(control: &Control, task: TaskId, report: &TaskReport) -> BTreeMap<
         return BTreeMap::new(); // the service is being removed, and its labels are gone
     };
 
+    // The plan is rebuilt only for its labels, image and name, so the other inputs are placeholders.
     let wanted = Assignment {
         service: report.service,
         slot: report.slot,

@@ -79,6 +79,7 @@ impl LinkState {
         self.table.on_report(from, report);
     }
 
+    /// Passes to the table those gossiped reports of `peers` that have changed since the last call.
     fn apply_gossiped_reports(&mut self, peers: &BTreeMap<NodeId, PeerSample>) {
         self.applied.retain(|node, _| peers.contains_key(node));
 
@@ -144,6 +145,7 @@ impl Member {
 
         let peers = self.sample_peers();
         let topology = self.control.nodes().topology();
+        // Gossip is paused in a star, so its reports are stale and would replace those that nodes send directly.
         if !topology.is_star() {
             self.links.apply_gossiped_reports(&peers);
         }
@@ -235,6 +237,7 @@ impl Member {
             });
         }
 
+        // Each update of this channel causes a write to the disk.
         if *self.peers.borrow() != address_book {
             self.peers.send_replace(address_book);
         }

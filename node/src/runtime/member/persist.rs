@@ -111,6 +111,7 @@ pub fn spawn_peers(disk: Disk) -> watch::Sender<Vec<KnownPeer>> {
             if let Err(error) = disk.write(batch).await {
                 tracing::warn!(%error, "failed to store the other nodes' addresses; retrying");
                 tokio::time::sleep(PEERS_RETRY_DELAY).await;
+                // The member has stopped, so the addresses must not be stored again.
                 if peers.has_changed().is_err() {
                     break;
                 }
@@ -223,6 +224,7 @@ fn merge<'a>(
         catalog = batch.catalog.as_ref().or(catalog);
         lost_changes = batch.lost_changes.as_ref().or(lost_changes);
         incarnation = batch.incarnation.max(incarnation);
+        // The merged batch needs as much space as the most demanding one. `ForRecords` without records needs none.
         space = match (space, batch.space) {
             (SpaceNeeded::ForGrowth, _) | (_, SpaceNeeded::ForGrowth) => SpaceNeeded::ForGrowth,
             (_, SpaceNeeded::ForRecords) if !batch.records.is_empty() => SpaceNeeded::ForRecords,
@@ -240,6 +242,7 @@ fn merge<'a>(
             .transpose()?,
         incarnation,
         room: space,
+        // The disk cannot derive the level of an encoded field, and the pending proposal may contain newer formats.
         level: catalog
             .and_then(|report| report.pending.as_ref())
             .map_or(Level::FIRST, Proposal::level),

@@ -110,6 +110,7 @@ impl Member {
     }
 
     fn handle_message(&mut self, from: NodeId, message: PeerMessage) {
+        // Gossip and link reports belong to the link state, which is kept outside `Control`.
         if let PeerMessage::Gossip(bytes) = message {
             return self.links.gossip.receive(from, bytes);
         }

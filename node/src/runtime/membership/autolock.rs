@@ -139,6 +139,7 @@ impl Daemon {
         }
         secrets::clear(node, &BTreeSet::new());
 
+        // Recorded first, so that a peer does not join again if the daemon dies right after the deletion.
         super::departure::record(&self.config);
         self.delete_cluster_data()
             .await

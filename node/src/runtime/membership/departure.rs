@@ -46,6 +46,7 @@ pub(super) fn record(config: &Config) {
 pub(super) fn prevents_joining(config: &Config, secret: &PeerSecret) -> bool {
     let path = path(config);
     let has_left = match shoal_fs::read_json::<Departure>(&path) {
+        // A record without a fingerprint may be for any secret, so it keeps the node out of every cluster.
         Ok(Some(departure)) => departure
             .secret
             .is_none_or(|left| left == secret.fingerprint()),

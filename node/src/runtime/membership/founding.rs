@@ -115,6 +115,7 @@ impl Search<'_> {
             Ok(secret) => secret,
             Err(error) => return Continue(error.to_string()),
         };
+        // Repeated in each round, so that a node that has seen its cluster never bootstraps another.
         if let Some(manager) = self.peer.last_manager {
             responder.founding.on_member(manager, clock::now().time);
         }
@@ -137,6 +138,8 @@ impl Search<'_> {
         let founders = responder.founding.found().len();
         tracing::info!(founders, "no seed is in a cluster; creating one");
 
+        // The route to this seed decides which address the node advertises. A seed on loopback says nothing about how
+        // other machines reach this one, so it is the last choice.
         let seed = answers
             .into_iter()
             .filter(|(_, answer)| *answer != Answer::Me)
@@ -148,6 +151,7 @@ impl Search<'_> {
 
     /// Returns the addresses of the seeds, and an error message if any of them does not resolve.
     async fn resolve(&self, machine: &Machine) -> (Vec<SocketAddr>, Option<String>) {
+        // Only the family of this address matters. It is unspecified until the node has chosen one to advertise.
         let mut own = self.transport.advertise_address().ip();
         if own.is_unspecified() {
             own = machine.route.unwrap_or(own);
@@ -204,6 +208,7 @@ impl Search<'_> {
 
         while let Some((address, answer)) = asked.next().await {
             let answer = match answer {
+                // A seed that leads to a cluster ends the round without waiting for the others.
                 Ok(answer) => answer?,
                 Err(SeedError::Exchange(error)) => Answer::Unknown(error.to_string()),
                 Err(SeedError::Unreachable(error)) => {

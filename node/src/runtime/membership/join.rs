@@ -155,6 +155,7 @@ pub(in crate::runtime) async fn wait_for_join(pending: &mut Option<PendingJoin>)
             *pending = None;
             joined
         }
+        // The attempt's task ended without a result, as after a panic.
         Err(_) => {
             *pending = None;
             std::future::pending().await
@@ -305,6 +306,7 @@ impl Daemon {
         if is_peer {
             self.show_progress_of_peer(&result);
         }
+        // Without a waiting user, only a final failure is logged here. One that is retried already had a warning.
         if let Some(reply) = reply {
             let _ = reply.send(result);
         } else if self.pending_join.is_none()
@@ -393,6 +395,7 @@ impl Daemon {
                 Credential::Token(credentials::token(&self.config).unwrap_or(token))
             }
             Credential::Secret(peer) => Credential::Secret(peer),
+            // The manager or its token may be gone by now, so the peer searches again.
             Credential::Invitation(peer, manager, _) => {
                 reason = format!(
                     "the existing cluster at {manager} has not admitted it: {reason}; if that cluster has lost its \
@@ -409,6 +412,7 @@ impl Daemon {
     /// Updates the reason that the API gives while a peer is not in a cluster.
     fn show_progress_of_peer(&self, result: &Result<(), MembershipError>) {
         let reason = self.pending_start.missing();
+        // An attempt is pending if the search has found a cluster and the join follows, or if a failure is retried.
         match result {
             Ok(()) if self.pending_join.is_some() => {}
             Ok(()) => reason.set(None),
@@ -454,6 +458,7 @@ fn initial_state(
         return Err(MembershipError::Invalid(text.to_owned()));
     }
 
+    // The node may have granted leases that have not expired yet, as after any restart.
     start.restarted = true;
     start.records = stored.records.clone();
     start.leases = stored.leases.clone();

@@ -45,6 +45,8 @@ fn demotion_timeout(member: &Member) -> Duration {
         return Duration::ZERO;
     }
 
+    // If the node's record already says worker, only the new certificate is missing. Otherwise there may be no demotion
+    // at all, so the wait is short.
     match store.node_spec(member.control.me()).map(|spec| spec.role) {
         Some(Role::Worker) => DEMOTION_TIMEOUT,
         Some(Role::Manager) | None => DEMOTION_ARRIVAL,
@@ -163,8 +165,10 @@ impl Daemon {
             return;
         };
 
+        // Empty route tables close the published ports.
         member.ingress.apply(BTreeMap::new(), BTreeMap::new());
         let cleanup = tokio::spawn(async move {
+            // A container that is still being created would otherwise appear after the cleanup and be left behind.
             member.agent.finish().await;
             shells::stop_all(&member.shells.driver).await;
             secrets::clear(member.shells.node, &BTreeSet::new());
@@ -176,6 +180,7 @@ impl Daemon {
     /// Deletes the cluster's data from the disk, now that nothing of it runs.
     pub(in crate::runtime) async fn finish_leave(&mut self) {
         let reply = self.leave.take_reply();
+        // Recorded first, so that a peer does not join again if the daemon dies right after the deletion.
         departure::record(&self.config);
 
         let Err(error) = self.delete_cluster_data().await else {

@@ -54,6 +54,7 @@ impl Daemon {
         let Some(member) = &self.member else {
             return Err(MembershipError::NotMember);
         };
+        // Checked before dialling too, so that an obvious refusal does not wait for the probes.
         member
             .control
             .may_recover(&BTreeSet::new(), clock::now())
@@ -132,6 +133,7 @@ impl Daemon {
             leases: Some(leases),
             catalog: Some(catalog),
             left_behind: member.control.lost_changes().cloned(),
+            // This voter list was created just now, so there are no earlier leases whose expiry it has to wait for.
             restarted: false,
             transport: None,
             seeds: self.seeds(),
@@ -169,6 +171,7 @@ impl Daemon {
             .open_transport(key.clone(), &membership, None)
             .await
             .map_err(failed)?;
+        // One live manager is enough to refuse: the restored cluster has a newer lineage, which all nodes would follow.
         if !force
             && let Some((node, address)) = probe_all(&transport, &managers, 1).await.pop_first()
         {

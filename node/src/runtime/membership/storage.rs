@@ -145,6 +145,7 @@ impl Daemon {
         self.forget_addresses();
         let batch = Batch {
             forget_cluster: true,
+            // `forget_cluster` keeps the node's own keys, so they are erased explicitly.
             identity: Some(Vec::new()),
             settings: self.settings.clone(),
             ..Batch::default()

@@ -330,9 +330,11 @@ impl Executor<'_> {
 
             self.hand_over(step, &mut versions, watchdog).await?;
             for former in &step.takes_routes_of {
-                let version = self.rewrite(former, &versions).await;
-                let version = version.map_err(failed("take a route from service", &former.name))?;
-                versions.insert(former.name.clone(), version);
+                let rewritten = self.rewrite(former, &versions).await;
+                match rewritten.map_err(failed("take a route from service", &former.name)) {
+                    Ok(version) => versions.insert(former.name.clone(), version),
+                    Err(error) => return Err(self.restart_stopped(step, error).await),
+                };
             }
 
             // The daemon completes a write even if Ctrl-C keeps its response from arriving.

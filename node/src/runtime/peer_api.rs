@@ -123,9 +123,9 @@ fn is_allowed_for_peer(method: &Method, path: &str, is_manager: bool) -> bool {
         matches!(what, "exec" | "attach" | "resize" | "port-forward") || what.starts_with("exec/")
     });
     // Moves and promotions are requests of users to the cluster as a whole. Peers only perform their single steps.
-    let is_volume = path.starts_with("/shoal/volumes/")
-        && !path.ends_with("/move")
-        && !path.ends_with("/promote");
+    let is_volume = path
+        .strip_prefix("/shoal/volumes/")
+        .is_some_and(|rest| !rest.ends_with("/move") && !rest.ends_with("/promote"));
     let move_step = path
         .strip_prefix("/shoal/moves/")
         .and_then(|rest| rest.split_once('/'))
@@ -236,6 +236,7 @@ mod tests {
             (Method::POST, "/shoal/volumes/db/move", true, false),
             (Method::DELETE, "/shoal/volumes/db", false, false),
             (Method::DELETE, "/shoal/volumes/db", true, true),
+            (Method::DELETE, "/shoal/volumes/move", true, true),
             (Method::POST, "/shoal/volumes/db/promote", true, false),
             (Method::POST, "/shoal/standby/round", false, true),
             (Method::POST, "/shoal/standby/flush", false, true),

@@ -112,7 +112,7 @@ async fn only_trusted_and_valid_certificates_are_accepted() {
             "trusted for another name",
             self_signed(&["b.example"], |_| {}),
             true,
-            Some("is for b.example (make one"),
+            Some("is for b.example (issue one"),
         ),
         (
             "trusted for no name",

@@ -19,8 +19,6 @@ mod system;
 pub(crate) mod tasks;
 pub(crate) mod volume;
 
-use std::collections::BTreeMap;
-
 use clap::Subcommand;
 
 use self::cluster::{alert, backup, events, recover, status, top, upgrade};
@@ -32,7 +30,6 @@ use self::swarm::{
 };
 use crate::client::Client;
 use crate::error::CliError;
-use crate::output::short_id;
 
 /// The commands of `shoal`.
 #[derive(Debug, Subcommand)]
@@ -276,29 +273,6 @@ where
     }
 
     failed.map_or(Ok(()), Err)
-}
-
-/// Returns the error for a response of the daemon that is not the expected JSON.
-fn decode_error(error: serde_json::Error) -> CliError {
-    CliError::Failed(format!("failed to decode the daemon's response: {error}"))
-}
-
-/// Returns an ID as listings show it: shortened, unless `--no-trunc` is given.
-fn listed_id(id: &str, no_trunc: bool) -> String {
-    if no_trunc {
-        id.to_owned()
-    } else {
-        short_id(id).to_owned()
-    }
-}
-
-/// Returns labels as listings show them: comma-separated `NAME=VALUE` pairs.
-fn listed_labels(labels: &BTreeMap<String, String>) -> String {
-    let pairs: Vec<String> = labels
-        .iter()
-        .map(|(name, value)| format!("{name}={value}"))
-        .collect();
-    pairs.join(",")
 }
 
 #[cfg(test)]

@@ -134,3 +134,8 @@ impl CliError {
         matches!(self, Self::Daemon { status: 404, .. })
     }
 }
+
+/// Returns the error for a response of the daemon that is not the expected JSON.
+pub(crate) fn decode_error(error: serde_json::Error) -> CliError {
+    CliError::Failed(format!("failed to decode the daemon's response: {error}"))
+}

@@ -1,5 +1,6 @@
 //! Shared flags and output formats of all listings: table, JSON or a template.
 
+use std::collections::BTreeMap;
 use std::io::{self, IsTerminal, Write};
 
 use serde::Serialize;
@@ -179,6 +180,24 @@ pub(crate) fn capital(text: &str) -> String {
 /// Returns true if all output goes to a terminal. Otherwise a script may parse it, so it keeps its released format.
 pub(crate) fn is_for_people() -> bool {
     io::stdout().is_terminal() && io::stderr().is_terminal()
+}
+
+/// Returns an ID as listings show it: shortened, unless `--no-trunc` is given.
+pub(crate) fn listed_id(id: &str, no_trunc: bool) -> String {
+    if no_trunc {
+        id.to_owned()
+    } else {
+        short_id(id).to_owned()
+    }
+}
+
+/// Returns labels as listings show them: comma-separated `NAME=VALUE` pairs.
+pub(crate) fn listed_labels(labels: &BTreeMap<String, String>) -> String {
+    let pairs: Vec<String> = labels
+        .iter()
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect();
+    pairs.join(",")
 }
 
 #[cfg(test)]

@@ -10,11 +10,10 @@ use shoal_protocol::natural_sort::Natural;
 use shoal_protocol::spec::PublishMode;
 
 use crate::client::Client;
-use crate::commands::listed_id;
 use crate::error::CliError;
 use crate::filter::{Filter, query};
 use crate::flags::ports;
-use crate::output::{ListArgs, Listing, TABLE, capital, ellipsis, print};
+use crate::output::{ListArgs, Listing, TABLE, capital, ellipsis, listed_id, print};
 use crate::time;
 
 /// Number of characters shown from the start of a long error, and from its end, which has the cause.

@@ -7,8 +7,7 @@ use serde_json::{Value, json};
 use shoal_template::Template;
 
 use crate::client::Client;
-use crate::commands::decode_error;
-use crate::error::CliError;
+use crate::error::{CliError, decode_error};
 use crate::filter::{Filter, query};
 use crate::lines::Lines;
 use crate::output::print;

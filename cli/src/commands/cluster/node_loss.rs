@@ -6,8 +6,7 @@ use serde_json::Value;
 use shoal_protocol::docker_api::{Info, NodeLoss};
 
 use crate::client::{Client, escape};
-use crate::commands::decode_error;
-use crate::error::CliError;
+use crate::error::{CliError, decode_error};
 use crate::inspect;
 use crate::output::{TABLE, print};
 use crate::table::{self, printable};

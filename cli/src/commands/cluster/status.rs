@@ -10,8 +10,8 @@ use shoal_protocol::units::human_size;
 
 use super::node_loss;
 use crate::client::Client;
-use crate::commands::{decode_error, route, volume};
-use crate::error::CliError;
+use crate::commands::{route, volume};
+use crate::error::{CliError, decode_error};
 use crate::inspect;
 use crate::output::{TABLE, print, short_id};
 use crate::table;

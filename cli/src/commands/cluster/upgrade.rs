@@ -7,8 +7,7 @@ use shoal_protocol::docker_api::{NodeVersion, Upgrade};
 use shoal_protocol::natural_sort::sort_by_name;
 
 use crate::client::Client;
-use crate::commands::decode_error;
-use crate::error::CliError;
+use crate::error::{CliError, decode_error};
 use crate::inspect;
 use crate::output::{TABLE, print};
 use crate::table;

@@ -11,9 +11,8 @@ use shoal_protocol::units::{bytes_size, human_size};
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::client::Client;
-use crate::commands::listed_id;
 use crate::error::CliError;
-use crate::output::{Listing, TABLE, print};
+use crate::output::{Listing, TABLE, listed_id, print};
 use crate::short_names;
 use crate::usage::{Usages, percent};
 

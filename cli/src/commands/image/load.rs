@@ -8,8 +8,7 @@ use serde_json::Value;
 use shoal_protocol::image::UNPACK_ERROR;
 
 use crate::client::Client;
-use crate::commands::decode_error;
-use crate::error::CliError;
+use crate::error::{CliError, decode_error};
 use crate::output::print;
 
 /// Flags of `image load`.

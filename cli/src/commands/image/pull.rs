@@ -8,8 +8,7 @@ use shoal_protocol::image::Reference;
 use shoal_protocol::units::human_size;
 
 use crate::client::{Client, escape};
-use crate::commands::decode_error;
-use crate::error::CliError;
+use crate::error::{CliError, decode_error};
 use crate::lines::Lines;
 use crate::output::print;
 use crate::registry::{RegistryArgs, header};

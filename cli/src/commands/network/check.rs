@@ -7,8 +7,7 @@ use shoal_protocol::docker_api::{NodeReachability, TaskReachability};
 use shoal_protocol::natural_sort::{Natural, sort_by_name};
 
 use crate::client::{Client, escape};
-use crate::commands::decode_error;
-use crate::error::CliError;
+use crate::error::{CliError, decode_error};
 use crate::inspect;
 use crate::output::{TABLE, print};
 use crate::short_names::{self, Access};

@@ -5,10 +5,9 @@ use shoal_protocol::docker_api::Network;
 use shoal_protocol::natural_sort::sort_by_name;
 
 use crate::client::Client;
-use crate::commands::{listed_id, listed_labels};
 use crate::error::CliError;
 use crate::filter::query;
-use crate::output::{ListArgs, Listing, print};
+use crate::output::{ListArgs, Listing, listed_id, listed_labels, print};
 use crate::time::go_time;
 
 /// Flags of `network ls`.

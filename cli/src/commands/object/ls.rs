@@ -7,10 +7,9 @@ use shoal_protocol::natural_sort::sort_by_name;
 
 use super::path;
 use crate::client::Client;
-use crate::commands::listed_labels;
 use crate::error::CliError;
 use crate::filter::query;
-use crate::output::{ListArgs, Listing, print};
+use crate::output::{ListArgs, Listing, listed_labels, print};
 use crate::time;
 
 /// Flags of `secret ls` and `config ls`.

@@ -12,10 +12,10 @@ use tokio::time::{Instant, timeout_at};
 
 use self::reorder::ReorderBuffer;
 use crate::client::{Client, escape};
-use crate::commands::listed_id;
 use crate::commands::tasks::slot_name;
 use crate::error::CliError;
 use crate::multiplex::{FrameDecoder, Stream};
+use crate::output::listed_id;
 use crate::short_names;
 use crate::table::printable;
 use crate::time;

@@ -6,12 +6,11 @@ use shoal_protocol::natural_sort::sort_by_name;
 use shoal_protocol::spec::{ModeKind, PublishMode};
 
 use crate::client::Client;
-use crate::commands::listed_id;
 use crate::commands::tasks::image_name;
 use crate::error::CliError;
 use crate::filter::{Filter, query};
 use crate::flags::ports;
-use crate::output::{ListArgs, Listing, print};
+use crate::output::{ListArgs, Listing, listed_id, print};
 use crate::time;
 
 /// Flags of `service ls`.

@@ -7,10 +7,9 @@ use shoal_protocol::units::human_size;
 
 use super::{list_on_all_nodes, replace};
 use crate::client::Client;
-use crate::commands::listed_labels;
 use crate::error::CliError;
 use crate::filter::Filter;
-use crate::output::{Listing, TABLE, print};
+use crate::output::{Listing, TABLE, listed_labels, print};
 
 /// Flags of `volume ls`.
 #[derive(Debug, clap::Args)]

@@ -4,15 +4,15 @@
 use std::collections::HashMap;
 
 use bollard::models::{
-    ContainerCreateBody, DeviceMapping, HostConfig, HostConfigLogConfig, Mount, MountBindOptions,
-    MountBindOptionsPropagationEnum, MountTmpfsOptions, MountType, MountVolumeOptions,
-    MountVolumeOptionsDriverConfig, PortBinding, ResourcesUlimits,
+    ContainerCreateBody, DeviceMapping, HealthConfig, HostConfig, HostConfigLogConfig, Mount,
+    MountBindOptions, MountBindOptionsPropagationEnum, MountTmpfsOptions, MountType,
+    MountVolumeOptions, MountVolumeOptionsDriverConfig, PortBinding, ResourcesUlimits,
 };
 use shoal_control::task::ContainerPlan;
 use shoal_network::resolv_conf::ResolvConf;
 use shoal_protocol::spec::container::{Dns, Ulimit};
 use shoal_protocol::spec::mount::{self, MountKind, Propagation};
-use shoal_protocol::spec::{self, ContainerSpec, LogDriver, NodeNetwork};
+use shoal_protocol::spec::{self, ContainerSpec, Healthcheck, LogDriver, NodeNetwork};
 
 use crate::driver::DriverError;
 
@@ -52,10 +52,22 @@ pub(super) fn body(plan: &ContainerPlan, leaves_bridge: bool) -> ContainerCreate
         tty: Some(plan.spec.tty),
         stop_signal: non_empty(&plan.spec.stop_signal),
         stop_timeout: Some(i64::try_from(grace_secs(plan)).unwrap_or(i64::MAX)),
-        healthcheck: plan.spec.healthcheck.as_ref().map(super::health::config),
+        healthcheck: plan.spec.healthcheck.as_ref().map(health_config),
         exposed_ports: Some(ports.iter().map(|(target, _)| target.clone()).collect()),
         host_config: Some(host_config(plan, &ports, leaves_bridge)),
         ..ContainerCreateBody::default()
+    }
+}
+
+/// Converts a health check for the engine.
+fn health_config(check: &Healthcheck) -> HealthConfig {
+    HealthConfig {
+        test: non_empty_list(&check.test),
+        interval: limit(check.interval),
+        timeout: limit(check.timeout),
+        retries: limit(check.retries),
+        start_period: limit(check.start_period),
+        start_interval: limit(check.start_interval),
     }
 }
 
@@ -372,7 +384,7 @@ fn grace_secs(plan: &ContainerPlan) -> u64 {
 }
 
 /// Converts a number for which 0 means unset.
-pub(super) fn limit(value: u64) -> Option<i64> {
+fn limit(value: u64) -> Option<i64> {
     (value > 0).then(|| i64::try_from(value).unwrap_or(i64::MAX))
 }
 
@@ -380,7 +392,7 @@ pub(super) fn non_empty(value: &str) -> Option<String> {
     (!value.is_empty()).then(|| value.to_owned())
 }
 
-pub(super) fn non_empty_list(values: &[String]) -> Option<Vec<String>> {
+fn non_empty_list(values: &[String]) -> Option<Vec<String>> {
     (!values.is_empty()).then(|| values.to_vec())
 }
 

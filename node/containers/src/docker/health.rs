@@ -3,16 +3,14 @@
 use std::collections::HashMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use bollard::models::{ContainerInspectResponse, HealthConfig, HealthStatusEnum};
+use bollard::models::{ContainerInspectResponse, HealthStatusEnum};
 use bollard::query_parameters::{EventsOptions, EventsOptionsBuilder};
 use futures::StreamExt;
 use shoal_control::task::ContainerPlan;
 use shoal_control::task::health::HealthStatus;
 use shoal_protocol::TaskId;
-use shoal_protocol::spec::Healthcheck;
 
 use super::DockerDriver;
-use super::create::{limit, non_empty_list};
 use crate::driver::{DriverError, HealthReport};
 
 /// Interval at which the status is polled if no event arrives. Events can be missed if the clock of the engine's host
@@ -88,18 +86,6 @@ fn health_event_options(id: &str) -> EventsOptions {
         .since(&since)
         .filters(&filters)
         .build()
-}
-
-/// Converts a health check for the engine.
-pub(super) fn config(check: &Healthcheck) -> HealthConfig {
-    HealthConfig {
-        test: non_empty_list(&check.test),
-        interval: limit(check.interval),
-        timeout: limit(check.timeout),
-        retries: limit(check.retries),
-        start_period: limit(check.start_period),
-        start_interval: limit(check.start_interval),
-    }
 }
 
 /// Returns the engine's status for a container; `None` if it has no health check.

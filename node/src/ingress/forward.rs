@@ -29,6 +29,10 @@ use crate::connection_tracker::Connection;
 /// How long a client waits for a backend, over all attempts. After that its connection is reset.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The same once a backend was slow to accept. It is probably busy: a full accept queue drops connection requests, and
+/// TCP retransmits them only after seconds.
+const SLOW_CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+
 /// Delay before all backends are retried after none accepted the connection. The route may be about to change.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -168,8 +172,8 @@ async fn send_proxy_header(
     }
 }
 
-/// Connects to a backend of the port. Gives up after [`CONNECT_TIMEOUT`], or immediately if there is no backend and
-/// none is expected.
+/// Connects to a backend of the port. Gives up after [`CONNECT_TIMEOUT`] or [`SLOW_CONNECT_TIMEOUT`], or immediately if
+/// there is no backend and none is expected.
 ///
 /// Slow attempts continue while others are tried, and the first to succeed wins, so a backend is reached even if all of
 /// them are slow. There is at most one attempt per backend at a time.
@@ -179,7 +183,8 @@ async fn connect(
     client: &TcpStream,
     permit: &Permit,
 ) -> Option<(SelectedBackend, Upstream)> {
-    let deadline = Instant::now() + CONNECT_TIMEOUT;
+    let began = Instant::now();
+    let mut deadline = began + CONNECT_TIMEOUT;
     let mut tried = BTreeSet::new();
     let mut pending = BTreeSet::new();
     let mut attempts = FuturesUnordered::new();
@@ -201,7 +206,7 @@ async fn connect(
         };
 
         // Wait until the next backend is due: after `wait`, or after a failure if an attempt was just started.
-        let next = deadline.min(Instant::now() + wait);
+        let next = Instant::now() + wait;
         loop {
             tokio::select! {
                 biased;
@@ -220,7 +225,10 @@ async fn connect(
                 }
                 () = sleep_until(next) => {
                     match started {
-                        Some((task, counts)) => record_slow(shared, port, task, &counts),
+                        Some((task, counts)) => {
+                            record_slow(shared, port, task, &counts);
+                            deadline = began + SLOW_CONNECT_TIMEOUT;
+                        }
                         // No untried backend was left, so retry all that have no attempt in progress.
                         None => tried = pending.clone(),
                     }

@@ -394,6 +394,23 @@ async fn stalled_tasks_and_silent_nodes_are_passed_over() {
 }
 
 #[tokio::test]
+async fn a_client_waits_longer_for_a_busy_task_than_for_a_missing_one() {
+    let task = EchoTask::start(b'a').await;
+    let port = reserve_port();
+    let (busy, _queue) = blackhole();
+    let ingress = ingress();
+    publish(&ingress, port, &[(1, HERE, busy.local_addr().unwrap())]).await;
+
+    let mut client = tokio::spawn(connect(port));
+    let longer = forward::CONNECT_TIMEOUT + Duration::from_secs(1);
+    let early = tokio::time::timeout(longer, &mut client).await;
+    assert!(early.is_err(), "the client was not kept waiting");
+
+    publish(&ingress, port, &[(2, HERE, task.address)]).await;
+    assert_eq!(client.await.unwrap().unwrap().1, b'a');
+}
+
+#[tokio::test]
 async fn suspect_tasks_are_used_when_no_other_is_left() {
     let a = EchoTask::start(b'a').await;
     let b = EchoTask::start(b'b').await;

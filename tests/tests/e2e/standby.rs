@@ -173,7 +173,7 @@ fn life(lab: &Lab) -> Result<()> {
     shoal(lab, "volume create --node n2 db")?;
     shoal(lab, "service scale -d db=1")?;
     wait_for_text(lab, "service ps --no-trunc db", "no longer holds volume db")?;
-    ensure!(wait_for_text(lab, "status", "WARNING: node n2 no longer has")? == 1);
+    ensure!(wait_for_text(lab, "status", "WARNING: node n2 no longer holds")? == 1);
     println!("{}", shoal(lab, "volume promote -y db")?);
     ensure!(fs::read(files_of(lab, "--node n3 db")?.join("ballast"))? == ballast);
 

@@ -112,7 +112,7 @@ pub enum TransportError {
     #[error(transparent)]
     Identity(#[from] shoal_identity::IdentityError),
     /// Setting up the encryption failed.
-    #[error("failed to set up Noise: {0}")]
+    #[error("failed to set up encryption between nodes: {0}")]
     Noise(String),
 }
 

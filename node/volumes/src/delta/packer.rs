@@ -275,9 +275,11 @@ impl<'a, W: Write> Packer<'a, W> {
     fn send_directory(&mut self, path: &[u8], metadata: &Metadata) -> io::Result<()> {
         self.count_entry();
         let attributes = self.attributes(metadata);
+        // The first extension is the timestamp.
         let xattrs = self.snapshot.secret.extensions(&metadata.extensions[1..]);
         let directory = self.snapshot.directory_mut(path);
 
+        // Only a listing makes the receiver remove the names and extended attributes that this side does not have.
         let (kind, content) = if directory.is_exact && directory.xattrs == xattrs {
             (EntryType::Directory, Vec::new())
         } else {

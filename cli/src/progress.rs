@@ -61,21 +61,35 @@ pub(crate) enum Intent {
     Rollback,
     /// A change that replaces no task, made while an update is paused. It stays paused, so tasks of two versions run.
     WhilePaused,
+    /// No update, as when a service only gets other volumes. An earlier rollback is not its failure.
+    Unchanged,
 }
 
 impl Intent {
     /// Returns the intent of writing `spec`. `service` is the state before the write.
     pub(crate) fn of_write(spec: &ServiceSpec, service: &Service) -> Self {
-        let state = service.update_status.as_ref().map(|update| update.state);
-        match state {
-            Some(UpdateState::Paused | UpdateState::RollbackPaused)
-                if spec.has_same_tasks(&service.spec) =>
-            {
-                Self::WhilePaused
-            }
-            _ => Self::Update,
+        if is_paused(service) && spec.has_same_tasks(&service.spec) {
+            Self::WhilePaused
+        } else {
+            Self::Update
         }
     }
+
+    /// Returns the intent of a command that gives a service other volumes, and so starts no update.
+    pub(crate) fn of_volume_change(service: &Service) -> Self {
+        if is_paused(service) {
+            Self::WhilePaused
+        } else {
+            Self::Unchanged
+        }
+    }
+}
+
+fn is_paused(service: &Service) -> bool {
+    matches!(
+        service.update_state(),
+        Some(UpdateState::Paused | UpdateState::RollbackPaused)
+    )
 }
 
 /// Waits until the service has converged, cannot converge, or the user interrupts, which does not stop the update. An
@@ -570,6 +584,33 @@ mod tests {
                 Intent::of_write(&spec, &service(state, "a", 3)),
                 want,
                 "{state}, {image}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_change_of_volumes_does_not_fail_by_an_earlier_update() {
+        for state in ["rollback_completed", "paused", "rollback_paused"] {
+            let service: Service = read_value(json!({"ID": "s", "UpdateStatus": {"State": state},
+                "Spec": {"Mode": {"Replicated": {"Replicas": 1}}}}))
+            .unwrap();
+            let verdict = |intent| {
+                let changed = Changed {
+                    id: "s".to_owned(),
+                    name: "db".to_owned(),
+                    intent,
+                };
+                let tasks = [task(1, "running", "running", "")];
+                Convergence::default().observe(&changed, &service, &tasks, &mut Display::Silent)
+            };
+
+            assert!(
+                matches!(verdict(Intent::Update), Verdict::Failed(_)),
+                "{state}"
+            );
+            assert!(
+                matches!(verdict(Intent::of_volume_change(&service)), Verdict::Done),
+                "{state}"
             );
         }
     }

@@ -46,7 +46,8 @@ pub(crate) async fn run(client: &Client, args: MoveArgs) -> Result<(), CliError>
         if args.wait.detach {
             return Ok(());
         }
-        return progress::wait(client, &service.id, &name, Intent::Update, args.wait.quiet).await;
+        let intent = Intent::of_volume_change(&service);
+        return progress::wait(client, &service.id, &name, intent, args.wait.quiet).await;
     }
 
     // There were no volumes to move, so a forced update moves the tasks to the target node.

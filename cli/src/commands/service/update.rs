@@ -229,8 +229,8 @@ pub(super) async fn send(
     let id = &service.id;
     let query = match (intent, &auth) {
         (Intent::Rollback, _) => "&rollback=previous",
-        (Intent::Update | Intent::WhilePaused, None) => "&registryAuthFrom=spec",
-        (Intent::Update | Intent::WhilePaused, Some(_)) => "",
+        (_, None) => "&registryAuthFrom=spec",
+        (_, Some(_)) => "",
     };
     let path = format!(
         "/services/{}/update?version={}&resolveImage={resolves}{query}",

@@ -545,7 +545,7 @@ impl Executor<'_> {
         let intent = if step.action == Action::Update {
             Intent::Update
         } else {
-            Intent::Rollback
+            Intent::Unchanged
         };
         Ok(Changed {
             id: running.id.clone(),

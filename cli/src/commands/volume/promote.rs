@@ -200,7 +200,8 @@ async fn wait_for_services(
         })
         .await?;
         if !service.spec.mode.is_job() {
-            progress::wait(client, &service.id, name, Intent::Update, quiet).await?;
+            let intent = Intent::of_volume_change(&service);
+            progress::wait(client, &service.id, name, intent, quiet).await?;
         }
     }
     Ok(())

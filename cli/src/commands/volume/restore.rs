@@ -123,7 +123,8 @@ async fn replace_data(
             .get(&format!("/services/{}", escape(service)))
             .await?;
         if !found.spec.mode.is_job() {
-            converge::wait(client, &found.id, service, Intent::Rollback, true).await?;
+            let intent = Intent::of_volume_change(&found);
+            converge::wait(client, &found.id, service, intent, true).await?;
         }
     }
     Ok(())

@@ -73,13 +73,23 @@ pub(crate) fn instead_of(parent: &str, command: &str) -> Option<String> {
     Some(advice.to_owned())
 }
 
-/// Adds shoal's own commands to the error of a daemon outside a cluster, whose message names Docker's.
-pub(crate) fn outside_a_cluster(error: CliError) -> CliError {
-    if error.is(KnownError::NotInCluster) {
-        error.with("With this client, run 'shoal init' or 'shoal join'.")
-    } else {
-        error
-    }
+/// Adds shoal's own commands to an error in Docker's wording, which names Docker's commands or none.
+pub(crate) fn add_remedy(error: CliError) -> CliError {
+    let remedy = match error.known() {
+        Some(KnownError::NotInCluster) => "With this client, run 'shoal init' or 'shoal join'.",
+        Some(KnownError::AlreadyInCluster) => "With this client, run 'shoal leave' first.",
+        Some(KnownError::LeavingManager) => {
+            "If the cluster has other managers, run 'shoal node demote NODE' first, or it counts this one as down."
+        }
+        Some(KnownError::RemovingManager) => {
+            "Run 'shoal node demote NODE', then 'shoal leave' on that node, and remove it again."
+        }
+        Some(KnownError::RemovingLiveNode) => {
+            "Run 'shoal leave' on that node first, or pass --force."
+        }
+        _ => return error,
+    };
+    error.with(remedy)
 }
 
 /// Returns the object that an error reports as missing.
@@ -135,6 +145,28 @@ mod tests {
             (CliError::Failed("no such service: wbe".to_owned()), None),
         ] {
             assert_eq!(missing(&error), want, "{error}");
+        }
+    }
+
+    #[test]
+    fn dockers_errors_about_membership_get_a_command_of_shoal() {
+        for (message, want) in [
+            (
+                "This node is already part of a swarm. Use \"docker swarm leave\" to leave this swarm and join another one.",
+                "run 'shoal leave' first.",
+            ),
+            (
+                "rpc error: code = FailedPrecondition desc = node a is not down and can't be removed",
+                "or pass --force.",
+            ),
+            ("node a not found", "node a not found"),
+        ] {
+            let error = CliError::Daemon {
+                status: 400,
+                message: message.to_owned(),
+            };
+            let text = add_remedy(error).to_string();
+            assert!(text.contains(message) && text.ends_with(want), "{text}");
         }
     }
 

@@ -141,7 +141,7 @@ fn run(cli: Cli) -> Result<(), CliError> {
 
     // Reading standard input blocks a thread that cannot be interrupted. The process must not wait for it.
     runtime.shutdown_background();
-    result.map_err(hint::outside_a_cluster)
+    result.map_err(hint::add_remedy)
 }
 
 /// Returns the name of the current context; `None` if there is none, or no context store.

@@ -16,10 +16,6 @@ use crate::BODY_BYTES_MAX;
 const NOT_MANAGER: &str = "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster \
                            state. Please run this command on a manager node or promote the current node to a manager.";
 
-/// The error for creating or joining a cluster on a node that is already a member. Source: Docker Engine, verbatim.
-pub const ALREADY_IN_CLUSTER: &str = "This node is already part of a swarm. Use \"docker swarm leave\" to leave this \
-                                      swarm and join another one.";
-
 /// The error of a manager whose keys are locked. Source: Docker Engine 20.10, as captured.
 pub(super) const LOCKED: &str = "Swarm is encrypted and needs to be unlocked before it can be used. Please use \
                                  \"docker swarm unlock\" to unlock it.";

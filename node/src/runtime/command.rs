@@ -1,10 +1,10 @@
 //! Commands by which the API and other parts of the daemon reach the event loop.
 
-use shoal_api::error::ALREADY_IN_CLUSTER;
 use shoal_api::{InitOptions, JoinOptions};
 use shoal_control::core::Control;
 use shoal_identity::{Backup, UnlockKey};
 use shoal_protocol::Now;
+use shoal_protocol::docker_api::KnownError;
 use shoal_protocol::spec::Availability;
 use shoal_protocol::write::WriteError;
 use tokio::sync::{mpsc, oneshot};
@@ -79,16 +79,13 @@ pub(super) enum Command {
 #[derive(Debug, thiserror::Error)]
 pub enum MembershipError {
     /// The node is already in a cluster.
-    #[error("{ALREADY_IN_CLUSTER}")]
+    #[error("{}", KnownError::AlreadyInCluster)]
     Member,
     /// The node is not in a cluster.
     #[error("This node is not part of a swarm")]
     NotMember,
     /// The node is a manager and `force` was not set.
-    #[error(
-        "You are attempting to leave the swarm on a node that is participating as a manager. Use `--force` to suppress \
-         this message."
-    )]
+    #[error("{}", KnownError::LeavingManager)]
     Manager,
     /// The node's keys are locked and `force` was not set. The message is Docker Engine's.
     #[error(

@@ -12,6 +12,25 @@ pub enum KnownError {
          swarm and try again."
     )]
     NotInCluster,
+    /// The node is already a member of a cluster. Source: Docker Engine 20.10.
+    #[error(
+        "This node is already part of a swarm. Use \"docker swarm leave\" to leave this swarm and join another one."
+    )]
+    AlreadyInCluster,
+    /// A manager was asked to leave without `force`. Source: Docker Engine 20.10.
+    #[error(
+        "You are attempting to leave the swarm on a node that is participating as a manager. Use `--force` to suppress \
+         this message."
+    )]
+    LeavingManager,
+    /// The node to remove is a live manager. The message follows `node ID`. Source: SwarmKit, `RemoveNode`.
+    #[error(
+        "is a cluster manager and is a member of the raft cluster. It must be demoted to worker before removal"
+    )]
+    RemovingManager,
+    /// The node to remove is a live worker. The message follows `node ID`. Source: SwarmKit, `RemoveNode`.
+    #[error("is not down and can't be removed")]
+    RemovingLiveNode,
     /// An update would change more of a secret or config than its labels. Source: SwarmKit, `UpdateSecret`.
     #[error("only updates to Labels are allowed")]
     ImmutableData,
@@ -28,6 +47,10 @@ impl KnownError {
     pub fn parse(message: &str) -> Option<Self> {
         [
             Self::NotInCluster,
+            Self::AlreadyInCluster,
+            Self::LeavingManager,
+            Self::RemovingManager,
+            Self::RemovingLiveNode,
             Self::ImmutableData,
             Self::OutOfSequence,
             Self::WrongPassphrase,

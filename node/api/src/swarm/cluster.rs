@@ -6,7 +6,7 @@ use axum::http::{Extensions, StatusCode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use shoal_identity::UnlockKey;
-use shoal_protocol::docker_api::Swarm;
+use shoal_protocol::docker_api::{KnownError, Swarm};
 use shoal_protocol::spec::Availability;
 use shoal_protocol::spec::cluster::{ClusterSpec, InitRequest, JoinRequest};
 use shoal_protocol::subnet::InvalidSubnet;
@@ -17,7 +17,6 @@ use zeroize::Zeroizing;
 
 use self::settings::SettingsUpdate;
 use crate::backend::{AddressOptions, ClusterUpdate, InitOptions, JoinOptions};
-use crate::error::ALREADY_IN_CLUSTER;
 use crate::server::caller::Caller;
 use crate::server::query;
 use crate::snapshot::SnapshotQuery;
@@ -183,7 +182,9 @@ impl Api {
                 .await
                 .is_ok();
         if is_member {
-            Err(ApiError::unavailable(ALREADY_IN_CLUSTER))
+            Err(ApiError::unavailable(
+                KnownError::AlreadyInCluster.to_string(),
+            ))
         } else {
             Ok(())
         }

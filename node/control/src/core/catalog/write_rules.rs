@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use shoal_protocol::docker_api::KnownError;
 use shoal_protocol::object::Sealed;
 use shoal_protocol::spec::{Availability, NodeSpec, PortConfig, ServiceSpec};
 use shoal_protocol::token::Role;
@@ -525,17 +526,12 @@ fn remove_node(
         .node_spec(id)
         .is_some_and(|spec| spec.role == Role::Worker);
     if !force && !is_down(id) && !is_worker {
-        // This is Docker's message, from which clients know what to do.
-        let text = format!(
-            "node {id} is a cluster manager and is a member of the raft cluster. It must be demoted to worker before \
-             removal"
-        );
+        let text = format!("node {id} {}", KnownError::RemovingManager);
         return Err(WriteError::Precondition(text));
     }
     if !force && !is_down(id) {
-        return Err(WriteError::Precondition(format!(
-            "node {id} is not down and can't be removed"
-        )));
+        let text = format!("node {id} {}", KnownError::RemovingLiveNode);
+        return Err(WriteError::Precondition(text));
     }
     if is_worker {
         return Ok(PlannedWrite::one(Key::Node(id), None, 0));

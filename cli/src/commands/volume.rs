@@ -178,7 +178,12 @@ fn find<'a>(
 
     match found[..] {
         [one] => Ok(one),
-        [] => Err(CliError::Failed(format!("get {name}: no such volume"))),
+        [] if nodes.iter().all(|node| node.error.is_empty()) => {
+            Err(CliError::Failed(format!("get {name}: no such volume")))
+        }
+        [] => Err(CliError::Failed(format!(
+            "get {name}: no such volume on the nodes that responded; run 'shoal status' to see whether another node holds it"
+        ))),
         _ => {
             let hosts: Vec<&str> = found.iter().map(|(node, _)| &*node.hostname).collect();
             Err(CliError::Failed(format!(
@@ -218,5 +223,12 @@ mod tests {
             Err("several nodes have a volume b: n1, n2; select one with --node".to_owned())
         );
         assert_eq!(found("c"), Err("get c: no such volume".to_owned()));
+
+        let down = NodeVolumes {
+            error: "the node is down".to_owned(),
+            ..node("n3", &[])
+        };
+        let error = find(&[down], "c").unwrap_err().to_string();
+        assert!(error.contains("on the nodes that responded"), "{error}");
     }
 }

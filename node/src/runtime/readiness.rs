@@ -100,7 +100,7 @@ enum NotReady {
     PrivateNetwork { address: IpAddr },
     #[error(transparent)]
     Address(#[from] AddressError),
-    #[error("failed to listen on {listen}: {error}; check listen-addr in /etc/shoal/shoald.toml")]
+    #[error("failed to listen on {listen}: {error}; check the daemon's setting listen-addr")]
     Listen {
         listen: SocketAddr,
         error: io::Error,

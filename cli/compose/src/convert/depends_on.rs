@@ -39,7 +39,9 @@ pub(super) fn conditions(context: &Context<'_>, key: &str, service: &Service) ->
         let problem = match context.project.inactive.get(other) {
             Some(_) if !is_required => continue,
             Some(_) => "whose profile is not active; add --profile, or 'required: false'",
-            None => "which is not a service of this stack; remove it from depends_on",
+            None => {
+                "which is not a service of this stack, so nothing waits for it; correct the name, or remove it from depends_on"
+            }
         };
         context
             .reader

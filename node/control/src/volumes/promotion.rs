@@ -94,8 +94,9 @@ enum Refusal {
     #[error("node {0} is already promoting its copy")]
     InProgress(String),
     #[error(
-        "node {0} holds it and is not down; run 'shoal volume move' to move it without losing writes, or pass --force \
-         to revert to the copy"
+        "node {0} holds it and has not been declared down; if it is running, run 'shoal volume move' to move the volume \
+         without losing writes; if it has failed, check 'shoal status' for a quorum and try again in a minute; --force \
+         reverts to the copy now"
     )]
     PrimaryUsable(String),
     #[error(

@@ -212,7 +212,7 @@ impl MovePlanner {
             _ => {
                 let names: Vec<&str> = holders.iter().map(|node| node.hostname()).collect();
                 let text = format!(
-                    "several nodes have a volume {volume}: {}; choose one with --from",
+                    "several nodes have a volume {volume}: {}; select one with --from",
                     names.join(", ")
                 );
                 Err(ApiError::invalid(text))

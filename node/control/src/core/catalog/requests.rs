@@ -398,9 +398,11 @@ impl Requests {
         let outcome = if waiting.may_have_started() {
             "the write may still take effect"
         } else {
-            "writes are refused until that changes, and this one will not happen"
+            "this write will not happen"
         };
-        WriteError::NoQuorum(format!("{cause}; {outcome}"))
+        WriteError::NoQuorum(format!(
+            "{cause}; {outcome}; run 'shoal status' to see which nodes are missing"
+        ))
     }
 }
 
@@ -535,7 +537,7 @@ mod tests {
             let expired = requests.take_expired(None, Time(20_000));
             let text = expired[0].1.to_string();
             (
-                text.contains("writes are refused"),
+                text.contains("will not happen"),
                 text.contains("may still take effect"),
             )
         };

@@ -35,10 +35,10 @@ fn many_downloads_on_a_narrow_uplink_cost_no_lease() -> Result<()> {
             ..Link::wan(30, 0.0, 2.0)
         },
         |testbed| {
-            ensure!(
-                testbed.far.metric("shoal_leases_held")? > 0,
-                "the far manager has no lease to lose"
-            );
+            // Any peer may have founded the cluster. Its leases spread to the others after a minute.
+            wait_until("the far manager has a lease to lose", WAIT * 2, || {
+                Ok(testbed.far.metric("shoal_leases_held")? > 0)
+            })?;
             // Otherwise the third manager, whose connection is idle, would grant the renewals.
             testbed.far.set_link(Link {
                 block_node: Some(3),

@@ -42,7 +42,7 @@ pub(crate) enum Command {
     /// Set up, upgrade and remove machines over ssh
     #[command(subcommand)]
     Machine(machine::MachineCommand),
-    /// Manage remembered clusters
+    /// Manage contexts, the saved connections to clusters
     #[command(subcommand)]
     Context(context::ContextCommand),
     /// Manage nodes

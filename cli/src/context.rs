@@ -19,7 +19,7 @@ pub(crate) const DEFAULT: &str = "default";
 /// The file with the name of the current context, in Docker's configuration directory.
 const CURRENT_FILE: &str = "shoal-context";
 
-/// A remembered cluster.
+/// A saved connection to a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Context {
@@ -31,7 +31,7 @@ pub(crate) struct Context {
     pub(crate) machines: Vec<KnownMachine>,
 }
 
-/// A machine of a remembered cluster.
+/// A machine of a context.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct KnownMachine {

@@ -18,7 +18,7 @@ pub(crate) const OVERRIDING_VARIABLES: [&str; 3] = ["SHOAL_HOST", CONTEXT_VARIAB
 /// Flags of all commands that say how to reach the daemon.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct TargetArgs {
-    /// Remembered cluster to connect to [env: SHOAL_CONTEXT] [default: as set by 'shoal context use']
+    /// Name of the context to use [env: SHOAL_CONTEXT] [default: as set by 'shoal context use']
     #[arg(short, long, value_name = "NAME", conflicts_with = "host")]
     context: Option<String>,
     /// Daemon socket to connect to [env: SHOAL_HOST, DOCKER_HOST] [default: unix:///run/shoal/shoal.sock]

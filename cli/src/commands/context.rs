@@ -15,7 +15,7 @@ mod create;
 pub(crate) enum ContextCommand {
     /// Remember a running cluster as the current context, without changing its machines
     Create(create::CreateArgs),
-    /// List the remembered clusters
+    /// List contexts
     #[command(visible_alias = "list")]
     Ls {
         /// Only display names

@@ -112,7 +112,7 @@ fn life(lab: &Lab) -> Result<()> {
     let ballast = noise(4 << 20);
     fs::write(files_of(lab, "db")?.join("ballast"), &ballast)?;
     read_copy(lab, &image)?;
-    ensure!(wait_for_text(lab, "volume promote -y db", "move it without losing writes")? == 1);
+    ensure!(wait_for_text(lab, "volume promote -y db", "has not been declared down")? == 1);
     println!(
         "{}{}",
         shoal(lab, "volume ls")?,

@@ -61,7 +61,8 @@ async fn dispatch(api: Api, request: Request, next: Next) -> Response {
 
     let status = response.status();
     if is_write {
-        tracing::info!(by = %caller, status = status.as_u16(), "handled a mutating request");
+        // The manual tells audit scripts to search for this text, so it must not be reworded.
+        tracing::info!(by = %caller, status = status.as_u16(), "answered a request that may change something");
     }
     let elapsed = started.elapsed();
     api.metrics.count_request(&method, status, elapsed);

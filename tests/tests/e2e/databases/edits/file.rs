@@ -85,8 +85,10 @@ impl File {
             _ => {}
         }
 
-        if next.storage == Storage::OfImage && self.storage != Storage::OfImage {
-            (next.target, next.declares_volume) = ("/data", true);
+        if next.storage == Storage::OfImage {
+            // Without a mount, another target would change only a setting of the program, which shoal cannot interpret.
+            next.target = "/data";
+            next.declares_volume |= self.storage != Storage::OfImage;
         }
         next
     }

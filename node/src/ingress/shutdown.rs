@@ -7,7 +7,7 @@ use tracing::{info, warn};
 
 use super::{IngressHandle, Shared};
 
-/// Timeout for the requests of routes. New requests are held meanwhile, so it is well below their limit of 30 s.
+/// Timeout for draining in-flight HTTP requests. New requests wait meanwhile, so it is well below their limit of 30 s.
 const REQUESTS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeout for the connections of published ports. It is short, because an idle connection is indistinguishable from

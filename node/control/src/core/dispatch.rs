@@ -2,7 +2,7 @@
 //!
 //! Only `core.rs` and these modules use the fields of `Control`. They determine the order in which the parts run.
 
-mod audit;
+mod cache_check;
 mod changes;
 pub(super) mod fence;
 mod messages;

@@ -1,6 +1,6 @@
 //! Compares the cached tables with a fresh computation.
 //!
-//! A part recomputes its table only after a `mark_…` call. The simulator runs this audit, so a missing call fails a
+//! A part recomputes its table only after a `mark_…` call. The simulator runs this check, so a missing call fails a
 //! test.
 
 use crate::core::Control;

@@ -108,25 +108,7 @@ pub(crate) fn run(lab: Lab, args: &Args) -> Result<bool> {
     run.create()?;
     let outcome = std::thread::scope(|scope| {
         scope.spawn(|| run.watch());
-        let outcome = run.settle().and_then(|()| {
-            let ways: Vec<Route> = CALLERS
-                .iter()
-                .flat_map(|&(way, count)| (0..count).map(move |_| way))
-                .collect();
-            let run = &run;
-            let every = Duration::from_secs(ways.len() as u64) / args.rate;
-            for (way, seed) in ways.into_iter().zip(args.run.seed..) {
-                scope.spawn(move || run.call_on(way, seed, every));
-            }
-            run.wait_for_all_pairs()?;
-            let mut random = StdRng::seed_from_u64(args.run.seed);
-            let end = Instant::now() + args.run.duration;
-            while Instant::now() < end && run.seen().violations.len() < VIOLATIONS_MAX {
-                run.break_something(&mut random)?;
-                run.judge();
-            }
-            Ok(())
-        });
+        let outcome = run.settle().and_then(|()| run.call_during_faults(args));
         run.is_over.store(true, Ordering::Relaxed);
         outcome
     });
@@ -251,11 +233,42 @@ impl Run {
         Ok(())
     }
 
+    /// Returns after the last call has ended. Tasks must be watched until then, because a fault may still end a caller.
+    fn call_during_faults(&self, args: &Args) -> Result<()> {
+        let ways: Vec<Route> = CALLERS
+            .iter()
+            .flat_map(|&(way, count)| (0..count).map(move |_| way))
+            .collect();
+        let every = Duration::from_secs(ways.len() as u64) / args.rate;
+        let is_done = &AtomicBool::new(false);
+
+        std::thread::scope(|scope| {
+            for (way, seed) in ways.into_iter().zip(args.run.seed..) {
+                scope.spawn(move || self.call_on(way, seed, every, is_done));
+            }
+            let outcome = self.cause_faults(&args.run);
+            is_done.store(true, Ordering::Relaxed);
+            outcome
+        })
+    }
+
+    fn cause_faults(&self, args: &RunArgs) -> Result<()> {
+        self.wait_for_all_pairs()?;
+
+        let mut random = StdRng::seed_from_u64(args.seed);
+        let end = Instant::now() + args.duration;
+        while Instant::now() < end && self.seen().violations.len() < VIOLATIONS_MAX {
+            self.break_something(&mut random)?;
+            self.judge();
+        }
+        Ok(())
+    }
+
     /// Makes one call per period from random tasks.
-    fn call_on(&self, way: Route, seed: u64, every: Duration) {
+    fn call_on(&self, way: Route, seed: u64, every: Duration, is_done: &AtomicBool) {
         let mut random = StdRng::seed_from_u64(seed);
         let mut next = Instant::now() + every.mul_f64(random.random_range(0.0..1.0));
-        while !self.is_over.load(Ordering::Relaxed) {
+        while !is_done.load(Ordering::Relaxed) {
             std::thread::sleep(next.saturating_duration_since(Instant::now()));
             next += every; // may be in the past: then this makes up for calls that waited for a lost node
             let tasks = self.seen().tasks.clone();

@@ -124,7 +124,8 @@ impl Requests {
     pub(crate) fn set_incarnation(&mut self, incarnation: u64) {
         self.incarnation = incarnation;
         for waiting in self.waiting.values_mut() {
-            waiting.sent = None;
+            // The response to an attempt under the old number will be ignored, but that attempt may succeed.
+            waiting.is_in_doubt |= waiting.sent.take().is_some();
             waiting.returned = None;
         }
     }
@@ -566,5 +567,10 @@ mod tests {
             requests.mark_in_doubt(FIRST);
         };
         assert_eq!(outcome(&own), (false, true));
+        let renumbered = |requests: &mut Requests| {
+            requests.take_due(A, A.0, Time(0));
+            requests.set_incarnation(2);
+        };
+        assert_eq!(outcome(&renumbered), (false, true));
     }
 }

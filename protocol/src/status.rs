@@ -101,6 +101,11 @@ pub struct Problem {
     pub message: String,
 }
 
+impl Problem {
+    /// Key prefix of the problem that a node is not ready or not reachable. The node's ID follows.
+    pub const NODE: &str = "node/";
+}
+
 /// A service that has fewer running tasks than it should.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]

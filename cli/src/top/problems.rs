@@ -1,14 +1,16 @@
 //! Fits the cluster's problems into the lines below the header.
 
+use shoal_protocol::status::{Problem, StatusReport};
+
 use crate::wrap::wrap;
 
 /// Width of the mark before a problem.
 const MARK_COLUMNS: usize = 3;
 
-/// Returns the problems in full if they fit. Otherwise those that name a command come first, and the last line counts
-/// those that are truncated or omitted.
-pub(crate) fn lines(problems: &[String], width: usize, lines_max: usize) -> Vec<String> {
-    let all: Vec<String> = problems
+/// Returns the problems in full if they fit. Otherwise the last line counts those that are truncated or omitted.
+pub(crate) fn lines(status: &StatusReport, width: usize, lines_max: usize) -> Vec<String> {
+    let all: Vec<String> = status
+        .warnings
         .iter()
         .flat_map(|problem| marked(problem, width))
         .collect();
@@ -16,13 +18,10 @@ pub(crate) fn lines(problems: &[String], width: usize, lines_max: usize) -> Vec<
         return all;
     }
 
-    let mut problems: Vec<&String> = problems.iter().collect();
-    problems.sort_by_key(|problem| !problem.contains("shoal "));
-
     let capacity = lines_max.saturating_sub(1).max(1);
     let mut lines = Vec::new();
     let mut hidden = 0;
-    for problem in problems {
+    for problem in by_priority(status) {
         lines.extend(marked(problem, width));
         if lines.len() > capacity {
             hidden += 1;
@@ -33,6 +32,18 @@ pub(crate) fn lines(problems: &[String], width: usize, lines_max: usize) -> Vec<
     lines.push(format!("   … {hidden} not shown in full: shoal status"));
     lines.truncate(lines_max);
     lines
+}
+
+/// Returns the problems with those of nodes that are not ready last, because the header counts these nodes anyway.
+fn by_priority(status: &StatusReport) -> Vec<&String> {
+    // Daemons before 0.4 send no keys.
+    if status.problems.is_empty() {
+        return status.warnings.iter().collect();
+    }
+
+    let mut problems: Vec<&Problem> = status.problems.iter().collect();
+    problems.sort_by_key(|problem| problem.key.starts_with(Problem::NODE));
+    problems.iter().map(|problem| &problem.message).collect()
 }
 
 /// Returns the lines of one problem, the first of them with a mark.
@@ -49,14 +60,28 @@ pub(crate) fn marked(problem: &str, width: usize) -> Vec<String> {
 mod tests {
     use super::*;
 
+    fn status(problems: &[(&str, &str)]) -> StatusReport {
+        let mut status = StatusReport::default();
+        for &(key, message) in problems {
+            status.warnings.push(message.to_owned());
+            status.problems.push(Problem {
+                key: key.to_owned(),
+                message: message.to_owned(),
+            });
+        }
+        status
+    }
+
     #[test]
-    fn a_remedy_is_the_last_to_be_left_out() {
-        let problems = [
-            "node n2 is down",
-            "node n3 is down",
-            "data is lost; run 'shoal volume promote data'",
-        ]
-        .map(str::to_owned);
+    fn nodes_that_are_down_are_the_first_to_be_left_out() {
+        let problems = status(&[
+            ("node/2", "node n2 is down"),
+            ("node/3", "node n3 is down"),
+            (
+                "volume/data",
+                "data is lost; run 'shoal volume promote data'",
+            ),
+        ]);
         let remedy = [" ! data is lost; run 'shoal", "   volume promote data'"];
 
         assert_eq!(
@@ -81,9 +106,19 @@ mod tests {
     }
 
     #[test]
+    fn problems_without_keys_keep_their_order() {
+        let mut status = status(&[("node/2", "one"), ("quorum", "two"), ("voters", "three")]);
+        status.problems.clear();
+        assert_eq!(
+            lines(&status, 40, 2),
+            [" ! one", "   … 2 not shown in full: shoal status"]
+        );
+    }
+
+    #[test]
     fn a_long_problem_keeps_its_end_and_loses_control_characters() {
         let problem = format!("{}\u{1b}end", "word ".repeat(60));
-        let text = lines(&[problem], 80, 6).concat();
+        let text = lines(&status(&[("quorum", &problem)]), 80, 6).concat();
         assert!(text.ends_with(" end"), "{text}");
     }
 }

@@ -234,7 +234,7 @@ fn problem_lines(state: &State, area: Rect) -> Vec<String> {
             lines.truncate(lines_max);
             lines
         }
-        None => problems::lines(&state.snapshot().status.warnings, width, lines_max),
+        None => problems::lines(&state.snapshot().status, width, lines_max),
     }
 }
 

@@ -373,13 +373,11 @@ fn quorum_warning(facts: &StatusFacts) -> String {
 
 fn check_node(facts: &StatusFacts, node: &NodeFacts, findings: &mut Findings) {
     let name = name(node);
+    let key = format!("{}{}", Problem::NODE, node.id);
     if node.state == NodeState::Incompatible {
-        findings.problem(
-            format!("node/{}", node.id),
-            format!("{name} {INCOMPATIBLE}"),
-        );
+        findings.problem(key, format!("{name} {INCOMPATIBLE}"));
     } else if node.state != NodeState::Ready {
-        findings.problem(format!("node/{}", node.id), absence_warning(facts, node));
+        findings.problem(key, absence_warning(facts, node));
     }
 
     if let Some(warning) = unfit_warning(node) {

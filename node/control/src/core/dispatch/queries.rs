@@ -18,7 +18,7 @@ use crate::core::shard::planner;
 use crate::core::telemetry::TelemetryBatch;
 use crate::core::{Control, diagnostics, keys};
 use crate::drain::DrainStatus;
-use crate::findings::Findings;
+use crate::findings::{Findings, Problem};
 use crate::fitness;
 use crate::forecast::Scene;
 use crate::lease::Leases;
@@ -277,7 +277,7 @@ impl Control {
 
         for node in self.nodes.reached_by_others() {
             findings.problem(
-                format!("node/{node}"),
+                format!("{}{node}", Problem::NODE),
                 diagnostics::unreachable_node(node, store),
             );
         }

@@ -23,6 +23,8 @@ const DEATH_WAIT: Duration = Duration::from_secs(20);
 
 const METRICS_WAIT: Duration = Duration::from_secs(10);
 
+const DISK_WAIT: Duration = Duration::from_secs(60);
+
 /// A node of a test cluster.
 #[derive(Debug, Clone, Copy)]
 pub struct Node<'a> {
@@ -52,6 +54,25 @@ impl Node<'_> {
     /// Returns the daemon's data directory.
     pub fn data_dir(self) -> PathBuf {
         self.dir().join("data")
+    }
+
+    /// Mounts a new ext4 file system of a size such as `4G` as the data directory. Taking the test cluster down
+    /// unmounts it.
+    pub fn give_disk(self, size: &str) -> Result<()> {
+        let (file, target) = (self.dir().join("disk"), self.data_dir());
+        let (file, target) = (file.to_string_lossy(), target.to_string_lossy());
+        for words in [
+            &["truncate", "-s", size, &file][..],
+            &["mkfs.ext4", "-q", &file],
+            &["mount", "-o", "loop", &file, &target],
+        ] {
+            let mut command = Command::new(words[0]);
+            command.args(&words[1..]);
+            shoal::run(command, DISK_WAIT)?
+                .success()
+                .with_context(|| words.join(" "))?;
+        }
+        Ok(())
     }
 
     /// Makes the directory of the node's volumes a mount point, as a disk of their own does: no rename can leave it.

@@ -1,7 +1,6 @@
 //! A service that takes all that it can, on small machines: its neighbours go on, and it can be removed.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::process::Command;
 use std::thread;
 use std::time::Duration;
@@ -52,30 +51,10 @@ images.pack(sys.argv[2], ['greedy'], variables=[f'VARIABLE_{number}=x' for numbe
 fn a_greedy_neighbour_takes_nothing_that_others_need() -> Result<()> {
     let seconds = std::env::var("SHOAL_SECONDS").map_or(Ok(60), |text| text.parse())?;
     let cluster = cluster(3, Driver::Embedded, |_| {})?;
-    cluster
-        .nodes()
-        .try_for_each(|node| give_disk(&node.dir().join("disk"), &node.data_dir()))?;
+    cluster.nodes().try_for_each(|node| node.give_disk(DISK))?;
     cluster.form()?;
     cluster.load_image()?;
     check(&cluster, endure(&cluster, Duration::from_secs(seconds)))
-}
-
-/// Mounts a file system of its own at `target`. Taking the test cluster down unmounts it.
-fn give_disk(file: &Path, target: &Path) -> Result<()> {
-    let file = file.to_string_lossy();
-    let target = target.to_string_lossy();
-    for words in [
-        &["truncate", "-s", DISK, &file][..],
-        &["mkfs.ext4", "-q", &file],
-        &["mount", "-o", "loop", &file, &target],
-    ] {
-        let mut command = Command::new(words[0]);
-        command.args(&words[1..]);
-        shoal::run(command, WAIT)?
-            .success()
-            .with_context(|| words.join(" "))?;
-    }
-    Ok(())
 }
 
 fn endure(lab: &Lab, time: Duration) -> Result<()> {

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -155,6 +156,43 @@ fn fill(path: &Path) -> Result<()> {
         while file.write(&vec![0; size]).is_ok_and(|written| written > 0) {}
     }
     Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn leave_fails_while_the_clusters_data_cannot_be_deleted() -> Result<()> {
+    let cluster = cluster(1, Driver::Embedded, |_| {})?;
+    cluster.node(1).give_disk("256M")?;
+    cluster.form()?;
+    check(&cluster, leave_with_an_immutable_store(cluster.node(1)))
+}
+
+fn leave_with_an_immutable_store(node: Node<'_>) -> Result<()> {
+    change_store_attributes(node, "+i")?;
+    let output = node.shoal().run(&["leave", "--force"])?;
+    ensure!(
+        output.code == 1 && output.stderr.contains("rejoins at its next start"),
+        "{output:?}"
+    );
+
+    // These are the steps that the error recommends.
+    change_store_attributes(node, "-i")?;
+    node.stop()?;
+    node.start_and_wait(WAIT)?;
+    let id = node.id()?;
+    node.shoal().ok(&["leave", "--force"])?;
+
+    // The daemon has the flag to create a cluster if it is in none.
+    node.stop()?;
+    node.start_and_wait(WAIT)?;
+    ensure!(node.id()? != id, "the node has kept its identity");
+    Ok(())
+}
+
+fn change_store_attributes(node: Node<'_>, change: &str) -> Result<()> {
+    let mut command = Command::new("chattr");
+    command.arg(change).arg(node.data_dir().join("store.redb"));
+    shoal::run(command, WAIT)?.success().map(drop)
 }
 
 #[test]

@@ -35,6 +35,8 @@ pub enum Contents {
     LoadedImage,
     /// A pulled image, and the rest of [`since_0_4`].
     Since0_4,
+    /// A site that has had a guarded update.
+    Since0_5,
 }
 
 /// A released version, as its folder tells.
@@ -71,7 +73,8 @@ impl Release {
         match self.commit().as_str() {
             "c7ddfca" | "147022e" | "f75c736" | "e5d2c45" => Contents::Objects,
             "984fa14" => Contents::LoadedImage,
-            _ => Contents::Since0_4,
+            "5a561b2" => Contents::Since0_4,
+            _ => Contents::Since0_5,
         }
     }
 

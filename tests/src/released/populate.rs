@@ -120,6 +120,23 @@ pub fn fill_since_0_3(lab: &Lab) -> Result<()> {
     settle(lab)
 }
 
+/// Adds what only versions since 0.5 have: a site that has had a guarded update.
+pub fn fill_since_0_5(lab: &Lab) -> Result<()> {
+    let shoal = lab.node(1).shoal();
+    shoal.ok(&[
+        "service",
+        "create",
+        "--name=guarded",
+        "--http=guarded.lan:80,tls=internal",
+        "--label=shoal.update=guarded",
+        "--update-order=start-first",
+        "--update-monitor=2s",
+        IMAGE,
+    ])?;
+    shoal.ok(&["service", "update", "--env-add=V=2", "guarded"])?;
+    settle(lab)
+}
+
 /// Waits until every service has what it wants, except for the one that no node fits.
 pub fn settle(lab: &Lab) -> Result<()> {
     let is_well = |service: &Value| {

@@ -50,6 +50,9 @@ pub(crate) fn run(dir: &Path, args: &Args) -> Result<()> {
     if has_routes {
         populate::fill_since_0_3(&lab)?;
     }
+    if release.contents() >= Contents::Since0_5 {
+        populate::fill_since_0_5(&lab)?;
+    }
     write("surface.txt", surface::of(&lab)?.into_iter().collect())?;
     // This comes after the surface, which must not have the events and metrics of a pull: a restarted daemon lacks them.
     if release.contents() >= Contents::Since0_4 {

@@ -66,7 +66,7 @@ pub(crate) use event_loop::outdated_message;
 pub use join::{DECISION_TIMEOUT, JoinError, RenewError, resolve};
 pub use peer::{PeerRequest, PeerResponse, Seed, SeedError, Standing};
 pub use secret::{SecretError, SecretKind};
-pub use silence::Patience;
+pub use silence::GracePeriod;
 pub use stream::PeerStream;
 
 use event_loop::Command;
@@ -329,9 +329,9 @@ impl TransportHandle {
     }
 
     /// Sets how long the link to a node may stay silent before it is closed, unless a new connection works sooner.
-    pub fn set_patience(&self, node: NodeId, patience: Patience) {
+    pub fn set_grace_period(&self, node: NodeId, grace_period: GracePeriod) {
         if let Some(link) = self.shared.link(node) {
-            link.set_patience(patience);
+            link.set_grace_period(grace_period);
         }
     }
 

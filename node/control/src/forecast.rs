@@ -382,7 +382,7 @@ impl<'a> Loss<'a> {
         needs: &Needs,
         survivors: &mut Survivors<'_>,
     ) -> Fate {
-        if let Err(excluded) = original.patience() {
+        if let Err(excluded) = original.grace_period() {
             return self.excluded_fate(original, excluded);
         }
         if let Some(fate) = self.cover_refusal(original, is_served) {

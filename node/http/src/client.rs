@@ -177,7 +177,7 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
     fn get(url: &str) -> Request<Bytes> {
         Request::get(url).body(Bytes::new()).unwrap()
@@ -207,7 +207,7 @@ mod tests {
         let client = HttpClient::new(None).unwrap();
         for (bytes, want) in [(2, Some(2)), (BODY_BYTES_MAX + 1, None)] {
             let serve = async { answer(listener.accept().await.unwrap().0, bytes).await };
-            let (head, response) = tokio::join!(serve, client.send(get(&url), PATIENCE));
+            let (head, response) = tokio::join!(serve, client.send(get(&url), TIMEOUT));
             assert!(
                 head.starts_with(&format!("GET /?a=b HTTP/1.1\r\nhost: {address}\r\n")),
                 "{head}"
@@ -224,7 +224,7 @@ mod tests {
             .unwrap_err();
         assert_eq!(silence.kind(), io::ErrorKind::TimedOut);
         let other = client
-            .send(get(&format!("ftp://{address}/")), PATIENCE)
+            .send(get(&format!("ftp://{address}/")), TIMEOUT)
             .await
             .unwrap_err();
         assert_eq!(other.kind(), io::ErrorKind::InvalidInput);
@@ -253,7 +253,7 @@ mod tests {
         for root in [None, Some(own.cert.pem())] {
             let response = HttpClient::new(root.as_deref())
                 .unwrap()
-                .send(get(&url), PATIENCE)
+                .send(get(&url), TIMEOUT)
                 .await;
             assert_eq!(response.is_ok(), root.is_some(), "{response:?}");
         }

@@ -222,7 +222,7 @@ fn link_facts(control: &Control, peers: Vec<PeerInfo>, now: Now) -> BTreeMap<Nod
             let facts = LinkFacts {
                 address: peer.remote,
                 round_trip: peer.round_trip,
-                patience: control.nodes().patience(peer.node, now.time),
+                failure_timeout: control.nodes().failure_timeout(peer.node, now.time),
             };
             (peer.node, facts)
         })

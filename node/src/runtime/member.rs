@@ -220,7 +220,7 @@ impl Member {
         self.telemetry.record_event(counts, elapsed);
         for notice in notices {
             if let Notice::Health { node, .. } = notice {
-                self.update_patience(node);
+                self.update_grace_period(node);
             }
             self.telemetry.record_notice(notice);
         }

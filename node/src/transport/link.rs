@@ -28,7 +28,9 @@ use tokio_util::sync::CancellationToken;
 use super::activity::Activity;
 use super::bypass::Bypass;
 use super::protocols::{DATAGRAMS, PACKETS};
-use super::silence::{HEALTHY_SILENCE_MAX, Patience, SILENCE_MAX, SILENCE_STEP, Silence, Verdict};
+use super::silence::{
+    GracePeriod, HEALTHY_SILENCE_MAX, SILENCE_MAX, SILENCE_STEP, Silence, Verdict,
+};
 use super::socket::{SocketInfo, Sockets};
 use super::stream::{LinkTie, PeerStream};
 use super::wire::{self, LENGTH_BYTES};
@@ -94,7 +96,7 @@ pub(super) struct Link {
     pub(super) bypass: Bypass,
     replaced: AtomicBool,
     activity: Arc<Activity>,
-    patience: Mutex<Patience>,
+    grace_period: Mutex<GracePeriod>,
     stalled: AtomicBool,
     obsolete: AtomicBool,
     /// When the last stream was opened on the link; `None` if none was.
@@ -177,7 +179,7 @@ impl Link {
             closing,
             bypass: Bypass::default(),
             activity: Arc::default(),
-            patience: Mutex::default(),
+            grace_period: Mutex::default(),
             stalled: AtomicBool::new(false),
             obsolete: AtomicBool::new(false),
             replaced: AtomicBool::new(false),
@@ -245,8 +247,8 @@ impl Link {
     }
 
     /// Sets the silence after which the link is closed.
-    pub(super) fn set_patience(&self, patience: Patience) {
-        *self.patience.lock() = patience;
+    pub(super) fn set_grace_period(&self, grace_period: GracePeriod) {
+        *self.grace_period.lock() = grace_period;
     }
 
     /// Returns true if the link is silent or obsolete, and stays open only until another connection works.
@@ -302,7 +304,7 @@ impl Link {
 
     /// Drains the link because another one to the same process replaces it. The owner gets no event.
     pub(super) fn replace(&self, successor: &Self) {
-        successor.set_patience(*self.patience.lock());
+        successor.set_grace_period(*self.grace_period.lock());
         if self.relay == successor.relay
             && let Some(round_trip) = self.round_trip()
         {
@@ -441,7 +443,11 @@ impl Link {
                     let is_acknowledged = self
                         .socket(&sockets)
                         .is_some_and(|socket| socket.ack_wait < SILENCE_STEP);
-                    match silence.step(started.elapsed(), is_acknowledged, *self.patience.lock()) {
+                    match silence.step(
+                        started.elapsed(),
+                        is_acknowledged,
+                        *self.grace_period.lock(),
+                    ) {
                         Verdict::Wait => {}
                         Verdict::Redial => {
                             self.stalled.store(true, Ordering::Relaxed);
@@ -482,7 +488,7 @@ impl Link {
     /// newer ones have overtaken them.
     async fn drain(&self, reader: &mut ReadHalf<PeerStream>) {
         // TCP doubles its timeout, so a connection stalls for up to twice as long as the outage.
-        let limit = self.patience.lock().limit() * 2;
+        let limit = self.grace_period.lock().limit() * 2;
         let mut discarded = vec![0; READ_BYTES];
         let mut used_at = Instant::now();
 

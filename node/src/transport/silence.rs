@@ -12,7 +12,7 @@ pub(super) const SILENCE_MAX: Duration = Duration::from_secs(4);
 const BUSY_SILENCE_MAX: Duration = Duration::from_secs(20);
 
 /// Upper bound on the grace period that the owner can set. By then TCP hardly retransmits any more.
-const PATIENCE_MAX: Duration = Duration::from_secs(60);
+const GRACE_PERIOD_MAX: Duration = Duration::from_secs(60);
 
 /// Silence after which even a busy peer is dialled, because the acknowledgements may come from a proxy on the path.
 const BUSY_REDIAL_AFTER: Duration = Duration::from_secs(10);
@@ -29,17 +29,17 @@ pub(super) const HEALTHY_SILENCE_MAX: Duration = Duration::from_millis(2500);
 
 /// The grace period that the transport's owner gives a silent peer.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Patience {
+pub struct GracePeriod {
     /// The silence after which the link is closed. The transport clamps it to between 4 s and a minute.
     pub timeout: Duration,
     /// True if the peer has failed or left. It then gets no extra time for being busy, so that its tunnels end.
     pub is_gone: bool,
 }
 
-impl Patience {
+impl GracePeriod {
     /// Returns the timeout within the transport's bounds.
     pub(super) fn limit(self) -> Duration {
-        self.timeout.clamp(SILENCE_MAX, PATIENCE_MAX)
+        self.timeout.clamp(SILENCE_MAX, GRACE_PERIOD_MAX)
     }
 }
 
@@ -65,15 +65,15 @@ impl Silence {
         &mut self,
         waited: Duration,
         is_acknowledged: bool,
-        patience: Patience,
+        grace_period: GracePeriod,
     ) -> Verdict {
         if waited < SILENCE_STEP + STEP_OVERRUN_MAX {
             self.counted += SILENCE_STEP;
             self.had_outage |= !is_acknowledged;
         }
 
-        let timeout = patience.limit();
-        let is_busy = !self.had_outage && !patience.is_gone;
+        let timeout = grace_period.limit();
+        let is_busy = !self.had_outage && !grace_period.is_gone;
         let (redial_after, close_after) = if is_busy {
             (BUSY_REDIAL_AFTER, timeout.max(BUSY_SILENCE_MAX))
         } else {
@@ -96,12 +96,12 @@ mod tests {
 
     #[test]
     fn a_busy_peer_gets_more_time_than_a_broken_path() {
-        let lan = Patience::default();
-        let far = Patience {
+        let lan = GracePeriod::default();
+        let far = GracePeriod {
             timeout: Duration::from_secs(15),
             ..lan
         };
-        for (name, patience, unacknowledged, redial_at, close_at) in [
+        for (name, grace_period, unacknowledged, redial_at, close_at) in [
             ("a cut cable", lan, 2..99, None, 3),
             ("an outage of a far link", far, 2..99, Some(2), 12),
             ("acknowledgements return alone", far, 1..2, Some(2), 12),
@@ -110,7 +110,7 @@ mod tests {
             ("busy, then cut", lan, 6..99, None, 6),
             (
                 "declared failed",
-                Patience {
+                GracePeriod {
                     is_gone: true,
                     ..lan
                 },
@@ -119,8 +119,8 @@ mod tests {
                 3,
             ),
             (
-                "endless patience",
-                Patience {
+                "an endless grace period",
+                GracePeriod {
                     timeout: Duration::MAX,
                     ..lan
                 },
@@ -132,7 +132,8 @@ mod tests {
             let first = |verdict| {
                 let mut silence = Silence::default();
                 (1..99).find(|step| {
-                    silence.step(SILENCE_STEP, !unacknowledged.contains(step), patience) == verdict
+                    silence.step(SILENCE_STEP, !unacknowledged.contains(step), grace_period)
+                        == verdict
                 })
             };
             assert_eq!(
@@ -153,7 +154,11 @@ mod tests {
             (60_000, 0),
         ] {
             let mut silence = Silence::default();
-            silence.step(Duration::from_millis(waited_ms), false, Patience::default());
+            silence.step(
+                Duration::from_millis(waited_ms),
+                false,
+                GracePeriod::default(),
+            );
             assert_eq!(
                 silence.counted,
                 Duration::from_millis(want_ms),

@@ -12,14 +12,14 @@ use shoal_protocol::{NodeId, ServiceId};
 use super::{Options, Sim, create};
 
 /// Longest time until the cluster has settled.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs one seed. Returns the kind and the description of each failure.
 pub fn run(options: Options) -> Vec<(&'static str, String)> {
     let mut sim = Sim::new(options);
     let wanted = BTreeMap::from([(ServiceId(1), sim.len() as u64)]);
     sim.request(0, create(1, "web", sim.len() as u64, 0));
-    if !sim.run_until(PATIENCE, |sim| sim.unsettled(&wanted).is_none()) {
+    if !sim.run_until(TIMEOUT, |sim| sim.unsettled(&wanted).is_none()) {
         return vec![(
             "unsettled",
             format!("before the outage: {:?}", sim.unsettled(&wanted)),
@@ -40,7 +40,7 @@ pub fn run(options: Options) -> Vec<(&'static str, String)> {
         })
     };
     let mut violations = Vec::new();
-    if !sim.run_until(PATIENCE, |sim| {
+    if !sim.run_until(TIMEOUT, |sim| {
         all_know(sim) && sim.unsettled(&wanted).is_none()
     }) {
         violations.push((

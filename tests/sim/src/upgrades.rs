@@ -18,7 +18,7 @@ use super::{Options, Sim, create};
 const STEPS: u32 = 12;
 
 /// Longest time to wait for a write, or for the cluster to settle.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The outcome of one seed.
 #[derive(Debug, Default)]
@@ -126,7 +126,7 @@ fn upgrade(
     )?;
     settle(sim, &wanted)?;
     // A majority has stored the write; the others follow.
-    if !sim.run_until(PATIENCE, |sim| {
+    if !sim.run_until(TIMEOUT, |sim| {
         sim.hosts()
             .iter()
             .all(|host| host.disk_level() == Level::CURRENT)
@@ -146,7 +146,7 @@ fn upgrade(
 
 fn write(sim: &mut Sim, at: usize, write: Write) -> Result<(), (&'static str, String)> {
     let request = sim.request(at, write);
-    if !sim.run_until(PATIENCE, |sim| sim.answer(request).is_some()) {
+    if !sim.run_until(TIMEOUT, |sim| sim.answer(request).is_some()) {
         return Err(("unanswered", format!("a write at node {at}")));
     }
     match sim.answer(request) {
@@ -156,7 +156,7 @@ fn write(sim: &mut Sim, at: usize, write: Write) -> Result<(), (&'static str, St
 }
 
 fn settle(sim: &mut Sim, wanted: &BTreeMap<ServiceId, u64>) -> Result<(), (&'static str, String)> {
-    match sim.run_until(PATIENCE, |sim| sim.unsettled(wanted).is_none()) {
+    match sim.run_until(TIMEOUT, |sim| sim.unsettled(wanted).is_none()) {
         true => Ok(()),
         false => Err(("unsettled", format!("{:?}", sim.unsettled(wanted)))),
     }

@@ -83,7 +83,7 @@ pub struct LinkFacts {
     /// Round-trip time of the last ping; `None` until one has completed.
     pub round_trip: Option<Duration>,
     /// Grace period for which the node may be unresponsive before failed probes mark it as down.
-    pub patience: Duration,
+    pub failure_timeout: Duration,
 }
 
 impl StatusFacts {
@@ -160,7 +160,7 @@ fn node(facts: &NodeFacts) -> NodeReport {
             round_trip_ms: link
                 .round_trip
                 .map(|round_trip| round_trip.as_micros() as f64 / 1000.0),
-            patience_ms: Some(u64::try_from(link.patience.as_millis()).unwrap_or(u64::MAX)),
+            patience_ms: Some(u64::try_from(link.failure_timeout.as_millis()).unwrap_or(u64::MAX)),
         }),
         disk: None,
     }
@@ -448,7 +448,7 @@ mod tests {
         let link = LinkFacts {
             address: "192.0.2.2:2377".parse().unwrap(),
             round_trip: Some(Duration::from_micros(432)),
-            patience: Duration::from_secs(15),
+            failure_timeout: Duration::from_secs(15),
         };
         facts.nodes[1].link = Some(link);
         let report = facts.report();

@@ -118,7 +118,7 @@ fn may_cover(situation: Situation<'_>, stand_in: &StandIn, original: &Original<'
 
     let node = Node::new(spec, store.node_status(stand_in.node));
     let request = Request::new(original.service, &original.template, &[]);
-    original.patience().is_ok()
+    original.grace_period().is_ok()
         && node.availability == Availability::Active
         && request.matches_node(stand_in.node, &node)
         && store.covers_lost_nodes()

@@ -72,7 +72,7 @@ impl<'a> Original<'a> {
 
     /// Returns the grace period of the service's own policy: how long the task's node has to be unreachable before
     /// another node covers for the task.
-    pub fn patience(&self) -> Result<Duration, Excluded> {
+    pub fn grace_period(&self) -> Result<Duration, Excluded> {
         if self.spec.mode.is_job() {
             return Err(Excluded::Job);
         }

@@ -310,7 +310,7 @@ fn original_of<'a>(
 /// Returns whether the service of a task that runs nowhere wants another node to run it by now.
 fn is_cover_due(situation: Situation<'_>, original: &Original<'_>) -> bool {
     let is_grace_over = original
-        .patience()
+        .grace_period()
         .is_ok_and(|grace| situation.presence.silent_for(original.node) >= grace);
     original.is_current() && is_grace_over && !is_finished(situation, original)
 }

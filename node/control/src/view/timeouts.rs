@@ -22,7 +22,7 @@ const ROUND_TRIP_MAX: Duration = Duration::from_secs(2);
 
 impl View {
     /// Returns how long a node may be silent before unanswered probes make it fail.
-    pub fn patience(&self, node: NodeId, now: Time) -> Duration {
+    pub fn failure_timeout(&self, node: NodeId, now: Time) -> Duration {
         self.grace_period(node, now).max(SILENCE_MAX)
     }
 
@@ -33,7 +33,7 @@ impl View {
         if is_outbound_only && self.heartbeat.is_zero() && !self.health(node).is_gone() {
             HEARTBEAT_DEFAULT * HEARTBEATS_MISSED_MAX
         } else {
-            self.patience(node, now)
+            self.failure_timeout(node, now)
         }
     }
 

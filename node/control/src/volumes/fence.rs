@@ -47,7 +47,7 @@ pub(super) fn terms(
     }
 
     let group = group?;
-    let term = group.patience()?.clamp(TERM_MIN, TERM_MAX);
+    let term = group.grace_period()?.clamp(TERM_MIN, TERM_MAX);
     let witness = record.standby?;
     if witness == record.primary || !would_be_promoted(facts, group, record, witness, now) {
         return None;
@@ -87,7 +87,7 @@ fn would_be_promoted(
 pub(crate) fn needs_same_voters(store: &Store, node: NodeId, away_for: Duration) -> bool {
     for group in Group::promoted_together(store) {
         let records = group.records(store);
-        let (Some(record), Some(grace_period)) = (records.first(), group.patience()) else {
+        let (Some(record), Some(grace_period)) = (records.first(), group.grace_period()) else {
             continue;
         };
         let Some(fence) = record.fence else { continue };

@@ -163,7 +163,7 @@ impl<'a> Group<'a> {
     }
 
     /// Returns the grace period of each service that asks for a promotion after the loss of its node.
-    pub(super) fn patiences(&self) -> impl Iterator<Item = Duration> {
+    pub(super) fn grace_periods(&self) -> impl Iterator<Item = Duration> {
         let services = self.services.iter();
         services.filter_map(
             |(_, spec)| match OnNodeLoss::effective(&spec.labels, true) {
@@ -175,11 +175,11 @@ impl<'a> Group<'a> {
 
     /// Returns the grace period after which the copies take over from a lost node; `None` unless all services ask for
     /// a promotion.
-    pub(super) fn patience(&self) -> Option<Duration> {
-        if self.patiences().count() < self.services.len() {
+    pub(super) fn grace_period(&self) -> Option<Duration> {
+        if self.grace_periods().count() < self.services.len() {
             return None;
         }
-        self.patiences().max()
+        self.grace_periods().max()
     }
 
     /// Returns true if a node could run all services once it is up and has no other tasks.

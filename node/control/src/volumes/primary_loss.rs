@@ -35,9 +35,9 @@ pub(super) fn lacks_task(store: &Store, group: &Group<'_>, node: NodeId) -> bool
 }
 
 /// Returns true if the primary of a group has been down or unfit for the grace period of its services.
-pub(super) fn is_patience_over(facts: Facts<'_>, group: &Group<'_>, now: WallTime) -> bool {
+pub(super) fn is_grace_period_over(facts: Facts<'_>, group: &Group<'_>, now: WallTime) -> bool {
     let store = facts.store;
-    let (Some(primary), Some(grace_period)) = (group.primary(store), group.patience()) else {
+    let (Some(primary), Some(grace_period)) = (group.primary(store), group.grace_period()) else {
         return false;
     };
 

@@ -314,7 +314,7 @@ pub(super) fn after_node_loss(
     group: &Group<'_>,
     now: WallTime,
 ) -> Option<Vec<VolumeChange>> {
-    if !primary_loss::is_patience_over(facts, group, now) {
+    if !primary_loss::is_grace_period_over(facts, group, now) {
         return None;
     }
     let (node, taken) = readiness::check(facts, group, now).ok()?;
@@ -353,7 +353,7 @@ pub fn forecast(facts: Facts<'_>, service: ServiceId, now: WallTime) -> Option<T
     let (promotion, changes) = of_copy(facts, &volume, false, now).ok()?;
 
     // Ask what the automatic promotion would do at the end of the grace period.
-    let grace_period = group.patience().unwrap_or_default();
+    let grace_period = group.grace_period().unwrap_or_default();
     let liveness = |node| match (facts.liveness)(node) {
         Liveness::Down(_) => Liveness::Down(grace_period),
         other => other,

@@ -63,7 +63,7 @@ pub(super) fn check(
     let primary = group.primary(store).ok_or(Obstacle::Pending)?;
     let standby = records[0].standby.ok_or(Obstacle::Pending)?;
 
-    if group.patience().is_none() {
+    if group.grace_period().is_none() {
         return Err(Obstacle::MixedPolicies);
     }
     if standby == primary {
@@ -94,7 +94,7 @@ pub(super) fn warning(facts: Facts<'_>, group: &Group<'_>, now: WallTime) -> Opt
     let store = facts.store;
     let primary = group.primary(store)?;
     // If no service asks for an automatic promotion, only the obstacles to a manual one matter.
-    if group.patiences().next().is_none() {
+    if group.grace_periods().next().is_none() {
         let standby = group.records(store)[0].standby?;
         let obstacle = on_standby(store, group, standby)?;
         // The operator who promotes can also make a drained node active.

@@ -10,7 +10,7 @@ use shoal_protocol::token::{Role, RoleGrant};
 
 use super::Member;
 use crate::runtime::{clock, peer_api};
-use crate::transport::{Patience, PeerStream, Refusal, TransportEvent};
+use crate::transport::{GracePeriod, PeerStream, Refusal, TransportEvent};
 
 impl Member {
     pub(super) fn handle_transport_event(&mut self, event: TransportEvent) {
@@ -31,7 +31,7 @@ impl Member {
                 self.handle(Event::PathMeasured { node, sample });
                 self.ingress.set_distance(node, sample.round_trip);
                 self.links.table.mark_changed();
-                self.update_patience(node);
+                self.update_grace_period(node);
             }
             TransportEvent::Join { request, reply } => self.handle_join_request(request, reply),
             TransportEvent::Peer { request, reply } => {
@@ -122,18 +122,18 @@ impl Member {
             self.transport.record_round_trip(from, round_trip);
         }
         if matches!(message, PeerMessage::Ping { .. } | PeerMessage::Pong { .. }) {
-            self.update_patience(from);
+            self.update_grace_period(from);
         }
         self.handle(Event::Message { from, message });
     }
 
     /// Keeps a silent link open for as long as the failure detector at either end waits.
-    pub(super) fn update_patience(&self, node: NodeId) {
+    pub(super) fn update_grace_period(&self, node: NodeId) {
         let nodes = self.control.nodes();
         let timeout = nodes.link_timeout(node, clock::now().time);
         let is_gone = nodes.health(node).is_gone();
         self.transport
-            .set_patience(node, Patience { timeout, is_gone });
+            .set_grace_period(node, GracePeriod { timeout, is_gone });
     }
 
     fn serve_tunnel(&self, from: NodeId, stream: PeerStream) {

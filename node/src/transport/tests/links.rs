@@ -192,12 +192,12 @@ async fn a_silent_peer_is_down_soon_once_it_has_failed() {
     assert!(idle.is_err(), "an idle link was closed");
     cut.cancel();
     // The proxy's kernel still acknowledges, so the peers count as busy until they are declared failed.
-    let failed = Patience {
+    let failed = GracePeriod {
         is_gone: true,
-        ..Patience::default()
+        ..GracePeriod::default()
     };
-    a.handle.set_patience(b.id, failed);
-    b.handle.set_patience(a.id, failed);
+    a.handle.set_grace_period(b.id, failed);
+    b.handle.set_grace_period(a.id, failed);
     a.expect_down(b.id).await;
     b.expect_down(a.id).await;
 }

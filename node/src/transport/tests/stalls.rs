@@ -84,16 +84,16 @@ async fn a_stalled_link_is_replaced_and_keeps_its_tunnels() {
         .set_peers([(b.id, vec![proxy(b.address(), stalled).await])].into());
     a.expect_up(b.id).await;
     b.expect_up(a.id).await;
-    a.handle.set_patience(
+    a.handle.set_grace_period(
         b.id,
-        Patience {
+        GracePeriod {
             timeout: DEADLINE * 2,
             is_gone: false,
         },
     );
-    b.handle.set_patience(
+    b.handle.set_grace_period(
         a.id,
-        Patience {
+        GracePeriod {
             timeout: DEADLINE * 2,
             is_gone: false,
         },

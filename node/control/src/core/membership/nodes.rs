@@ -164,8 +164,8 @@ impl Nodes {
     }
 
     /// Returns how long a node may be silent before unanswered probes mark it as failed.
-    pub fn patience(&self, node: NodeId, now: Time) -> Duration {
-        self.view.patience(node, now)
+    pub fn failure_timeout(&self, node: NodeId, now: Time) -> Duration {
+        self.view.failure_timeout(node, now)
     }
 
     /// Returns how long a silent link to a node stays open.

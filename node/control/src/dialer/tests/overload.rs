@@ -21,7 +21,7 @@ const NODES: u128 = 40;
 /// A policy that decides when to dial.
 trait Rules {
     /// Time after which an attempt is given up.
-    const PATIENCE: Duration;
+    const TIMEOUT: Duration;
     /// Whether connections that the other end has closed are noticed before the handshake.
     const NOTICES_CLOSED: bool;
     fn new(me: NodeId, peers: BTreeMap<NodeId, Vec<SocketAddr>>) -> Self;
@@ -36,7 +36,7 @@ trait Rules {
 }
 
 impl Rules for Dialer {
-    const PATIENCE: Duration = HANDSHAKE_TIMEOUT;
+    const TIMEOUT: Duration = HANDSHAKE_TIMEOUT;
     const NOTICES_CLOSED: bool = true;
     fn new(me: NodeId, peers: BTreeMap<NodeId, Vec<SocketAddr>>) -> Self {
         let mut dialer = Self::new(me, me.0 as u64);
@@ -66,7 +66,7 @@ impl Rules for Dialer {
 struct NaiveDialer(BTreeMap<NodeId, (SocketAddr, Time, bool)>);
 
 impl Rules for NaiveDialer {
-    const PATIENCE: Duration = Duration::from_secs(3);
+    const TIMEOUT: Duration = Duration::from_secs(3);
     const NOTICES_CLOSED: bool = false;
     fn new(me: NodeId, peers: BTreeMap<NodeId, Vec<SocketAddr>>) -> Self {
         let start = |node: NodeId| Time(((me.0 * 31 + node.0 * 17) % 430) as u64);
@@ -245,7 +245,7 @@ impl<R: Rules> Cluster<R> {
         let now = self.now;
         let machine = self.machines.get_mut(&node).unwrap();
         machine.open.retain(|id| !self.attempts[*id].is_over);
-        let is_late = |id: &usize| now.since(self.attempts[*id].begun) > R::PATIENCE;
+        let is_late = |id: &usize| now.since(self.attempts[*id].begun) > R::TIMEOUT;
         let given_up: Vec<usize> = machine.open.iter().copied().filter(is_late).collect();
         machine.beat_at = now + BEAT;
         for id in given_up {

@@ -27,7 +27,7 @@ pub(super) const MANAGERS: usize = 3;
 pub(super) const WORKER: usize = MANAGERS;
 
 /// Longest simulated time that anything may take.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 enum NodeModel {
     Real(Box<Control>),
@@ -301,8 +301,8 @@ impl World {
         let began = self.now;
         while !is_so(self) {
             ensure!(
-                self.now.since(began) < PATIENCE,
-                "{what}: not within {PATIENCE:?} of simulated time"
+                self.now.since(began) < TIMEOUT,
+                "{what}: not within {TIMEOUT:?} of simulated time"
             );
             self.run_for(Duration::from_millis(10))?;
         }

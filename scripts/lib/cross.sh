@@ -1,4 +1,4 @@
-# Builds and runs programs for another processor or system.
+# Builds and runs programs for another architecture or system.
 # shellcheck shell=bash disable=SC2034,SC2154 # it shares its variables with common.sh and with its callers
 
 # Installs Rust's standard library for the target $1, unless the toolchain has it.
@@ -25,7 +25,7 @@ cross_bin_dir() {
   echo "${native%/*}/$1/${native##*/}"
 }
 
-# Prints Debian's name for the processor that 'uname -m' calls $1.
+# Prints Debian's name for the architecture that 'uname -m' calls $1.
 debian_architecture() {
   case $1 in
     x86_64) echo amd64 ;;
@@ -34,7 +34,7 @@ debian_architecture() {
   esac
 }
 
-# Sets 'emulator' to the command that runs a program for the processor $1, which is empty for this machine's own.
+# Sets 'emulator' to the command that runs a program for the architecture $1, which is empty for this machine's own.
 choose_emulator() {
   emulator=()
   [ "$1" != "$(uname -m)" ] || return 0
@@ -42,7 +42,7 @@ choose_emulator() {
   emulator=("qemu-$1" -L "/usr/$1-linux-gnu")
 }
 
-# Lets Cargo and debhelper build for Linux on the processor $1.
+# Lets Cargo and debhelper build for Linux on the architecture $1.
 prepare_cross_build() {
   local architecture
   architecture=$(debian_architecture "$1")
@@ -54,7 +54,7 @@ prepare_cross_build() {
   eval "$(CC=$1-linux-gnu-gcc dpkg-architecture --host-arch "$architecture" --print-set)"
 }
 
-# Prints the oldest glibc with which these programs run. For another processor, dpkg would ask for this machine's own.
+# Prints the oldest glibc with which these programs run. For another architecture, dpkg would ask for this machine's own.
 glibc_needed() {
   readelf --version-info "$@" | grep -oP 'Name: GLIBC_\K[0-9.]+' | sort --version-sort | tail -n 1
 }

@@ -62,7 +62,7 @@ compare_in_machine() {
     "$shipped"/{compat,shoal,shoald} "$scratch"/{repository.tar,driver}
 }
 
-# Searches with new seeds. Most go on for SHOAL_MINUTES.
+# Searches with new seeds. Most continue for SHOAL_MINUTES.
 
 SEARCH_MINUTES=${SHOAL_MINUTES:-10}
 

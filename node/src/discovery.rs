@@ -313,7 +313,7 @@ mod tests {
         assert_eq!(
             announce_until_received(&two, &mut hears).await.0,
             NodeId(2),
-            "goes on afterwards"
+            "continues afterwards"
         );
     }
 }

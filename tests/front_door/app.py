@@ -1,4 +1,4 @@
-"""The application behind the front door in cluster tests: app.py KIND, on port 8000 after $DELAY seconds.
+"""The application behind the HTTP proxy in cluster tests: app.py KIND, on port 8000 after $DELAY seconds.
 
 It exits at once on SIGTERM, as many programs do, so it loses every request that was not drained before.
 """

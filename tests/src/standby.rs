@@ -66,7 +66,7 @@ pub fn copies(lab: &Lab) -> Result<Vec<StandbyStatus>> {
 pub fn wait_for_copies(lab: &Lab, count: usize, limit: Duration) -> Result<Vec<StandbyStatus>> {
     let now = WallTime(UNIX_EPOCH.elapsed()?.as_nanos().try_into()?);
     let found = wait_for("all volumes have a new copy", limit, || {
-        std::thread::sleep(Duration::from_millis(200)); // asking more often would take the processor from the rounds
+        std::thread::sleep(Duration::from_millis(200)); // asking more often would take the CPU from the rounds
         let copies = copies(lab)?;
         let is_new = |copy: &&StandbyStatus| WallTime::parse(&copy.copied_at) > Some(now);
         ensure!(copies.iter().filter(is_new).count() == count, "{copies:#?}");

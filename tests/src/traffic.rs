@@ -21,7 +21,7 @@ use crate::http;
 const CONGESTION_CONTROL: &str = "cubic";
 
 /// Upper bound on the unsent bytes of a socket. Many flows that each filled megabytes at their start would take the
-/// processor from the daemons.
+/// CPU from the daemons.
 const UNSENT_BYTES_MAX: libc::c_int = 128 << 10;
 
 const CONNECT_WAIT: Duration = Duration::from_secs(20);

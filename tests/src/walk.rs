@@ -343,7 +343,7 @@ fn talk(lab: &Lab, report: &mut Report) -> Result<()> {
 fn scale(lab: &Lab, report: &Report, replicas: usize) -> Result<()> {
     report.run(lab, 1, &["service", "scale", &format!("http={replicas}")])?;
     wait_replicas(lab, report, replicas)?;
-    wait_well(lab, report, replicas)
+    wait_healthy(lab, report, replicas)
 }
 
 fn wait_replicas(lab: &Lab, report: &Report, replicas: usize) -> Result<()> {
@@ -362,7 +362,7 @@ fn wait_replicas(lab: &Lab, report: &Report, replicas: usize) -> Result<()> {
 }
 
 /// Waits until the containers and the answers are as wanted, checked from outside.
-fn wait_well(lab: &Lab, report: &Report, replicas: usize) -> Result<()> {
+fn wait_healthy(lab: &Lab, report: &Report, replicas: usize) -> Result<()> {
     let took = wait_until("containers and answers are as wanted", MOVE_WAIT, || {
         let faults = evidence::faults_of(lab, PUBLISHED, replicas, &BTreeSet::new());
         if faults.is_empty() {
@@ -406,7 +406,7 @@ fn kill_under_load(
             == replicas)
     })?;
     report.measured(&what, moment.elapsed());
-    wait_well(lab, report, replicas)?;
+    wait_healthy(lab, report, replicas)?;
     let repaired = moment.elapsed().as_secs_f64();
     let tally = Tally::of(&load.stop()?, &onset);
     report.detail(&format!(
@@ -464,7 +464,7 @@ fn kill_the_holder(lab: &Lab, report: &mut Report) -> Result<()> {
         .context("no node is left")?;
     report.run(lab, asked, &["service", "scale", "http=3"])?;
     let scaled = moment.elapsed().as_secs_f64();
-    wait_well(lab, report, 3)?;
+    wait_healthy(lab, report, 3)?;
     let rows = lab.node(asked).shoal().json(&["node", "ls"])?;
     let down = rows
         .iter()

@@ -301,7 +301,7 @@ mod tests {
     fn a_flow_ends_after_silence_of_both_sides() {
         for (name, sent, answered, ends) in [
             ("one datagram", None, None, 30),
-            ("a client that goes on", Some(20), None, 50),
+            ("a client that continues", Some(20), None, 50),
             ("an answer", None, Some(5), 125),
             ("both", Some(100), Some(5), 220),
         ] {

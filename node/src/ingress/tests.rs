@@ -348,7 +348,7 @@ async fn a_task_that_is_about_to_be_stopped_gets_no_connection_from_anywhere() {
         assert_eq!(connect(port).await.unwrap().1, b'b');
     }
     assert_eq!(a.served.load(Ordering::SeqCst), begun);
-    echo(&mut open, b"and it goes on").await;
+    echo(&mut open, b"and it continues").await;
     drop(open);
     assert_eq!(far.tracker().drain(TaskId(1), TIMEOUT).await.remaining, 0);
     // The same on the node where the task runs.

@@ -258,7 +258,7 @@ fn probe_layer() -> anyhow::Result<Vec<u8>> {
     Ok(layer.into_inner()?)
 }
 
-/// Guards against GHSA-6fw5-f8r9-fgfm: a processor's heat tells what others do.
+/// Guards against GHSA-6fw5-f8r9-fgfm: a CPU's heat tells what others do.
 #[test]
 #[ignore = "needs root"]
 fn a_container_is_confined() {

@@ -19,7 +19,7 @@ pub struct Counts {
     pub roles: u64,
     /// Rotations of the root and the managers' key.
     pub rotations: u64,
-    /// Lineages in which a majority went on after a recovery without it.
+    /// Lineages in which a majority continued after a recovery without it.
     pub successions: u64,
     /// Connections that failed because a node did not admit the other one.
     pub strangers: u64,

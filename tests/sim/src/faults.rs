@@ -83,7 +83,7 @@ impl Sim {
         Ok(())
     }
 
-    /// Lets the cluster go on in the lineage that a host's decisions ask for.
+    /// Lets the cluster continue in the lineage that a host's decisions ask for.
     pub(super) fn succeed(&mut self, index: usize) {
         let now = self.hosts[index].clock(self.now());
         let random = self.random.random();
@@ -92,7 +92,7 @@ impl Sim {
             .map(|control| control.supersede_strays(now, random));
         if let Some(Ok(recovered)) = succeeded {
             trace::at(self.now.0, index);
-            tracing::info!("the cluster goes on in a later lineage than a stray one");
+            tracing::info!("the cluster continues in a later lineage than a stray one");
             self.counts.successions += 1;
             self.begin_lineage(index, recovered);
         }

@@ -291,7 +291,7 @@ impl Host {
     pub(super) fn containers(&self) -> Vec<FoundContainer> {
         let found = self.containers.iter().map(|(&task, container)| {
             let state = match (&container.running, container.exited) {
-                // Health checks went on while the daemon was down.
+                // Health checks continued while the daemon was down.
                 (Some(running), _) => FoundState::Running(Running {
                     health: container.is_checked().then_some(HealthStatus::Healthy),
                     ..running.clone()

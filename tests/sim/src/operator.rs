@@ -233,7 +233,7 @@ impl Operator {
         }
         let message = self.message();
         self.model
-            .violate("stuck", format!("no command went on from: {message}"));
+            .violate("stuck", format!("no command continued from: {message}"));
     }
 
     /// Returns what the cluster says about the volume, or else about the tasks that wait.

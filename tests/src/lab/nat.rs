@@ -59,7 +59,7 @@ impl Node<'_> {
             shoal::run_with(command, rules, NFT_WAIT)?
                 .success()
                 .context("load the router's rules")?;
-            // Otherwise a connection that began at an earlier address would be translated anew, and reset by its peer.
+            // Otherwise a connection that began at an earlier address would be translated again, and reset by its peer.
             Ok(fs::write(
                 "/proc/sys/net/netfilter/nf_conntrack_tcp_loose",
                 "0",

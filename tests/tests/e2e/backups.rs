@@ -102,7 +102,7 @@ fn through_s3(lab: &Lab) -> Result<()> {
     })?;
     join(lab.node(4), new)?;
     load_images(lab.node(4))?;
-    wait_until("the new cluster is well", WAIT * 3, || {
+    wait_until("the new cluster is healthy", WAIT * 3, || {
         new.shoal().ok(&["status", "--services"]).map(|_| true)
     })?;
     drill.run(new, "shoal service run backup_volumes").map(drop)

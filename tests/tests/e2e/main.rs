@@ -157,10 +157,10 @@ fn serve(lab: &Lab, replicas: usize) -> Result<()> {
     let ports = format!("{PUBLISHED}:80");
     let http = ["--name", "http", "--replicas", &count, "-p", &ports, IMAGE];
     lab.node(1).shoal().ok(&[&CREATE[..], &http].concat())?;
-    wait_well(lab, replicas, &[])
+    wait_healthy(lab, replicas, &[])
 }
 
-fn wait_well(lab: &Lab, replicas: usize, excused: &[usize]) -> Result<()> {
+fn wait_healthy(lab: &Lab, replicas: usize, excused: &[usize]) -> Result<()> {
     let excused = excused.iter().copied().collect();
     wait_until(&format!("{replicas} replicas run and answer"), WAIT, || {
         let faults = evidence::faults_of(lab, PUBLISHED, replicas, &excused);

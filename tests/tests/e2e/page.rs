@@ -111,7 +111,7 @@ fn check_page(lab: &Lab) -> Result<()> {
     ensure!(browser.text()?.contains("http"), "what was known is gone");
     evidence(&browser, "page-silent")?;
     node.start_with(&host)?;
-    browser.wait("it goes on", WAIT, |text| {
+    browser.wait("it continues", WAIT, |text| {
         !text.contains("No response") && text.contains("3 of 3")
     })
 }

@@ -306,7 +306,7 @@ fn cut_udp(lab: &Lab, is_cut: bool) -> Result<()> {
 
 fn wait_for_progress(transfer: &Transfer) -> Result<()> {
     let before = transfer.bytes();
-    wait_until("a transfer goes on", WAIT, || {
+    wait_until("a transfer continues", WAIT, || {
         Ok(transfer.bytes() > before + 300_000)
     })
     .map(drop)
@@ -394,7 +394,7 @@ mod story {
 
     #[test]
     #[ignore = "needs root"]
-    fn transfers_go_on_while_udp_is_blocked_opened_and_cut() -> Result<()> {
+    fn transfers_continue_while_udp_is_blocked_opened_and_cut() -> Result<()> {
         with_cluster(
             2,
             |_| {},

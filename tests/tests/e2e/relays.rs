@@ -126,7 +126,7 @@ fn status_names_links_that_are_slow_or_lossy_or_drop_large_packets() -> Result<(
             "packets above 1400 bytes are dropped between n2 and n3",
         )?;
         let before = transfer.bytes();
-        let more = wait_until("the transfer goes on", WAIT, || {
+        let more = wait_until("the transfer continues", WAIT, || {
             Ok(transfer.bytes() > before + BULK_BYTES as u64)
         })?;
         println!("a black hole is named after {took:.1?}; data have passed {more:.1?} later");

@@ -366,7 +366,7 @@ fn a_cluster_of_the_first_version_is_upgraded_at_once() -> Result<()> {
         })?;
         written.write(&cluster, 2)?;
         println!("a write {:.1?} after the start", begin.elapsed());
-        super::wait_well(&cluster, 3, &[])?;
+        super::wait_healthy(&cluster, 3, &[])?;
         ensure!(
             containers(&cluster) == before,
             "containers were restarted: {before:?}, now {:?}",

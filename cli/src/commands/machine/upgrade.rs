@@ -343,21 +343,21 @@ mod tests {
 
     #[test]
     fn a_second_run_does_not_take_the_damage_of_the_first_as_normal() {
-        let well = status("", json!({}));
+        let healthy = status("", json!({}));
         let damaged = status("", json!({"Services": [{"Name": "web"}]}));
-        let first = Baseline::new(&well, "w");
+        let first = Baseline::new(&healthy, "w");
         let again = choose_baseline(Some(&first), &damaged, "w").unwrap();
-        assert!(again.regression(&damaged).is_some() && again.regression(&well).is_none());
+        assert!(again.regression(&damaged).is_some() && again.regression(&healthy).is_none());
         let refusal = choose_baseline(Some(&first), &damaged, "a").unwrap_err();
         assert!(refusal.contains("upgrade of w: service web"), "{refusal}");
-        let mended = choose_baseline(Some(&first), &well, "a");
-        assert_eq!(mended, Ok(Baseline::new(&well, "a")));
+        let repaired = choose_baseline(Some(&first), &healthy, "a");
+        assert_eq!(repaired, Ok(Baseline::new(&healthy, "a")));
     }
 
     #[test]
     fn only_new_problems_hold_up_an_upgrade() {
-        let well = status("", json!({}));
-        assert_eq!(regression(&well, &well, "a"), None);
+        let healthy = status("", json!({}));
+        assert_eq!(regression(&healthy, &healthy, "a"), None);
         for (now, want, may_stay) in [
             (status("a", json!({})), "node a is down", false),
             (status("w", json!({})), "node w is down", true),
@@ -375,7 +375,7 @@ mod tests {
             ),
         ] {
             assert!(
-                regression(&well, &now, "a").unwrap().contains(want),
+                regression(&healthy, &now, "a").unwrap().contains(want),
                 "{want}"
             );
             assert_eq!(regression(&now, &now, "a").is_none(), may_stay, "{want}");

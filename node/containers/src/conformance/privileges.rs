@@ -150,7 +150,9 @@ fn report_skipped(check: &str) -> anyhow::Result<()> {
     use std::io::Write;
 
     let Some(path) = std::env::var_os("SHOAL_SKIPPED") else {
-        anyhow::bail!("failed to check {check}; name a file in SHOAL_SKIPPED to go on without it");
+        anyhow::bail!(
+            "failed to check {check}; name a file in SHOAL_SKIPPED to continue without it"
+        );
     };
     let mut list = std::fs::File::options()
         .append(true)

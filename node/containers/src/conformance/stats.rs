@@ -6,7 +6,7 @@ use anyhow::{Context, ensure};
 
 use super::{CALL_TIMEOUT, Suite, with_timeout};
 
-/// Interval between two readings of the processor time.
+/// Interval between two readings of the CPU time.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Suite<'_> {
@@ -49,7 +49,7 @@ impl Suite<'_> {
         {
             ensure!(
                 started.elapsed() < CALL_TIMEOUT,
-                "it works, and no processor time passes: {total}"
+                "it works, and no CPU time passes: {total}"
             );
             tokio::time::sleep(POLL_INTERVAL).await;
         }

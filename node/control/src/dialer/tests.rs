@@ -1,4 +1,4 @@
-//! Tests of one dialer, then of a cluster whose machines are short of processor time.
+//! Tests of one dialer, then of a cluster whose machines are short of CPU time.
 
 mod overload;
 

@@ -189,7 +189,7 @@ fn the_next_voters_leave_a_lease_to_the_node_that_may_still_hold_it() {
             false,
         ),
         (
-            "two may hold it, so nobody may go on",
+            "two may hold it, so nobody may continue",
             vec![grant(5, 1, 900), grant(4, 2, 900)],
             5,
             nobody,

@@ -272,7 +272,7 @@ fn an_update_begins_ends_and_pauses() {
             Some(None),
         ),
         (
-            "it goes on",
+            "it continues",
             &default,
             Some((2, Updating)),
             vec![OLD, Phase::Replacing],
@@ -562,7 +562,7 @@ fn a_failed_update_is_rolled_back_with_the_rollback_policy() {
             Some((RollbackPaused, paused, 0)),
         ),
         (
-            "or goes on",
+            "or continues",
             &go_on,
             true,
             (2, RollbackStarted, asked),

@@ -362,7 +362,7 @@ fn probes_pause_until_the_node_may_declare_failures_again() {
         "it hears a majority again, and judges the others"
     );
 
-    // Each tick is late, so this node is short of processor time.
+    // Each tick is late, so this node is short of CPU time.
     let mut late = view(1000);
     for now in (1500..=21_000).step_by(500) {
         late.handle_event(Event::Tick, Time(now));

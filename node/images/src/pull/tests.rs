@@ -419,7 +419,7 @@ async fn a_pull_is_cancelled_with_its_last_caller() {
             tokio::task::yield_now().await;
         }
     };
-    // Two callers wait for one pull. It goes on while one of them is left.
+    // Two callers wait for one pull. It continues while one of them is left.
     let first = tokio::spawn({
         let puller = fixture.puller.clone();
         let stuck_image = stuck_image.clone();

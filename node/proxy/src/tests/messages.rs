@@ -106,7 +106,7 @@ async fn an_upload_that_is_reset_does_not_look_complete() {
 }
 
 #[tokio::test]
-async fn an_early_refusal_reaches_a_client_that_goes_on_uploading() {
+async fn an_early_refusal_reaches_a_client_that_continues_uploading() {
     let mut fixture = Fixture::new(route(&[1]));
     let mut client = fixture
         .client("PUT / HTTP/1.1\nhost: a.test\ncontent-length: 99000000\n\n")

@@ -28,7 +28,7 @@ async fn a_client_with_all_permits_is_evicted_for_others() {
         held.push(connect(greedy).await.unwrap().0);
     }
     let later = Instant::now() + Duration::from_millis(2);
-    wait_for("the clock to go on", || async { Instant::now() > later }).await;
+    wait_for("the clock to advance", || async { Instant::now() > later }).await;
     echo(&mut held[0], b"still here").await;
 
     let (mut elsewhere, _) = connect(other).await.expect("another port answers");

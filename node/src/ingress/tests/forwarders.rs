@@ -44,7 +44,7 @@ async fn threads_share_a_port_and_leave_it_together() {
                 b'x'
             );
         }
-        // The port is free for another program at once, while existing connections go on.
+        // The port is free for another program at once, while existing connections continue.
         ingress.apply(BTreeMap::new(), BTreeMap::new());
         wait_for("the port to be closed", || async {
             connect(port).await.is_err()

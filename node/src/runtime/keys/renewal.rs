@@ -428,7 +428,7 @@ mod tests {
             .unwrap();
         let membership = renewing.handle_result(renewed, now).unwrap();
         assert_eq!(renewing.expires().borrow().0, wall().0 + 90 * DAY);
-        assert_eq!(worker.peers().len(), 1, "the link goes on");
+        assert_eq!(worker.peers().len(), 1, "the link continues");
 
         // The old certificate expires. The connection continues, because the new one was shown on it.
         let shown = async {

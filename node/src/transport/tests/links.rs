@@ -347,7 +347,7 @@ async fn a_taken_port_is_an_error_that_names_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_link_goes_on_with_a_new_certificate() {
+async fn a_link_continues_with_a_new_certificate() {
     let cluster = TestCluster::new();
     let mut a = cluster.node(Role::Worker).await;
     let mut b = cluster.node(Role::Manager).await;

@@ -66,7 +66,7 @@ async fn notice(
             assert_eq!(
                 leaving.read_u8().await.unwrap(),
                 2,
-                "the other direction goes on"
+                "the other direction continues"
             );
             assert!(!staying.gone().is_cancelled());
             leave(leaving).await;

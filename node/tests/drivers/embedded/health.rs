@@ -50,7 +50,7 @@ fn a_health_check_is_confined_as_its_container() {
 
 #[test]
 #[ignore = "needs root"]
-fn checks_go_on_without_the_daemon() {
+fn checks_continue_without_the_daemon() {
     isolated(async {
         let (node, driver) = Node::new().await?;
         let mut plan = node.plan(1, "sleep 1000");
@@ -107,7 +107,7 @@ fn a_paused_container_keeps_its_health() {
         };
         let goes_on = async |of: usize, by: usize| {
             let before = checks(of)?;
-            host_ports::until("checks go on", || {
+            host_ports::until("checks continue", || {
                 (checks(of)? >= before + by)
                     .then_some(())
                     .context("too few")

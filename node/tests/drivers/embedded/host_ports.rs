@@ -207,7 +207,7 @@ fn rules_that_are_flushed_are_back_within_a_second() {
             while !is_there()? {
                 ensure!(
                     since.elapsed() < Duration::from_secs(1),
-                    "{command}: it is not mended"
+                    "{command}: it is not repaired"
                 );
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }

@@ -137,7 +137,7 @@ fn a_port_into_a_bridge_is_finished_by_the_next_attempt() {
             )
         };
         let whole = port()?;
-        // The kernel has made the interface, and the daemon was killed before it went on.
+        // The kernel has made the interface, and the daemon was killed before it continued.
         in_router(node, "ip link set $(ip -br link | grep -o '^n[^@]*') down")?;
         ensure!(port().is_err(), "the route is left");
         overlay.connect_bridge(&attachment(2), &bridge).await?;

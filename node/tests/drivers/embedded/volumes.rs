@@ -48,7 +48,7 @@ fn volumes_are_kept_and_filled_once() {
         let lines = output(&driver, &plan).await?;
         ensure!(
             lines[..2] == ["mine", "nobody"],
-            "the copy goes on and overwrites nothing: {lines:?}"
+            "the copy continues and overwrites nothing: {lines:?}"
         );
         ensure!(!place.join("filling").exists() && !place.join("partial").exists());
         driver.remove(plan.task).await?;

@@ -23,7 +23,7 @@ struct Args {
     seed: u64,
     /// Last seed; by default only the first one is run
     last: Option<u64>,
-    /// Go on with further seeds for this many seconds
+    /// Continue with further seeds for this many seconds
     #[arg(long, conflicts_with = "last")]
     seconds: Option<u64>,
     /// The workload and the faults of the simulated cluster

@@ -160,7 +160,7 @@ impl Model {
         self.stray == Some(writer.host) || self.stray_tasks.contains(&writer.task)
     }
 
-    /// Returns true if a user has said that the service may go on with this volume.
+    /// Returns true if a user has said that the service may continue with this volume.
     fn is_agreed(&self, volume: &Volume) -> bool {
         let is_promoted = self.promotions.iter().any(|(_, promoted)| {
             volume

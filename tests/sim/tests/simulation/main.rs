@@ -234,7 +234,7 @@ fn full_disks_remember_that_a_task_was_replaced() {
 }
 
 #[test]
-fn a_crashed_holder_is_replaced_and_writes_go_on() {
+fn a_crashed_holder_is_replaced_and_writes_continue() {
     let mut sim = Sim::new(Options::new(3, 5));
     let first = service(&mut sim, 0, 1, 2);
     let holder = holder_of(&sim, LeaseId::CATALOG).expect("a manager orders writes");

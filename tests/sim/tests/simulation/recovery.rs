@@ -142,7 +142,7 @@ fn a_recovered_cluster_keeps_its_tasks_and_takes_in_who_comes_back() {
 
         sim.recover(0).expect("the others are gone");
         let asked = sim.now().time;
-        submit(&mut sim, 0, create(4, 2)).expect("it goes on alone");
+        submit(&mut sim, 0, create(4, 2)).expect("it continues alone");
         assert!(
             sim.now().time.since(asked) <= Duration::from_secs(5),
             "seed {seed}: {:?}",
@@ -219,7 +219,7 @@ fn a_restarted_manager_recovers_no_healthy_cluster() {
         let mut sim = Sim::new(Options::new(seed, 3));
         submit(&mut sim, 0, create(1, 3)).expect("created");
         sim.crash(2, false);
-        submit(&mut sim, 0, create(2, 1)).expect("the others go on");
+        submit(&mut sim, 0, create(2, 1)).expect("the others continue");
         sim.start(2);
         sim.run_for(Duration::from_millis(seed * 100));
         let refused = sim
@@ -332,7 +332,7 @@ fn a_majority_that_lives_keeps_its_state_and_takes_the_recovered_side_back() {
         part(&mut sim, &[0, 3]);
         submit(&mut sim, 1, create(2, 1)).expect("acknowledged by the majority");
         sim.recover(0).expect("it does not hear the others");
-        submit(&mut sim, 0, create(3, 1)).expect("it goes on alone");
+        submit(&mut sim, 0, create(3, 1)).expect("it continues alone");
         submit(&mut sim, 2, create(4, 1)).expect("acknowledged by the majority");
         let before = running(&sim);
         sim.run_for(Duration::from_secs(seed));
@@ -376,9 +376,9 @@ fn a_majority_that_lives_keeps_its_state_and_takes_the_recovered_side_back() {
 }
 
 /// All daemons of the majority restart one after the other while the recovered manager is away. Nobody who is up has
-/// seen the time before the recovery, but the majority went on.
+/// seen the time before the recovery, but the majority continued.
 #[test]
-fn a_majority_goes_on_although_each_of_its_daemons_restarts() {
+fn a_majority_continues_although_each_of_its_daemons_restarts() {
     for seed in 0..10 {
         let count = [3, 5][seed as usize % 2];
         let mut sim = managers(seed, count, count + 1);
@@ -387,7 +387,7 @@ fn a_majority_goes_on_although_each_of_its_daemons_restarts() {
         for at in 1..count {
             if at == 1 + seed as usize % 2 {
                 sim.recover(0).expect("it does not hear the others");
-                submit(&mut sim, 0, create(2, 1)).expect("it goes on alone");
+                submit(&mut sim, 0, create(2, 1)).expect("it continues alone");
             }
             restart(&mut sim, at, 500);
             sim.run_for(Duration::from_secs(8));
@@ -416,7 +416,7 @@ fn a_majority_that_comes_back_from_the_dead_follows_the_recovered_manager() {
         (1..5).for_each(|at| sim.crash(at, true));
         sim.recover(0).expect("the others are gone");
         sim.unmute();
-        submit(&mut sim, 0, create(3, 1)).expect("it goes on alone");
+        submit(&mut sim, 0, create(3, 1)).expect("it continues alone");
         sim.run_for(Duration::from_secs(30));
         // They may find each other before they find the recovered one.
         if seed.is_multiple_of(2) {
@@ -443,7 +443,7 @@ fn a_majority_that_comes_back_from_the_dead_follows_the_recovered_manager() {
     }
 }
 
-/// Managers are recovered at any moment while a majority goes on, in which one daemon after the other may restart. No
+/// Managers are recovered at any moment while a majority continues, in which one daemon after the other may restart. No
 /// write is lost that the majority acknowledged, whatever the clocks say.
 #[test]
 fn no_recovery_takes_a_write_from_a_majority_that_lives() {
@@ -545,7 +545,7 @@ fn no_recovery_takes_a_write_from_a_majority_that_lives() {
         );
         succeeded += sim.counts.successions;
     }
-    println!("{recovered} managers were recovered, the cluster went on {succeeded} times");
+    println!("{recovered} managers were recovered, the cluster continued {succeeded} times");
     assert!(seeds(50).count() == 1 || recovered > 15 && succeeded > 15);
 }
 

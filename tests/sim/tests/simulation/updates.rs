@@ -58,7 +58,7 @@ fn update_without_its_holder(
 }
 
 #[test]
-fn an_update_goes_on_when_its_holder_dies_at_any_moment() {
+fn an_update_continues_when_its_holder_dies_at_any_moment() {
     for seed in 0..40 {
         let until_crash = Duration::from_millis(seed * 100);
         let (state, images) = update_without_its_holder(seed, "better", until_crash);

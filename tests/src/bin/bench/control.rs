@@ -24,7 +24,7 @@ const ASSIGN_WAIT: Duration = Duration::from_secs(60);
 const MANY_TASKS: usize = 1_000;
 const MANY_ROUNDS: usize = 5;
 
-/// Pause between two lists of its tasks, which would otherwise take the processor from the scheduler.
+/// Pause between two lists of its tasks, which would otherwise take the CPU from the scheduler.
 const MANY_PAUSE: Duration = Duration::from_millis(10);
 
 /// Number of services that are created one after another.
@@ -50,7 +50,7 @@ const API_PATHS: [&str; 7] = [
 ];
 
 /// Measures the time from sending `POST /services/create` until the same node lists ten assigned tasks. Also measures
-/// an fsync, for comparison. The nodes reject the tasks, as ten containers that start on the same processors would
+/// an fsync, for comparison. The nodes reject the tasks, as ten containers that start on the same CPUs would
 /// delay the answers by ten times as long.
 pub(crate) fn assign(printer: &Printer, args: &LabArgs) -> Result<()> {
     let lab = five_nodes(args)?;

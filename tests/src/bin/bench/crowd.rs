@@ -106,7 +106,7 @@ fn join(lab: &Lab) -> Result<Duration> {
     let nodes = lab.config.nodes;
     for node in [lab.node(1), lab.node(nodes)] {
         wait_until("all nodes are ready", WAIT, || {
-            std::thread::sleep(Duration::from_millis(250)); // asking more often would take the joiners' processor
+            std::thread::sleep(Duration::from_millis(250)); // asking more often would take the joiners' CPU
             Ok(node.shoal().ok(&["node", "ls"])?.matches(" Ready ").count() == nodes)
         })?;
     }

@@ -243,12 +243,12 @@ impl Cluster for Lab {
     fn recover(&self, loss: Loss, victim: usize) -> Result<()> {
         loss.undo(self.node(victim))?;
         wait_until("all nodes are ready", RECOVER_WAIT, || self.all_ready())?;
-        wait_well(self)?;
+        wait_healthy(self)?;
         // The scheduler does not move running tasks to a node that came back, so all tasks are placed again.
         let shoal = self.node(1).shoal();
         shoal.ok(&["service", "scale", "http=0"])?;
         shoal.ok(&["service", "scale", &format!("http={REPLICAS}")])?;
-        wait_well(self)
+        wait_healthy(self)
     }
 }
 
@@ -267,10 +267,10 @@ pub(crate) fn serve(lab: &Lab) -> Result<()> {
         &ports,
         IMAGE,
     ])?;
-    wait_well(lab)
+    wait_healthy(lab)
 }
 
-fn wait_well(lab: &Lab) -> Result<()> {
+fn wait_healthy(lab: &Lab) -> Result<()> {
     wait_until("ten replicas run and answer", RECOVER_WAIT, || {
         let faults = evidence::faults_of(lab, PORT, REPLICAS, &BTreeSet::new());
         if faults.is_empty() {

@@ -1,7 +1,7 @@
-//! Compares the front door with Caddy, Traefik, nginx and HAProxy on one node, with the same certificate (ECDSA P-256,
+//! Compares the HTTP proxy with Caddy, Traefik, nginx and HAProxy on one node, with the same certificate (ECDSA P-256,
 //! TLS 1.3) and the same two tasks. Also measures a node whose tasks are all on another one, and a large table.
 //!
-//! Clients and tasks share the processors with the proxy, which brings all rates closer together. So the processor
+//! Clients and tasks share the CPUs with the proxy, which brings all rates closer together. So the CPU
 //! time that the proxy itself takes for a request is printed too.
 
 use std::fs;

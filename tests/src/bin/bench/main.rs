@@ -108,7 +108,7 @@ enum Name {
     Memory,
     /// Clusters of 3, 5, 10 and 20 nodes: joining, idle cost, failover
     Growth,
-    /// Simulated clusters of 10 to 1,000 nodes: messages, processor time, failover
+    /// Simulated clusters of 10 to 1,000 nodes: messages, CPU time, failover
     Thousand,
     /// 100 real daemons: joining, links, idle cost, failover, names
     Crowd,

@@ -1,7 +1,7 @@
 //! Measures how the costs of the decisions grow with the cluster, in simulated time: a service of ten tasks for each
 //! node, and a published port for every fourth service.
 //!
-//! Processor time is that of the decisions alone, without encoding, encryption and system calls. Messages and bytes are
+//! CPU time is that of the decisions alone, without encoding, encryption and system calls. Messages and bytes are
 //! without keep-alives and gossip.
 
 use std::time::Duration;

@@ -177,7 +177,7 @@ fn measure(ways: &[Route], kind: Kind, rounds: usize) -> Result<Vec<Measured>> {
     Ok(medians.collect())
 }
 
-/// Returns the time that all processors have spent in programs, the kernel and interrupts. Source: proc_stat(5).
+/// Returns the time that all CPUs have spent in programs, the kernel and interrupts. Source: proc_stat(5).
 pub(crate) fn busy_seconds() -> Result<f64> {
     const TICKS_PER_SECOND: f64 = 100.0;
     let text = std::fs::read_to_string("/proc/stat")?;

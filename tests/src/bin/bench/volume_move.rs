@@ -1,4 +1,4 @@
-//! Measures `volume move` on a link without limits, so that processor and disk decide. Uses only what 0.2.0 has too.
+//! Measures `volume move` on a link without limits, so that CPU and disk decide. Uses only what 0.2.0 has too.
 
 use std::fs::{self, File};
 use std::path::PathBuf;

@@ -59,7 +59,7 @@ impl Machine {
         replace(&self.paths, text)
     }
 
-    /// Replaces the numbers of processors and of bytes in a normalised line.
+    /// Replaces the numbers of CPUs and of bytes in a normalised line.
     pub fn name_sizes(&self, line: &str) -> String {
         replace(&self.sizes, line)
     }

@@ -208,7 +208,7 @@ fn record(peer: Peer, args: &Args, scripts: &BTreeMap<String, String>) -> Result
         let begun = Instant::now();
         let recorded = script::run(&cluster, &args.python, name, text);
         if let Err(error) = &recorded {
-            // The other cluster may go on for many minutes.
+            // The other cluster may continue for many minutes.
             println!("{}: {name} failed: {error:#}", peer.name());
             cluster.lab().inspect(|lab| lab.print_logs());
         }

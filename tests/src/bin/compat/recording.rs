@@ -18,7 +18,7 @@ struct Recording {
     records: Vec<Record>,
 }
 
-/// Returns the processor and the features of the kernel that change Swarm's answers.
+/// Returns the CPU and the features of the kernel that change Swarm's answers.
 pub fn kind_of_machine() -> Vec<String> {
     let mut kind = vec![std::env::consts::ARCH.to_owned()];
     for (feature, path) in [

@@ -104,7 +104,7 @@ fn attack(lab: &Lab, args: &Args) -> Result<()> {
     let tally = Mutex::new(Tally::default());
     let shared = Shared::default();
     let begun = Instant::now();
-    // After the planned time, requests go on only for endpoints that have not answered yet.
+    // After the planned time, requests continue only for endpoints that have not answered yet.
     let goes_on = || {
         let took = begun.elapsed();
         let tally = tally.lock();

@@ -20,7 +20,7 @@ pub(crate) struct LinkArgs {
     pub(crate) i: usize,
     #[command(flatten)]
     properties: Properties,
-    /// Let nothing pass for this long, then go on with the link as it was
+    /// Let nothing pass for this long, then continue with the link as it was
     #[arg(long, value_parser = parse_duration, value_name = "DURATION", conflicts_with = "Properties")]
     outage: Option<Duration>,
 }

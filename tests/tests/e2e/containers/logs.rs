@@ -231,7 +231,7 @@ fn wherever(lab: &Lab) -> Result<()> {
     process::signal(&process::hold(pids), Signal::KILL);
     let successor = follow.wait_other("its successor writes", &known)?;
     known.insert(successor.clone());
-    follow.wait_more("and goes on", &successor)?;
+    follow.wait_more("and continues", &successor)?;
     follow.wait_whole(lab)?;
 
     println!("a node is killed");
@@ -245,7 +245,7 @@ fn wherever(lab: &Lab) -> Result<()> {
         node_of(lab, &successor)?.index != node.index,
         "it is on the dead node"
     );
-    follow.wait_more("and goes on", &successor)?;
+    follow.wait_more("and continues", &successor)?;
     follow.wait_whole(lab)?;
     wait_until("that its output is missing is said", WAIT, || {
         Ok(follow.text()?.contains("is missing: "))
@@ -277,7 +277,7 @@ fn wherever(lab: &Lab) -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn following_goes_on_where_a_link_broke() -> Result<()> {
+fn following_continues_where_a_link_broke() -> Result<()> {
     let cluster = prepared(ASKED)?;
     check(&cluster, cut(&cluster))
 }
@@ -326,7 +326,7 @@ fn cut(lab: &Lab) -> Result<()> {
     let successor = follow.wait_other("its successor writes", &tasks)?;
     lab.heal(&[node.index])?;
     wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
-    follow.wait_more("and goes on", &successor)?;
+    follow.wait_more("and continues", &successor)?;
     wait_until("the task that was replaced is gone", WAIT, || {
         Ok(!node.tasks().contains_key(task))
     })?;

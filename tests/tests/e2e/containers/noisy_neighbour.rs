@@ -1,4 +1,4 @@
-//! A service that takes all that it can, on small machines: its neighbours go on, and it can be removed.
+//! A service that takes all that it can, on small machines: its neighbours continue, and it can be removed.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -12,7 +12,7 @@ use shoal_tests::shoal;
 use shoal_tests::wait::wait_until;
 
 use crate::cgroups::Group;
-use crate::{CREATE, PUBLISHED, WAIT, check, cluster, serve, wait_well};
+use crate::{CREATE, PUBLISHED, WAIT, check, cluster, serve, wait_healthy};
 
 /// What each machine has.
 const DISK: &str = "4G";
@@ -45,7 +45,7 @@ const IMAGE: &str = "
 import sys; sys.path.insert(0, sys.argv[1]); import images
 images.pack(sys.argv[2], ['greedy'], variables=[f'VARIABLE_{number}=x' for number in range(25_000)])";
 
-/// `SHOAL_SECONDS` is how long it goes on, by default a minute.
+/// `SHOAL_SECONDS` is how long it continues, by default a minute.
 #[test]
 #[ignore = "needs root"]
 fn a_greedy_neighbour_takes_nothing_that_others_need() -> Result<()> {
@@ -148,9 +148,9 @@ fn endure(lab: &Lab, time: Duration) -> Result<()> {
         lab.nodes().map(|node| node.daemon()).eq(daemons),
         "a daemon was restarted"
     );
-    wait_until("the cluster is well", WAIT, || {
+    wait_until("the cluster is healthy", WAIT, || {
         Ok(shoal.run(&["status"])?.code == 0)
     })?;
     shoal.ok(&["service", "scale", "http=9"])?;
-    wait_well(lab, 9, &[])
+    wait_healthy(lab, 9, &[])
 }

@@ -98,7 +98,7 @@ fn follow(lab: &Lab) -> Result<()> {
         text.contains("No response for") && text.contains("http.2")
     })?;
     lab.node(1).start_and_wait(WAIT)?;
-    top.wait("it goes on", WAIT, |text| {
+    top.wait("it continues", WAIT, |text| {
         !text.contains("No response for") && text.contains("tasks 3/3")
     })?;
     top.press("q")?;

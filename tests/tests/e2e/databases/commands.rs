@@ -199,7 +199,7 @@ fn the_last_copy_outlives_its_node_and_its_service() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_service_goes_on_with_the_volume_that_its_user_names() -> Result<()> {
+fn a_service_continues_with_the_volume_that_its_user_names() -> Result<()> {
     let cluster = one_manager(3)?;
     let run = |lab: &Lab| {
         let mut shop = Shop::open(lab)?;

@@ -100,7 +100,7 @@ fn a_database_waits_for_a_machine_that_is_away_for_a_minute() -> Result<()> {
     )
 }
 
-/// A drain and a changed constraint end a database that has its data on the machine. It goes on there, or where its
+/// A drain and a changed constraint end a database that has its data on the machine. It continues there, or where its
 /// volume is moved.
 fn drained(trial: &Trial<'_>) -> Result<()> {
     let shoal = trial.lab.node(1).shoal();

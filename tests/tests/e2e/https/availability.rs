@@ -45,7 +45,7 @@ fn a_site_without_a_health_check_loses_no_request_and_dns_leaves_a_dead_machine(
             let tasks = site.shoal("service ps shop_web")?;
             ensure!(
                 tasks.matches("Starting").count() == 1,
-                "the update went on: {tasks}"
+                "the update continued: {tasks}"
             );
             deploy_shop(site, 3, 0, "")?.success().map(drop)
         })?;
@@ -62,7 +62,7 @@ fn a_site_without_a_health_check_loses_no_request_and_dns_leaves_a_dead_machine(
 
 #[test]
 #[ignore = "needs root"]
-fn a_wrong_port_and_a_hung_task_are_problems_until_they_are_mended() -> Result<()> {
+fn a_wrong_port_and_a_hung_task_are_problems_until_they_are_fixed() -> Result<()> {
     on_three_nodes(|lab| {
         let site = Site::deploy(lab, "shop", "http", "--mode global")?;
         site.shoal("service update -d --http-add shop.test:3000 shop")?;

@@ -167,7 +167,7 @@ fn the_private_ca_outlives_the_clusters_keys_and_only_front_doors_keep_site_keys
                 && key_mode(ca, node).is_none()
         };
         ca.shoal("node update --label-add shoal.front-door=true n2")?;
-        wait_until("only node 2 is a front door", WAIT, || {
+        wait_until("only node 2 is an ingress node", WAIT, || {
             Ok(is_closed(1) && is_closed(3))
         })?;
         Site { node: 2, ..site }.expect_soon("", "/", "HTTP/2 200")?;
@@ -389,7 +389,7 @@ mod story {
 
     #[test]
     #[ignore = "needs root and pebble"]
-    fn a_wrong_record_or_a_closed_port_is_named_and_the_route_mends_itself() -> Result<()> {
+    fn a_wrong_record_or_a_closed_port_is_named_and_the_route_repairs_itself() -> Result<()> {
         with_pebble(3, json!({}), |ca| {
             let node = ca.site.lab.node(3);
             let address = node.address().to_string();

@@ -1,4 +1,4 @@
-//! Thousands of visitors of one site, whose task is on another node, beside a site that has to go on answering.
+//! Thousands of visitors of one site, whose task is on another node, beside a site that has to keep responding.
 
 use std::fs;
 use std::io::{Read, Write};

@@ -12,7 +12,7 @@ use shoal_tests::wait::wait_until;
 
 use crate::images::registry::{COMMAND_WAIT, Registry, USER, versions};
 use crate::intrusion_checks::MARKER;
-use crate::{PUBLISHED, WAIT, check, cluster, wait_well};
+use crate::{PUBLISHED, WAIT, check, cluster, wait_healthy};
 
 const RELEASES: u8 = 6;
 /// Size of the layer that each release has for itself.
@@ -168,7 +168,7 @@ fn fill_with_releases(lab: &Lab, count: u8, bytes: usize) -> Result<()> {
 
 /// Waits until the service runs this release and no other.
 fn runs(lab: &Lab, release: u8) -> Result<()> {
-    wait_well(lab, 1, &[])?;
+    wait_healthy(lab, 1, &[])?;
     wait_until("the release runs", WAIT, || {
         let running = versions(lab)?;
         if running.values().eq([&release.to_string()]) {

@@ -15,7 +15,7 @@ use shoal_tests::wait::wait_until;
 use self::server::VERSION;
 use crate::intrusion_checks::{MARKER, check_wire, listen};
 use crate::services::secrets::nowhere_on_disk;
-use crate::{PUBLISHED, WAIT, check, cluster, wait_well};
+use crate::{PUBLISHED, WAIT, check, cluster, wait_healthy};
 
 pub use self::server::{COMMAND_WAIT, Registry, USER};
 
@@ -55,7 +55,7 @@ fn private_image(lab: &Lab) -> Result<()> {
         created.code == 0 && !created.stderr.contains("could not be accessed"),
         "{created:?}"
     );
-    wait_well(lab, 2, &[])?;
+    wait_healthy(lab, 2, &[])?;
     ensure!(
         pinned(lab)? == format!("{image}@{first}"),
         "{}",
@@ -90,7 +90,7 @@ fn private_image(lab: &Lab) -> Result<()> {
         "node.hostname==n3",
         "http",
     ])?;
-    wait_well(lab, 2, &[])?;
+    wait_healthy(lab, 2, &[])?;
     ensure!(
         versions(lab)? == BTreeMap::from([(3, "1".to_owned())]),
         "{:?}",
@@ -107,7 +107,7 @@ fn private_image(lab: &Lab) -> Result<()> {
         "http",
     ];
     registry.shoal(lab.node(1), MARKER, &update)?.success()?;
-    wait_well(lab, 2, &[])?;
+    wait_healthy(lab, 2, &[])?;
     ensure!(
         pinned(lab)? == format!("{image}@{second}"),
         "{}",
@@ -119,7 +119,7 @@ fn private_image(lab: &Lab) -> Result<()> {
         versions(lab)?
     );
     shoal.ok(&["service", "rollback", "http"])?;
-    wait_well(lab, 2, &[])?;
+    wait_healthy(lab, 2, &[])?;
     ensure!(
         versions(lab)? == BTreeMap::from([(3, "1".to_owned())]),
         "{:?}",

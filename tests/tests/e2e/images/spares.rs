@@ -6,7 +6,7 @@ use shoal_tests::wait::wait_until;
 
 use super::registry::Registry;
 use crate::intrusion_checks::MARKER;
-use crate::{CREATE, PUBLISHED, WAIT, check, cluster, wait_well};
+use crate::{CREATE, PUBLISHED, WAIT, check, cluster, wait_healthy};
 
 #[test]
 #[ignore = "needs root"]
@@ -63,7 +63,7 @@ fn loaded_once(lab: &Lab) -> Result<()> {
 fn crash_the_tasks_node(lab: &Lab) -> Result<()> {
     let home = lab.running().find(|node| !node.tasks().is_empty());
     home.context("no node runs the task")?.crash()?;
-    wait_well(lab, 1, &[])
+    wait_healthy(lab, 1, &[])
 }
 
 fn wait_for_two_copies(lab: &Lab) -> Result<()> {

@@ -1,4 +1,4 @@
-//! Every planned operation meets everything that can keep the next task from starting. The running task goes on, and
+//! Every planned operation meets everything that can keep the next task from starting. The running task continues, and
 //! the user is told why.
 //!
 //! A few of these pairs are in `successors.rs`, for every run. Prints a table of what the user reads.

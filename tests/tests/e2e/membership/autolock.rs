@@ -14,7 +14,7 @@ use shoal_tests::lab::{IMAGE, Lab, Node};
 use shoal_tests::shoal::{Output, run_with, text};
 use shoal_tests::wait::wait_until;
 
-use crate::{CREATE, PUBLISHED, START_WAIT, WAIT, check, formed_with_roles, wait_well};
+use crate::{CREATE, PUBLISHED, START_WAIT, WAIT, check, formed_with_roles, wait_healthy};
 
 const LOCKED: &str = "Swarm is encrypted and needs to be unlocked before it can be used.";
 const COMMAND_WAIT: Duration = Duration::from_secs(30);
@@ -38,10 +38,10 @@ fn locked(lab: &Lab) -> Result<()> {
     let ports = format!("{PUBLISHED}:80");
     let http = ["--name", "http", "--replicas", "4", "-p", &ports, IMAGE];
     lab.node(2).shoal().ok(&[&CREATE[..], &http].concat())?;
-    wait_well(lab, 4, &[])?;
+    wait_healthy(lab, 4, &[])?;
     let secrets: Vec<Vec<u8>> = keys_of(lab, lab.node(1))?;
     wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
-    wait_well(lab, 4, &[])?;
+    wait_healthy(lab, 4, &[])?;
     ensure!(
         secrets
             .iter()
@@ -128,7 +128,7 @@ fn locked(lab: &Lab) -> Result<()> {
     is_locked(lab.node(1))?;
     unlock(lab.node(1), &key)?.success()?;
     wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
-    wait_well(lab, 4, &[])?;
+    wait_healthy(lab, 4, &[])?;
     let output = unlock(lab.node(1), &key)?;
     ensure!(
         output.code == 1 && output.stderr.contains("swarm is not locked"),
@@ -174,7 +174,7 @@ fn rotated(lab: &Lab, old: &str) -> Result<()> {
     );
     unlock(lab.node(2), &key)?.success()?;
     wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
-    wait_well(lab, 4, &[])
+    wait_healthy(lab, 4, &[])
 }
 
 /// Keys are locked only on managers, also after promotions and demotions, and on no node once autolock is off.

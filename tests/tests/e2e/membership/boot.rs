@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use shoal_tests::lab::{Driver, Lab, Node};
 use shoal_tests::wait::wait_until;
 
-use crate::{WAIT, check, cluster, formed, serve, wait_well};
+use crate::{WAIT, check, cluster, formed, serve, wait_healthy};
 
 /// An address for documentation (RFC 5737), at which the metrics are served.
 const METRICS: &str = "192.0.2.7";
@@ -45,7 +45,7 @@ fn late_address(lab: &Lab) -> Result<()> {
     )?;
     change("add", &address, "eth0")?;
     change("add", &format!("{METRICS}/32"), "lo")?;
-    wait_well(lab, 2, &[])?;
+    wait_healthy(lab, 2, &[])?;
     ensure!(
         node.tasks() == tasks,
         "waiting changed which containers run"
@@ -122,7 +122,7 @@ fn late_engine(node: Node<'_>) -> Result<()> {
     let mut daemon = node.command()?.stdin(Stdio::null()).spawn()?;
     let waited = says_what_is_missing(node, "does not respond; start it").and_then(|()| {
         node.restart_engine()?;
-        wait_until("the cluster is well", WAIT, || {
+        wait_until("the cluster is healthy", WAIT, || {
             Ok(node.shoal().run(&["status"])?.code == 0)
         })
     });

@@ -12,7 +12,7 @@ use shoal_tests::lab::{Lab, Node};
 use shoal_tests::shoal;
 use shoal_tests::wait::wait_until;
 
-use crate::{START_WAIT, WAIT, check, formed_with_roles, serve, wait_well};
+use crate::{START_WAIT, WAIT, check, formed_with_roles, serve, wait_healthy};
 
 /// Time after which all nodes have to be linked again once the clocks are right.
 const WHOLE_WAIT: Duration = Duration::from_secs(30);
@@ -150,7 +150,7 @@ fn locked_out(lab: &Lab) -> Result<()> {
             "http",
         ])?;
     }
-    wait_well(lab, 4, &[])
+    wait_healthy(lab, 4, &[])
 }
 
 fn restart(lab: &Lab, nodes: &[usize]) -> Result<()> {

@@ -1,4 +1,4 @@
-//! Daemons that have next to no processor time for a minute: their links break, and come back when there is time again.
+//! Daemons that have next to no CPU time for a minute: their links break, and come back when there is time again.
 
 use std::thread;
 use std::time::Duration;
@@ -15,7 +15,7 @@ const HUNGRY: Duration = Duration::from_secs(60);
 /// Time after which all nodes have to be linked again.
 const LINKED_WAIT: Duration = Duration::from_secs(10);
 
-/// Processor time that all daemons of a cluster share, and that their containers do not use.
+/// CPU time that all daemons of a cluster share, and that their containers do not use.
 struct Share(Group);
 
 impl Share {
@@ -33,7 +33,7 @@ impl Share {
         Ok(Self(group))
     }
 
-    /// Gives the daemons this part of one processor.
+    /// Gives the daemons this part of one CPU.
     fn limit(&self, percent: u32) -> Result<()> {
         let period = 100_000;
         let quota = percent * 1000;

@@ -14,7 +14,7 @@ use shoal_tests::lab::{Driver, IMAGE, Lab, Node, process, repository};
 use shoal_tests::shoal::{self, text};
 use shoal_tests::wait::wait_until;
 
-use crate::{WAIT, check, cluster, formed, serve, wait_well};
+use crate::{WAIT, check, cluster, formed, serve, wait_healthy};
 
 /// Size of the small disk: enough for the image and the store, and little more.
 const DISK_BYTES: u64 = 64 << 20;
@@ -47,7 +47,7 @@ fn full_disk(lab: &Lab, node: Node<'_>) -> Result<()> {
             node.shoal().json(&["node", "ls"])?.len() == 3,
             "node ls does not list three nodes"
         );
-        wait_well(lab, 3, &[])?;
+        wait_healthy(lab, 3, &[])?;
         ensure!(
             node.tasks() == tasks,
             "a full disk changed which containers run"
@@ -58,7 +58,7 @@ fn full_disk(lab: &Lab, node: Node<'_>) -> Result<()> {
         create(node, &here)?
             .success()
             .context("after room was made")?;
-        wait_until("the cluster is well", WAIT, || {
+        wait_until("the cluster is healthy", WAIT, || {
             Ok(node.shoal().run(&["status"])?.code == 0)
         })?;
     }
@@ -89,7 +89,7 @@ fn full_disk(lab: &Lab, node: Node<'_>) -> Result<()> {
     lab.node(1).start()?;
     lab.node(3).start()?;
     wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
-    wait_well(lab, 3, &[])
+    wait_healthy(lab, 3, &[])
 }
 
 fn writes_are_refused(node: Node<'_>) -> Result<()> {
@@ -251,7 +251,7 @@ fn corrupt_store(lab: &Lab, node: Node<'_>) -> Result<()> {
         node.id()? != id,
         "a node without a store is the one that it was"
     );
-    wait_well(lab, 3, &[])?;
+    wait_healthy(lab, 3, &[])?;
     wait_until("nothing runs that the lost node had", WAIT, || {
         Ok(process::of_tasks(&id).is_empty())
     })

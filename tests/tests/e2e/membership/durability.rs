@@ -11,7 +11,7 @@ use shoal_tests::lab::{IMAGE, Lab, Node, process};
 use shoal_tests::shoal::text;
 use shoal_tests::wait::wait_until;
 
-use crate::{START_WAIT, WAIT, check, formed, seeded, serve, wait_well};
+use crate::{START_WAIT, WAIT, check, formed, seeded, serve, wait_healthy};
 
 /// The containers of a node as the kernel shows them: by task, each process with its start time.
 type Containers = BTreeMap<String, BTreeSet<(i32, Option<u64>)>>;
@@ -57,7 +57,7 @@ fn tasks_outlive(lab: &Lab) -> Result<()> {
             );
             node.start_and_wait(START_WAIT)?;
             wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
-            wait_well(lab, 6, &[])?;
+            wait_healthy(lab, 6, &[])?;
             ensure!(
                 all(lab) == before,
                 "restarting the daemon of node {} changed containers",
@@ -135,7 +135,7 @@ fn writes_survive(lab: &Lab) -> Result<()> {
                 && voters.len() == 3
                 && !voters.iter().any(|voter| voter == lost.as_str()))
         })?;
-        wait_well(lab, 3, &[])?;
+        wait_healthy(lab, 3, &[])?;
         let now: Containers = lab.nodes().flat_map(containers_of).collect();
         let restarted: Vec<&String> = kept
             .iter()

@@ -14,7 +14,7 @@ use shoal_tests::load::{Load, Tally};
 use shoal_tests::wait::wait_until;
 
 use crate::networks::overlay::wait_found;
-use crate::{CREATE, PUBLISHED, START_WAIT, WAIT, check, formed, serve, wait_well};
+use crate::{CREATE, PUBLISHED, START_WAIT, WAIT, check, formed, serve, wait_healthy};
 
 /// Timeout until a client learns that its connection is dead. Nodes close a link after four seconds of silence.
 const BREAK_WAIT: Duration = Duration::from_secs(30);
@@ -32,9 +32,9 @@ fn tasks_move(lab: &Lab) -> Result<()> {
         } else {
             lab.node(victim).crash()?
         };
-        wait_well(lab, 10, &[victim])?;
+        wait_healthy(lab, 10, &[victim])?;
         println!(
-            "node {victim}, cable {cable}: well again after {:.2} s",
+            "node {victim}, cable {cable}: healthy again after {:.2} s",
             onset.start.elapsed().as_secs_f64()
         );
         let tally = Tally::of(&load.stop()?, &onset);
@@ -49,7 +49,7 @@ fn tasks_move(lab: &Lab) -> Result<()> {
             lab.node(victim).start_and_wait(START_WAIT)?;
         }
         wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
-        wait_well(lab, 10, &[])?;
+        wait_healthy(lab, 10, &[])?;
     }
     Ok(())
 }
@@ -220,7 +220,7 @@ fn without_quorum(lab: &Lab) -> Result<()> {
     lab.node(2).start_and_wait(START_WAIT)?;
     lab.node(3).start_and_wait(START_WAIT)?;
     wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
-    wait_well(lab, 3, &[])
+    wait_healthy(lab, 3, &[])
 }
 
 mod central {
@@ -228,7 +228,7 @@ mod central {
 
     #[test]
     #[ignore = "needs root"]
-    fn tasks_move_when_a_node_dies_and_requests_go_on() -> Result<()> {
+    fn tasks_move_when_a_node_dies_and_requests_continue() -> Result<()> {
         let cluster = formed(5)?;
         check(&cluster, tasks_move(&cluster))
     }

@@ -20,7 +20,7 @@ use shoal_tests::wait::wait_until;
 
 use crate::networks::overlay::object;
 use crate::services::secrets::wall;
-use crate::{CREATE, PUBLISHED, START_WAIT, WAIT, check, formed_with_roles, wait_well};
+use crate::{CREATE, PUBLISHED, START_WAIT, WAIT, check, formed_with_roles, wait_healthy};
 
 const HIDDEN: &str = "hidden-before-the-keys-were-replaced";
 
@@ -52,7 +52,7 @@ fn replaced(lab: &Lab) -> Result<()> {
         IMAGE,
     ];
     shoal.ok(&[&CREATE[..], &http].concat())?;
-    wait_well(lab, 6, &[])?;
+    wait_healthy(lab, 6, &[])?;
     lab.node(6).shoal().ok(&["leave"])?;
     let old_tokens = tokens(lab.node(2))?;
     let old_root = shoal.ok(&["ca"])?;
@@ -141,7 +141,7 @@ fn replaced(lab: &Lab) -> Result<()> {
     let archive = shoal_tests::lab::repository().join("target/demo/whoami.tar");
     shoal.ok(&["image", "load", "-i", &archive.to_string_lossy(), "--all"])?;
     shoal.ok(&["service", "update", "--force", "http"])?;
-    wait_well(lab, 6, &[])?;
+    wait_healthy(lab, 6, &[])?;
     for node in lab.nodes() {
         for pid in node.tasks().values().flatten() {
             let path = format!("/proc/{pid}/root/run/secrets/key");

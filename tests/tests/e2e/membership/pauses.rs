@@ -12,7 +12,7 @@ use shoal_tests::lab::{Driver, Lab, Node};
 use shoal_tests::shoal::text;
 use shoal_tests::wait::{wait_for, wait_until};
 
-use crate::{WAIT, check, cluster, serve, wait_well};
+use crate::{WAIT, check, cluster, serve, wait_healthy};
 
 /// Time for which the holder is suspended. It is longer than a lease.
 const PAUSE: Duration = Duration::from_secs(5);
@@ -52,7 +52,7 @@ fn worker_answers(lab: &Lab) -> Result<()> {
     );
     (1..=3).try_for_each(|index| lab.node(index).resume())?;
     wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
-    wait_well(lab, 4, &[])
+    wait_healthy(lab, 4, &[])
 }
 
 fn reads_work(worker: Node<'_>) -> Result<()> {
@@ -190,7 +190,7 @@ fn pause_while_scaling(lab: &Lab, lease: &str, replicas: usize, after: Duration)
     std::thread::sleep(PAUSE.saturating_sub(start.elapsed()));
     holder.resume()?;
     wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
-    wait_well(lab, replicas, &[])?;
+    wait_healthy(lab, replicas, &[])?;
     wait_until("all agree", WAIT, || {
         Ok(lab.node(5).shoal().run(&["status"])?.code == 0)
     })?;

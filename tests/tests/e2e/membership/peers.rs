@@ -13,7 +13,7 @@ use shoal_tests::wait::wait_until;
 use shoal_tests::{always, evidence};
 
 use crate::scripts::{command, run};
-use crate::{CREATE, PUBLISHED, WAIT, check, cluster, formed, serve, wait_well};
+use crate::{CREATE, PUBLISHED, WAIT, check, cluster, formed, serve, wait_healthy};
 
 /// Timeout for replacing a voter, or for what the nodes do once they have given up waiting for a quorum.
 const LONG_WAIT: Duration = Duration::from_secs(150);
@@ -156,7 +156,7 @@ fn one_by_one(lab: &Lab) -> Result<()> {
             "0",
             IMAGE,
         ])?;
-        wait_well(lab, 4, &[])?;
+        wait_healthy(lab, 4, &[])?;
     }
     last.shoal().ok(&[
         "service",

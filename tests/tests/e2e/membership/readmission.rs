@@ -14,7 +14,7 @@ use shoal_tests::wait::wait_until;
 
 use crate::intrusion_checks::{Before, check_wire, listen};
 use crate::membership::unauthorized::{seed, two_managers};
-use crate::{START_WAIT, WAIT, check, cluster, wait_well};
+use crate::{START_WAIT, WAIT, check, cluster, wait_healthy};
 
 /// Longer ago than any certificate is valid.
 const LONG_AGO: Duration = Duration::from_secs(100 * 86_400);
@@ -44,7 +44,7 @@ fn coming_back(lab: &Lab) -> Result<()> {
         .shoal()
         .ok(&["image", "load", "-i", &archive.to_string_lossy(), "--all"])?;
     lab.node(1).shoal().ok(&["service", "scale", "http=8"])?;
-    wait_well(lab, 8, &[])?;
+    wait_healthy(lab, 8, &[])?;
     let id = removed.id()?;
     ensure!(
         !removed.tasks().is_empty(),
@@ -61,7 +61,7 @@ fn coming_back(lab: &Lab) -> Result<()> {
     wait_until("the others run everything", WAIT, || {
         Ok(lab.node(1).tasks().len() + lab.node(2).tasks().len() == 8)
     })?;
-    wait_well(lab, 8, &[3, 4])?; // what their tasks report is a part of the state
+    wait_healthy(lab, 8, &[3, 4])?; // what their tasks report is a part of the state
     let before = [1, 2].map(|index| Before::of(lab.node(index)));
     let before = before.into_iter().collect::<Result<Vec<_>>>()?;
 

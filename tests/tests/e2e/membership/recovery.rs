@@ -14,7 +14,7 @@ use shoal_tests::wait::wait_until;
 
 use crate::{
     CREATE, PUBLISHED, START_WAIT, WAIT, check, cluster, formed, formed_with_roles, serve,
-    wait_well,
+    wait_healthy,
 };
 
 /// Upper bound on the time until a recovered cluster accepts writes.
@@ -76,7 +76,7 @@ fn recovered(lab: &Lab) -> Result<()> {
         );
     }
     shoal.ok(&["service", "rm", "next"])?;
-    wait_well(lab, 4, &[2, 3])?;
+    wait_healthy(lab, 4, &[2, 3])?;
 
     lab.node(2).start_and_wait(START_WAIT)?;
     lab.node(3).start_and_wait(START_WAIT)?;
@@ -89,10 +89,10 @@ fn recovered(lab: &Lab) -> Result<()> {
             && status["Agree"] == true)
     })?;
     lab.node(2).shoal().ok(&["service", "scale", "http=5"])?;
-    wait_well(lab, 5, &[])
+    wait_healthy(lab, 5, &[])
 }
 
-/// A manager and a worker are cut off, and somebody recovers that manager. The others are a majority and go on. When
+/// A manager and a worker are cut off, and somebody recovers that manager. The others are a majority and continue. When
 /// all meet again, the two come back by themselves.
 #[test]
 #[ignore = "needs root"]
@@ -184,7 +184,7 @@ fn strayed(lab: &Lab) -> Result<()> {
         "{told}"
     );
     create(&stray, "next")?;
-    wait_well(lab, 4, &[])
+    wait_healthy(lab, 4, &[])
 }
 
 fn restored(lab: &Lab) -> Result<()> {
@@ -280,7 +280,7 @@ mod central {
     /// managers come back with their old disks.
     #[test]
     #[ignore = "needs root"]
-    fn one_manager_of_three_goes_on() -> Result<()> {
+    fn one_manager_of_three_continues() -> Result<()> {
         let cluster = formed_with_roles(4)?;
         check(&cluster, recovered(&cluster))
     }

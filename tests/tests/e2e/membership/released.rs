@@ -74,7 +74,7 @@ mod central {
 
     #[test]
     #[ignore = "needs root"]
-    fn clusters_of_released_versions_go_on_with_all_that_they_had() -> Result<()> {
+    fn clusters_of_released_versions_continue_with_all_that_they_had() -> Result<()> {
         Release::all()?.iter().try_for_each(open)
     }
 }

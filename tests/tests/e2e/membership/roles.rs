@@ -5,7 +5,7 @@ use shoal_tests::lab::Lab;
 use shoal_tests::shoal::text;
 use shoal_tests::wait::wait_until;
 
-use crate::{WAIT, check, formed_with_roles, serve, wait_well};
+use crate::{WAIT, check, formed_with_roles, serve, wait_healthy};
 
 #[test]
 #[ignore = "needs root"]
@@ -69,7 +69,7 @@ fn replaced(lab: &Lab) -> Result<()> {
         lab.node(1).shoal().run(&["join-token", "worker"])?.code == 1,
         "a worker shows tokens"
     );
-    wait_well(lab, 5, &[])?;
+    wait_healthy(lab, 5, &[])?;
     ensure!(ends()? == before, "links were dropped by changes of roles");
 
     // The other managers have a quorum without the first one and one more.
@@ -89,10 +89,10 @@ fn replaced(lab: &Lab) -> Result<()> {
             Ok(voters.len() == 3 && voters.contains(&fourth) && !voters.contains(&first))
         },
     )?;
-    wait_until("the cluster is well", WAIT, || lab.all_ready())?;
+    wait_until("the cluster is healthy", WAIT, || lab.all_ready())?;
     lab.node(1).crash()?;
     lab.node(2).crash()?;
-    wait_until("writes go on", WAIT, || {
+    wait_until("writes continue", WAIT, || {
         Ok(lab
             .node(4)
             .shoal()
@@ -100,7 +100,7 @@ fn replaced(lab: &Lab) -> Result<()> {
             .code
             == 0)
     })?;
-    wait_well(lab, 4, &[1, 2])?;
+    wait_healthy(lab, 4, &[1, 2])?;
 
     for index in [1, 2] {
         lab.node(index).start()?;

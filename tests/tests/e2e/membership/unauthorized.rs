@@ -10,7 +10,7 @@ use shoal_tests::lab::{Driver, IMAGE, Lab, Node, PORT, repository};
 use shoal_tests::wait::wait_until;
 
 use crate::intrusion_checks::{Before, MARKER, check_wire, listen, marked};
-use crate::{PUBLISHED, START_WAIT, WAIT, check, cluster, intruder, wait_well};
+use crate::{PUBLISHED, START_WAIT, WAIT, check, cluster, intruder, wait_healthy};
 
 /// Number of repetitions of each kind of garbage, so that even a small memory leak becomes visible.
 const REPEATS: usize = 20;
@@ -34,7 +34,7 @@ fn strangers(lab: &Lab) -> Result<()> {
     for before in before {
         before.check(lab)?;
     }
-    wait_well(lab, 2, &[3, 4])?;
+    wait_healthy(lab, 2, &[3, 4])?;
     check_wire(lab, capture, &[1, 2])?;
     // A node with the right token can still join.
     lab.node(4)

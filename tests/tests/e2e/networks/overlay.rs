@@ -111,7 +111,7 @@ fn talk(lab: &Lab) -> Result<()> {
                 .map(|are| !are.contains(&false))
         },
     )?;
-    mends_networks(lab, &http)?;
+    repairs_networks(lab, &http)?;
     outlives_daemons(lab, &http)?;
     let http = if lab.config.driver == Driver::Docker {
         outlives_an_engine(lab, &http)?
@@ -290,7 +290,7 @@ fn is_direct(lab: &Lab, place: &Place) -> Result<bool> {
 }
 
 /// Interfaces and packet rules that somebody removes by hand come back, while tasks ask each other all the time.
-fn mends_networks(lab: &Lab, http: &BTreeMap<String, Place>) -> Result<()> {
+fn repairs_networks(lab: &Lab, http: &BTreeMap<String, Place>) -> Result<()> {
     let victim = http.values().next().context("no task")?;
     let node = lab.node(victim.node);
     let shared = *victim
@@ -319,7 +319,7 @@ fn mends_networks(lab: &Lab, http: &BTreeMap<String, Place>) -> Result<()> {
         for place in http.values() {
             scope.spawn(|| {
                 while !is_over.load(Ordering::Relaxed) {
-                    let _ = place.get(shared); // fails until the networks are mended
+                    let _ = place.get(shared); // fails until the networks are repaired
                     thread::sleep(BETWEEN_REQUESTS);
                 }
             });
@@ -340,7 +340,7 @@ fn mends_networks(lab: &Lab, http: &BTreeMap<String, Place>) -> Result<()> {
         output(&machine, &["nft", "list", "table", family, &table]).map(|_| true)
     })?;
     println!(
-        "the networks of node {} were mended after {took:?}",
+        "the networks of node {} were repaired after {took:?}",
         node.index
     );
     http.values().try_for_each(|place| place.finds(http))

@@ -5,7 +5,7 @@ use shoal_tests::http;
 use shoal_tests::lab::{IMAGE, Lab};
 use shoal_tests::wait::wait_until;
 
-use crate::{PUBLISHED, WAIT, check, formed, serve, wait_well};
+use crate::{PUBLISHED, WAIT, check, formed, serve, wait_healthy};
 
 #[test]
 #[ignore = "needs root"]
@@ -35,7 +35,7 @@ fn taken_port(lab: &Lab) -> Result<()> {
     };
     wait_until("the taken port is reported", WAIT, || told(lab))?;
     drop(squatter);
-    wait_well(lab, 1, &[])?;
+    wait_healthy(lab, 1, &[])?;
     wait_until("the report is gone", WAIT, || Ok(!told(lab)?))?;
     Ok(())
 }

@@ -132,10 +132,10 @@ fn watchers(lab: &Lab) -> Result<()> {
         }
         // Sixty rounds write more than all buffers on the way hold.
         let goal = round()? + 60;
-        let went_on = wait_until("the task goes on", WAIT, || Ok(round()? > goal));
+        let continued = wait_until("the task continues", WAIT, || Ok(round()? > goal));
         client.kill()?;
         client.wait()?;
-        went_on.with_context(|| format!("with a client that is killed: {is_killed}"))?;
+        continued.with_context(|| format!("with a client that is killed: {is_killed}"))?;
     }
     Ok(())
 }

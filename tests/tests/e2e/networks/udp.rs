@@ -9,7 +9,7 @@ use shoal_tests::http;
 use shoal_tests::lab::{Driver, IMAGE, Lab, Layout, process};
 use shoal_tests::wait::wait_until;
 
-use crate::{PUBLISHED, WAIT, check, cluster, formed, wait_well};
+use crate::{PUBLISHED, WAIT, check, cluster, formed, wait_healthy};
 
 const PORT: u16 = 5353;
 const REPLICAS: usize = 6;
@@ -54,7 +54,7 @@ fn datagrams(lab: &Lab) -> Result<()> {
     lab.node(1)
         .shoal()
         .ok(&[&args[..], &["-p", &tcp, "-p", &udp, IMAGE]].concat())?;
-    wait_well(lab, REPLICAS, &[])?;
+    wait_healthy(lab, REPLICAS, &[])?;
     let clients: Vec<Client> = lab
         .nodes()
         .map(|node| Client::new(lab, node.address()))
@@ -91,7 +91,7 @@ fn datagrams(lab: &Lab) -> Result<()> {
         "answers took {:?}",
         killed.elapsed()
     );
-    wait_well(lab, REPLICAS, &[])
+    wait_healthy(lab, REPLICAS, &[])
 }
 
 /// A client of one node. Its socket is connected, so it accepts only answers from the published port.

@@ -1,5 +1,5 @@
 //! Programs that form clusters of their own, in images of Debian's packages. Nobody tells them their addresses: each
-//! finds its own and announces it to the others. They go on when a node dies, and when all of their tasks are replaced.
+//! finds its own and announces it to the others. They continue when a node dies, and when all of their tasks are replaced.
 //!
 //! Alertmanager announces the address of the interface with the default route, like all programs with HashiCorp's
 //! memberlist. Galera announces the first address that any interface has, etcd that of its host name.

@@ -162,7 +162,7 @@ fn fail_a_run(shoal: &Shoal, image: &str) -> Result<()> {
     Ok(())
 }
 
-fn mend_the_job(shoal: &Shoal) -> Result<()> {
+fn fix_the_job(shoal: &Shoal) -> Result<()> {
     shoal.ok(&["service", "update", "--args=sh -c 'exit 0'", "job"])?;
     shoal.ok(&["service", "run", "job"]).map(drop)
 }
@@ -228,7 +228,7 @@ fn once_each(lab: &Lab) -> Result<()> {
     );
 
     let shoal = catalog_holder(lab)?.shoal();
-    mend_the_job(&shoal)?;
+    fix_the_job(&shoal)?;
     shoal.ok(&["service", "update", "-d", "--args=sleep 600", "flapper"])?;
     holder.start_and_wait(START_WAIT)?;
     lab.node(4).start_and_wait(START_WAIT)?;
@@ -303,7 +303,7 @@ fn hanging(lab: &Lab) -> Result<()> {
     })?;
     webhook.0.lock().unanswered = None;
     webhook.wait_for("PROBLEM", "the run of job")?;
-    mend_the_job(&shoal)?;
+    fix_the_job(&shoal)?;
     webhook.check_once(&["the run of job"])?;
     let shown = fs::read_to_string(lab.node(1).log_path())? + &shoal.ok(&["status"])?;
     ensure!(!shown.contains("webhook-token"), "the URL is shown");

@@ -48,7 +48,7 @@ volumes: {data: }
 /// `docker` has to be installed.
 #[test]
 #[ignore = "needs root"]
-fn either_client_goes_on_with_a_stack_of_the_other() -> Result<()> {
+fn either_client_continues_with_a_stack_of_the_other() -> Result<()> {
     let cluster = formed(1)?;
     check(&cluster, take_turns(&cluster))
 }

@@ -8,7 +8,7 @@ use shoal_tests::shoal::text;
 use shoal_tests::wait::wait_until;
 
 use crate::{
-    CREATE, PUBLISHED, START_WAIT, WAIT, check, formed, formed_with_roles, serve, wait_well,
+    CREATE, PUBLISHED, START_WAIT, WAIT, check, formed, formed_with_roles, serve, wait_healthy,
 };
 
 /// The label of a node that has drained itself.
@@ -46,7 +46,7 @@ fn drained(lab: &Lab) -> Result<()> {
             availability(watcher, node)? == "drain" && is_marked(watcher, node)?,
             "node {index} is not drained"
         );
-        wait_well(lab, 6, &[index])?;
+        wait_healthy(lab, 6, &[index])?;
 
         // The node takes tasks again, whatever flags its daemon has.
         node.start_and_wait(START_WAIT)?;
@@ -89,18 +89,18 @@ fn moved(lab: &Lab) -> Result<()> {
     let load = Load::start(lab, &[1, 2, 3], PUBLISHED, RATE);
     shoal.ok(&["node", "update", "--availability", "drain", &id])?;
     wait_until("the node is empty", WAIT, || Ok(node.tasks().is_empty()))?;
-    wait_well(lab, 1, &[])?;
+    wait_healthy(lab, 1, &[])?;
     load.stop_without_loss(500)?;
 
     shoal.ok(&["node", "update", "--availability", "active", &id])?;
     shoal.ok(&["service", "scale", "http=6"])?;
-    wait_well(lab, 6, &[])?;
+    wait_healthy(lab, 6, &[])?;
     let load = Load::start(lab, &[1, 2, 3], PUBLISHED, RATE);
     shoal.ok(&["service", "scale", "http=2"])?;
     wait_until("two tasks are left", WAIT, || {
         Ok(lab.nodes().map(|node| node.tasks().len()).sum::<usize>() == 2)
     })?;
-    wait_well(lab, 2, &[])?;
+    wait_healthy(lab, 2, &[])?;
     load.stop_without_loss(500)?;
     Ok(())
 }
@@ -131,7 +131,7 @@ fn alone(lab: &Lab) -> Result<()> {
         "it did not say why"
     );
     node.start_and_wait(START_WAIT)?;
-    wait_well(lab, 2, &[])
+    wait_healthy(lab, 2, &[])
 }
 
 #[test]
@@ -210,7 +210,7 @@ fn rebalance(lab: &Lab, node: Node<'_>) -> Result<()> {
             .all(|service| text(service, "Replicas") == "6/6")
             && nodes == 6)
     })?;
-    wait_well(lab, 6, &[])
+    wait_healthy(lab, 6, &[])
 }
 
 fn inspect(watcher: Node<'_>, node: Node<'_>, template: &str) -> Result<String> {

@@ -14,7 +14,7 @@ use shoal_tests::shoal::text;
 use shoal_tests::wait::wait_until;
 use shoal_tests::{evidence, http};
 
-use crate::{PUBLISHED, START_WAIT, WAIT, check, cluster, formed, wait_well};
+use crate::{PUBLISHED, START_WAIT, WAIT, check, cluster, formed, wait_healthy};
 
 const REPLICAS: usize = 3;
 
@@ -30,7 +30,7 @@ const RATE_ON_DOCKER: u32 = 200;
 
 #[test]
 #[ignore = "needs root"]
-fn tasks_get_requests_when_they_are_well_and_while_they_are() -> Result<()> {
+fn tasks_get_requests_when_they_are_healthy_and_while_they_are() -> Result<()> {
     let cluster = formed(3)?;
     check(&cluster, health(&cluster))
 }
@@ -49,13 +49,13 @@ fn health(lab: &Lab) -> Result<()> {
             "a task answered that was not well: {error:#}"
         );
     }
-    wait_well(lab, REPLICAS, &[])?;
+    wait_healthy(lab, REPLICAS, &[])?;
 
     println!("a task falls ill");
     let load = Load::start(lab, &[1, 2, 3], PUBLISHED, RATE);
     let ill = fall_ill(lab)?;
     let replaced = wait_failed(lab, &ill)?;
-    wait_well(lab, REPLICAS, &[])?;
+    wait_healthy(lab, REPLICAS, &[])?;
     let requests = load.stop_without_loss(RATE as usize)?;
     let late = requests.iter().filter(|request| request.begun > replaced);
     ensure!(
@@ -69,7 +69,7 @@ fn health(lab: &Lab) -> Result<()> {
     lab.node(2).stop()?;
     lab.node(2).start_and_wait(START_WAIT)?;
     wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
-    wait_well(lab, REPLICAS, &[])?;
+    wait_healthy(lab, REPLICAS, &[])?;
     ensure!(
         running(lab)? == before,
         "a restart of the daemon replaced tasks: {before:?}"
@@ -79,7 +79,7 @@ fn health(lab: &Lab) -> Result<()> {
         // Every task falls ill in turn, so that the adopted one is among them.
         fall_ill_of(lab, task)?;
         wait_failed(lab, task)?;
-        wait_well(lab, REPLICAS, &[])?;
+        wait_healthy(lab, REPLICAS, &[])?;
     }
     load.stop_without_loss(RATE as usize)?;
 
@@ -114,7 +114,7 @@ fn health(lab: &Lab) -> Result<()> {
 
 fn on_docker(lab: &Lab) -> Result<()> {
     create(lab)?;
-    wait_well(lab, REPLICAS, &[])?;
+    wait_healthy(lab, REPLICAS, &[])?;
     update(lab, RATE_ON_DOCKER)
 }
 
@@ -226,7 +226,7 @@ fn update(lab: &Lab, rate: u32) -> Result<()> {
             began.elapsed() > WARM_UP * REPLICAS as u32,
             "the update did not wait for its tasks to be well"
         );
-        wait_well(lab, REPLICAS, &[])?;
+        wait_healthy(lab, REPLICAS, &[])?;
         load.stop_without_loss(rate as usize)?;
         ensure!(
             running(lab)?.is_disjoint(&before),

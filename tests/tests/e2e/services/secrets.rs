@@ -19,7 +19,7 @@ use shoal_tests::shoal::text;
 use shoal_tests::wait::wait_until;
 
 use crate::intrusion_checks::{MARKER, check_wire, listen};
-use crate::{PUBLISHED, START_WAIT, WAIT, check, formed_with_roles, wait_well};
+use crate::{PUBLISHED, START_WAIT, WAIT, check, formed_with_roles, wait_healthy};
 
 /// Number of markers in the secret. A marker that is split over two frames or two pages of a file is not found.
 const REPEATS: usize = 200;
@@ -63,7 +63,7 @@ fn secrets(lab: &Lab) -> Result<()> {
     lab.node(2)
         .shoal()
         .ok(&[&args[..], &files[..], &templates[..]].concat())?;
-    wait_well(lab, 2, &[])?;
+    wait_healthy(lab, 2, &[])?;
     check_files(lab)?;
     in_use(lab)?;
     check_wire(lab, capture, &[1, 2, 3, 4, 5])?;
@@ -78,7 +78,7 @@ fn secrets(lab: &Lab) -> Result<()> {
         lab.node(index).start_and_wait(START_WAIT)?;
     }
     wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
-    wait_well(lab, 2, &[])?;
+    wait_healthy(lab, 2, &[])?;
     ensure!(
         lab.nodes()
             .map(|node| (node.index, node.tasks()))
@@ -93,7 +93,7 @@ fn secrets(lab: &Lab) -> Result<()> {
     lab.node(3)
         .shoal()
         .ok(&["service", "update", "--force", "http"])?;
-    wait_well(lab, 2, &[1])?;
+    wait_healthy(lab, 2, &[1])?;
     for index in [4, 5] {
         let old = &before[&index];
         ensure!(

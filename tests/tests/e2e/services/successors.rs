@@ -1,4 +1,4 @@
-//! Planned replacements whose next task cannot start: the running one goes on, and the user is told why.
+//! Planned replacements whose next task cannot start: the running one continues, and the user is told why.
 
 use std::fs;
 
@@ -107,7 +107,7 @@ const CASES: [Case; 9] = [
 
 #[test]
 #[ignore = "needs root"]
-fn a_task_goes_on_when_its_successor_cannot_start() -> Result<()> {
+fn a_task_continues_when_its_successor_cannot_start() -> Result<()> {
     // Otherwise a node would get the missing image from the other one.
     let cluster = cluster(2, Driver::Embedded, |config| {
         config.flags.push("--image-sharing=false".to_owned())

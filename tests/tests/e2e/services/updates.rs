@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use shoal_tests::lab::{IMAGE, Lab};
 use shoal_tests::shoal::text;
 
-use crate::{WAIT, check, formed, serve, wait_well};
+use crate::{WAIT, check, formed, serve, wait_healthy};
 
 fn rolled_back(lab: &Lab) -> Result<()> {
     serve(lab, 3)?;
@@ -53,7 +53,7 @@ fn rolled_back(lab: &Lab) -> Result<()> {
         "http",
     ])?;
     ensure!(state.trim() == "rollback_completed", "{state}");
-    wait_well(lab, 3, &[])?;
+    wait_healthy(lab, 3, &[])?;
     let rows = lab.node(1).shoal().json(&[
         "service",
         "ps",

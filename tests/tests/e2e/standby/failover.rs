@@ -121,7 +121,7 @@ fn a_daemon_that_stops_sends_a_last_round_and_one_command_promotes_all() -> Resu
 
 #[test]
 #[ignore = "needs root"]
-fn a_worker_that_survives_its_only_manager_goes_on_with_the_copy() -> Result<()> {
+fn a_worker_that_survives_its_only_manager_continues_with_the_copy() -> Result<()> {
     let cluster = cluster(2, Driver::Embedded, |config| config.managers = Some(1))?;
     cluster.form()?;
     let run = |lab: &Lab| {
@@ -154,7 +154,7 @@ fn a_worker_that_survives_its_only_manager_goes_on_with_the_copy() -> Result<()>
 
 #[test]
 #[ignore = "needs root"]
-fn backups_go_on_without_the_standby_and_fail_on_a_late_copy() -> Result<()> {
+fn backups_continue_without_the_standby_and_fail_on_a_late_copy() -> Result<()> {
     let cluster = three_nodes(Driver::Embedded)?;
     let run = |lab: &Lab| {
         let image = start_writer(lab)?;

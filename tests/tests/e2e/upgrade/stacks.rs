@@ -75,7 +75,7 @@ fn deploy_again(lab: &Lab) -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn services_of_0_4_go_on_sharing_their_uploads() -> Result<()> {
+fn services_of_0_4_continue_sharing_their_uploads() -> Result<()> {
     let old = released_programs(V0_4)?;
     let cluster = cluster(3, Driver::Embedded, |config| {
         config.bin_dir = old;

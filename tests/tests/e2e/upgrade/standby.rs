@@ -12,7 +12,7 @@ use crate::{WAIT, check, cluster, load_busybox};
 
 #[test]
 #[ignore = "needs root"]
-fn rounds_go_on_whichever_node_has_0_3() -> Result<()> {
+fn rounds_continue_whichever_node_has_0_3() -> Result<()> {
     let old = released_programs(V0_3)?;
     let cluster = cluster(3, Driver::Embedded, |config| {
         config.bin_dir = old;

@@ -291,7 +291,7 @@ mod tests {
             let mut rest = Vec::new();
             timeout(WAIT, self.stream.read_to_end(&mut rest))
                 .await
-                .expect("it goes on for ever")
+                .expect("it continues for ever")
                 .unwrap();
             assert!(rest.is_empty(), "{}", String::from_utf8_lossy(&rest));
         }

@@ -599,7 +599,7 @@ impl Model for Catalog {
                 !state.is_refused_and_done()
             }),
             Property::always(
-                "a majority that goes on keeps its writes",
+                "a majority that continues keeps its writes",
                 |_, state: &State| state.keeps_acknowledged_writes(),
             ),
             Property::sometimes(
@@ -670,7 +670,7 @@ fn recoveries_never_mix_two_histories() {
     println!("{} states", checker.unique_state_count());
     checker.assert_no_discovery("one history");
     checker.assert_no_discovery("what is refused never happens");
-    checker.assert_no_discovery("a majority that goes on keeps its writes");
+    checker.assert_no_discovery("a majority that continues keeps its writes");
     assert!((0..SAFE_WALKS).all(|seed| !finds_violation(BrokenRule::Nothing, seed)));
 }
 

@@ -7,11 +7,11 @@ use std::collections::{BTreeSet, VecDeque};
 
 use super::*;
 
-/// Processor time of a handshake at each end, and of dropping a connection that the other end has closed.
+/// CPU time of a handshake at each end, and of dropping a connection that the other end has closed.
 const HANDSHAKE: Duration = Duration::from_micros(1200);
 const DROP: Duration = Duration::from_micros(50);
 
-/// Processor time that a node needs each [`BEAT`] beside handshakes.
+/// CPU time that a node needs each [`BEAT`] beside handshakes.
 const IDLE: Duration = Duration::from_micros(1200);
 const BEAT: Duration = Duration::from_millis(100);
 
@@ -176,7 +176,7 @@ impl<R: Rules> Cluster<R> {
         None
     }
 
-    /// Lets a node work for some processor time.
+    /// Lets a node work for some CPU time.
     fn spend_cpu(&mut self, node: NodeId, time: Duration) {
         let machine = self.machines.get_mut(&node).unwrap();
         if machine.beat_at <= self.now {

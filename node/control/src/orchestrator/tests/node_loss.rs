@@ -40,7 +40,7 @@ fn a_task_waits_for_the_node_with_its_data() {
     assert_eq!(
         *world.current()[0].1,
         before,
-        "it goes on as if nothing had happened"
+        "it continues as if nothing had happened"
     );
 
     world.set_failed(here, true);

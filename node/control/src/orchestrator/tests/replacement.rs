@@ -51,7 +51,7 @@ fn a_task_whose_replacement_finds_no_room_is_adopted_when_its_node_is_back() {
     );
     world.set_failed(1, false);
     world.settle();
-    assert_eq!(world.slots, before, "the same task goes on");
+    assert_eq!(world.slots, before, "the same task continues");
 }
 
 #[test]

@@ -79,7 +79,7 @@ fn a_task_keeps_running_while_its_successor_cannot_be_prepared() {
     }
 }
 
-/// The update goes on whatever fails. Node 2 cannot get the new image for a while.
+/// The update continues whatever fails. Node 2 cannot get the new image for a while.
 #[test]
 fn failure_action_continue_completes_once_despite_a_rejecting_node() {
     for replicas in [1, 2] {

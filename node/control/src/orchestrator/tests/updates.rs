@@ -209,7 +209,7 @@ fn while_an_update_is_paused_new_tasks_are_of_the_version_before_it() {
         assert!(
             old.iter()
                 .all(|id| world.current().iter().any(|(_, task)| task.id == *id)),
-            "{order}: the others go on"
+            "{order}: the others continue"
         );
         world.set_failed(1, true);
         world.settle_and_wait(5);
@@ -381,7 +381,7 @@ fn a_replica_that_no_longer_fits_does_not_block_an_update() {
     assert_eq!(
         (old, world.nodes_used()),
         (1, vec![1, 2, 3, 4]),
-        "it goes on"
+        "it continues"
     );
     assert_eq!(world.update_state(), Some(UpdateState::Completed));
 }

@@ -190,7 +190,7 @@ fn only_networks_without_encryption_take_vxlan() {
     assert_eq!(
         pair.nodes[1].obstacles(),
         Obstacles::new(),
-        "only the node that can mend it reports it"
+        "only the node that can fix it reports it"
     );
 }
 

@@ -97,7 +97,7 @@ async fn settled(pair: &Arc<Pair>, case: &str) -> NodeId {
     pair.crash_at.lock().take();
     (0..2).for_each(|node| pair.kill(node));
     let is_gone = |killed: &Weak<Moves>| killed.strong_count() == 0;
-    wait_until("nothing of the dead daemons goes on", async || {
+    wait_until("nothing of the dead daemons continues", async || {
         pair.killed.lock().iter().all(is_gone)
     })
     .await;
@@ -187,7 +187,7 @@ async fn a_task_finds_all_that_the_one_before_it_wrote() {
                 fs::write(rows, format!("{written}{step}")).unwrap();
             }
             written = format!("{written}{step}");
-            // The ended container goes on to refer to the volumes, so they remain when they have moved.
+            // The ended container continues to refer to the volumes, so they remain when they have moved.
             *pair.drivers[usize::from(holder == B)].users.lock() = vec![VolumeUser {
                 container: "c1".to_owned(),
                 task: Some(TaskId(1)),

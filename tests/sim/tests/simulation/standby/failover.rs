@@ -94,7 +94,7 @@ fn the_loss_of_the_managers_or_of_the_standby_alone_stops_no_database() {
 }
 
 #[test]
-fn a_database_that_waits_for_its_node_goes_on_when_that_is_cut_off() {
+fn a_database_that_waits_for_its_node_continues_when_that_is_cut_off() {
     let mut run = Run::new(1, 5, create("wait", &ON_WORKERS));
     let (_, [primary, _]) = run.record();
     run.sim.cut(primary);

@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use shoal_tests::http::in_namespace;
 use shoal_tests::lab::Node;
 
-/// Another proxy. Each has all processors, keeps connections to the tasks, sets forwarded headers and logs no requests.
+/// Another proxy. Each has all CPUs, keeps connections to the tasks, sets forwarded headers and logs no requests.
 pub(super) struct Peer {
     pub(super) program: &'static str,
     version: &'static str,

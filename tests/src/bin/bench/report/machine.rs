@@ -86,7 +86,7 @@ pub(super) fn prepare() -> Result<()> {
     wait_quiet()
 }
 
-/// Waits until earlier writes are on disk and the processors are idle.
+/// Waits until earlier writes are on disk and the CPUs are idle.
 pub(super) fn wait_quiet() -> Result<()> {
     rustix::fs::sync();
     wait_until("the machine is quiet", WAIT, || {

@@ -21,7 +21,7 @@ use crate::WAIT;
 
 const COMMAND_WAIT: Duration = Duration::from_secs(120);
 
-/// The client's pause between two rows, which leaves the processors to the cluster.
+/// The client's pause between two rows, which leaves the CPUs to the cluster.
 const ROW_INTERVAL: Duration = Duration::from_millis(400);
 
 /// The server of a stack.

@@ -257,7 +257,7 @@ fn a_task_waits_for_the_record_of_its_service() {
     assert_eq!(
         states(&answer_all_calls(&mut agent, at(3))),
         [],
-        "the one that has begun goes on"
+        "the one that has begun continues"
     );
     assert_eq!(agent.poll_timeout(), Some(at(1).time + QUIET_WAIT_MAX));
     agent.handle_timeout(at(61));

@@ -112,7 +112,7 @@ fn image(spec: &str) -> String {
 }
 
 #[test]
-fn a_service_that_is_scaled_goes_on_with_its_update() {
+fn a_service_that_is_scaled_continues_with_its_update() {
     use UpdateState::{Completed, Paused, RollbackStarted, Updating};
     for (name, progress, want) in [
         ("just written", None, (2, "a", 5)),

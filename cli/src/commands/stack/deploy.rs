@@ -210,10 +210,9 @@ async fn make_plan(
     binds.remarks.extend(volume_remarks);
     compare_files(client, &stack, cluster).await?;
 
-    let mut plan =
-        deployment::plan(stack, binds, &renames, options, cluster).map_err(CliError::Failed)?;
+    let mut plan = deployment::plan(stack, binds, &renames, options, cluster)?;
     if let Some(response) = cluster::review(client, &review::request(&plan, cluster)).await? {
-        review::apply(&mut plan, response, options.migrates, cluster).map_err(CliError::Failed)?;
+        review::apply(&mut plan, response, options.migrates, cluster)?;
     }
     Ok(plan)
 }

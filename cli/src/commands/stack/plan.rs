@@ -14,6 +14,7 @@ use super::binds::{NewStorage, SOURCE_LABEL};
 mod checks;
 pub(super) mod deployment;
 pub(super) mod diff;
+mod error;
 mod guard;
 pub(super) mod handover;
 #[cfg(test)]

@@ -76,10 +76,10 @@ async fn roll_back(
         .read_eligible(client, record.specs().collect())
         .await?;
 
-    let mut plan = plan::rollback::plan(stack, record, &cluster).map_err(CliError::Failed)?;
+    let mut plan = plan::rollback::plan(stack, record, &cluster)?;
     plan.commit = commit;
     if let Some(response) = cluster::review(client, &review::request(&plan, &cluster)).await? {
-        review::apply(&mut plan, response, false, &cluster).map_err(CliError::Failed)?;
+        review::apply(&mut plan, response, false, &cluster)?;
     }
 
     Executor {

@@ -128,6 +128,7 @@ impl Fixture {
         });
         self.cluster.unchanged_files = same.map(|file| file.id.clone()).collect();
         deployment::plan(stack, binds, &renames, &self.options, &self.cluster)
+            .map_err(|error| error.to_string())
     }
 
     /// Deploys a file with success, and returns the lines of the plan.

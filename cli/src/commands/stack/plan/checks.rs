@@ -11,30 +11,10 @@ use shoal_protocol::spec::schedule::{self, Schedule};
 use shoal_protocol::spec::{NodeNetwork, ServiceSpec, SpecError, rebalance, templates};
 use shoal_protocol::{Kind, Level, LevelTooLow, labels};
 
+use super::error::{PlanError, ServiceError};
 use super::{Action, Plan, routes};
 use crate::commands::stack::belongs;
 use crate::commands::stack::cluster::Cluster;
-
-/// The reason why a service cannot be deployed.
-#[derive(Debug, thiserror::Error)]
-enum ServiceError {
-    #[error(transparent)]
-    Spec(#[from] SpecError),
-    #[error(transparent)]
-    Level(#[from] LevelTooLow),
-    #[error("a service of this name exists outside of the stack; remove or rename one of them")]
-    NameTaken,
-    #[error("its mode cannot change from {old} to {new}; first run 'shoal service rm {name}'")]
-    ModeChange {
-        name: String,
-        old: &'static str,
-        new: &'static str,
-    },
-    #[error(
-        "{setting} needs Docker Engine, which none of its nodes has; leave it out, or add such a node"
-    )]
-    NeedsEngine { setting: String },
-}
 
 /// Moves the removal of a pruned service before the step that takes over its port or its route, as after a rename.
 pub(super) fn remove_replaced_first(plan: &mut Plan, cluster: &Cluster) {
@@ -74,30 +54,30 @@ fn claims(spec: &ServiceSpec) -> BTreeSet<String> {
 }
 
 /// Checks the files and services of a plan. The error has all problems, one per line.
-pub(super) fn check(plan: &Plan, cluster: &Cluster) -> Result<(), String> {
+pub(super) fn check(plan: &Plan, cluster: &Cluster) -> Result<(), PlanError> {
     let mut errors = missing_objects(plan, cluster);
     for (kind, body) in &plan.new_files {
         if let Err(error) = check_file(*kind, body) {
-            errors.push(format!("{} {}: {error}", kind.name(), body.name));
+            errors.push(PlanError::InvalidFile {
+                kind: *kind,
+                name: body.name.clone(),
+                source: error,
+            });
         }
     }
     for step in &plan.services {
         if step.action != Action::Keep
             && let Err(error) = check_service(&step.spec, &plan.stack, cluster)
         {
-            errors.push(format!("service {}: {error}", step.spec.name));
+            errors.push(PlanError::service(&step.spec.name, error));
         }
     }
 
-    if errors.is_empty() {
-        Ok(())
-    } else {
-        Err(errors.join("\n"))
-    }
+    PlanError::ensure_none(errors)
 }
 
 /// Returns an error for each network, secret or config that a service refers to, but cannot use.
-fn missing_objects(plan: &Plan, cluster: &Cluster) -> Vec<String> {
+fn missing_objects(plan: &Plan, cluster: &Cluster) -> Vec<PlanError> {
     let networks = plan
         .networks
         .iter()
@@ -109,35 +89,43 @@ fn missing_objects(plan: &Plan, cluster: &Cluster) -> Vec<String> {
         .chain(networks)
         .collect();
 
-    let mut errors = BTreeSet::new();
+    // Several services may refer to the same missing object, which is reported once.
+    let mut missing: BTreeSet<(Kind, &str)> = BTreeSet::new();
+    let mut errors = Vec::new();
     for spec in plan.services.iter().map(|step| &step.spec) {
         for name in spec.networks().iter().map(|network| &*network.target) {
             if new.contains(&(Kind::Network, name)) || NodeNetwork::named(name).is_some() {
                 continue;
             }
-            match cluster.network(name) {
-                Some(network) if !network.ingress => continue,
-                Some(_) => errors.insert(format!("service {}: no service can join the ingress network", spec.name)),
-                None => errors.insert(format!(
-                    "network \"{name}\" is declared as external, but could not be found in the cluster; run \
-                     'shoal network create -d overlay {name}' to create it"
-                )),
+            let Some(network) = cluster.network(name) else {
+                missing.insert((Kind::Network, name));
+                continue;
             };
+            if network.ingress {
+                errors.push(PlanError::service(&spec.name, ServiceError::JoinsIngress));
+            }
         }
 
         for file in spec.task_template.container_spec.files() {
             if !new.contains(&(file.kind, file.name))
                 && cluster.file(file.kind, file.name).is_none()
             {
-                let kind = file.kind.name();
-                let name = file.name;
-                errors.insert(format!(
-                    "{kind} not found: {name}; run 'shoal {kind} create {name} FILE' to create it"
-                ));
+                missing.insert((file.kind, file.name));
             }
         }
     }
-    errors.into_iter().collect()
+
+    for (kind, name) in missing {
+        let name = name.to_owned();
+        errors.push(match kind {
+            Kind::Network => PlanError::MissingNetwork(name),
+            Kind::Secret | Kind::Config => PlanError::MissingFile {
+                kind: kind.name(),
+                name,
+            },
+        });
+    }
+    errors
 }
 
 fn check_file(kind: Kind, body: &FileBody) -> Result<(), SpecError> {

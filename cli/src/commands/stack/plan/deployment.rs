@@ -12,6 +12,7 @@ use shoal_protocol::value::UpdateState;
 use shoal_protocol::{TaskState, labels};
 
 use super::diff::Change;
+use super::error::PlanError;
 use super::{
     Action, Plan, RecordChange, Removal, ServiceStep, checks, diff, guard, handover,
     old_migrations, routes, versions, volumes,
@@ -40,7 +41,7 @@ pub(crate) fn plan(
     renames: &Renames,
     options: &Options,
     cluster: &Cluster,
-) -> Result<Plan, String> {
+) -> Result<Plan, PlanError> {
     let departed = renames::departed(&stack, cluster);
     let listed: Vec<ServiceSpec> = stack
         .services
@@ -94,10 +95,10 @@ pub(crate) fn plan(
 }
 
 /// Adds the warnings about a spec to the plan. Fails if the spec has a new schedule that is invalid.
-fn check_spec(spec: &ServiceSpec, cluster: &Cluster, plan: &mut Plan) -> Result<(), String> {
+fn check_spec(spec: &ServiceSpec, cluster: &Cluster, plan: &mut Plan) -> Result<(), PlanError> {
     let old = cluster.spec(&spec.name);
     if schedule::is_changed(spec, old) {
-        Schedule::of(spec).map_err(|error| format!("service {}: {error}", spec.name))?;
+        Schedule::of(spec).map_err(|error| PlanError::service(&spec.name, error))?;
     }
 
     let warnings = &mut plan.warnings;
@@ -156,7 +157,7 @@ fn plan_handovers(
     options: &Options,
     cluster: &Cluster,
     plan: &mut Plan,
-) -> Result<Vec<Previous>, String> {
+) -> Result<Vec<Previous>, PlanError> {
     let mut changed = Vec::new();
     let mut staying: Vec<&ServiceSpec> = Vec::new();
     for service in departed {

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use shoal_protocol::Level;
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::spec::data::{DataMount, Storage, Takeover, replaced};
-use shoal_protocol::spec::volume_sharing::{SHARED, VOLUMES};
 
+use super::error::{PlanError, ServiceError};
 use super::{Action, Plan};
 use crate::commands::stack::cluster::Cluster;
 use crate::commands::stack::renames;
@@ -63,7 +63,7 @@ pub(super) fn order(
     plan: &mut Plan,
     departed: &[&ServiceSpec],
     cluster: &Cluster,
-) -> Result<(), String> {
+) -> Result<(), PlanError> {
     let mut errors = Vec::new();
     for index in 0..plan.services.len() {
         if plan.services[index].action == Action::Keep {
@@ -80,11 +80,7 @@ pub(super) fn order(
         }
     }
 
-    if errors.is_empty() {
-        Ok(())
-    } else {
-        Err(errors.join("\n"))
-    }
+    PlanError::ensure_none(errors)
 }
 
 /// The data that a step starts writing to.
@@ -158,7 +154,7 @@ fn follow_departed(
     claim: &Claim,
     former: &ServiceSpec,
     cluster: &Cluster,
-) -> Result<(), String> {
+) -> Result<(), PlanError> {
     let mut mounts = claim.mounts.iter();
     let takeover = mounts.find_map(|mount| Some((claim.spec.takeover(former, mount)?, mount)));
     match takeover {
@@ -166,12 +162,11 @@ fn follow_departed(
         _ if claim.inherits(former, cluster) => {}
         None => return Ok(()),
         Some((Takeover::Unrequested, mount)) if !is_stopped(former) => {
-            return Err(format!(
-                "service {}: {} has left the file and still writes to {}, which two writers can corrupt; deploy with \
-                 --prune to remove it first, or list both services in the file or set the label {VOLUMES}={SHARED} to \
-                 let them share it",
-                claim.spec.name, former.name, mount.storage
-            ));
+            let error = ServiceError::SecondWriter {
+                former: former.name.clone(),
+                storage: mount.storage.clone(),
+            };
+            return Err(PlanError::service(&claim.spec.name, error));
         }
         Some((Takeover::Renamed | Takeover::Unrequested, _)) => {}
     }

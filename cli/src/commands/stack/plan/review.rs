@@ -6,6 +6,7 @@ use shoal_protocol::Kind;
 use shoal_protocol::docker_api::{PlanRequest, PlanReview, PlannedService, StorageChange};
 use shoal_protocol::spec::ServiceSpec;
 
+use super::error::PlanError;
 use super::{Action, Plan, handover};
 use crate::commands::stack::cluster::Cluster;
 
@@ -75,19 +76,12 @@ pub(crate) fn apply(
     review: PlanReview,
     migrates: bool,
     cluster: &Cluster,
-) -> Result<(), String> {
+) -> Result<(), PlanError> {
     if !review.refusals.is_empty() {
-        let refusals = review.refusals.iter();
-        let mut lines: Vec<String> = refusals
-            .map(|refusal| format!("{}: {}", refusal.subject, refusal.message))
-            .collect();
-        if !plan.departed.is_empty() {
-            lines.push(format!(
-                "--prune removes the services that have left the file, and frees their ports and routes: {}",
-                plan.departed.join(", ")
-            ));
-        }
-        return Err(lines.join("\n"));
+        return Err(PlanError::Refused {
+            refusals: review.refusals,
+            departed: plan.departed.clone(),
+        });
     }
 
     plan.is_reviewed = true;

@@ -3,6 +3,7 @@
 use shoal_protocol::docker_api::Service;
 use shoal_protocol::spec::ServiceSpec;
 
+use super::error::PlanError;
 use super::{
     Action, Plan, RecordChange, Removal, ServiceStep, checks, diff, handover, routes, versions,
     volumes,
@@ -12,7 +13,7 @@ use crate::commands::stack::cluster::Cluster;
 use crate::commands::stack::rollback_record::{Previous, Record};
 
 /// Returns the plan that undoes the changes of a record, last one first.
-pub(crate) fn plan(stack: &str, record: Record, cluster: &Cluster) -> Result<Plan, String> {
+pub(crate) fn plan(stack: &str, record: Record, cluster: &Cluster) -> Result<Plan, PlanError> {
     let mut plan = Plan {
         stack: stack.to_owned(),
         record: RecordChange::Consume,

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use shoal_protocol::spec::ServiceSpec;
 
 use super::Plan;
+use super::error::PlanError;
 use crate::commands::stack::cluster::Cluster;
 
 /// Returns the volumes of a service that its file declares as external: only they lack the label of the stack.
@@ -16,7 +17,7 @@ pub(in crate::commands::stack) fn external(spec: &ServiceSpec) -> impl Iterator<
 }
 
 /// Rejects external volumes that exist nowhere, as Compose does. A node would create them empty.
-pub(super) fn check_external(plan: &Plan, cluster: &Cluster) -> Result<(), String> {
+pub(super) fn check_external(plan: &Plan, cluster: &Cluster) -> Result<(), PlanError> {
     // A daemon without a level cannot list the volumes of all nodes.
     if cluster.level.is_none() {
         return Ok(());
@@ -40,18 +41,11 @@ pub(super) fn check_external(plan: &Plan, cluster: &Cluster) -> Result<(), Strin
         }
     }
 
-    if missing.is_empty() {
-        return Ok(());
-    }
-    let errors: Vec<String> = missing.into_iter().map(missing_volume_error).collect();
-    Err(errors.join("\n"))
-}
-
-fn missing_volume_error(name: &str) -> String {
-    format!(
-        "volume \"{name}\" is declared as external, but could not be found in the cluster; correct its name, or \
-         run 'shoal volume create {name}' to create it"
-    )
+    let errors = missing
+        .into_iter()
+        .map(|name| PlanError::MissingVolume(name.to_owned()))
+        .collect();
+    PlanError::ensure_none(errors)
 }
 
 /// Warns about each service that will wait for its data, and about each that loses its standby. A standby that was

@@ -1,0 +1,115 @@
+//! The reasons why a deployment or rollback is refused before it changes anything.
+
+use shoal_protocol::docker_api::Refusal;
+use shoal_protocol::spec::SpecError;
+use shoal_protocol::spec::data::Storage;
+use shoal_protocol::spec::volume_sharing::{SHARED, VOLUMES};
+use shoal_protocol::{Kind, LevelTooLow};
+
+use crate::error::CliError;
+
+/// The reason why a plan cannot be applied.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PlanError {
+    #[error("service {name}: {source}")]
+    Service { name: String, source: ServiceError },
+    #[error("{} {name}: {source}", .kind.name())]
+    InvalidFile {
+        kind: Kind,
+        name: String,
+        source: SpecError,
+    },
+    #[error("{kind} not found: {name}; run 'shoal {kind} create {name} FILE' to create it")]
+    MissingFile { kind: &'static str, name: String },
+    #[error(
+        "network \"{0}\" is declared as external, but could not be found in the cluster; run \
+         'shoal network create -d overlay {0}' to create it"
+    )]
+    MissingNetwork(String),
+    #[error(
+        "volume \"{0}\" is declared as external, but could not be found in the cluster; correct its name, or \
+         run 'shoal volume create {0}' to create it"
+    )]
+    MissingVolume(String),
+    /// The daemon would refuse these writes. Services that have left the file may be the cause.
+    #[error("{}", describe_refusals(.refusals, .departed))]
+    Refused {
+        refusals: Vec<Refusal>,
+        departed: Vec<String>,
+    },
+    #[error("{}", one_per_line(.0))]
+    Multiple(Vec<PlanError>),
+}
+
+/// The reason why a service cannot be deployed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ServiceError {
+    #[error(transparent)]
+    Spec(#[from] SpecError),
+    #[error(transparent)]
+    Level(#[from] LevelTooLow),
+    #[error("a service of this name exists outside of the stack; remove or rename one of them")]
+    NameTaken,
+    #[error("its mode cannot change from {old} to {new}; first run 'shoal service rm {name}'")]
+    ModeChange {
+        name: String,
+        old: &'static str,
+        new: &'static str,
+    },
+    #[error(
+        "{setting} needs Docker Engine, which none of its nodes has; leave it out, or add such a node"
+    )]
+    NeedsEngine { setting: String },
+    #[error("no service can join the ingress network")]
+    JoinsIngress,
+    #[error(
+        "{former} has left the file and still writes to {storage}, which two writers can corrupt; deploy with \
+         --prune to remove it first, or list both services in the file or set the label {VOLUMES}={SHARED} to \
+         let them share it"
+    )]
+    SecondWriter { former: String, storage: Storage },
+}
+
+impl PlanError {
+    pub(super) fn service(name: &str, source: impl Into<ServiceError>) -> Self {
+        Self::Service {
+            name: name.to_owned(),
+            source: source.into(),
+        }
+    }
+
+    /// Fails with all of these errors, if there are any, so that the user can fix them in one edit.
+    pub(super) fn ensure_none(errors: Vec<Self>) -> Result<(), Self> {
+        if errors.is_empty() {
+            Ok(())
+        } else {
+            Err(Self::Multiple(errors))
+        }
+    }
+}
+
+impl From<PlanError> for CliError {
+    fn from(error: PlanError) -> Self {
+        Self::Failed(error.to_string())
+    }
+}
+
+fn one_per_line(errors: &[PlanError]) -> String {
+    let lines: Vec<String> = errors.iter().map(PlanError::to_string).collect();
+    lines.join("\n")
+}
+
+fn describe_refusals(refusals: &[Refusal], departed: &[String]) -> String {
+    let mut lines: Vec<String> = refusals
+        .iter()
+        .map(|refusal| format!("{}: {}", refusal.subject, refusal.message))
+        .collect();
+
+    if !departed.is_empty() {
+        lines.push(format!(
+            "--prune removes the services that have left the file, and frees their ports and routes: {}",
+            departed.join(", ")
+        ));
+    }
+    lines.join("\n")
+}

@@ -53,6 +53,7 @@ impl Endpoint {
     pub(super) fn read(member: &Member, secret: String) -> Self {
         let url = member
             .secret_by_name(&secret)
+            .map_err(|error| error.to_string())
             .and_then(|content| parse_url(&secret, &content));
         Self { secret, url }
     }

@@ -64,7 +64,11 @@ pub(super) async fn check_secrets(
 
         let wanted = name.clone();
         let pem = event_loop
-            .read_member(move |member| member.secret_by_name(&wanted).map_err(WriteError::Invalid))
+            .read_member(move |member| {
+                member
+                    .secret_by_name(&wanted)
+                    .map_err(|error| WriteError::Invalid(error.to_string()))
+            })
             .await?;
         check_bundle(&pem, routes).map_err(|error| {
             WriteError::Invalid(format!("failed to use secret {name} for TLS: {error}"))

@@ -5,7 +5,7 @@
 
 use shoal_control::core::{AccessError, secret_access};
 use shoal_control::images::spares::Keepers;
-use shoal_identity::{Purpose, open_secret, seal_secret};
+use shoal_identity::{IdentityError, Purpose, open_secret, seal_secret};
 use shoal_protocol::object::{FileSpec, Sealed};
 use shoal_protocol::token::Role;
 use shoal_protocol::value::ServiceObject;
@@ -16,6 +16,28 @@ use zeroize::Zeroizing;
 use super::fetcher::{Authorized, Content, FileRequest, Location, Requested};
 use crate::runtime::member::{Member, WriteWaiter};
 use crate::transport::SecretKind;
+
+/// The reason why this manager cannot read a secret.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::runtime) enum SecretError {
+    #[error("secret {0} does not exist")]
+    NotFound(String),
+    #[error("secret {0} is gone")]
+    Removed(ObjectId),
+    #[error("failed to decrypt secret {id}: {source}")]
+    Decrypt { id: ObjectId, source: CipherError },
+    #[error(transparent)]
+    KeyUnavailable(#[from] WriteError),
+}
+
+/// The reason why data cannot be decrypted or encrypted with the managers' key.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::runtime) enum CipherError {
+    #[error(transparent)]
+    KeyUnavailable(#[from] WriteError),
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+}
 
 impl Member {
     /// Responds to a request of one of this node's tasks.
@@ -125,31 +147,31 @@ impl Member {
             return Err(not_a_manager());
         }
         secret_access::authorize(self.control.store(), node, task, Kind::Secret, id)?;
-        self.decrypt_secret(id).map_err(AccessError::NotYet)
+        self.decrypt_secret(id)
+            .map_err(|error| AccessError::NotYet(error.to_string()))
     }
 
     /// Decrypts a secret that a setting of the cluster names, for this manager's own use.
-    pub(in crate::runtime) fn secret_by_name(&self, name: &str) -> Result<Content, String> {
-        self.ensure_can_decrypt()
-            .map_err(|error| error.to_string())?;
+    pub(in crate::runtime) fn secret_by_name(&self, name: &str) -> Result<Content, SecretError> {
+        self.ensure_can_decrypt()?;
 
         let (id, ..) = self
             .control
             .store()
             .objects(Kind::Secret)
             .find(|(_, head, _)| head.name == name)
-            .ok_or_else(|| format!("secret {name} does not exist"))?;
+            .ok_or_else(|| SecretError::NotFound(name.to_owned()))?;
         self.decrypt_secret(id)
     }
 
     /// Decrypts a secret. The caller must check who may read it.
-    fn decrypt_secret(&self, id: ObjectId) -> Result<Content, String> {
+    fn decrypt_secret(&self, id: ObjectId) -> Result<Content, SecretError> {
         let store = self.control.store();
         let object = store
             .object_with_data(Kind::Secret, id)
-            .ok_or_else(|| format!("secret {id} is gone"))?;
+            .ok_or(SecretError::Removed(id))?;
         let decrypted = self.decrypt(id.into(), object.head.key_generation, &object.data);
-        decrypted.map_err(|error| format!("failed to decrypt secret {id}: {error}"))
+        decrypted.map_err(|source| SecretError::Decrypt { id, source })
     }
 
     fn decrypt(
@@ -157,19 +179,19 @@ impl Member {
         purpose: Purpose,
         key_generation: u64,
         data: &[u8],
-    ) -> Result<Content, String> {
-        let (key, cluster) = self.managers_key().map_err(|error| error.to_string())?;
+    ) -> Result<Content, CipherError> {
+        let (key, cluster) = self.managers_key()?;
 
         let decrypted = if key_generation == cluster.key_generation {
             open_secret(&key, cluster.id, purpose, data)
         } else {
             // After a rotation, data keeps its former key until it has been sealed again.
-            let (secrets, _) = self.secrets().map_err(|error| error.to_string())?;
+            let (secrets, _) = self.secrets()?;
             secrets
                 .former_key(key_generation)
                 .and_then(|key| open_secret(key, cluster.id, purpose, data))
         };
-        decrypted.map_err(|error| error.to_string())
+        Ok(decrypted?)
     }
 
     /// Encrypts the data of a secret, or registry credentials.
@@ -191,10 +213,9 @@ impl Member {
 
     /// Re-encrypts a secret with the current key, and submits it as a write.
     pub(in crate::runtime) fn reseal(&mut self, id: ObjectId) {
-        let sealed = self.decrypt_secret(id).and_then(|content| {
-            self.seal(id.into(), &content)
-                .map_err(|error| error.to_string())
-        });
+        let sealed = self
+            .decrypt_secret(id)
+            .and_then(|content| self.seal(id.into(), &content).map_err(SecretError::from));
 
         match sealed {
             Ok(sealed) => {
@@ -230,7 +251,7 @@ impl Member {
         &self,
         id: ServiceId,
         service: &ServiceObject,
-    ) -> Result<Write, String> {
+    ) -> Result<Write, CipherError> {
         let purpose = Purpose::Credentials(id);
         Ok(Write::ResealCredentials {
             id,
@@ -244,14 +265,12 @@ impl Member {
         &self,
         purpose: Purpose,
         sealed: Option<&Sealed>,
-    ) -> Result<Option<Sealed>, String> {
+    ) -> Result<Option<Sealed>, CipherError> {
         let Some(sealed) = sealed else {
             return Ok(None);
         };
         let content = self.decrypt(purpose, sealed.key_generation, &sealed.data)?;
-        let resealed = self
-            .seal(purpose, &content)
-            .map_err(|error| error.to_string())?;
+        let resealed = self.seal(purpose, &content)?;
         Ok(Some(resealed))
     }
 
@@ -262,7 +281,9 @@ impl Member {
         data: &[u8],
     ) -> Result<bool, WriteError> {
         self.ensure_can_decrypt()?;
-        let decrypted = self.decrypt_secret(id).map_err(WriteError::Precondition)?;
+        let decrypted = self
+            .decrypt_secret(id)
+            .map_err(|error| WriteError::Precondition(error.to_string()))?;
         Ok(decrypted.as_slice() == data)
     }
 

@@ -239,6 +239,7 @@ impl<'a> Loss<'a> {
             is_gone: false,
             waits_for_data: store.waits_for_data(),
         };
+        // Plan at a time when all grace periods have expired, to get the final outcome.
         let later = Now {
             time: now.time + LONG_AFTER,
             ..*now

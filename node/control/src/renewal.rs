@@ -119,9 +119,14 @@ impl Renewal {
     }
 
     /// Returns the source to request a certificate from, if a renewal is due. [`Renewal::renewed`] or
-    /// [`Renewal::failed`] has to follow. `signs` is true if this node can and may sign its own certificate; it may not
+    /// [`Renewal::failed`] has to follow. `can_sign` is true if this node may sign its own certificate; it may not
     /// give itself another role.
-    pub fn poll(&mut self, managers: &BTreeSet<NodeId>, signs: bool, now: Now) -> Option<Source> {
+    pub fn poll(
+        &mut self,
+        managers: &BTreeSet<NodeId>,
+        can_sign: bool,
+        now: Now,
+    ) -> Option<Source> {
         if self.is_in_flight || now.time < self.next {
             return None;
         }
@@ -130,7 +135,7 @@ impl Renewal {
             return None;
         }
 
-        let Some(source) = self.choose(managers, signs) else {
+        let Some(source) = self.choose(managers, can_sign) else {
             let delay = if self.outdated {
                 OUTDATED_BACKOFF_MIN
             } else {
@@ -181,9 +186,9 @@ impl Renewal {
         (!self.is_in_flight).then_some(self.next)
     }
 
-    /// Chooses a source, preferring one other than that of the last failed attempt.
-    fn choose(&mut self, managers: &BTreeSet<NodeId>, signs: bool) -> Option<Source> {
-        if signs && self.last_source != Some(Source::Local) {
+    /// Chooses who signs the new certificate, preferring a source other than that of the last failed attempt.
+    fn choose(&mut self, managers: &BTreeSet<NodeId>, can_sign: bool) -> Option<Source> {
+        if can_sign && self.last_source != Some(Source::Local) {
             return Some(Source::Local);
         }
 
@@ -196,7 +201,7 @@ impl Renewal {
         let pool = if others.is_empty() { all } else { others };
 
         match pool.len() {
-            0 => signs.then_some(Source::Local),
+            0 => can_sign.then_some(Source::Local),
             count => pool.get(self.random.random_range(0..count)).copied(),
         }
     }
@@ -276,7 +281,7 @@ mod tests {
 
     #[test]
     fn a_node_renews_its_certificate_in_the_last_thirty_days() {
-        for (name, managers, signs, now, want) in [
+        for (name, managers, can_sign, now, want) in [
             ("too early", &[A][..], false, at(59, DAY - 1), None),
             ("due", &[A], false, at(60, 0), Some(Manager(A))),
             ("nobody there", &[], false, at(60, 0), None),
@@ -290,7 +295,7 @@ mod tests {
             ),
         ] {
             let managers = managers.iter().copied().collect();
-            assert_eq!(renewal().poll(&managers, signs, now), want, "{name}");
+            assert_eq!(renewal().poll(&managers, can_sign, now), want, "{name}");
         }
     }
 

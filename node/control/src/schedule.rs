@@ -48,10 +48,10 @@ pub fn advance(
         follow(&mut runs, run, outcome, &schedule, now);
     }
 
-    // `take_time` comes before the check for suspension, so that a job that is resumed does not catch up on a run.
+    // The time is taken even while the job is suspended, so that it does not catch up on a run when it is resumed.
     if let Some(now) = now
         && is_due(stored, now)
-        && let Some(time) = take_time(&mut runs, &schedule, now)
+        && let Some(time) = take_due_time(&mut runs, &schedule, now)
         && !is_suspended(spec.mode.kind())
     {
         start(&mut runs, Run::new(index, time), &schedule, now);
@@ -114,11 +114,12 @@ fn follow(runs: &mut Runs, run: Run, outcome: Outcome, schedule: &Schedule, now:
 }
 
 /// Advances the schedule to `now`. Returns the latest of the scheduled times that have passed since its last step.
-fn take_time(runs: &mut Runs, schedule: &Schedule, now: WallTime) -> Option<WallTime> {
+fn take_due_time(runs: &mut Runs, schedule: &Schedule, now: WallTime) -> Option<WallTime> {
     runs.next = schedule.next_after(now);
     // The first step of a new schedule only records the time, so that earlier times start no run.
     let until = runs.handled_until.replace(now)?;
     if until > now {
+        // The clock has jumped back.
         runs.rewind = Some(Rewind {
             from: until,
             to: now,
@@ -126,7 +127,7 @@ fn take_time(runs: &mut Runs, schedule: &Schedule, now: WallTime) -> Option<Wall
         return None;
     }
 
-    // If it was the backward jump that was wrong, the times before it must not run again.
+    // The clock may have jumped back by mistake, and now forward again. The times in between have already run.
     let before_rewind = runs
         .rewind
         .take_if(|rewind| rewind.from <= now)

@@ -50,7 +50,7 @@ pub enum BundleError {
     WrongName { host: String, names: String },
     #[error("the certificate is valid only from {0} to {1}; get a current one")]
     NotValid(WallTime, WallTime),
-    #[error("failed to sign: {0}")]
+    #[error("failed to create a certificate or signing request: {0}")]
     Signing(#[from] rcgen::Error),
     #[error(transparent)]
     Sealing(#[from] IdentityError),

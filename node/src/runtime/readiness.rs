@@ -94,7 +94,7 @@ enum NotReady {
     #[error(transparent)]
     Volumes(#[from] volume_disk::NotMounted),
     #[error(
-        "its private network, in which it had {address}, is not up; after {} s it uses its default route instead",
+        "the private network with the address {address} is not up; falling back to the default route after {} s",
         PRIVATE_NETWORK_WAIT.as_secs()
     )]
     PrivateNetwork { address: IpAddr },

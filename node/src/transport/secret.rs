@@ -37,7 +37,7 @@ pub enum SecretKind {
 #[derive(Debug, thiserror::Error)]
 pub enum SecretError {
     /// The manager cannot be reached, or its version does not hand out secrets.
-    #[error("failed to ask the manager")]
+    #[error("failed to request the secret from a manager")]
     Unreachable(#[from] io::Error),
     /// The manager withheld the secret.
     #[error(transparent)]

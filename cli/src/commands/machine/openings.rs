@@ -28,7 +28,8 @@ pub(super) struct Openings {
 }
 
 impl Openings {
-    /// Finds the addresses of the members and of `hosts`. `is_outbound_only` means that the latter may be behind NAT.
+    /// Computes, for each of `hosts`, the ports that its firewall must open and the source addresses to allow.
+    /// `is_outbound_only` means that these hosts may be behind NAT.
     pub(super) async fn plan(
         cluster: &Cluster,
         hosts: &mut [(Remote, Host)],

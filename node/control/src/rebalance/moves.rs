@@ -30,7 +30,7 @@ pub(super) enum Immovable {
         "its tasks have data on their nodes; run 'shoal service move' to move tasks with their volumes"
     )]
     Stateful,
-    #[error("its label {NODE} asks for one node; remove that label first")]
+    #[error("the label {NODE} pins it to one node; remove that label first")]
     RequestedNode,
     #[error("its update is not complete")]
     Updating,

@@ -115,7 +115,7 @@ fn late_network(lab: &Lab) -> Result<()> {
     late.stop()?;
     on(late, &format!("ip address del {address}"))?;
     late.start()?;
-    waits_for(late, "its private network")?;
+    waits_for(late, "the private network")?;
     on(late, &format!("ip address add {address}"))?;
     wait_ready(lab)?;
     wait_private_address(late)

@@ -54,7 +54,7 @@ pub fn stack(request: &Request<'_>) -> Result<(Stack, Vec<String>), ComposeError
     })
 }
 
-/// Returns the name that [`stack`] would give the stack, or an empty string if none. The services need not be valid.
+/// Returns the name that [`stack()`] would choose, or an empty string if none. The services need not be valid.
 pub fn project_name(request: &Request<'_>) -> Result<String, ComposeError> {
     let reader = Reader::new(request.read_file);
     Ok(project::find(&reader, request)?.name)

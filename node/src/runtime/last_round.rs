@@ -2,7 +2,7 @@
 //! nothing.
 //!
 //! If the containers are about to stop too, those that write to the volumes are stopped first, after the
-//! [handover](super::handover) of stateless tasks. Otherwise they keep running, as during any restart of the daemon.
+//! [handover] of stateless tasks. Otherwise they keep running, as during any restart of the daemon.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -42,7 +42,7 @@ pub(super) fn line(row: &Row) -> String {
     ])
 }
 
-/// Fails if [`write`] would not find its place in the page.
+/// Fails if [`write()`] would not find its place in the page.
 pub(super) fn check_markers(page: &Path) -> Result<()> {
     around_table(page).map(drop)
 }

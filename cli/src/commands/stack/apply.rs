@@ -329,24 +329,20 @@ impl Executor<'_> {
             }
 
             self.hand_over(step, &mut versions, watchdog).await?;
-            for former in &step.takes_routes_of {
-                let rewritten = self.rewrite(former, &versions).await;
-                match rewritten.map_err(failed("take a route from service", &former.name)) {
-                    Ok(version) => versions.insert(former.name.clone(), version),
-                    Err(error) => return Err(self.restart_stopped(step, error).await),
-                };
-            }
 
             // The daemon completes a write even if Ctrl-C keeps its response from arriving.
             let mut message = vec!["Interrupted.".to_owned()];
             message.extend(self.plan.describe_interruption(done + 1));
             self.lock.set_interrupt_message(message);
 
-            let version = versions.get(name).copied();
-            match self.write_service(step, version, ids).await {
-                Ok(changed) => written.insert(name, changed),
-                Err(error) => return Err(self.restart_stopped(step, error).await),
+            let writes = self.finish_step(step, &mut versions, ids);
+            let changed = if step.takes_over() {
+                // Until this service is written, nothing serves in place of its predecessors.
+                self.lock.defer_interrupt(writes).await?
+            } else {
+                writes.await?
             };
+            written.insert(name, changed);
         }
 
         let steps = self.plan.services.iter();
@@ -355,6 +351,29 @@ impl Executor<'_> {
             .filter(|step| !step.is_one_shot)
             .filter_map(|step| written.remove(&*step.spec.name))
             .collect())
+    }
+
+    /// Removes the services that a step replaces, takes over routes, and writes the step's own service.
+    async fn finish_step(
+        &self,
+        step: &ServiceStep,
+        versions: &mut Versions,
+        ids: &NewIds<'_>,
+    ) -> Result<Changed, CliError> {
+        self.remove(&step.replaces).await?;
+        for former in &step.takes_routes_of {
+            let rewritten = self.rewrite(former, versions).await;
+            match rewritten.map_err(failed("take a route from service", &former.name)) {
+                Ok(version) => versions.insert(former.name.clone(), version),
+                Err(error) => return Err(self.restart_stopped(step, error).await),
+            };
+        }
+
+        let version = versions.get(&step.spec.name).copied();
+        match self.write_service(step, version, ids).await {
+            Ok(changed) => Ok(changed),
+            Err(error) => Err(self.restart_stopped(step, error).await),
+        }
     }
 
     /// Waits for the dependencies of the step that follows `done` others. Fails if a required one does not get ready.
@@ -401,7 +420,7 @@ impl Executor<'_> {
             && running.is_some_and(|service| outcome::is_steady(service, self.cluster))
     }
 
-    /// Stops and removes the services whose ports or data a step takes over, and copies its data.
+    /// Stops the services whose ports or data a step takes over, and copies its data.
     async fn hand_over(
         &self,
         step: &ServiceStep,
@@ -419,13 +438,17 @@ impl Executor<'_> {
 
         // After a failure or Ctrl-C the step never runs, so the services that were stopped for it must be restarted.
         let work = async {
-            self.stop(step, &former, versions).await?;
-            self.copy_data(step, &former, watchdog).await
+            // An abandoned request could still stop a service while it is being restarted.
+            let stop = self.stop(step, &former, versions);
+            self.lock.defer_interrupt(stop).await?;
+
+            let copy = self.copy_data(step, &former, watchdog);
+            self.lock.until_interrupted(copy).await
         };
-        if let Err(error) = self.lock.until_interrupted(work).await {
-            return Err(self.restart_stopped(step, error).await);
+        match work.await {
+            Ok(()) => Ok(()),
+            Err(error) => Err(self.restart_stopped(step, error).await),
         }
-        self.remove(&step.replaces).await
     }
 
     async fn stop(
@@ -481,7 +504,7 @@ impl Executor<'_> {
         error
     }
 
-    /// Restores the spec of a service. Its version is read again, as Ctrl-C may have interrupted a write.
+    /// Restores the spec of a service. Its version is read again, as a failed request may still have changed it.
     async fn restore(&self, service: &Service) -> Result<(), CliError> {
         let path = format!("/services/{}", escape(&service.id));
         let version = self.client.get::<Service>(&path).await?.version.index;

@@ -6,6 +6,7 @@
 //! can neither renew nor remove the lock of its successor.
 
 use std::cell::{Cell, RefCell};
+use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use base64::Engine as _;
@@ -51,7 +52,7 @@ pub(super) struct Lock<'a> {
     stack: &'a str,
     /// The ID of the config that this command has created.
     id: RefCell<Option<String>>,
-    /// True while [`Self::until_interrupted`] handles the first signal.
+    /// True while [`Self::until_interrupted`] or [`Self::defer_interrupt`] handles the first signal.
     is_signal_handled: Cell<bool>,
     /// The lines to print if a signal cancels the work now.
     interrupt_message: RefCell<Vec<String>>,
@@ -86,7 +87,7 @@ pub(super) async fn hold<T>(
     };
     let unhandled_signal = async {
         let signal = interrupted().await;
-        // The first signal is left to `until_interrupted`, so that the work can clean up.
+        // The first signal is left to the work, so that it can finish its writes and clean up.
         if lock.is_signal_handled.get() {
             return interrupted().await;
         }
@@ -138,6 +139,26 @@ impl Lock<'_> {
             biased;
             signal = interrupted() => Err(signal),
             result = work => {
+                self.is_signal_handled.set(false);
+                result
+            }
+        }
+    }
+
+    /// Runs writes that must not be abandoned halfway. A first signal is reported once they have succeeded.
+    pub(super) async fn defer_interrupt<T>(
+        &self,
+        writes: impl Future<Output = Result<T, CliError>>,
+    ) -> Result<T, CliError> {
+        let mut writes = pin!(writes);
+        self.is_signal_handled.set(true);
+        tokio::select! {
+            biased;
+            signal = interrupted() => {
+                writes.await?;
+                Err(signal)
+            }
+            result = &mut writes => {
                 self.is_signal_handled.set(false);
                 result
             }

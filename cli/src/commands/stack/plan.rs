@@ -94,6 +94,11 @@ pub(super) struct ServiceStep {
 }
 
 impl ServiceStep {
+    /// Returns true if a running service gives up its data, a port or a route before this one is written.
+    pub(super) fn takes_over(&self) -> bool {
+        !self.stops.is_empty() || !self.replaces.is_empty() || !self.takes_routes_of.is_empty()
+    }
+
     /// Turns a rollback into an update, as the daemon's previous spec is not the one to write, or is replaced earlier.
     fn give_up_previous_spec(&mut self) {
         if self.action == Action::Rollback {

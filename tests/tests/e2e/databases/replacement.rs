@@ -2,9 +2,11 @@
 //! and by Docker's client.
 
 use std::fs;
-use std::process::Command;
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
+use rustix::process::{Pid, Signal, kill_process};
 use shoal_tests::lab::Lab;
 use shoal_tests::shoal::{Output, run};
 use shoal_tests::terminal::Terminal;
@@ -182,6 +184,53 @@ fn abandon_migration(lab: &Lab) -> Result<()> {
         terminal.text()
     );
     laptop.expect("db", "ls /data", "row")
+}
+
+#[test]
+#[ignore = "needs root"]
+fn ctrl_c_after_the_old_name_is_removed_still_creates_the_new_one() -> Result<()> {
+    let cluster = formed(1)?;
+    check(&cluster, interrupt_rename(&cluster))
+}
+
+fn interrupt_rename(lab: &Lab) -> Result<()> {
+    let laptop = Laptop::new(lab, &load_busybox(lab)?)?;
+    let file = database("old", "");
+    laptop.compose(&file)?;
+    laptop.deploy(&[])?;
+    laptop.expect("db", "touch /data/row", "")?;
+
+    laptop.compose(&file.replace("db:", "pg:"))?;
+    interrupt_deployment(&laptop, "Removing service")?;
+    wait_until("the new service has the data", WAIT, || {
+        laptop.expect("pg", "ls /data", "row")?;
+        Ok(true)
+    })
+    .map(drop)
+}
+
+/// Deploys with `--prune`, and sends SIGINT as soon as the client announces this step.
+fn interrupt_deployment(laptop: &Laptop, step: &str) -> Result<()> {
+    let mut command =
+        laptop
+            .shoal
+            .command(&["stack", "deploy", "--prune", "--timeout", "60s", "-c"]);
+    command
+        .arg(laptop.path("compose.yml"))
+        .stdout(Stdio::piped());
+    let mut client = command.spawn()?;
+
+    let mut is_interrupted = false;
+    for line in BufReader::new(client.stdout.take().context("no output")?).lines() {
+        if line?.starts_with(step) {
+            kill_process(Pid::from_child(&client), Signal::INT)?;
+            is_interrupted = true;
+        }
+    }
+
+    client.wait()?;
+    ensure!(is_interrupted, "the client never printed '{step}'");
+    Ok(())
 }
 
 /// `docker` has to be installed.

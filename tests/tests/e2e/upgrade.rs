@@ -310,7 +310,7 @@ fn keeps_its_rule(lab: &Lab) -> Result<()> {
         anyhow::Ok(
             shoal.status()?["Notes"]
                 .to_string()
-                .contains("away for 30 s: client, db;"),
+                .contains("down for 30 s: client, db;"),
         )
     };
     ensure!(is_named()?, "{}", shoal.status()?);

@@ -116,7 +116,9 @@ pub fn watch(out: &Path, limit: Duration, action: impl FnOnce() -> Result<()>) -
         let done = action().and_then(|()| {
             let before = acknowledged(out)?.len();
             wait_until("rows are acknowledged again", limit, || {
-                Ok(acknowledged(out)?.len() >= before + ROWS_AFTER)
+                let rows = acknowledged(out)?.len() - before;
+                ensure!(rows >= ROWS_AFTER, "only {rows} of {ROWS_AFTER} rows");
+                Ok(true)
             })
         });
         is_over.store(true, Ordering::Relaxed);

@@ -16,13 +16,7 @@ const FILL: Duration = Duration::from_secs(10);
 #[test]
 #[ignore = "needs root"]
 fn a_filled_uplink_costs_a_manager_no_lease() -> Result<()> {
-    with_far_manager(far_link(), |testbed| {
-        ensure!(
-            testbed.far.metric("shoal_leases_held")? > 0,
-            "the far manager has no lease to lose"
-        );
-        fill(&testbed)
-    })
+    with_far_manager(far_link(), |testbed| fill(&testbed))
 }
 
 /// One frame of each download takes longer on this link than a lease lasts, so a renewal must not wait for its turn.
@@ -35,10 +29,6 @@ fn many_downloads_on_a_narrow_uplink_cost_no_lease() -> Result<()> {
             ..Link::wan(30, 0.0, 2.0)
         },
         |testbed| {
-            // Any peer may have founded the cluster. Its leases spread to the others after a minute.
-            wait_until("the far manager has a lease to lose", WAIT * 2, || {
-                Ok(testbed.far.metric("shoal_leases_held")? > 0)
-            })?;
             // Otherwise the third manager, whose connection is idle, would grant the renewals.
             testbed.far.set_link(Link {
                 block_node: Some(3),
@@ -115,12 +105,17 @@ fn interrupt_and_lose(testbed: Testbed<'_>) -> Result<()> {
     testbed.lose_far_node().map(drop)
 }
 
-/// The far node is the founder among three managers, which holds the leases.
+/// The far node is one of three managers, and holds a lease.
 fn with_far_manager(link: Link, test: impl FnOnce(Testbed<'_>) -> Result<()>) -> Result<()> {
     let lab = cluster(3, Driver::Embedded, |_| {})?;
     lab.node(1).set_link(link)?;
     lab.form()?;
     lab.load_image()?;
+
+    // Any peer may have bootstrapped the cluster. Its leases spread to the others after a minute.
+    wait_until("the far manager has a lease to lose", WAIT * 2, || {
+        Ok(lab.node(1).metric("shoal_leases_held")? > 0)
+    })?;
     check(
         &lab,
         Testbed::between(lab.node(2), lab.node(1), &[]).and_then(test),

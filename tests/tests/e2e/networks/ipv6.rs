@@ -46,6 +46,8 @@ fn talk(lab: &Lab) -> Result<()> {
             "skynet",
             "--replicas",
             replicas,
+            // The same tasks must outlast the crash of their daemon. By default they are replaced within a second.
+            "--patience=15s",
             IMAGE,
         ];
         shoal.ok(&[&CREATE[..], &service].concat())?;

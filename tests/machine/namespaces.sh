@@ -7,11 +7,14 @@
 here=$(dirname "$(realpath "${BASH_SOURCE[0]}")")
 . "$here/steps.sh"
 
-# Control groups outlive the namespaces.
+# Control groups outlive the namespaces. Those of other stories may vanish at any time, so find must not visit them.
 remove_traces() {
-  local file
+  local file group
   for file in "$STORY_DIR"/n*/data/node-id; do
-    [ ! -s "$file" ] || find /sys/fs/cgroup -depth -type d -path "*/shoal/$(cat "$file")*" -delete
+    [ -s "$file" ] || continue
+    for group in /sys/fs/cgroup/{,*/}shoal/"$(cat "$file")"*; do
+      [ ! -d "$group" ] || find "$group" -depth -type d -delete
+    done
   done
   rm -rf "$STORY_DIR"
 }

@@ -238,7 +238,7 @@ prepare_tutorial() {
 prepare_upgrade() {
   local commit
   prepare_databases
-  for commit in c7ddfca 147022e e5d2c459 984fa14 5a561b2; do
+  for commit in c7ddfca 147022e e5d2c459 984fa14 5a561b2 ed8bd14; do
     build_release "$commit"
   done
 }

@@ -3,6 +3,7 @@
 //! Any request is retried as long as none of it has been sent. After that, only a request with a safe method and no
 //! body is retried, and only once, since it may be the request that crashes backends.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -108,10 +109,7 @@ pub(crate) async fn forward(
                 debug!(task = %backend.name, "abandoning a request to a suspect node");
                 (Error::ConnectionTerminated, None)
             }
-            () = too_slow(route, backend, progress.as_deref(), visit, spare.is_some()), if visit.is_some() => {
-                debug!(task = %backend.name, "abandoning a request to a slow task of a new version");
-                (Error::ResponseTimeout, None)
-            }
+            never = record_if_slow(backend, progress.as_deref(), visit), if visit.is_some() => match never {},
         };
         // Dropping these starts a probe of the backend, and ends the latency measurement as a failure.
         drop((unanswered, stopwatch));
@@ -163,20 +161,15 @@ async fn idle_timeout(timeout: Duration, upload: Option<&Progress>) -> Error {
     }
 }
 
-/// Counts a request as failed once it is slow. Then completes, but only if the backend is on trial and the request can
-/// be repeated on an old task.
-async fn too_slow(
-    route: &ActiveRoute,
+/// Counts a request as evidence against its task once it is slow. The request stays with the task, which may be
+/// executing it: a link that works only once would fail if it were sent again.
+async fn record_if_slow(
     backend: &Upstream,
     upload: Option<&Progress>,
     visit: Option<Visit>,
-    is_repeatable: bool,
-) {
+) -> Infallible {
     if idle_timeout(SLOW_RESPONSE, upload).await == Error::ResponseTimeout {
         backend.responses.record_slow(visit);
-        if is_repeatable && backend.is_on_trial() && route.old_backends().next().is_some() {
-            return;
-        }
     }
     std::future::pending().await
 }

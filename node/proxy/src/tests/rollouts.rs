@@ -5,6 +5,7 @@ use std::time::Duration;
 use shoal_balancer::{Role, Rollout, Scrutiny};
 
 use super::fixture::{Fixture, GET, NO_CONTENT, POST, SHORT, route, soon, table};
+use crate::judge::SLOW_RESPONSE;
 use crate::{Limits, Route, Scheme, Verdict};
 
 const NEW: u128 = 1;
@@ -63,6 +64,20 @@ async fn nothing_is_repeated_if_it_has_an_effect_or_there_is_no_other_version_to
         client.expect(404).await;
         assert!(fixture.accepted.try_recv().is_err());
     }
+}
+
+#[tokio::test]
+async fn a_slow_request_stays_with_the_new_task_until_the_timeout_of_its_route() {
+    let mut route = updating(Role::Serving, Role::Reserve, Scrutiny::Watched);
+    route.timeout = Some(SLOW_RESPONSE + Duration::from_secs(1));
+    let mut fixture = Fixture::new(route);
+
+    let mut client = fixture.client(GET).await;
+    let (task, _, _connection) = fixture.backend().await;
+    assert_eq!(task, NEW);
+
+    client.expect(504).await;
+    assert!(fixture.accepted.try_recv().is_err(), "it was sent twice");
 }
 
 #[tokio::test]

@@ -140,10 +140,9 @@ impl Executor<'_> {
         steps.filter(|step| step.action != Action::Keep)
     }
 
-    /// Returns the routes that respond now, and so must still respond afterwards. If only guarded services change, the
-    /// cluster compares the versions itself, so a route that fails afterwards has another cause.
+    /// Returns the routes that respond now, and so must still respond afterwards.
     async fn responding_routes(&self) -> BTreeSet<String> {
-        if self.args.detach || self.changed_steps().all(|step| step.spec.is_guarded()) {
+        if self.args.detach {
             return BTreeSet::new();
         }
         route::deployed::responding(self.client, self.specs()).await

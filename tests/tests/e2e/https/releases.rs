@@ -230,10 +230,13 @@ fn twenty_good_versions_stay_whatever_the_database_and_one_client_do() -> Result
             })?;
 
             let is_ready = output.stderr.contains("is ready");
+            let has_regressed = before > during;
             ensure!(
-                output.code == 0 && !(is_ready && during == 0),
+                output.code == i32::from(has_regressed) && !(is_ready && during == 0),
                 "version {version}: {output:?}"
             );
+            let state = project.shoal("service inspect --format {{.UpdateStatus.State}} web")?;
+            ensure!(state.stdout == "completed\n", "{version}: {state:?}");
         }
         Ok(())
     })

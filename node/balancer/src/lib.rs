@@ -2,6 +2,8 @@
 //! fails. Backends are weighted by load, latency and distance.
 //!
 //! The policy keeps no state: a port counts connections under a lock, and the proxy counts requests in atomics.
+//!
+//! [`judge`] decides whether a new version may keep its visitors. It is here so that the simulator can run it too.
 
 #![forbid(unsafe_code)]
 
@@ -13,6 +15,8 @@ pub use self::client::client_key;
 pub use self::rollout::{Role, Rollout, Scrutiny};
 
 mod client;
+pub mod evidence;
+pub mod judge;
 mod rollout;
 
 /// Time after which a connection attempt counts as failed. The attempt continues while the next backend is tried.

@@ -10,16 +10,17 @@ use std::time::Duration;
 
 use hyper::Request;
 use hyper::body::Body;
+use shoal_balancer::evidence::Visit;
+use shoal_balancer::judge::SLOW_RESPONSE;
 use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 
 use crate::balancer::Upstream;
 use crate::connect::{self, Checkout, Forwarded};
 use crate::error::Error;
-use crate::judge::SLOW_RESPONSE;
 use crate::probe::Unanswered;
 use crate::request_body::{Progress, RequestBody};
-use crate::responses::{Outcome, Visit};
+use crate::responses::Outcome;
 use crate::router::ActiveRoute;
 use crate::worker::Worker;
 use crate::{pool, rollout, target};

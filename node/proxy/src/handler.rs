@@ -15,6 +15,7 @@ use hyper::service::Service;
 use hyper::upgrade::OnUpgrade;
 use hyper::{Method, Request, Response, StatusCode, Uri, Version};
 use parking_lot::Mutex;
+use shoal_balancer::evidence::Visit;
 
 use crate::balancer::Upstream;
 use crate::config::BUFFER_BYTES_MAX;
@@ -23,7 +24,6 @@ use crate::exchange::{Content, Exchange, ResponseBody, Session};
 use crate::forward::forward;
 use crate::pacing::Pacer;
 use crate::request_body::{self, RequestBody, UploadMemory};
-use crate::responses::Visit;
 use crate::router::ActiveRoute;
 use crate::table::{Endpoint, Protocol, Scheme};
 use crate::upgrade::Upgrade;

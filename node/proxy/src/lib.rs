@@ -22,7 +22,6 @@ mod forwarded;
 mod handler;
 mod handshake;
 mod headers;
-mod judge;
 mod latency;
 mod listener;
 mod metrics;
@@ -47,9 +46,9 @@ mod worker;
 pub use budget::{Budget, Grant, Share};
 pub use config::{Config, Connector, Limits};
 pub use handler::HEALTH_PATH;
-pub use judge::Verdict;
 pub use listener::Proxy;
 pub use metrics::Metrics;
+pub use shoal_balancer::judge::Verdict;
 pub use stream::{Stream, guarded};
 pub use table::{Backend, Endpoint, Protocol, Route, Scheme, Table};
 

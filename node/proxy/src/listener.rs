@@ -8,6 +8,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use parking_lot::Mutex;
+use shoal_balancer::judge::Verdict;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -15,7 +16,6 @@ use tracing::{debug, warn};
 
 use crate::config::Config;
 use crate::handshake::Accepted;
-use crate::judge::Verdict;
 use crate::responses::Outcome;
 use crate::router::Router;
 use crate::server;

@@ -1,15 +1,11 @@
 //! Records a backend's responses to visitors: its recent server errors and, during an update, the evidence for a trial.
 
-use std::collections::BTreeSet;
-use std::fmt;
-use std::hash::{DefaultHasher, Hash, Hasher};
-use std::net::IpAddr;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use shoal_balancer::client_key;
+use shoal_balancer::evidence::{self, Sample, Tally, Visit};
 use tokio::time::Instant;
 
 use crate::error::Error;
@@ -21,79 +17,7 @@ const ERRORS_EXPIRY: Duration = Duration::from_secs(120);
 const VISITS_MAX: usize = 64;
 
 /// The outcome of a request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Outcome {
-    Status(u16),
-    Silent(Error),
-}
-
-impl Outcome {
-    pub(crate) fn is_failure(self) -> bool {
-        !matches!(self, Self::Status(..500))
-    }
-
-    /// Ranks the outcomes of a probe; 0 is the best. A site that has lost its files or host name returns 404 or 400.
-    pub(crate) fn severity(self) -> u8 {
-        match self {
-            Self::Status(400 | 404) => 1,
-            Self::Status(..500) => 0,
-            Self::Status(_) => 2,
-            Self::Silent(_) => 3,
-        }
-    }
-
-    /// Returns true for the failures that are typical of a server that is still starting.
-    pub(crate) fn may_be_starting(self) -> bool {
-        matches!(self, Self::Status(502..=504) | Self::Silent(_))
-    }
-}
-
-impl fmt::Display for Outcome {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Status(status) => write!(f, "status {status}"),
-            Self::Silent(error) => write!(f, "no response ({error})"),
-        }
-    }
-}
-
-/// A client and a path that it requested. Repeated requests count as one visit, so that no client outweighs the others.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Visit {
-    pub(crate) client: IpAddr,
-    /// A hash of the path.
-    pub(crate) path: u64,
-}
-
-impl Visit {
-    pub(crate) fn new(client: IpAddr, path: &str) -> Self {
-        Self {
-            client: client_key(client),
-            path: Self::hash_path(path),
-        }
-    }
-
-    pub(crate) fn hash_path(path: &str) -> u64 {
-        let mut hasher = DefaultHasher::new();
-        path.hash(&mut hasher);
-        hasher.finish()
-    }
-}
-
-/// The visits that a backend has had since the last sample.
-#[derive(Debug, Default)]
-pub(crate) struct Sample {
-    pub(crate) served: BTreeSet<Visit>,
-    pub(crate) failed: BTreeSet<Visit>,
-    pub(crate) last_failure: Option<Outcome>,
-}
-
-/// Request counts.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Tally {
-    pub(crate) served: u64,
-    pub(crate) failed: u64,
-}
+pub(crate) type Outcome = evidence::Outcome<Error>;
 
 /// A bitmap of which of the last 32 responses were failures. The highest set bit marks the number of responses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -146,7 +70,7 @@ struct State {
     failing_since: Option<Instant>,
     /// The time and the status of the last server error.
     last_error: (Instant, u16),
-    sample: Sample,
+    sample: Sample<Error>,
     tally: Tally,
 }
 
@@ -187,7 +111,7 @@ impl Responses {
     }
 
     /// Returns the visits since the last call.
-    pub(crate) fn take_sample(&self) -> Sample {
+    pub(crate) fn take_sample(&self) -> Sample<Error> {
         std::mem::take(&mut self.state.lock().sample)
     }
 

@@ -7,15 +7,16 @@ use std::sync::Arc;
 
 use hyper::body::Incoming;
 use hyper::{Request, Response, StatusCode};
+use shoal_balancer::evidence::Visit;
+use shoal_balancer::judge::SLOW_RESPONSE;
 use tokio::time::{Instant, timeout};
 use tracing::debug;
 
 use crate::balancer::{self, Selected};
 use crate::connect::{self, Checkout, Forwarded};
-use crate::judge::SLOW_RESPONSE;
 use crate::pool::UNREPEATABLE_IDLE_MAX;
 use crate::request_body::RequestBody;
-use crate::responses::{Outcome, Visit};
+use crate::responses::Outcome;
 use crate::router::ActiveRoute;
 use crate::target;
 use crate::worker::Worker;

@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustls::pki_types::ServerName;
+use shoal_balancer::evidence::{Tally, Visit};
+use shoal_balancer::judge::{Judge, SLOW_RESPONSE, Verdict};
 use shoal_balancer::{Role, Scrutiny};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
@@ -14,9 +16,8 @@ use tracing::info;
 
 use crate::balancer::{Upstream, UpstreamKey};
 use crate::error::Error;
-use crate::judge::{Judge, SLOW_RESPONSE, Verdict};
 use crate::probe;
-use crate::responses::{Outcome, Tally, Visit};
+use crate::responses::Outcome;
 use crate::router::{ActiveRoute, Router};
 use crate::table::{Endpoint, Route};
 use crate::worker::{Shared, Worker};
@@ -50,13 +51,14 @@ impl Trials {
                 shared: worker.shared.clone(),
                 backend: router.upstreams[key].clone(),
                 judge: Judge::new(route.metrics.is_failing()),
+                started: Instant::now(),
                 verdict: Arc::default(),
                 old_tallies: BTreeMap::new(),
                 old_probes: 0,
             };
             let handle = Handle {
                 backend: trial.backend.clone(),
-                started: Instant::now(),
+                started: trial.started,
                 verdict: trial.verdict.clone(),
                 _task: AbortOnDropHandle::new(worker.runtime.spawn(trial.run())),
             };
@@ -102,6 +104,7 @@ struct Trial {
     shared: Arc<Shared>,
     backend: Arc<Upstream>,
     judge: Judge,
+    started: Instant,
     /// The judge's verdict, for the owner of the proxy.
     verdict: Arc<Mutex<Option<Verdict>>>,
     /// The tallies of the old tasks in the previous iteration.
@@ -146,7 +149,7 @@ impl Trial {
         // An unresponsive node says nothing about the version.
         if !self.backend.is_suspect() {
             let path = format!("{}/", route.config.path);
-            self.judge.on_probe(&path, own, old, Instant::now());
+            self.judge.on_probe(&path, own, old, self.started.elapsed());
         }
     }
 
@@ -170,7 +173,7 @@ impl Trial {
 
         // As with probes, failures on a suspect node say nothing about the version.
         if !self.backend.is_suspect() {
-            self.judge.on_visits(sample, old, now);
+            self.judge.on_visits(sample, old, now - self.started);
         }
         // Old tasks in reserve get no visitors, and without visitors they give no baseline.
         if self.judge.is_in_doubt() {

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use shoal_balancer::judge::SLOW_RESPONSE;
 use shoal_balancer::{Role, Rollout, Scrutiny};
 
 use super::fixture::{Fixture, GET, NO_CONTENT, POST, SHORT, route, soon, table};
-use crate::judge::SLOW_RESPONSE;
 use crate::{Limits, Route, Scheme, Verdict};
 
 const NEW: u128 = 1;

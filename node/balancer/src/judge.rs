@@ -3,14 +3,13 @@
 //! Only a difference counts. A database that is down, or a URL that has always been broken, fails both versions alike.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::time::Duration;
 
-use tokio::time::Instant;
-
-use crate::responses::{Outcome, Sample, Tally, Visit};
+use crate::evidence::{Outcome, Sample, Tally, Visit};
 
 /// Time after which a request during an update counts as failed, although its response may still arrive.
-pub(crate) const SLOW_RESPONSE: Duration = Duration::from_secs(5);
+pub const SLOW_RESPONSE: Duration = Duration::from_secs(5);
 
 /// Time for which a task must respond worse than the old version before it fails.
 const WORSE_FOR: Duration = Duration::from_secs(10);
@@ -39,30 +38,30 @@ pub enum Verdict {
     Failed(String),
 }
 
-/// The evidence on one task.
+/// The evidence on one task. Each `now` is the time since its trial began.
 #[derive(Debug)]
-pub(crate) struct Judge {
+pub struct Judge {
     verdict: Option<Verdict>,
     /// True if the site was failing before the task started. This is the baseline if no old task is left.
     was_site_failing: bool,
     /// The number of consecutive probes that both versions have failed.
     shared_failures: u32,
     /// The consecutive probes that only this task has failed: the time of the first, and their number.
-    own_failures: Option<(Instant, u32)>,
+    own_failures: Option<(Duration, u32)>,
     doubt: Option<Doubt>,
 }
 
 /// The visits since the task began to fail nearly all of them.
 #[derive(Debug)]
 struct Doubt {
-    since: Instant,
+    since: Duration,
     own: Tally,
     old: Tally,
     failed_visits: BTreeSet<Visit>,
 }
 
 impl Judge {
-    pub(crate) fn new(was_site_failing: bool) -> Self {
+    pub fn new(was_site_failing: bool) -> Self {
         Self {
             verdict: None,
             was_site_failing,
@@ -72,22 +71,22 @@ impl Judge {
         }
     }
 
-    pub(crate) fn verdict(&self) -> Option<&Verdict> {
+    pub fn verdict(&self) -> Option<&Verdict> {
         self.verdict.as_ref()
     }
 
     /// Returns true while the old version needs visitors' requests as a baseline.
-    pub(crate) fn is_in_doubt(&self) -> bool {
+    pub fn is_in_doubt(&self) -> bool {
         self.doubt.is_some()
     }
 
     /// Records the outcome of a probe of `path`. `old` is the outcome of the same probe on an old task, if any.
-    pub(crate) fn on_probe(
+    pub fn on_probe<E: Copy + Display>(
         &mut self,
         path: &str,
-        own: Outcome,
-        old: Option<Outcome>,
-        now: Instant,
+        own: Outcome<E>,
+        old: Option<Outcome<E>>,
+        now: Duration,
     ) {
         let has_passed = self.verdict == Some(Verdict::Passed);
         let is_worse = match old {
@@ -126,7 +125,7 @@ impl Judge {
     }
 
     /// Records the task's visits since the last call, and the requests of the old tasks in the same period.
-    pub(crate) fn on_visits(&mut self, sample: Sample, old: Tally, now: Instant) {
+    pub fn on_visits<E: Display>(&mut self, sample: Sample<E>, old: Tally, now: Duration) {
         let doubt = match &mut self.doubt {
             Some(doubt) => {
                 doubt.old.served += old.served;
@@ -161,7 +160,7 @@ impl Judge {
 }
 
 impl Doubt {
-    fn new(now: Instant) -> Self {
+    fn new(now: Duration) -> Self {
         Self {
             since: now,
             own: Tally::default(),
@@ -170,7 +169,7 @@ impl Doubt {
         }
     }
 
-    fn is_conclusive(&self, now: Instant) -> bool {
+    fn is_conclusive(&self, now: Duration) -> bool {
         let clients: BTreeSet<_> = self
             .failed_visits
             .iter()
@@ -194,17 +193,18 @@ fn is_nearly_all(part: u64, all: Tally) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::Error;
+
+    type Outcome = super::Outcome<&'static str>;
 
     const OK: Outcome = Outcome::Status(200);
     const ERROR: Outcome = Outcome::Status(500);
     const BUSY: Outcome = Outcome::Status(503);
-    const HUNG: Outcome = Outcome::Silent(Error::ResponseTimeout);
+    const HUNG: Outcome = Outcome::Silent("timeout");
 
     /// Returns the kind of verdict after runs of probes, one a second.
     fn after_probes(was_failing: bool, runs: &[(u32, Outcome, Option<Outcome>)]) -> &'static str {
         let mut judge = Judge::new(was_failing);
-        let mut now = Instant::now();
+        let mut now = Duration::ZERO;
         for &(count, own, old) in runs {
             for _ in 0..count {
                 judge.on_probe("/", own, old, now);
@@ -265,14 +265,13 @@ mod tests {
         };
 
         let mut judge = Judge::new(false);
-        let start = Instant::now();
         for second in 0..30 {
             let sample = Sample {
                 served: visits(served),
                 failed: visits(failed),
                 last_failure: Some(ERROR),
             };
-            judge.on_visits(sample, old, start + Duration::from_secs(second));
+            judge.on_visits(sample, old, Duration::from_secs(second));
         }
         matches!(judge.verdict(), Some(Verdict::Failed(_)))
     }

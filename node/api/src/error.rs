@@ -145,7 +145,9 @@ impl From<WriteError> for ApiError {
             WriteError::Precondition(_) => (StatusCode::BAD_REQUEST, "FailedPrecondition"),
             WriteError::OutOfSequence => (StatusCode::INTERNAL_SERVER_ERROR, "Unknown"),
             WriteError::NotFound(_) => return Self::new(StatusCode::NOT_FOUND, text),
-            WriteError::NoQuorum(_) | WriteError::ShuttingDown => return Self::unavailable(text),
+            WriteError::NoQuorum(_) | WriteError::InDoubt(_) | WriteError::ShuttingDown => {
+                return Self::unavailable(text);
+            }
             WriteError::NotManager { managers } => {
                 return Self::unavailable(format!(
                     "{NOT_MANAGER} Managers: {}",
@@ -236,6 +238,11 @@ mod tests {
                 WriteError::NoQuorum("1 of 3 voters".into()),
                 503,
                 "the cluster has no quorum: 1 of 3 voters",
+            ),
+            (
+                WriteError::InDoubt("no response".into()),
+                503,
+                "the cluster has no quorum: no response",
             ),
             (
                 WriteError::NotManager {

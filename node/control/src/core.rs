@@ -171,7 +171,7 @@ impl Control {
             timed_writes: TimedWrites::default(),
             planner: Planner::new(),
             key_rotation: KeyRotation::default(),
-            requests: Requests::new(boot.me, boot.incarnation),
+            requests: Requests::new(boot.me, boot.incarnation, boot.faults),
             traffic: Traffic::new(boot.me, boot.serves_host_ports, now.time),
             volumes: volumes::VolumeTracker::default(),
             fencing: Fencing::new(boot.me, now.time),

@@ -18,6 +18,8 @@ pub enum Fault {
     NoRestartWait,
     /// Let voters acknowledge writes under any epoch.
     NoEpochFence,
+    /// Report a write that has timed out as refused, although a lease holder may have started it.
+    RefuseStartedWrites,
 }
 
 /// The faults that are injected into a node. The default is none.

@@ -29,7 +29,7 @@ pub enum WriteError {
     /// The request is valid but conflicts with the current state.
     #[error("{0}")]
     Precondition(String),
-    /// No majority of the voters is reachable. The write may still take effect.
+    /// No majority of the voters is reachable.
     #[error("the cluster has no quorum: {0}")]
     NoQuorum(String),
     /// This node is a worker.
@@ -47,10 +47,15 @@ pub enum WriteError {
     /// This node is not a member of a cluster.
     #[error("this node is not in a cluster")]
     NoCluster,
-    /// The daemon is shutting down. This error is never sent to another node.
+    /// The daemon is shutting down, and the write may still take effect. This error is never sent to another node.
     #[error("the daemon is shutting down")]
     #[serde(skip)]
     ShuttingDown,
+    /// The write timed out after a lease holder may have started it, so it may still take effect. This error is never
+    /// sent to another node.
+    #[error("the cluster has no quorum: {0}")]
+    #[serde(skip)]
+    InDoubt(String),
 }
 
 impl WriteError {

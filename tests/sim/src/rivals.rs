@@ -93,8 +93,8 @@ enum Reply {
 fn classify(result: &Result<shoal_protocol::write::Written, WriteError>) -> Reply {
     match result {
         Ok(_) => Reply::Done,
-        Err(WriteError::NoQuorum(text)) if text.contains("refused until") => Reply::Refused,
-        Err(WriteError::NoQuorum(_)) => Reply::Unsure,
+        Err(WriteError::NoQuorum(_)) => Reply::Refused,
+        Err(WriteError::InDoubt(_)) => Reply::Unsure,
         Err(error) => Reply::Denied(error.to_string()),
     }
 }

@@ -258,7 +258,10 @@ fn without_a_quorum_writes_are_refused_and_tasks_stay() {
         "no answer"
     );
     assert!(
-        matches!(sim.answer(request), Some(Err(WriteError::NoQuorum(_)))),
+        matches!(
+            sim.answer(request),
+            Some(Err(WriteError::NoQuorum(_) | WriteError::InDoubt(_)))
+        ),
         "{:?}",
         sim.answer(request)
     );
@@ -269,9 +272,7 @@ fn without_a_quorum_writes_are_refused_and_tasks_stay() {
     );
     // As its answer says, a write that was started may still take effect once there is a majority. Nothing else may
     // change.
-    let may_happen = sim
-        .answer(request)
-        .is_some_and(|answer| format!("{answer:?}").contains("may still take effect"));
+    let may_happen = matches!(sim.answer(request), Some(Err(WriteError::InDoubt(_))));
     sim.start(1);
     let wanted = [BTreeMap::from([(web, 4)]), BTreeMap::new()];
     let is_settled = |sim: &Sim| {

@@ -62,10 +62,7 @@ fn a_removal_that_was_given_up_stays_undone() {
         sim.cut(holder);
         let refusal = submit(&mut sim, holder, Write::RemoveService { id: web })
             .expect_err("there is no quorum");
-        assert!(
-            refusal.to_string().contains("may still take effect"),
-            "{refusal}"
-        );
+        assert!(matches!(refusal, WriteError::InDoubt(_)), "{refusal}");
         sim.heal(holder);
         settle(&mut sim, &wanted);
         sim.run_for(Duration::from_secs(600));
@@ -104,10 +101,7 @@ fn a_removal_of_a_node_that_was_given_up_stays_undone() {
         },
     )
     .expect_err("there is no quorum");
-    assert!(
-        refusal.to_string().contains("may still take effect"),
-        "{refusal}"
-    );
+    assert!(matches!(refusal, WriteError::InDoubt(_)), "{refusal}");
     sim.heal(holder);
     sim.run_for(Duration::from_secs(600));
     assert!(sim.hosts()[3].is_running());

@@ -17,6 +17,7 @@ use crate::core::event::{Action, RequestId};
 use crate::core::membership::nodes::Nodes;
 use crate::core::membership::roles::Roles;
 use crate::core::outbox::Outbox;
+use crate::faults::{Fault, Faults};
 use crate::store::Store;
 use crate::view::Health;
 
@@ -53,6 +54,7 @@ pub(crate) struct Requests {
     quorum_lost: Option<Time>,
     /// Number of writes that were returned by managers that do not hold the lease. It selects the manager to try next.
     returned_by_others: usize,
+    faults: Faults,
 }
 
 #[derive(Debug)]
@@ -109,7 +111,7 @@ impl Attempt {
 
 impl Requests {
     /// Starts without requests. Request numbers are unique within one start of the daemon.
-    pub(crate) fn new(me: NodeId, incarnation: u64) -> Self {
+    pub(crate) fn new(me: NodeId, incarnation: u64, faults: Faults) -> Self {
         Self {
             me,
             incarnation,
@@ -117,6 +119,7 @@ impl Requests {
             waiting: BTreeMap::new(),
             quorum_lost: None,
             returned_by_others: 0,
+            faults,
         }
     }
 
@@ -396,14 +399,14 @@ impl Requests {
 
         // A write is reported as refused only if that is certain. If a holder has started it, a majority may have
         // stored it.
-        let outcome = if waiting.may_have_started() {
-            "the write may still take effect"
+        let remedy = "run 'shoal status' to see which nodes are missing";
+        if waiting.may_have_started() && !self.faults.has(Fault::RefuseStartedWrites) {
+            WriteError::InDoubt(format!(
+                "{cause}; the write may still take effect; {remedy}"
+            ))
         } else {
-            "this write will not happen"
-        };
-        WriteError::NoQuorum(format!(
-            "{cause}; {outcome}; run 'shoal status' to see which nodes are missing"
-        ))
+            WriteError::NoQuorum(format!("{cause}; this write will not happen; {remedy}"))
+        }
     }
 }
 
@@ -425,7 +428,7 @@ mod tests {
     };
 
     fn with_request() -> Requests {
-        let mut requests = Requests::new(NodeId(9), 1);
+        let mut requests = Requests::new(NodeId(9), 1, Faults::default());
         requests
             .add(7, Write::RemoveService { id: ServiceId(1) }, Time(0))
             .unwrap();
@@ -536,10 +539,11 @@ mod tests {
             requests.set_quorum(false, Time(0));
             prepare(&mut requests);
             let expired = requests.take_expired(None, Time(20_000));
-            let text = expired[0].1.to_string();
+            let (_, error) = &expired[0];
+            let text = error.to_string();
             (
-                text.contains("will not happen"),
-                text.contains("may still take effect"),
+                matches!(error, WriteError::NoQuorum(_)) && text.contains("will not happen"),
+                matches!(error, WriteError::InDoubt(_)) && text.contains("may still take effect"),
             )
         };
         assert_eq!(outcome(&|_| {}), (true, false));

@@ -41,7 +41,7 @@ fn main() -> Result<()> {
     );
     show_tasks(&sim, 2)?;
 
-    sim.crash(0, true);
+    sim.crash_machine(0);
     let took = settle(&mut sim)?.as_secs_f64();
     println!(
         " 4. n1, the seed, is killed: {took:.1} simulated seconds later its tasks run on the others."
@@ -57,11 +57,11 @@ fn main() -> Result<()> {
 fn settle(sim: &mut Sim) -> Result<Duration> {
     let began = sim.now().time;
     let wanted = BTreeMap::from([(ServiceId(WEB), REPLICAS)]);
-    let has_settled = sim.run_until(STEP_MAX, |sim| sim.unsettled(&wanted).is_none());
+    let has_settled = sim.run_until(STEP_MAX, |sim| sim.why_unsettled(&wanted).is_none());
     ensure!(
         has_settled,
         "the cluster did not settle: {:?}",
-        sim.unsettled(&wanted)
+        sim.why_unsettled(&wanted)
     );
     Ok(sim.now().time.since(began))
 }

@@ -16,7 +16,7 @@ use shoal_protocol::token::{Role, RoleGrant};
 use shoal_protocol::value::ClusterObject;
 use shoal_protocol::{NodeId, Now, Time, WallTime};
 
-use super::{MemberEvent, Sim};
+use super::{HostEvent, Sim};
 
 /// Interval at which two nodes dial each other again if one did not admit the other.
 const DIAL_AGAIN_AFTER: Duration = Duration::from_secs(1);
@@ -111,7 +111,7 @@ impl Sim {
         if let Some(source) = self.next_source(index, now) {
             let after = Duration::from_millis(self.random.random_range(1..200));
             let life = self.hosts[index].life;
-            self.queue(after, index, MemberEvent::Renewed { life, source });
+            self.queue(after, index, HostEvent::Renewed { life, source });
         }
         let is_due =
             |((a, b), at): (&(usize, usize), &Time)| [*a, *b].contains(&index) && *at <= self.now;
@@ -126,7 +126,7 @@ impl Sim {
             let is_up = |at: usize| self.hosts[at].is_running();
             let is_linked = self.linked(a, b) && self.linked(b, a);
             match is_up(a) && is_up(b) {
-                true if is_linked => self.meet(a, b),
+                true if is_linked => self.open_link(a, b),
                 true => drop(self.refused.insert((a, b), self.now + DIAL_AGAIN_AFTER)),
                 false => {} // a daemon that starts meets all others
             }
@@ -170,7 +170,7 @@ impl Sim {
         self.queue(
             Duration::ZERO,
             index,
-            MemberEvent::Event {
+            HostEvent::Event {
                 life,
                 event: Box::new(Event::CertificateChanged(granted)),
             },
@@ -189,7 +189,7 @@ impl Sim {
                 self.queue(
                     Duration::from_millis(5),
                     peer,
-                    MemberEvent::Event { life, event: shown },
+                    HostEvent::Event { life, event: shown },
                 );
             }
         }
@@ -296,7 +296,7 @@ impl Sim {
             self.queue(
                 Duration::from_millis(5),
                 other,
-                MemberEvent::Event { life, event },
+                HostEvent::Event { life, event },
             );
         }
     }

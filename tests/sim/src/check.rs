@@ -112,7 +112,7 @@ impl History {
     }
 
     /// Records the health that one node assigns to another.
-    pub(super) fn judged(&mut self, judge: NodeId, node: NodeId, health: Health, now: Time) {
+    pub(super) fn record_health(&mut self, judge: NodeId, node: NodeId, health: Health, now: Time) {
         if health.is_gone() {
             self.lost.insert((node, judge));
         } else if self.lost.remove(&(node, judge)) {
@@ -133,7 +133,7 @@ impl History {
     }
 
     /// Discards the health that a crashed node had assigned to others.
-    pub(super) fn forget_judge(&mut self, judge: NodeId, now: Time) {
+    pub(super) fn forget_observer(&mut self, judge: NodeId, now: Time) {
         let judged: Vec<NodeId> = self
             .lost
             .iter()
@@ -141,7 +141,7 @@ impl History {
             .map(|(node, _)| *node)
             .collect();
         for node in judged {
-            self.judged(judge, node, Health::Unknown, now);
+            self.record_health(judge, node, Health::Unknown, now);
         }
     }
 
@@ -289,7 +289,7 @@ impl Sim {
     /// Returns why the cluster is not in its desired state, or `None` if it is. In the desired state every running node
     /// has the same replicated state, every wanted service has exactly its tasks, running and healthy, and no other
     /// container runs.
-    pub fn unsettled(&self, wanted: &BTreeMap<ServiceId, u64>) -> Option<String> {
+    pub fn why_unsettled(&self, wanted: &BTreeMap<ServiceId, u64>) -> Option<String> {
         let running: Vec<&Host> = self
             .hosts()
             .iter()
@@ -309,14 +309,13 @@ impl Sim {
             ));
         }
         let control = running.first()?.control()?;
-        if let Some(unsettled) = unsettled_keys(control, &running, self.hosts()) {
+        if let Some(unsettled) = stale_keys(control, &running, self.hosts()) {
             return Some(unsettled);
         }
-        let mut stand_ins = control.store().reported_stand_ins();
-        if let Some(stand_in) =
-            stand_ins.find(|stand_in| running.iter().any(|host| host.id == stand_in.node))
+        let mut provisional = control.store().reported_stand_ins();
+        if let Some(task) = provisional.find(|task| running.iter().any(|host| host.id == task.node))
         {
-            return Some(format!("a provisional task is left: {stand_in:?}"));
+            return Some(format!("a provisional task is left: {task:?}"));
         }
         let mut expected: BTreeMap<TaskId, NodeId> = BTreeMap::new();
         let services: BTreeSet<ServiceId> =
@@ -424,7 +423,7 @@ fn differing(running: &[&Host]) -> String {
 
 /// Returns why the cluster's keys are not as they should be, or `None` if they are: only managers have the current
 /// managers' key, and every running node has a certificate of the current root.
-fn unsettled_keys(control: &Control, running: &[&Host], all: &[Host]) -> Option<String> {
+fn stale_keys(control: &Control, running: &[&Host], all: &[Host]) -> Option<String> {
     let cluster = control.store().cluster()?;
     if keys::is_rotation_due(control.store()) {
         return Some(format!(

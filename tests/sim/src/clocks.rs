@@ -10,7 +10,7 @@ use shoal_protocol::write::Write;
 use super::{Counts, Options, Sim};
 
 /// Time after which a cluster has to be whole once all clocks are right.
-pub const WHOLE_WITHIN: Duration = Duration::from_secs(30);
+pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Hours in 30 years.
 const HOURS_MAX: f64 = 262_980.0;
@@ -31,19 +31,19 @@ pub fn run(seed: u64) -> Outcome {
     let mut random = StdRng::seed_from_u64(seed ^ 0xc10c);
     let mut sim = Sim::new(Options::new(seed, 3 + (seed % 4) as usize));
     for _ in 0..random.random_range(3..9) {
-        strike(&mut sim, &mut random);
+        inject_fault(&mut sim, &mut random);
         sim.run_for(Duration::from_millis(random.random_range(0..20_000)));
     }
     (0..sim.len()).for_each(|at| sim.set_time_of_day(at, 0));
     sim.end_faults();
     let right = sim.now().time;
-    let is_whole = sim.run_until(WHOLE_WITHIN, |sim| why_parted(sim).is_none());
+    let is_whole = sim.run_until(RECOVERY_TIMEOUT, |sim| why_disconnected(sim).is_none());
     let mut outcome = Outcome {
         counts: sim.counts,
         whole_after: sim.now().time.since(right),
         ..Outcome::default()
     };
-    if let Some(why) = why_parted(&sim).filter(|_| !is_whole) {
+    if let Some(why) = why_disconnected(&sim).filter(|_| !is_whole) {
         outcome.violations.push(("parted", why));
     }
     outcome
@@ -58,7 +58,7 @@ fn wrong(random: &mut StdRng) -> i64 {
     if random.random() { hours } else { -hours }
 }
 
-fn strike(sim: &mut Sim, random: &mut StdRng) {
+fn inject_fault(sim: &mut Sim, random: &mut StdRng) {
     let at = random.random_range(0..sim.len());
     let hours = wrong(random);
     match random.random_range(0..10) {
@@ -83,14 +83,14 @@ fn strike(sim: &mut Sim, random: &mut StdRng) {
                 .filter(|at| sim.hosts()[*at].is_running())
                 .collect::<Vec<_>>()
                 .into_iter()
-                .for_each(|at| sim.crash(at, true));
+                .for_each(|at| sim.crash_machine(at));
             if random.random() {
                 all.clone().for_each(|at| sim.set_time_of_day(at, hours));
             }
             all.for_each(|at| sim.start(at));
         }
         // A machine is off for a while, or comes back.
-        8 if sim.hosts()[at].is_running() => sim.crash(at, true),
+        8 if sim.hosts()[at].is_running() => sim.crash_machine(at),
         8 => sim.start(at),
         _ => replace_keys(sim, at),
     }
@@ -114,7 +114,7 @@ fn replace_keys(sim: &mut Sim, at: usize) {
 }
 
 /// Returns why the cluster is not whole; `None` if it is.
-fn why_parted(sim: &Sim) -> Option<String> {
+fn why_disconnected(sim: &Sim) -> Option<String> {
     let newest = sim
         .hosts()
         .iter()

@@ -7,7 +7,7 @@ use shoal_control::core::Event;
 use shoal_control::task::{DriverCall, DriverReport};
 use shoal_protocol::TaskId;
 
-use super::{MemberEvent, Sim};
+use super::{HostEvent, Sim};
 
 /// Upper bound on the time that a container takes to end after its stop signal.
 const STOP_MAX_MS: u64 = 1_500;
@@ -19,7 +19,7 @@ impl Sim {
         self.queue(
             Duration::ZERO,
             index,
-            MemberEvent::Ends {
+            HostEvent::ContainerExit {
                 task,
                 number,
                 code: 137,
@@ -42,7 +42,7 @@ impl Sim {
         let stops = matches!(call, DriverCall::Stop { .. });
         let mut reports = match &call {
             DriverCall::Check { plan, .. } | DriverCall::Prepare(plan)
-                if self.missing.contains(&*plan.spec.image) =>
+                if self.missing_images.contains(&*plan.spec.image) =>
             {
                 let error = format!("No such image: {}", plan.spec.image);
                 vec![(Duration::from_millis(20), DriverReport::Rejected { error })]
@@ -64,9 +64,13 @@ impl Sim {
         if starts {
             self.history
                 .started(&self.hosts, index, task, self.now, self.options.seed);
-            if let Some((after, code)) = self.hosts[index].works_for(task, &mut self.random) {
+            if let Some((after, code)) = self.hosts[index].planned_exit(task, &mut self.random) {
                 let number = self.hosts[index].number(task);
-                self.queue(after, index, MemberEvent::Ends { task, number, code });
+                self.queue(
+                    after,
+                    index,
+                    HostEvent::ContainerExit { task, number, code },
+                );
             }
         }
         let number = self.hosts[index].number(task);
@@ -75,7 +79,7 @@ impl Sim {
             self.queue(
                 grace,
                 index,
-                MemberEvent::Ends {
+                HostEvent::ContainerExit {
                     task,
                     number,
                     code: 143,
@@ -85,7 +89,7 @@ impl Sim {
         }
         for (after, report) in reports {
             let event = Box::new(Event::Driver { task, report });
-            self.queue(after, index, MemberEvent::Event { life, event });
+            self.queue(after, index, HostEvent::Event { life, event });
         }
     }
 }

@@ -47,20 +47,20 @@ pub fn run(seed: u64) -> Vec<(&'static str, String)> {
     }
     let settles = |sim: &mut Sim| {
         sim.run_until(Duration::from_secs(90), |sim| {
-            sim.unsettled(&wanted).is_none()
+            sim.why_unsettled(&wanted).is_none()
         })
     };
     let mut seen = Vec::new();
     for _ in 0..=3 {
         if !settles(&mut sim) {
-            seen.push(("unsettled", format!("{:?}", sim.unsettled(&wanted))));
+            seen.push(("unsettled", format!("{:?}", sim.why_unsettled(&wanted))));
             return seen;
         }
         let cut = draw(nodes, &mut random);
         let before = running(&sim, |_| true);
-        endure(&mut sim, &cut);
+        apply_partition(&mut sim, &cut);
         let well = running(&sim, |at| !cut.away.contains(&at));
-        sim.unmute();
+        sim.unblock_all();
         settles(&mut sim);
         sim.run_for(Duration::from_secs(5));
         let after = running(&sim, |_| true);
@@ -93,19 +93,19 @@ fn draw(nodes: usize, random: &mut StdRng) -> Cut {
     }
 }
 
-fn endure(sim: &mut Sim, cut: &Cut) {
+fn apply_partition(sim: &mut Sim, cut: &Cut) {
     for &a in &cut.away {
         for b in (0..sim.len()).filter(|b| !cut.away.contains(b)) {
-            sim.mute(a, b);
+            sim.block(a, b);
             if !cut.one_way {
-                sim.mute(b, a);
+                sim.block(b, a);
             }
         }
     }
     sim.run_for(cut.length.min(NOTICED_AFTER));
     if cut.length > NOTICED_AFTER {
         for a in 0..sim.len() {
-            (0..a).for_each(|b| sim.notice(a, b));
+            (0..a).for_each(|b| sim.close_if_dead(a, b));
         }
         sim.run_for(cut.length - NOTICED_AFTER);
     }

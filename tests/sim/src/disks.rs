@@ -9,7 +9,7 @@ use shoal_control::task::DriverCall;
 use shoal_protocol::value::{Impairment, ImpairmentKind};
 use shoal_protocol::{TaskId, Time};
 
-use super::{MemberEvent, Sim};
+use super::{HostEvent, Sim};
 
 /// The disks that do not respond, and the time of the next checks.
 #[derive(Debug, Default)]
@@ -21,7 +21,7 @@ pub(super) struct Disks {
 /// What waits for a hung disk.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
-    pub(super) writes: Vec<MemberEvent>,
+    pub(super) writes: Vec<HostEvent>,
     /// Calls to the driver, each with the life of the daemon that made it.
     pub(super) calls: Vec<(u64, TaskId, DriverCall)>,
 }
@@ -71,34 +71,34 @@ impl Sim {
                 if failure.is_some() {
                     self.history.unfit.insert(self.hosts[index].id);
                 }
-                self.tell(index, Event::Checked(failure));
+                self.send_event(index, Event::Checked(failure));
             }
         }
     }
 
     /// Tells a daemon that its machine shuts down.
     pub fn announce_shutdown(&mut self, index: usize) {
-        self.tell(index, Event::ShuttingDown);
+        self.send_event(index, Event::ShuttingDown);
     }
 
     /// Lets a daemon announce a restart and exit, with its containers if `all` is true.
     pub fn stop_daemon(&mut self, index: usize, all: bool) {
-        self.tell(index, Event::Leave { restarting: true });
+        self.send_event(index, Event::Leave { restarting: true });
         self.run_for(Duration::from_millis(100));
         self.crash(index, all);
     }
 
     /// Passes an event to a daemon.
-    pub fn tell(&mut self, index: usize, event: Event) {
+    pub fn send_event(&mut self, index: usize, event: Event) {
         let life = self.hosts[index].life;
         let event = Box::new(event);
-        self.queue(Duration::ZERO, index, MemberEvent::Event { life, event });
+        self.queue(Duration::ZERO, index, HostEvent::Event { life, event });
     }
 
     fn disk_failure(&self, index: usize) -> Option<Impairment> {
         let (kind, detail) = if self.disks.is_hung(index) {
             (ImpairmentKind::DiskFailed, "its disk does not respond")
-        } else if self.full.contains(&index) {
+        } else if self.full_disks.contains(&index) {
             (ImpairmentKind::DiskFull, "its disk is full")
         } else {
             return None;

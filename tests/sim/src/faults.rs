@@ -8,18 +8,28 @@ use shoal_control::core::recovery::Recovered;
 use shoal_protocol::write::WriteError;
 
 use super::host::DiskCopy;
-use super::{MemberEvent, Sim, trace};
+use super::{HostEvent, Sim, trace};
 
 impl Sim {
-    /// Kills a host's daemon, and its containers too if `all` is true. Peers see the connection end unless the cable is
-    /// cut.
+    /// Kills a host's daemon. Its containers keep running.
+    pub fn crash_daemon(&mut self, index: usize) {
+        self.crash(index, false);
+    }
+
+    /// Kills a host's daemon and its containers.
+    pub fn crash_machine(&mut self, index: usize) {
+        self.crash(index, true);
+    }
+
+    /// Kills a host's daemon, and its containers too if `all` is true. Peers see the connection end unless the host is
+    /// cut off.
     pub fn crash(&mut self, index: usize, all: bool) {
         self.counts.crashes += 1;
         trace::at(self.now.0, index);
         tracing::info!(machine = all, "crashed");
         self.hosts[index].crash(all);
         let node = self.hosts[index].id;
-        self.history.forget_judge(node, self.now);
+        self.history.forget_observer(node, self.now);
         for peer in 0..self.hosts.len() {
             if peer != index && self.hosts[peer].is_running() && self.linked(index, peer) {
                 let life = self.hosts[peer].life;
@@ -27,7 +37,7 @@ impl Sim {
                 self.queue(
                     Duration::from_millis(2),
                     peer,
-                    MemberEvent::Event { life, event: down },
+                    HostEvent::Event { life, event: down },
                 );
             }
         }
@@ -37,9 +47,9 @@ impl Sim {
     pub fn leave(&mut self, index: usize) {
         let life = self.hosts[index].life;
         let event = Box::new(Event::Leave { restarting: false });
-        self.queue(Duration::ZERO, index, MemberEvent::Event { life, event });
+        self.queue(Duration::ZERO, index, HostEvent::Event { life, event });
         self.run_for(Duration::from_millis(100));
-        self.crash(index, true);
+        self.crash_machine(index);
     }
 
     /// Returns a copy of a machine's disk.
@@ -48,8 +58,8 @@ impl Sim {
     }
 
     /// Puts a machine whose daemon is down back to a copy of its disk.
-    pub fn put_back(&mut self, index: usize, copy: DiskCopy) {
-        self.hosts[index].put_back(copy);
+    pub fn restore_disk(&mut self, index: usize, copy: DiskCopy) {
+        self.hosts[index].restore_disk(copy);
     }
 
     /// Recovers the cluster from the state of one host, as `shoal recover` does.
@@ -84,7 +94,7 @@ impl Sim {
     }
 
     /// Lets the cluster continue in the lineage that a host's decisions ask for.
-    pub(super) fn succeed(&mut self, index: usize) {
+    pub(super) fn supersede_strays(&mut self, index: usize) {
         let now = self.hosts[index].clock(self.now());
         let random = self.random.random();
         let succeeded = self.hosts[index]
@@ -99,7 +109,7 @@ impl Sim {
     }
 
     fn begin_lineage(&mut self, index: usize, recovered: Recovered) {
-        self.crash(index, false);
+        self.crash_daemon(index);
         self.hosts[index].disk_recovered(recovered);
         self.start(index);
     }
@@ -138,9 +148,9 @@ impl Sim {
     /// Ends all faults: daemons run, links work, disks have room.
     pub fn end_faults(&mut self) {
         self.set_loss(0);
-        self.full.clear();
-        self.slow.clear();
-        self.unmute();
+        self.full_disks.clear();
+        self.slow_disks.clear();
+        self.unblock_all();
         for at in 0..self.len() {
             self.heal(at);
             self.repair_disk(at);

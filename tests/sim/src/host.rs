@@ -24,7 +24,7 @@ use shoal_protocol::{
 };
 
 use super::certificates::Credentials;
-use super::{MemberEvent, Options};
+use super::{HostEvent, Options};
 
 /// An image whose containers can be created but not started.
 pub const BROKEN_IMAGE: &str = "broken";
@@ -92,7 +92,7 @@ pub struct Host {
     pub level: Level,
     /// True while the daemon is paused.
     pub paused: bool,
-    pub(super) held_back: Vec<MemberEvent>,
+    pub(super) held_back: Vec<HostEvent>,
     /// The nodes to which the daemon keeps links; `None` for all, in a cluster that cannot become a star.
     pub(super) kept: Option<BTreeSet<NodeId>>,
     control: Option<Control>,
@@ -105,11 +105,11 @@ pub struct Host {
     /// The named volumes and standby copies on the disk.
     pub storage: super::volumes::Storage,
     /// Number of containers that were ever created here.
-    pub made: usize,
+    pub containers_created: usize,
     /// Number of containers that ended with exit code 0.
-    pub ended_well: usize,
+    pub containers_completed: usize,
     /// The lives of other hosts that the daemon has last been told of.
-    pub(super) met: BTreeMap<usize, u64>,
+    pub(super) peer_lives: BTreeMap<usize, u64>,
     arrivals: BTreeMap<usize, Time>,
     wake_at: Option<Time>,
     pub(super) disk_free_at: Time,
@@ -147,9 +147,9 @@ impl Host {
             incarnation: 0,
             containers: BTreeMap::new(),
             storage: Default::default(),
-            made: 0,
-            ended_well: 0,
-            met: BTreeMap::new(),
+            containers_created: 0,
+            containers_completed: 0,
+            peer_lives: BTreeMap::new(),
             arrivals: BTreeMap::new(),
             wake_at: None,
             disk_free_at: Time(0),
@@ -179,7 +179,7 @@ impl Host {
     }
 
     /// Replaces the disk by a copy.
-    pub(super) fn put_back(&mut self, copy: DiskCopy) {
+    pub(super) fn restore_disk(&mut self, copy: DiskCopy) {
         let DiskCopy {
             records,
             leases,
@@ -211,7 +211,7 @@ impl Host {
         self.paused = false;
         self.held_back.clear();
         self.credentials.restart(seed, self.clock(now));
-        self.met.clear();
+        self.peer_lives.clear();
         self.arrivals.clear();
         self.wake_at = None;
         let status = NodeStatus {
@@ -441,7 +441,11 @@ impl Host {
     }
 
     /// Returns the time after which a started container ends by itself, and its exit code; `None` if it does not.
-    pub(super) fn works_for(&self, task: TaskId, random: &mut StdRng) -> Option<(Duration, i32)> {
+    pub(super) fn planned_exit(
+        &self,
+        task: TaskId,
+        random: &mut StdRng,
+    ) -> Option<(Duration, i32)> {
         let container = self
             .containers
             .get(&task)
@@ -495,7 +499,7 @@ impl Host {
         let ran = container.running.take().is_some();
         if ran {
             container.exited = Some(code);
-            self.ended_well += usize::from(code == 0);
+            self.containers_completed += usize::from(code == 0);
         }
         ran
     }
@@ -511,8 +515,8 @@ impl Host {
         let report = match call {
             DriverCall::Check { .. } => DriverReport::Checked,
             DriverCall::Prepare(plan) => {
-                self.made += usize::from(!self.containers.contains_key(&task));
-                let number = self.made;
+                self.containers_created += usize::from(!self.containers.contains_key(&task));
+                let number = self.containers_created;
                 self.containers.entry(task).or_insert(Container {
                     running: None,
                     exited: None,

@@ -39,12 +39,12 @@ pub mod peers;
 pub mod rivals;
 mod roles;
 mod specs;
+pub mod storm;
 pub mod trace;
 pub mod upgrades;
 mod uplinks;
 pub mod volumes;
 mod watchdog;
-pub mod workload;
 
 pub use bottleneck::Bottleneck;
 pub use counts::Counts;
@@ -102,19 +102,19 @@ impl Options {
 
 /// An event at a host. `life` is the daemon's life for which it was queued; a later life ignores it.
 #[derive(Debug, Clone)]
-enum MemberEvent {
+enum HostEvent {
     /// The node's next timeout is due.
     Wake,
     /// An event reaches the node.
     Event { life: u64, event: Box<Event> },
     /// The node learns of a connection with one life of another host.
-    Met {
+    Connected {
         life: u64,
         peer: (usize, u64),
         event: Box<Event>,
     },
     /// A message arrives over a connection. It is lost if that connection has ended since.
-    Said {
+    Message {
         life: u64,
         link: u64,
         from: usize,
@@ -123,7 +123,7 @@ enum MemberEvent {
     /// The node's request for a new certificate is answered, by a manager or by the node itself.
     Renewed { life: u64, source: Source },
     /// A container ends, because its work is done or because it was stopped.
-    Ends {
+    ContainerExit {
         task: TaskId,
         number: usize,
         code: i32,
@@ -142,7 +142,7 @@ struct Queued {
     at: Time,
     order: u64,
     node: usize,
-    what: MemberEvent,
+    what: HostEvent,
 }
 
 impl PartialEq for Queued {
@@ -171,7 +171,7 @@ pub struct Sim {
     random: StdRng,
     hosts: Vec<Host>,
     /// The place of each node among the hosts.
-    places: BTreeMap<NodeId, usize>,
+    indices: BTreeMap<NodeId, usize>,
     cut: BTreeSet<usize>,
     /// The uplinks of the hosts that are not on the common LAN.
     uplinks: BTreeMap<usize, Uplink>,
@@ -180,22 +180,22 @@ pub struct Sim {
     /// The end of each host's latest outage.
     outages: BTreeMap<usize, Time>,
     /// Directions of links in which no message arrives: sender, receiver.
-    mute: BTreeSet<(usize, usize)>,
+    blocked: BTreeSet<(usize, usize)>,
     /// Number of the present connection between two hosts. Messages of an earlier connection are lost.
     links: BTreeMap<(usize, usize), u64>,
     /// Pairs of hosts that did not admit each other, with the time at which they try again.
     refused: BTreeMap<(usize, usize), Time>,
     /// Hosts whose disk is full: it refuses records, but still stores leases.
-    pub full: BTreeSet<usize>,
+    pub full_disks: BTreeSet<usize>,
     /// Upper bound on the duration of a disk write in milliseconds, by host; 5 for hosts that are not in the map.
-    pub slow: BTreeMap<usize, u64>,
+    pub slow_disks: BTreeMap<usize, u64>,
     disks: disks::Disks,
     /// Images that no host can get.
-    pub missing: BTreeSet<&'static str>,
+    pub missing_images: BTreeSet<&'static str>,
     /// Messages that a test holds back until it releases them, by sender.
     delayed: BTreeMap<usize, Vec<(NodeId, PeerMessage)>>,
     last_request: RequestId,
-    answers: BTreeMap<RequestId, Result<Written, WriteError>>,
+    responses: BTreeMap<RequestId, Result<Written, WriteError>>,
     history: check::History,
     /// Number of faults in this run so far.
     pub counts: Counts,
@@ -249,21 +249,21 @@ impl Sim {
             queue: BinaryHeap::new(),
             random: StdRng::seed_from_u64(options.seed),
             hosts: Vec::new(),
-            places: BTreeMap::new(),
+            indices: BTreeMap::new(),
             cut: BTreeSet::new(),
             uplinks: BTreeMap::new(),
             backlogs: BTreeMap::new(),
             outages: BTreeMap::new(),
-            mute: BTreeSet::new(),
+            blocked: BTreeSet::new(),
             links: BTreeMap::new(),
             refused: BTreeMap::new(),
-            full: BTreeSet::new(),
-            slow: BTreeMap::new(),
+            full_disks: BTreeSet::new(),
+            slow_disks: BTreeMap::new(),
             disks: disks::Disks::default(),
-            missing: BTreeSet::new(),
+            missing_images: BTreeSet::new(),
             delayed: BTreeMap::new(),
             last_request: 0,
-            answers: BTreeMap::new(),
+            responses: BTreeMap::new(),
             history: check::History::default(),
             counts: Counts::default(),
         };
@@ -277,10 +277,10 @@ impl Sim {
             let mut host = Host::new(id, role, sim.now().wall);
             host.level = options.level;
             sim.hosts.push(host);
-            sim.places.insert(id, index);
+            sim.indices.insert(id, index);
         }
         trace::name(sim.hosts.iter().map(|host| host.id));
-        sim.found(options.joining());
+        sim.bootstrap(options.joining());
         sim
     }
 
@@ -297,15 +297,15 @@ impl Sim {
         let request = self.request(0, write);
         assert!(
             self.run_until(Duration::from_secs(30), |sim| sim
-                .answers
+                .responses
                 .contains_key(&request)),
             "node {index} was not admitted; replay: SHOAL_SEED={}",
             self.options.seed
         );
         assert!(
-            self.answers[&request].is_ok(),
+            self.responses[&request].is_ok(),
             "{:?}",
-            self.answers[&request]
+            self.responses[&request]
         );
         self.start(index);
     }
@@ -327,7 +327,7 @@ impl Sim {
     }
 
     /// Starts the first host. Its cluster lists the hosts from `listed_from` on.
-    fn found(&mut self, listed_from: usize) {
+    fn bootstrap(&mut self, listed_from: usize) {
         let workers = self.hosts[listed_from..].iter().map(|host| host.id);
         let (mut records, leases) =
             bootstrap::records(self.hosts[0].id, workers, WallTime(WALL_START));
@@ -359,7 +359,7 @@ impl Sim {
         self.hosts.is_empty()
     }
 
-    fn queue(&mut self, after: Duration, node: usize, what: MemberEvent) {
+    fn queue(&mut self, after: Duration, node: usize, what: HostEvent) {
         self.order += 1;
         self.queue.push(Queued {
             at: self.now + after,
@@ -381,7 +381,7 @@ impl Sim {
         self.queue(
             Duration::ZERO,
             index,
-            MemberEvent::Event {
+            HostEvent::Event {
                 life,
                 event: Box::new(Event::ContainersFound(found)),
             },
@@ -390,14 +390,14 @@ impl Sim {
         self.perform(index);
         for other in 0..self.hosts.len() {
             if other != index && self.hosts[other].is_running() {
-                self.meet(index, other);
+                self.open_link(index, other);
             }
         }
     }
 
     fn wake_now(&mut self, index: usize) {
         self.hosts[index].wake_now(self.now);
-        self.queue(Duration::ZERO, index, MemberEvent::Wake);
+        self.queue(Duration::ZERO, index, HostEvent::Wake);
     }
 
     fn connect(&mut self, a: usize, b: usize) {
@@ -412,7 +412,7 @@ impl Sim {
             self.queue(
                 Duration::from_millis(5),
                 at,
-                MemberEvent::Met {
+                HostEvent::Connected {
                     life,
                     peer,
                     event: Box::new(up),
@@ -422,23 +422,23 @@ impl Sim {
     }
 
     /// Returns the results of all writes that were answered so far.
-    pub fn answers(&self) -> &BTreeMap<RequestId, Result<Written, WriteError>> {
-        &self.answers
+    pub fn responses(&self) -> &BTreeMap<RequestId, Result<Written, WriteError>> {
+        &self.responses
     }
 
-    /// Sends a write to a node. [`Sim::answer`] returns its result.
+    /// Sends a write to a node. [`Sim::response`] returns its result.
     pub fn request(&mut self, index: usize, write: Write) -> RequestId {
         self.last_request += 1;
         let request = self.last_request;
         let life = self.hosts[index].life;
         let event = Box::new(Event::Request { request, write });
-        self.queue(Duration::ZERO, index, MemberEvent::Event { life, event });
+        self.queue(Duration::ZERO, index, HostEvent::Event { life, event });
         request
     }
 
     /// Returns the result of a write, or `None` while there is none.
-    pub fn answer(&self, request: RequestId) -> Option<&Result<Written, WriteError>> {
-        self.answers.get(&request)
+    pub fn response(&self, request: RequestId) -> Option<&Result<Written, WriteError>> {
+        self.responses.get(&request)
     }
 
     /// Lets simulated time pass.
@@ -471,7 +471,7 @@ impl Sim {
             return;
         };
         self.now = self.now.max(at);
-        if let MemberEvent::Ends { task, number, code } = what {
+        if let HostEvent::ContainerExit { task, number, code } = what {
             if self.hosts[node].end(task, number, code) {
                 let life = self.hosts[node].life;
                 let report = DriverReport::Exited {
@@ -479,17 +479,17 @@ impl Sim {
                     error: String::new(),
                 };
                 let event = Box::new(Event::Driver { task, report });
-                self.queue(Duration::ZERO, node, MemberEvent::Event { life, event });
+                self.queue(Duration::ZERO, node, HostEvent::Event { life, event });
             }
             return;
         }
-        if matches!(what, MemberEvent::Disk { .. })
+        if matches!(what, HostEvent::Disk { .. })
             && let Some(backlog) = self.disks.backlog(node)
         {
             return backlog.writes.push(what);
         }
         if self.hosts[node].paused {
-            if !matches!(what, MemberEvent::Wake) {
+            if !matches!(what, HostEvent::Wake) {
                 self.hosts[node].held_back.push(what);
             }
             return;
@@ -498,20 +498,20 @@ impl Sim {
         trace::at(self.now.0, node);
         let host = &mut self.hosts[node];
         match what {
-            MemberEvent::Wake if host.is_awaited(now.time) => host.wake(now),
-            MemberEvent::Event { life, event } if life == host.life => host.handle(*event, now),
-            MemberEvent::Met {
+            HostEvent::Wake if host.is_awaited(now.time) => host.wake(now),
+            HostEvent::Event { life, event } if life == host.life => host.handle(*event, now),
+            HostEvent::Connected {
                 life,
-                peer: (peer, its_life),
+                peer: (peer, peer_life),
                 event,
             } if life == host.life => {
-                host.met.insert(peer, its_life);
+                host.peer_lives.insert(peer, peer_life);
                 host.handle(*event, now);
             }
-            MemberEvent::Disk { life, token, batch }
+            HostEvent::Disk { life, token, batch }
                 if life == host.life
                     && batch.space.is_refused_when_full(!batch.records.is_empty())
-                    && self.full.contains(&node) =>
+                    && self.full_disks.contains(&node) =>
             {
                 host.handle(
                     Event::PersistFailed {
@@ -521,12 +521,12 @@ impl Sim {
                     now,
                 );
             }
-            MemberEvent::Disk { life, token, batch } if life == host.life => {
+            HostEvent::Disk { life, token, batch } if life == host.life => {
                 host.write_disk(*batch);
                 host.handle(Event::Persisted { token }, now);
             }
-            MemberEvent::Renewed { life, source } if life == host.life => self.renew(node, source),
-            MemberEvent::Said {
+            HostEvent::Renewed { life, source } if life == host.life => self.renew(node, source),
+            HostEvent::Message {
                 life,
                 link,
                 from,
@@ -541,13 +541,13 @@ impl Sim {
             {
                 host.handle(*event, now);
             }
-            MemberEvent::Wake
-            | MemberEvent::Met { .. }
-            | MemberEvent::Said { .. }
-            | MemberEvent::Event { .. }
-            | MemberEvent::Disk { .. }
-            | MemberEvent::Renewed { .. }
-            | MemberEvent::Ends { .. } => {
+            HostEvent::Wake
+            | HostEvent::Connected { .. }
+            | HostEvent::Message { .. }
+            | HostEvent::Event { .. }
+            | HostEvent::Disk { .. }
+            | HostEvent::Renewed { .. }
+            | HostEvent::ContainerExit { .. } => {
                 return;
             }
         }
@@ -561,13 +561,13 @@ impl Sim {
         for notice in self.hosts[index].take_notices() {
             if let Notice::Health { node, health } = notice {
                 self.history
-                    .judged(self.hosts[index].id, node, health, self.now);
+                    .record_health(self.hosts[index].id, node, health, self.now);
             }
         }
         while let Some(action) = self.hosts[index].poll_action() {
             let life = self.hosts[index].life;
             match action {
-                Action::Send { to, message, .. } if self.has_met(index, to) => {
+                Action::Send { to, message, .. } if self.is_connected_to(index, to) => {
                     self.send(index, to, message)
                 }
                 Action::Broadcast { to, message } => to
@@ -577,7 +577,7 @@ impl Sim {
                     self.keep_links(index, known.into_keys().collect(), &far)
                 }
                 Action::Persist { token, batch } => {
-                    let longest = self.slow.get(&index).copied().unwrap_or(5);
+                    let longest = self.slow_disks.get(&index).copied().unwrap_or(5);
                     let after = Duration::from_millis(self.random.random_range(0..longest));
                     // A disk completes its writes in order.
                     let at = (self.now + after).max(self.hosts[index].disk_free_at);
@@ -585,11 +585,11 @@ impl Sim {
                     self.queue(
                         at.since(self.now),
                         index,
-                        MemberEvent::Disk { life, token, batch },
+                        HostEvent::Disk { life, token, batch },
                     );
                 }
                 Action::Reply { request, result } => {
-                    self.answers.insert(request, result);
+                    self.responses.insert(request, result);
                 }
                 Action::Driver { task, call } => self.drive(index, task, call),
                 Action::Send { .. }
@@ -601,7 +601,7 @@ impl Sim {
                 | Action::Reseal { .. }
                 | Action::ResealCredentials { .. } => {}
                 Action::Trust(trust) => {
-                    self.part_from_older(index, trust.level);
+                    self.disconnect_older_versions(index, trust.level);
                     self.trust(index, trust);
                 }
                 Action::Probe {
@@ -614,7 +614,7 @@ impl Sim {
                 Action::Volumes(plan) => self.hosts[index].storage.plan = Some((life, plan)),
                 Action::VolumeLeases(leases) => self.set_volume_leases(index, leases),
                 Action::RotateKeys => self.rotate(index),
-                Action::BeginLineage => self.succeed(index),
+                Action::BeginLineage => self.supersede_strays(index),
                 Action::Removed => self.hosts[index].crash(true),
             }
         }
@@ -622,7 +622,7 @@ impl Sim {
         let now = self.now();
         if let Some(at) = self.hosts[index].next_wake(now) {
             let after = at.since(self.now);
-            self.queue(after, index, MemberEvent::Wake);
+            self.queue(after, index, HostEvent::Wake);
         }
     }
 }

@@ -8,7 +8,7 @@ use shoal_control::core::Event;
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::{Level, NodeId};
 
-use super::{MemberEvent, Sim};
+use super::{HostEvent, Sim};
 
 impl Sim {
     /// Cuts a host's cable.
@@ -46,7 +46,7 @@ impl Sim {
     }
 
     pub(super) fn linked(&self, a: usize, b: usize) -> bool {
-        !self.cut.contains(&a) && !self.cut.contains(&b) && !self.mute.contains(&(a, b))
+        !self.cut.contains(&a) && !self.cut.contains(&b) && !self.blocked.contains(&(a, b))
     }
 
     pub(super) fn link(&self, a: usize, b: usize) -> u64 {
@@ -57,19 +57,19 @@ impl Sim {
     }
 
     /// Drops all messages from one host to another from now on.
-    pub fn mute(&mut self, from: usize, to: usize) {
-        if self.mute.insert((from, to)) {
+    pub fn block(&mut self, from: usize, to: usize) {
+        if self.blocked.insert((from, to)) {
             super::trace::at(self.now.0, from);
             tracing::info!("messages to n{to} are lost");
         }
     }
 
     /// Ends all one-way loss. Both ends get a new connection, because the old one would have broken.
-    pub fn unmute(&mut self) {
-        if !self.mute.is_empty() {
+    pub fn unblock_all(&mut self) {
+        if !self.blocked.is_empty() {
             tracing::info!("all links work again");
         }
-        for (a, b) in std::mem::take(&mut self.mute) {
+        for (a, b) in std::mem::take(&mut self.blocked) {
             self.reset(a, b);
         }
     }
@@ -87,19 +87,19 @@ impl Sim {
             self.queue(
                 Duration::ZERO,
                 at,
-                MemberEvent::Event {
+                HostEvent::Event {
                     life,
                     event: Box::new(Event::PeerDown { node }),
                 },
             );
         }
         if self.linked(a, b) && self.linked(b, a) {
-            self.meet(a, b);
+            self.open_link(a, b);
         }
     }
 
     /// Breaks the connection between two hosts if the link is dead. Real nodes notice that after some seconds.
-    pub fn notice(&mut self, a: usize, b: usize) {
+    pub fn close_if_dead(&mut self, a: usize, b: usize) {
         if !self.linked(a, b) || !self.linked(b, a) {
             self.reset(a, b);
         }
@@ -129,14 +129,14 @@ impl Sim {
         };
         let changed = before
             .symmetric_difference(&kept)
-            .filter_map(|node| self.places.get(node).copied());
+            .filter_map(|node| self.indices.get(node).copied());
         let changed: Vec<(usize, bool)> = changed
             .map(|peer| (peer, self.is_kept(index, peer)))
             .collect();
         self.hosts[index].kept = Some(kept);
         for (peer, was_kept) in changed {
             match (was_kept, self.is_kept(index, peer)) {
-                (false, true) if self.hosts[peer].is_running() => self.meet(index, peer),
+                (false, true) if self.hosts[peer].is_running() => self.open_link(index, peer),
                 (true, false) => self.reset(index, peer),
                 _ => {}
             }
@@ -145,7 +145,7 @@ impl Sim {
 
     /// Connects two hosts that are up, unless neither wants that, one of them runs a version that the other one's
     /// cluster has left behind, or does not admit the other one.
-    pub(super) fn meet(&mut self, a: usize, b: usize) {
+    pub(super) fn open_link(&mut self, a: usize, b: usize) {
         if !self.is_kept(a, b) {
             return;
         }
@@ -166,7 +166,7 @@ impl Sim {
             self.queue(
                 Duration::ZERO,
                 at,
-                MemberEvent::Event {
+                HostEvent::Event {
                     life,
                     event: Box::new(Event::Incompatible { node }),
                 },
@@ -175,7 +175,7 @@ impl Sim {
     }
 
     /// Breaks the connections of a host to those that cannot read this level.
-    pub(super) fn part_from_older(&mut self, index: usize, level: Level) {
+    pub(super) fn disconnect_older_versions(&mut self, index: usize, level: Level) {
         for peer in 0..self.hosts.len() {
             if self.hosts[peer].is_running() && self.hosts[peer].level < level {
                 self.reset(index, peer);
@@ -185,10 +185,10 @@ impl Sim {
 
     /// Returns whether a host knows of the daemon that runs on another one now. As in a real daemon, no answer to an
     /// earlier one reaches it.
-    pub(super) fn has_met(&self, index: usize, node: NodeId) -> bool {
-        self.places
-            .get(&node)
-            .is_some_and(|peer| self.hosts[index].met.get(peer) == Some(&self.hosts[*peer].life))
+    pub(super) fn is_connected_to(&self, index: usize, node: NodeId) -> bool {
+        self.indices.get(&node).is_some_and(|peer| {
+            self.hosts[index].peer_lives.get(peer) == Some(&self.hosts[*peer].life)
+        })
     }
 
     pub(super) fn send(&mut self, from: usize, to: NodeId, message: PeerMessage) {
@@ -196,7 +196,7 @@ impl Sim {
             delayed.push((to, message));
             return;
         }
-        let Some(peer) = self.places.get(&to).copied() else {
+        let Some(peer) = self.indices.get(&to).copied() else {
             return;
         };
         if !self.hosts[peer].is_running() || !self.linked(from, peer) {
@@ -231,7 +231,7 @@ impl Sim {
         self.queue(
             at.since(self.now),
             peer,
-            MemberEvent::Said {
+            HostEvent::Message {
                 life,
                 link,
                 from,

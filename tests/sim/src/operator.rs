@@ -84,7 +84,7 @@ fn run_with(
     let mut operator = Operator::new(seed, level);
     operator.wait_for_lost_nodes();
     operator.perform(Command::Deploy);
-    operator.pass(15);
+    operator.advance(15);
     for _ in 0..COMMANDS {
         if !operator.model.violations.is_empty() {
             return operator.model.violations;
@@ -93,7 +93,7 @@ fn run_with(
         operator.perform(command);
         let pauses = [0, 0, 1, 3, 6, 12];
         let seconds = pauses.choose(&mut operator.random).copied();
-        operator.pass(seconds.unwrap_or_default());
+        operator.advance(seconds.unwrap_or_default());
     }
     operator.finish();
 
@@ -135,11 +135,11 @@ impl Operator {
         let cluster = cluster.expect("the first node runs").clone();
         let cluster = Box::new(cluster.with_defaults());
         self.send(Write::UpdateCluster { cluster });
-        self.pass(1);
+        self.advance(1);
     }
 
     /// Lets time pass, in which nodes work on their volumes and tasks write rows.
-    fn pass(&mut self, seconds: u64) {
+    fn advance(&mut self, seconds: u64) {
         for _ in 0..seconds * 4 {
             self.sim.run_for(TICK);
             self.sim.step_volumes();
@@ -212,7 +212,7 @@ impl Operator {
     /// Ends all faults, deploys the database plainly, and follows the messages until it runs.
     fn finish(&mut self) {
         self.end_faults();
-        self.pass(20);
+        self.advance(20);
         self.at = 0;
         for index in 0..MACHINES {
             self.sim
@@ -221,7 +221,7 @@ impl Operator {
         self.remove_gone_nodes();
         for command in [Command::RemoveStack, Command::Deploy] {
             self.perform(command);
-            self.pass(10);
+            self.advance(10);
         }
 
         for _ in 0..REMEDIES_MAX {
@@ -229,7 +229,7 @@ impl Operator {
                 return self.model.check_rows(&self.sim);
             }
             self.follow_message();
-            self.pass(20);
+            self.advance(20);
         }
         let message = self.message();
         self.model

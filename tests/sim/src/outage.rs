@@ -19,10 +19,10 @@ pub fn run(options: Options) -> Vec<(&'static str, String)> {
     let mut sim = Sim::new(options);
     let wanted = BTreeMap::from([(ServiceId(1), sim.len() as u64)]);
     sim.request(0, create(1, "web", sim.len() as u64, 0));
-    if !sim.run_until(TIMEOUT, |sim| sim.unsettled(&wanted).is_none()) {
+    if !sim.run_until(TIMEOUT, |sim| sim.why_unsettled(&wanted).is_none()) {
         return vec![(
             "unsettled",
-            format!("before the outage: {:?}", sim.unsettled(&wanted)),
+            format!("before the outage: {:?}", sim.why_unsettled(&wanted)),
         )];
     }
     // Two managers are spared, so that there is a majority.
@@ -30,7 +30,7 @@ pub fn run(options: Options) -> Vec<(&'static str, String)> {
     victims.shuffle(&mut StdRng::seed_from_u64(options.seed));
     victims.truncate(sim.len() / 10);
     victims.iter().for_each(|at| sim.cut(*at));
-    victims.iter().for_each(|at| sim.crash(*at, true));
+    victims.iter().for_each(|at| sim.crash_machine(*at));
     let dead: BTreeSet<NodeId> = victims.iter().map(|at| sim.hosts()[*at].id).collect();
     let all_know = |sim: &Sim| {
         let mut controls = sim.hosts().iter().filter_map(|host| host.control());
@@ -41,11 +41,15 @@ pub fn run(options: Options) -> Vec<(&'static str, String)> {
     };
     let mut violations = Vec::new();
     if !sim.run_until(TIMEOUT, |sim| {
-        all_know(sim) && sim.unsettled(&wanted).is_none()
+        all_know(sim) && sim.why_unsettled(&wanted).is_none()
     }) {
         violations.push((
             "unsettled",
-            format!("all know: {}, {:?}", all_know(&sim), sim.unsettled(&wanted)),
+            format!(
+                "all know: {}, {:?}",
+                all_know(&sim),
+                sim.why_unsettled(&wanted)
+            ),
         ));
     }
     let wrong = sim.history.ever_lost().filter(|node| !dead.contains(node));

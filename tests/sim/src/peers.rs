@@ -60,13 +60,13 @@ pub fn run(options: Options) -> Vec<(&'static str, String)> {
     });
     for victim in victims {
         run.kill(victim);
-        run.calm("the loss of one node");
+        run.end_faults_and_settle("the loss of one node");
     }
     run.kill_one_after_another();
-    run.calm("the loss of most nodes");
+    run.end_faults_and_settle("the loss of most nodes");
     for _ in 0..2 {
         run.split();
-        run.calm("a partition");
+        run.end_faults_and_settle("a partition");
     }
 
     let unsafe_steps = run
@@ -111,7 +111,7 @@ impl Run {
                 key_generation: 0,
             },
         );
-        self.pass(1);
+        self.advance(1);
 
         let nodes = self.sim.len() as u64;
         let some = self.random.random_range(1..=nodes.min(8) + 2);
@@ -141,7 +141,7 @@ impl Run {
             spec["Labels"] = json!({"shoal.on-node-loss": "wait"})
         });
         self.create(7, nodes, |spec| spec["Mode"] = json!({"Global": {}}));
-        self.calm("the start");
+        self.end_faults_and_settle("the start");
     }
 
     fn create(&mut self, id: u128, tasks: u64, change: impl FnOnce(&mut Value)) {
@@ -191,10 +191,10 @@ impl Run {
         if self.random.random() {
             self.sim.cut(victim);
         }
-        self.sim.crash(victim, true);
-        self.pass(4);
-        self.notice_dead_links();
-        self.pass(REACTION);
+        self.sim.crash_machine(victim);
+        self.advance(4);
+        self.close_dead_links();
+        self.advance(REACTION);
 
         self.check_forecast(&forecast, &expected, victim);
         self.check_converged(&BTreeSet::from_iter(0..self.sim.len()));
@@ -232,8 +232,8 @@ impl Run {
         }
         order
             .into_iter()
-            .for_each(|victim| self.sim.crash(victim, true));
-        self.pass(REACTION);
+            .for_each(|victim| self.sim.crash_machine(victim));
+        self.advance(REACTION);
 
         let mut before = self.tasks_by_service();
         let is_boot = self.random.random::<bool>();
@@ -243,10 +243,10 @@ impl Run {
                 .into_iter()
                 .for_each(|task| self.sim.kill_container(last, task));
         } else {
-            self.sim.crash(last, true);
+            self.sim.crash_machine(last);
             self.sim.start(last);
         }
-        self.pass(REACTION);
+        self.advance(REACTION);
 
         // What must run once needs a quorum after a boot, and a singleton at least half of the nodes.
         if is_boot && !self.observer(usize::MAX).has_quorum(self.sim.now().time) {
@@ -274,14 +274,14 @@ impl Run {
                 .iter()
                 .flat_map(|from| other.iter().map(move |to| (from, to)))
             {
-                self.sim.mute(from, to);
+                self.sim.block(from, to);
                 if !is_one_way {
-                    self.sim.mute(to, from);
+                    self.sim.block(to, from);
                 }
             }
-            self.pass(4);
+            self.advance(4);
             if !is_one_way {
-                self.notice_dead_links();
+                self.close_dead_links();
             }
 
             let at = self.random.random_range(0..nodes);
@@ -295,25 +295,25 @@ impl Run {
                     self.random.random_range(0..45),
                     self.random.random_range(1..8),
                 );
-                self.pass(cut);
-                self.sim.unmute();
-                self.pass(whole);
+                self.advance(cut);
+                self.sim.unblock_all();
+                self.advance(whole);
             }
         }
 
-        self.pass(REACTION);
+        self.advance(REACTION);
         self.check_converged(&one);
         self.check_converged(&other);
     }
 
-    fn notice_dead_links(&mut self) {
+    fn close_dead_links(&mut self) {
         for one in 0..self.sim.len() {
-            (0..one).for_each(|other| self.sim.notice(one, other));
+            (0..one).for_each(|other| self.sim.close_if_dead(one, other));
         }
     }
 
     /// Ends all faults, and waits until each task runs once and none is provisional.
-    fn calm(&mut self, after: &str) {
+    fn end_faults_and_settle(&mut self, after: &str) {
         let cut: Vec<usize> = self.sim.cut.iter().copied().collect();
         self.sim.end_faults();
         for at in cut {
@@ -321,17 +321,17 @@ impl Run {
         }
 
         for _ in 0..CALM {
-            self.pass(1);
-            if self.sim.unsettled(&self.wanted).is_none() && self.sim.is_formed() {
+            self.advance(1);
+            if self.sim.why_unsettled(&self.wanted).is_none() && self.sim.is_formed() {
                 return;
             }
         }
-        let why = self.sim.unsettled(&self.wanted);
+        let why = self.sim.why_unsettled(&self.wanted);
         self.violate("unsettled", format!("after {after}: {why:?}"));
     }
 
     /// Lets time pass, and checks what has to hold at every moment.
-    fn pass(&mut self, seconds: u64) {
+    fn advance(&mut self, seconds: u64) {
         for _ in 0..seconds {
             self.sim.run_for(Duration::from_secs(1));
             self.sim.step_volumes();

@@ -126,7 +126,7 @@ struct Clients {
 }
 
 impl Clients {
-    fn act(&mut self, sim: &mut Sim, random: &mut StdRng, mix: Mix) {
+    fn send_request(&mut self, sim: &mut Sim, random: &mut StdRng, mix: Mix) {
         let managers: Vec<usize> = (0..sim.len())
             .filter(|&at| {
                 sim.hosts()[at].granted.role == Role::Manager
@@ -191,7 +191,7 @@ impl Clients {
                 } else {
                     Role::Manager
                 };
-                if let Some(request) = sim.give_role(at, node, role) {
+                if let Some(request) = sim.set_role(at, node, role) {
                     self.ops.insert(
                         request,
                         Op {
@@ -216,10 +216,10 @@ impl Clients {
         );
     }
 
-    fn listen(&mut self, sim: &Sim) {
+    fn collect_responses(&mut self, sim: &Sim) {
         let now = sim.now().time;
         for (request, op) in self.ops.iter_mut().filter(|(_, op)| op.answered.is_none()) {
-            op.answered = sim.answer(*request).map(|result| (now, classify(result)));
+            op.answered = sim.response(*request).map(|result| (now, classify(result)));
             if let Some((_, said)) = &op.answered {
                 tracing::info!(request, what = ?op.what, asked_ms = op.asked.0, ?said, "client got an answer");
             }
@@ -244,7 +244,7 @@ pub fn run(options: Options, mix: Mix) -> Outcome {
         };
         let request = sim.request(0, write);
         if !sim.run_until(Duration::from_secs(30), |sim| {
-            sim.answer(request).is_some_and(Result::is_ok)
+            sim.response(request).is_some_and(Result::is_ok)
         }) {
             outcome
                 .violations
@@ -262,18 +262,20 @@ pub fn run(options: Options, mix: Mix) -> Outcome {
     }
     while sim.now().time < end {
         for _ in 0..random.random_range(0..4) {
-            clients.act(&mut sim, &mut random, mix);
+            clients.send_request(&mut sim, &mut random, mix);
         }
         if random.random_range(0..4) == 0 {
-            strike(&mut sim, &mut random, mix);
+            inject_fault(&mut sim, &mut random, mix);
         }
         sim.run_for(Duration::from_millis(random.random_range(1..400)));
-        clients.listen(&sim);
+        clients.collect_responses(&sim);
     }
     sim.end_faults();
-    let settled = sim.run_until(Duration::from_secs(150), |sim| why_unsettled(sim).is_none());
-    clients.listen(&sim);
-    if !settled && let Some(why) = why_unsettled(&sim) {
+    let settled = sim.run_until(Duration::from_secs(150), |sim| {
+        why_unfinished(sim).is_none()
+    });
+    clients.collect_responses(&sim);
+    if !settled && let Some(why) = why_unfinished(&sim) {
         let more = state(&sim);
         outcome
             .violations
@@ -332,7 +334,7 @@ fn state(sim: &Sim) -> String {
     (0..sim.len()).map(of).collect::<Vec<_>>().join("; ")
 }
 
-fn why_unsettled(sim: &Sim) -> Option<String> {
+fn why_unfinished(sim: &Sim) -> Option<String> {
     // Until the next holder has finished them, acknowledged writes may exist only as proposals on the voters.
     if !sim
         .hosts()
@@ -344,10 +346,10 @@ fn why_unsettled(sim: &Sim) -> Option<String> {
     let control = sim.hosts().iter().find_map(|host| host.control())?;
     let wanted: BTreeMap<ServiceId, u64> =
         control.store().services().map(|(id, ..)| (id, 1)).collect();
-    sim.unsettled(&wanted)
+    sim.why_unsettled(&wanted)
 }
 
-fn strike(sim: &mut Sim, random: &mut StdRng, mix: Mix) {
+fn inject_fault(sim: &mut Sim, random: &mut StdRng, mix: Mix) {
     let at = random.random_range(0..sim.len());
     let other = random.random_range(0..sim.len());
     let kind = random.random_range(0..16);
@@ -374,23 +376,23 @@ fn strike(sim: &mut Sim, random: &mut StdRng, mix: Mix) {
             }
         }
         5 if mix.links => sim.reset(at, other),
-        6 if mix.links && at != other => sim.mute(at, other),
+        6 if mix.links && at != other => sim.block(at, other),
         7 if mix.links => {
             // A partition: each host is on one of two sides.
             let sides: Vec<bool> = (0..sim.len()).map(|_| random.random()).collect();
             for a in 0..sim.len() {
                 for b in 0..sim.len() {
                     if sides[a] != sides[b] {
-                        sim.mute(a, b);
+                        sim.block(a, b);
                     }
                 }
             }
         }
-        8 | 9 if mix.links => sim.unmute(),
+        8 | 9 if mix.links => sim.unblock_all(),
         10 if mix.links => {
             for a in 0..sim.len() {
                 for b in 0..a {
-                    sim.notice(a, b);
+                    sim.close_if_dead(a, b);
                 }
             }
         }
@@ -404,11 +406,11 @@ fn strike(sim: &mut Sim, random: &mut StdRng, mix: Mix) {
         }),
         14 if mix.disks => {
             if random.random() {
-                if !sim.full.remove(&at) {
-                    sim.full.insert(at);
+                if !sim.full_disks.remove(&at) {
+                    sim.full_disks.insert(at);
                 }
-            } else if sim.slow.remove(&at).is_none() {
-                sim.slow.insert(at, random.random_range(50..1500));
+            } else if sim.slow_disks.remove(&at).is_none() {
+                sim.slow_disks.insert(at, random.random_range(50..1500));
             }
         }
         15 if mix.power && random.random_range(0..4) == 0 => lose_power(sim),
@@ -420,7 +422,7 @@ fn strike(sim: &mut Sim, random: &mut StdRng, mix: Mix) {
 fn lose_power(sim: &mut Sim) {
     for at in 0..sim.len() {
         if sim.hosts()[at].is_running() {
-            sim.crash(at, true);
+            sim.crash_machine(at);
         }
     }
     (0..sim.len()).for_each(|at| sim.start(at));

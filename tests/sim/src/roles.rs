@@ -46,7 +46,7 @@ impl Sim {
     }
 
     /// Sends a request to node `at` that gives `node` another role.
-    pub fn give_role(&mut self, at: usize, node: usize, role: Role) -> Option<RequestId> {
+    pub fn set_role(&mut self, at: usize, node: usize, role: Role) -> Option<RequestId> {
         self.counts.roles += 1;
         self.change_node(at, node, |spec| spec.role = role)
     }

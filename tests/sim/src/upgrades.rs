@@ -92,7 +92,7 @@ fn upgrade(
         } else {
             &mut outcome.back
         }) += 1;
-        sim.crash(at, false);
+        sim.crash_daemon(at);
         sim.hosts[at].level = level;
         sim.start(at);
         sim.run_for(Duration::from_millis(random.random_range(0..8_000)));
@@ -146,19 +146,19 @@ fn upgrade(
 
 fn write(sim: &mut Sim, at: usize, write: Write) -> Result<(), (&'static str, String)> {
     let request = sim.request(at, write);
-    if !sim.run_until(TIMEOUT, |sim| sim.answer(request).is_some()) {
+    if !sim.run_until(TIMEOUT, |sim| sim.response(request).is_some()) {
         return Err(("unanswered", format!("a write at node {at}")));
     }
-    match sim.answer(request) {
+    match sim.response(request) {
         Some(Err(error)) => Err(("refused", error.to_string())),
         Some(Ok(_)) | None => Ok(()),
     }
 }
 
 fn settle(sim: &mut Sim, wanted: &BTreeMap<ServiceId, u64>) -> Result<(), (&'static str, String)> {
-    match sim.run_until(TIMEOUT, |sim| sim.unsettled(wanted).is_none()) {
+    match sim.run_until(TIMEOUT, |sim| sim.why_unsettled(wanted).is_none()) {
         true => Ok(()),
-        false => Err(("unsettled", format!("{:?}", sim.unsettled(wanted)))),
+        false => Err(("unsettled", format!("{:?}", sim.why_unsettled(wanted)))),
     }
 }
 

@@ -12,7 +12,7 @@ use shoal_control::view::{PathSample, ProbeOutcome};
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::{NodeId, Time, codec};
 
-use super::{Bottleneck, MemberEvent, Sim};
+use super::{Bottleneck, HostEvent, Sim};
 
 /// What Linux adds at least to the round-trip time for its first retransmission.
 const RETRANSMISSION_MIN: Duration = Duration::from_millis(200);
@@ -151,7 +151,7 @@ impl Sim {
 
     pub(super) fn measure_path(&mut self, from: usize, node: NodeId) {
         if let Some((took, ProbeOutcome::Answered)) = self.dial(from, node) {
-            self.report_path(took, from, self.places[&node]);
+            self.report_path(took, from, self.indices[&node]);
         }
     }
 
@@ -166,7 +166,7 @@ impl Sim {
 
     /// Returns when and how a new connection is answered; `None` if it never is.
     fn dial(&mut self, from: usize, node: NodeId) -> Option<(Duration, ProbeOutcome)> {
-        let to = *self.places.get(&node)?;
+        let to = *self.indices.get(&node)?;
         let is_running = self.hosts[to].is_running();
         if !self.linked(from, to)
             || self.uplink(to).is_behind_nat
@@ -209,7 +209,7 @@ impl Sim {
         self.queue(
             after,
             index,
-            MemberEvent::Event {
+            HostEvent::Event {
                 life: self.hosts[index].life,
                 event: Box::new(event),
             },

@@ -16,7 +16,7 @@ use shoal_protocol::volume::{
 use shoal_protocol::{NodeId, Time};
 
 use super::watchdog::Watchdog;
-use super::{MemberEvent, Sim};
+use super::{HostEvent, Sim};
 
 /// A volume on a simulated disk.
 #[derive(Debug, Clone, Default)]
@@ -181,7 +181,7 @@ impl Sim {
             self.queue(
                 Duration::ZERO,
                 index,
-                MemberEvent::Event {
+                HostEvent::Event {
                     life: host.life,
                     event,
                 },
@@ -251,9 +251,9 @@ impl Sim {
         });
 
         for (name, id) in self.hosts[index].storage.leaving.clone() {
-            let to = self.places[&id];
+            let to = self.indices[&id];
             let is_possible =
-                self.answers_to(index, to) && !self.hosts[to].storage.volumes.contains_key(&name);
+                self.responds_to(index, to) && !self.hosts[to].storage.volumes.contains_key(&name);
             if is_possible && (self.hosts[index].uses_volume(&name) || self.random.random()) {
                 continue;
             }
@@ -268,7 +268,7 @@ impl Sim {
     }
 
     /// Returns true if the daemon of `peer` answers a request of `index`.
-    fn answers_to(&self, index: usize, peer: usize) -> bool {
+    fn responds_to(&self, index: usize, peer: usize) -> bool {
         self.standby_plan(peer).is_some() && (peer == index || self.linked(peer, index))
     }
 
@@ -280,8 +280,8 @@ impl Sim {
             | Step::AnswerRecall(name, _)
             | Step::Adopt { name, .. } => !self.hosts[index].uses_volume(name),
             Step::RemoveCopy(name, primary) => {
-                let primary = self.places[primary];
-                self.answers_to(index, primary)
+                let primary = self.indices[primary];
+                self.responds_to(index, primary)
                     && self.hosts[primary].storage.volumes.contains_key(name)
             }
             Step::Identify(_)
@@ -347,7 +347,7 @@ impl Sim {
             primary, volumes, ..
         }: Replication,
     ) {
-        let from = self.places[&primary];
+        let from = self.indices[&primary];
         let round = self.random.random();
         let taken = self.hosts[index].clock(self.now()).wall;
         let read = |(name, identity): (String, Identity)| {

@@ -8,9 +8,7 @@ use clap::{Parser, ValueEnum};
 use shoal_control::topology::MESH_LIMIT_DEFAULT;
 use shoal_protocol::Level;
 use shoal_sim::rivals::{Mix, run};
-use shoal_sim::{
-    Counts, Options, clocks, cuts, operator, outage, peers, trace, upgrades, workload,
-};
+use shoal_sim::{Counts, Options, clocks, cuts, operator, outage, peers, storm, trace, upgrades};
 
 /// Upper bound on the seeds that are printed for each kind of violation.
 const SEEDS_NAMED_MAX: usize = 12;
@@ -115,7 +113,7 @@ fn main() -> anyhow::Result<ExitCode> {
                 outcome.violations
             }
             Scenario::Storm => {
-                let report = workload::run(args.options(seed, 3 + seed % 7));
+                let report = storm::run(args.options(seed, 3 + seed % 7));
                 counts += report.counts;
                 report
                     .violations

@@ -162,13 +162,13 @@ impl Operator {
             }
             Command::Rollback => {
                 self.roll_back();
-                self.pass(1); // as after scaling
+                self.advance(1); // as after scaling
             }
             Command::Scale => {
                 let replicas = [0, 1, 1, 2][self.random.random_range(0..4)];
                 self.update(|spec| spec["Mode"]["Replicated"]["Replicas"] = replicas.into());
                 // The model has to see two replicas before the service is removed, or it would judge them as one.
-                self.pass(u64::from(replicas > 1));
+                self.advance(u64::from(replicas > 1));
             }
             Command::Constrain => {
                 let is_wanted = self.model.is_established() && self.random.random();
@@ -206,12 +206,12 @@ impl Operator {
             Command::Leave | Command::RemoveNode if index < MANAGERS => {}
             Command::Leave => {
                 self.send(Write::DrainForShutdown { id, is_back: false });
-                self.pass(3);
+                self.advance(3);
                 self.sim.leave(index);
                 self.machines[index] = Membership::Gone;
             }
             Command::RemoveNode => {
-                self.sim.crash(index, true);
+                self.sim.crash_machine(index);
                 self.machines[index] = Membership::Gone;
                 self.remove_gone_nodes();
             }
@@ -312,7 +312,7 @@ impl Operator {
             spec["Labels"]["shoal.patience"] = "2s".into();
         });
         let seconds = self.random.random_range(0..10);
-        self.pass(seconds);
+        self.advance(seconds);
 
         let is_primary =
             |index: &usize| self.is_reachable(*index) && self.sim.hosts[*index].uses_volume(VOLUME);
@@ -324,13 +324,13 @@ impl Operator {
         match self.random.random_range(0..3) {
             0 => self.sim.pause(primary),
             1 => {
-                self.sim.crash(primary, false);
+                self.sim.crash_daemon(primary);
                 self.sim.hosts[primary].storage.leaving.clear();
             }
             _ => {}
         }
         let seconds = self.random.random_range(5..30);
-        self.pass(seconds);
+        self.advance(seconds);
     }
 
     fn toggle_drain(&mut self, index: usize) {
@@ -422,7 +422,7 @@ impl Operator {
     /// `volume prune`, which says nothing about the data of a service that exists.
     fn prune(&mut self) {
         self.end_faults();
-        self.pass(15);
+        self.advance(15);
         let is_single = self
             .database()
             .is_some_and(|(.., spec)| spec["Mode"]["Replicated"]["Replicas"].as_u64() <= Some(1));
@@ -463,14 +463,14 @@ impl Operator {
             return;
         };
         self.end_faults();
-        self.pass(10);
+        self.advance(10);
         let sent = self.send(Write::AdmitNode {
             id: self.sim.hosts[spare].id,
             role: Role::Worker,
             availability: Availability::Active,
         });
-        self.pass(2);
-        if self.sim.answer(sent).is_some_and(Result::is_ok) {
+        self.advance(2);
+        if self.sim.response(sent).is_some_and(Result::is_ok) {
             let mut disk = std::mem::take(&mut self.sim.hosts[gone].storage);
             disk.plan = None;
             disk.leaving.clear();
@@ -483,7 +483,7 @@ impl Operator {
     /// The majority wins, so the promotion on the other side counts only if the machine of the data is gone.
     fn recover_minority(&mut self) {
         self.end_faults();
-        self.pass(20);
+        self.advance(20);
         let has_copy = |index: &usize| {
             let storage = &self.sim.hosts[*index].storage;
             storage.copies.contains_key(VOLUME) && !storage.volumes.contains_key(VOLUME)
@@ -494,9 +494,9 @@ impl Operator {
         self.sim.cut(index);
         self.cut.insert(index);
         self.model.stray = Some(index);
-        self.pass(20);
+        self.advance(20);
         if self.sim.recover_alone(index).is_ok() {
-            self.pass(20);
+            self.advance(20);
             self.at = index;
             let name = VOLUME.to_owned();
             let request = Request::Volume {
@@ -509,7 +509,7 @@ impl Operator {
             if let Some(sent) = self.promote(&request).filter(|_| is_overruled) {
                 self.model.forget_promotion(sent);
             }
-            self.pass(15);
+            self.advance(15);
         }
         self.end_faults();
         (0..MACHINES).for_each(|peer| self.sim.reset(index, peer));
@@ -519,7 +519,7 @@ impl Operator {
             if self.has_one_lineage() {
                 self.model.end_stray(&self.sim);
             }
-            self.pass(1);
+            self.advance(1);
         }
         self.model.end_stray(&self.sim);
         self.model.stray_tasks.clear();

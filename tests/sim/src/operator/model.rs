@@ -177,7 +177,7 @@ impl Model {
     /// Checks the cluster after a tick, and lets each running task write a row.
     pub(super) fn observe(&mut self, sim: &mut Sim, is_calm: bool) {
         let is_refused = |request: RequestId| {
-            matches!(sim.answer(request), Some(Err(WriteError::OutOfSequence)))
+            matches!(sim.response(request), Some(Err(WriteError::OutOfSequence)))
         };
         self.promotions
             .retain(|(request, _)| !request.is_some_and(is_refused));

@@ -43,7 +43,7 @@ impl Check<'_> {
     }
 
     /// Checks one answer against whether the change is in the final state.
-    fn answer(&mut self, what: &str, op: &Op, is_there: bool) {
+    fn response(&mut self, what: &str, op: &Op, is_there: bool) {
         let asked = op.asked.0;
         match &op.answered {
             Some((at, Reply::Done)) if !is_there => {
@@ -95,7 +95,7 @@ impl Check<'_> {
                 continue;
             }
             let place = places.get(tag.as_str());
-            self.answer(&format!("{tag} of list {}", list.0), op, place.is_some());
+            self.response(&format!("{tag} of list {}", list.0), op, place.is_some());
             if let (Some((at, Reply::Done)), Some(&place)) = (&op.answered, place) {
                 done.push((place, op.asked, *at, tag));
             }
@@ -144,7 +144,7 @@ impl Check<'_> {
                 |op: &&Op| matches!(op.answered, Some((_, Reply::Refused | Reply::Denied(_))));
             let may_be_gone = !tried.iter().all(is_certain);
             if is_there || !may_be_gone {
-                self.answer(&format!("service {id}"), op, is_there);
+                self.response(&format!("service {id}"), op, is_there);
             }
             if is_there
                 && tried

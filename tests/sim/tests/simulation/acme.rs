@@ -119,10 +119,10 @@ impl World {
         let request = self.sim.request(self.holder, write);
         assert!(
             self.sim
-                .run_until(WAIT, |sim| sim.answer(request).is_some()),
+                .run_until(WAIT, |sim| sim.response(request).is_some()),
             "a write got no answer"
         );
-        self.sim.answer(request).is_some_and(Result::is_ok)
+        self.sim.response(request).is_some_and(Result::is_ok)
     }
 
     fn find_holder(&mut self) {
@@ -137,7 +137,7 @@ impl World {
 
     fn kill_holder(&mut self) {
         // The whole machine: the check for tasks that run twice dates them by wall clocks, which are wrong here.
-        self.sim.crash(self.holder, true);
+        self.sim.crash_machine(self.holder);
         if let Some(down) = self.down.replace(self.holder) {
             self.sim.start(down);
         }
@@ -175,7 +175,7 @@ impl World {
                     false
                 }
                 Step::Call(call) => {
-                    let reply = self.ca.answer(&call, self.now());
+                    let reply = self.ca.response(&call, self.now());
                     machine.handle_reply(*call, reply, self.store(), |_| false, time);
                     self.is_fatal_point()
                 }

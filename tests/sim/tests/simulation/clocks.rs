@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use shoal_sim::clocks::{WHOLE_WITHIN, run};
+use shoal_sim::clocks::{RECOVERY_TIMEOUT, run};
 
 /// Number of clusters in each test run. `scripts/sim 0 1999 --scenario clocks` tries more.
 const SEEDS: u64 = 100;
@@ -41,5 +41,5 @@ fn every_cluster_is_whole_soon_after_its_clocks_are_right() {
         broken.len(),
         &broken[..broken.len().min(12)]
     );
-    assert!(rotations > 0 && longest <= WHOLE_WITHIN);
+    assert!(rotations > 0 && longest <= RECOVERY_TIMEOUT);
 }

@@ -42,13 +42,13 @@ impl Site {
             replicas,
             fewest: 0,
         };
-        site.pass(70);
+        site.advance(70);
         site.fewest = site.serving().len();
         assert_eq!(site.fewest as u64, replicas);
         site
     }
 
-    fn pass(&mut self, seconds: u64) {
+    fn advance(&mut self, seconds: u64) {
         for _ in 0..seconds * 4 {
             self.sim.run_for(Duration::from_millis(250));
             self.sim.step_checks();
@@ -90,9 +90,9 @@ impl Site {
         self.sim.request(at, update);
     }
 
-    fn calm(&mut self) {
+    fn end_faults_and_settle(&mut self) {
         self.sim.end_faults();
-        self.pass(70);
+        self.advance(70);
         settle(&mut self.sim, &[(WEB, self.replicas)].into());
     }
 }
@@ -106,16 +106,21 @@ fn stalls_and_daemon_crashes_stop_no_healthy_container() {
             if seed % 2 == 0 {
                 site.sim.pause(host);
             } else {
-                site.sim.crash(host, false);
+                site.sim.crash_daemon(host);
             }
-            site.pass(6);
+            site.advance(6);
             site.sim.end_faults();
-            site.pass(8);
+            site.advance(8);
         }
 
-        site.calm();
+        site.end_faults_and_settle();
         assert_eq!(site.serving(), before, "SHOAL_SEED={seed}");
-        let made: usize = site.sim.hosts().iter().map(|host| host.made).sum();
+        let made: usize = site
+            .sim
+            .hosts()
+            .iter()
+            .map(|host| host.containers_created)
+            .sum();
         assert!(made > 3, "no alarm was raised; SHOAL_SEED={seed}");
     }
 }
@@ -125,9 +130,9 @@ fn a_replacement_that_serves_is_kept() {
     let mut site = Site::new(1, 1);
     let (original, host) = site.serving().pop_first().unwrap();
     site.sim.pause(host);
-    site.pass(60);
+    site.advance(60);
 
-    site.calm();
+    site.end_faults_and_settle();
     assert!(!site.serving().contains_key(&original));
     assert_eq!(site.fewest, 1);
 }
@@ -136,11 +141,11 @@ fn a_replacement_that_serves_is_kept() {
 fn a_node_that_returns_without_its_container_does_not_cancel_the_replacement() {
     let mut site = Site::new(1, 1);
     let (_, host) = site.serving().pop_first().unwrap();
-    site.sim.crash(host, true);
-    site.pass(20);
+    site.sim.crash_machine(host);
+    site.advance(20);
     let replacement: BTreeSet<TaskId> = (0..3).flat_map(|at| site.containers(at)).collect();
 
-    site.calm();
+    site.end_faults_and_settle();
     assert_eq!(BTreeSet::from_iter(site.serving().into_keys()), replacement);
 }
 
@@ -151,7 +156,7 @@ fn a_hung_disk_moves_tasks_and_leases_and_blocks_no_update() {
         let host = holder_of(&site.sim, LeaseId::CATALOG).unwrap();
         let stuck = site.containers(host);
         site.sim.hang_disk(host);
-        site.pass(80);
+        site.advance(80);
         assert_eq!(site.fewest, 3, "successors come first");
         for lease in LeaseId::all() {
             assert!(holder_of(&site.sim, lease).is_some_and(|at| at != host));
@@ -159,12 +164,12 @@ fn a_hung_disk_moves_tasks_and_leases_and_blocks_no_update() {
 
         let before = site.serving();
         site.update((host + 1) % 3);
-        site.pass(180);
+        site.advance(180);
         let mut updated = site.serving();
         updated.retain(|task, _| !before.contains_key(task));
         assert_eq!(updated.len(), 3, "SHOAL_SEED={seed}");
         assert_eq!(site.containers(host), stuck);
-        site.calm();
+        site.end_faults_and_settle();
     }
 }
 
@@ -176,19 +181,19 @@ fn a_hung_disk_and_a_dead_machine_are_no_quorum_so_the_last_node_covers_and_can_
         let cluster = Box::new(store.cluster().unwrap().clone().with_defaults());
         site.sim.request(0, Write::UpdateCluster { cluster });
         site.sim.hang_disk(0);
-        site.pass(80);
+        site.advance(80);
 
         let scene = site.sim.hosts()[2].control().unwrap().scene(site.sim.now());
         assert!(!scene.if_lost(site.sim.hosts()[1].id).keeps_quorum);
-        site.sim.crash(1, true);
-        site.pass(90);
+        site.sim.crash_machine(1);
+        site.advance(90);
         let serving = site.serving().into_values();
         assert_eq!(serving.filter(|host| *host == 2).count(), 3);
 
         assert!(site.sim.recover(0).is_err());
         site.sim.recover(2).unwrap();
-        site.pass(30);
-        site.calm();
+        site.advance(30);
+        site.end_faults_and_settle();
         let lineage = |at: usize| site.sim.hosts()[at].control().unwrap().store().lineage();
         assert!(lineage(0).is_some_and(|lineage| !lineage.is_started_by_majority()));
     }
@@ -198,8 +203,8 @@ fn a_hung_disk_and_a_dead_machine_are_no_quorum_so_the_last_node_covers_and_can_
 fn nothing_moves_if_most_disks_are_full() {
     let mut site = Site::new(1, 3);
     let before = site.serving();
-    site.sim.full.extend([0, 1]);
-    site.pass(120);
+    site.sim.full_disks.extend([0, 1]);
+    site.advance(120);
     assert_eq!(site.serving(), before);
 }
 
@@ -208,15 +213,15 @@ fn a_machine_that_shuts_down_hands_its_tasks_over_in_their_update_order() {
     let mut site = Site::new(1, 1);
     let (_, host) = site.serving().pop_first().unwrap();
     site.sim.announce_shutdown(host);
-    site.pass(4);
+    site.advance(4);
     let control = site.sim.hosts()[host].control().unwrap();
     assert_eq!(control.tasks_to_hand_over(), 0);
     assert!(site.containers(host).is_empty());
 
     site.sim.stop_daemon(host, true);
-    site.pass(40);
+    site.advance(40);
     assert_eq!(site.serving().len(), 1, "it did not wait for the restart");
-    site.calm(); // which finds it if the slot had two tasks at once
+    site.end_faults_and_settle(); // which finds it if the slot had two tasks at once
 }
 
 #[test]
@@ -228,16 +233,16 @@ fn random_faults_of_one_machine_at_a_time_leave_the_site_serving() {
             let host = random.random_range(0..3);
             match random.random_range(0..4) {
                 0 => site.sim.pause(host),
-                1 => site.sim.crash(host, false),
+                1 => site.sim.crash_daemon(host),
                 2 => site.sim.hang_disk(host),
-                _ => site.sim.full.extend([host]),
+                _ => site.sim.full_disks.extend([host]),
             }
-            site.pass(random.random_range(1..90));
+            site.advance(random.random_range(1..90));
             site.sim.end_faults();
-            site.pass(random.random_range(20..40));
+            site.advance(random.random_range(20..40));
         }
 
-        site.calm();
+        site.end_faults_and_settle();
         assert_eq!(site.fewest, 3, "SHOAL_SEED={seed}");
     }
 }

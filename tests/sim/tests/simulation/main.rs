@@ -10,7 +10,7 @@ use shoal_protocol::token::Role;
 use shoal_protocol::value::{SlotTask, UpdateState};
 use shoal_protocol::write::{CredentialsChange, Write, WriteError};
 use shoal_protocol::{NodeId, ServiceId};
-use shoal_sim::workload::{self, Report};
+use shoal_sim::storm::{self, Report};
 use shoal_sim::{BROKEN_IMAGE, CRASHING_IMAGE, Counts, JOB_IMAGE, Options, Sim};
 use shoal_sim::{outage, upgrades};
 
@@ -57,10 +57,12 @@ fn service_on(
         },
     );
     assert!(
-        sim.run_until(Duration::from_secs(20), |sim| sim.answer(request).is_some()),
+        sim.run_until(Duration::from_secs(20), |sim| sim
+            .response(request)
+            .is_some()),
         "no answer"
     );
-    sim.answer(request)
+    sim.response(request)
         .expect("just seen")
         .as_ref()
         .expect("the service is created");
@@ -69,9 +71,9 @@ fn service_on(
 
 fn settle(sim: &mut Sim, wanted: &BTreeMap<ServiceId, u64>) {
     let settled = sim.run_until(Duration::from_secs(60), |sim| {
-        sim.unsettled(wanted).is_none()
+        sim.why_unsettled(wanted).is_none()
     });
-    assert!(settled, "{:?}", sim.unsettled(wanted));
+    assert!(settled, "{:?}", sim.why_unsettled(wanted));
     assert!(sim.violations().is_empty(), "{:?}", sim.violations());
 }
 
@@ -90,7 +92,7 @@ fn tasks_of_a_crashed_node_run_elsewhere() {
     let web = service(&mut sim, 0, 7, 5);
     let wanted = BTreeMap::from([(web, 5)]);
     settle(&mut sim, &wanted);
-    sim.crash(4, true);
+    sim.crash_machine(4);
     settle(&mut sim, &wanted);
     assert_eq!(sim.hosts()[4].running().count(), 0);
 }
@@ -131,7 +133,7 @@ fn a_daemon_that_is_back_before_the_verdict_keeps_its_tasks() {
     settle(&mut sim, &wanted);
     let before: Vec<_> = sim.hosts()[2].running().collect();
     assert!(!before.is_empty());
-    sim.crash(2, false);
+    sim.crash_daemon(2);
     sim.start(2);
     settle(&mut sim, &wanted);
     assert_eq!(sim.hosts()[2].running().collect::<Vec<_>>(), before);
@@ -145,7 +147,7 @@ fn a_rebooted_machine_starts_no_old_task_before_it_hears_a_manager() {
     settle(&mut sim, &wanted);
     assert_eq!(sim.hosts()[3].running().count(), 1);
     sim.cut(3);
-    sim.crash(3, true);
+    sim.crash_machine(3);
     let is_replaced = |sim: &Sim| {
         (0..3)
             .map(|at| sim.hosts()[at].running().count())
@@ -176,8 +178,8 @@ fn a_rebooted_machine_does_not_take_the_word_of_a_manager_that_is_cut_off() {
     let wanted = BTreeMap::from([(web, 4)]);
     settle(&mut sim, &wanted);
     for (here, away) in [(0, 2), (0, 3), (1, 2), (1, 3)] {
-        sim.mute(here, away);
-        sim.mute(away, here);
+        sim.block(here, away);
+        sim.block(away, here);
     }
     let are_replaced = |sim: &Sim| {
         (0..2)
@@ -189,7 +191,7 @@ fn a_rebooted_machine_does_not_take_the_word_of_a_manager_that_is_cut_off() {
         sim.run_until(Duration::from_secs(20), are_replaced),
         "the tasks run nowhere else"
     );
-    sim.crash(3, true);
+    sim.crash_machine(3);
     sim.start(3);
     sim.run_for(Duration::from_secs(20));
     assert_eq!(
@@ -197,7 +199,7 @@ fn a_rebooted_machine_does_not_take_the_word_of_a_manager_that_is_cut_off() {
         0,
         "its task runs on another node by now"
     );
-    sim.unmute();
+    sim.unblock_all();
     settle(&mut sim, &wanted);
 }
 
@@ -214,7 +216,7 @@ fn full_disks_remember_that_a_task_was_replaced() {
             .expect("the task runs");
         let full = [first, (first + 1) % 3];
         sim.run_for(Duration::from_secs(1));
-        sim.full.extend(full);
+        sim.full_disks.extend(full);
         sim.change_node(first, first, |spec| spec.availability = Availability::Drain)
             .expect("it is listed");
         assert!(sim.run_until(
@@ -222,7 +224,7 @@ fn full_disks_remember_that_a_task_was_replaced() {
             |sim| sim.hosts()[first].running().count() == 0
         ));
         sim.run_for(Duration::from_secs(3));
-        (0..3).for_each(|at| sim.crash(at, true));
+        (0..3).for_each(|at| sim.crash_machine(at));
         full.into_iter().for_each(|at| sim.start(at));
         let runs_again = sim.run_until(Duration::from_secs(20), |sim| {
             sim.hosts()[first].running().count() > 0
@@ -238,7 +240,7 @@ fn a_crashed_holder_is_replaced_and_writes_continue() {
     let mut sim = Sim::new(Options::new(3, 5));
     let first = service(&mut sim, 0, 1, 2);
     let holder = holder_of(&sim, LeaseId::CATALOG).expect("a manager orders writes");
-    sim.crash(holder, true);
+    sim.crash_machine(holder);
     let other = (0..3).find(|at| *at != holder).expect("three managers");
     let second = service(&mut sim, other, 2, 2);
     settle(&mut sim, &BTreeMap::from([(first, 2), (second, 2)]));
@@ -250,20 +252,22 @@ fn without_a_quorum_writes_are_refused_and_tasks_stay() {
     let web = service(&mut sim, 0, 7, 4);
     settle(&mut sim, &BTreeMap::from([(web, 4)]));
     let kept: Vec<_> = sim.hosts()[0].running().collect();
-    sim.crash(1, true);
-    sim.crash(2, true);
+    sim.crash_machine(1);
+    sim.crash_machine(2);
     let request = sim.request(0, Write::RemoveService { id: web });
     assert!(
-        sim.run_until(Duration::from_secs(25), |sim| sim.answer(request).is_some()),
+        sim.run_until(Duration::from_secs(25), |sim| sim
+            .response(request)
+            .is_some()),
         "no answer"
     );
     assert!(
         matches!(
-            sim.answer(request),
+            sim.response(request),
             Some(Err(WriteError::NoQuorum(_) | WriteError::InDoubt(_)))
         ),
         "{:?}",
-        sim.answer(request)
+        sim.response(request)
     );
     let running: Vec<_> = sim.hosts()[0].running().collect();
     assert!(
@@ -272,18 +276,18 @@ fn without_a_quorum_writes_are_refused_and_tasks_stay() {
     );
     // As its answer says, a write that was started may still take effect once there is a majority. Nothing else may
     // change.
-    let may_happen = matches!(sim.answer(request), Some(Err(WriteError::InDoubt(_))));
+    let may_happen = matches!(sim.response(request), Some(Err(WriteError::InDoubt(_))));
     sim.start(1);
     let wanted = [BTreeMap::from([(web, 4)]), BTreeMap::new()];
     let is_settled = |sim: &Sim| {
         wanted[..=usize::from(may_happen)]
             .iter()
-            .any(|wanted| sim.unsettled(wanted).is_none())
+            .any(|wanted| sim.why_unsettled(wanted).is_none())
     };
     assert!(
         sim.run_until(Duration::from_secs(60), is_settled),
         "{:?}",
-        sim.unsettled(&wanted[0])
+        sim.why_unsettled(&wanted[0])
     );
 }
 
@@ -329,10 +333,12 @@ fn change(sim: &mut Sim, at: usize, id: ServiceId, how: impl FnOnce(&mut serde_j
     };
     let request = sim.request(at, write);
     assert!(
-        sim.run_until(Duration::from_secs(20), |sim| sim.answer(request).is_some()),
+        sim.run_until(Duration::from_secs(20), |sim| sim
+            .response(request)
+            .is_some()),
         "no answer"
     );
-    sim.answer(request)
+    sim.response(request)
         .expect("just seen")
         .as_ref()
         .expect("the service is changed");
@@ -397,7 +403,7 @@ fn containers_after_a_late_write(seed: u64, faults: Faults) -> usize {
     sim.run_for(Duration::from_secs(1));
     sim.resume(late);
     settle(&mut sim, &BTreeMap::from([(web, 2)]));
-    sim.hosts().iter().map(|host| host.made).sum()
+    sim.hosts().iter().map(|host| host.containers_created).sum()
 }
 
 /// Seeds for the late write. Whether it arrives in time to start a container is a matter of milliseconds.
@@ -433,7 +439,7 @@ fn all_nodes_at_once_come_back_with_everything_acknowledged() {
         .map(|id| (service(&mut sim, id as usize % 3, id, 2), 2))
         .collect();
     for at in 0..5 {
-        sim.crash(at, true);
+        sim.crash_machine(at);
     }
     for at in 0..5 {
         sim.start(at);
@@ -452,7 +458,7 @@ fn a_task_waits_for_the_record_of_its_service() {
             holder_of(&sim, LeaseId::of_service(ServiceId(*id))).is_some_and(|at| at != catalog)
         };
         let web = ServiceId((1..64).find(elsewhere).expect("leases are spread"));
-        sim.mute(catalog, 3);
+        sim.block(catalog, 3);
         let spec = serde_json::json!({
             "Name": "web",
             "Labels": {"tier": "front"},
@@ -480,7 +486,7 @@ fn a_task_waits_for_the_record_of_its_service() {
             sim.run_until(Duration::from_secs(10), knows_the_task_alone),
             "seed {seed}: this shows nothing"
         );
-        sim.unmute();
+        sim.unblock_all();
         settle(&mut sim, &BTreeMap::from([(web, 1)]));
         let plans: Vec<_> = sim.hosts()[3].plans().collect();
         let [plan] = plans[..] else {
@@ -529,7 +535,7 @@ fn a_restart_of_the_daemon_changes_nothing_about_ended_tasks() {
     sim.run_for(Duration::from_secs(1)); // until all of it is on disk
     let before = ended(&sim);
     for at in 0..3 {
-        sim.crash(at, false);
+        sim.crash_daemon(at);
         sim.start(at);
         sim.run_for(Duration::from_secs(10));
         assert_eq!(ended(&sim), before, "after a restart of node {at}");
@@ -542,10 +548,10 @@ fn slow_disks_let_another_manager_take_over() {
     for seed in 0..10 {
         let mut sim = Sim::new(Options::new(seed, 3));
         let first = service(&mut sim, 0, 1, 1);
-        sim.slow.extend((0..3).map(|at| (at, 2_000)));
+        sim.slow_disks.extend((0..3).map(|at| (at, 2_000)));
         sim.run_for(Duration::from_secs(20));
         let holder = holder_of(&sim, LeaseId::CATALOG).expect("a manager orders writes");
-        sim.crash(holder, true);
+        sim.crash_machine(holder);
         let other = (0..3).find(|at| *at != holder).expect("three managers");
         let is_taken = |sim: &Sim| holder_of(sim, LeaseId::CATALOG).is_some();
         assert!(
@@ -554,7 +560,9 @@ fn slow_disks_let_another_manager_take_over() {
         );
         let request = sim.request(other, Write::RemoveService { id: first });
         assert!(
-            sim.run_until(Duration::from_secs(30), |sim| sim.answer(request).is_some()),
+            sim.run_until(Duration::from_secs(30), |sim| sim
+                .response(request)
+                .is_some()),
             "seed {seed}: no answer"
         );
         assert!(sim.violations().is_empty(), "{:?}", sim.violations());

@@ -3,12 +3,14 @@
 use super::*;
 
 fn gives_role(sim: &mut Sim, at: usize, node: usize, role: Role) {
-    let request = sim.give_role(at, node, role).expect("it is listed");
+    let request = sim.set_role(at, node, role).expect("it is listed");
     assert!(
-        sim.run_until(Duration::from_secs(20), |sim| sim.answer(request).is_some()),
+        sim.run_until(Duration::from_secs(20), |sim| sim
+            .response(request)
+            .is_some()),
         "no answer"
     );
-    sim.answer(request)
+    sim.response(request)
         .expect("just seen")
         .as_ref()
         .expect("the role is changed");
@@ -54,8 +56,8 @@ fn a_promoted_node_votes_and_a_demoted_one_does_not() {
         expect_managers(&mut sim, &[1, 2, 3], 3);
         sim.run_for(Duration::from_secs(5)); // until the new voters have merged the state of the old ones
         // The new set of voters does not depend on the demoted node: that one and another manager may be lost.
-        sim.crash(0, true);
-        sim.crash(1, true);
+        sim.crash_machine(0);
+        sim.crash_machine(1);
         scale(&mut sim, 3, web, 3);
         settle(&mut sim, &BTreeMap::from([(web, 3)]));
     }
@@ -66,10 +68,12 @@ fn remove_manager(sim: &mut Sim, at: usize, node: usize, (web, replicas): (Servi
     let id = sim.hosts()[node].id;
     let request = sim.request(at, Write::RemoveNode { id, force: true });
     assert!(
-        sim.run_until(Duration::from_secs(20), |sim| sim.answer(request).is_some()),
+        sim.run_until(Duration::from_secs(20), |sim| sim
+            .response(request)
+            .is_some()),
         "no answer"
     );
-    sim.answer(request)
+    sim.response(request)
         .expect("just seen")
         .as_ref()
         .expect("the node is removed");
@@ -89,7 +93,7 @@ fn a_living_manager_is_removed_without_the_quorum() {
 
         let mut sim = Sim::new(Options::new(seed, 4));
         let web = service(&mut sim, 0, 7, 2);
-        sim.crash(2, true);
+        sim.crash_machine(2);
         sim.run_for(Duration::from_secs(8));
         remove_manager(&mut sim, 1 - gone, gone, (web, 3));
     }
@@ -111,19 +115,21 @@ fn the_only_voter_can_be_demoted_and_the_last_manager_cannot() {
         gives_role(&mut sim, voter, voter, Role::Worker);
         expect_managers(&mut sim, &[other], 1);
         let request = sim
-            .give_role(other, other, Role::Worker)
+            .set_role(other, other, Role::Worker)
             .expect("it is listed");
         assert!(
-            sim.run_until(Duration::from_secs(20), |sim| sim.answer(request).is_some()),
+            sim.run_until(Duration::from_secs(20), |sim| sim
+                .response(request)
+                .is_some()),
             "no answer"
         );
         let refusal = sim
-            .answer(request)
+            .response(request)
             .expect("just seen")
             .as_ref()
             .expect_err("the last manager has to stay");
         assert!(refusal.to_string().contains("last manager"), "{refusal}");
-        sim.crash(voter, true);
+        sim.crash_machine(voter);
         scale(&mut sim, other, web, 1);
         settle(&mut sim, &BTreeMap::from([(web, 1)]));
     }
@@ -134,9 +140,9 @@ fn the_only_voter_can_be_demoted_and_the_last_manager_cannot() {
 fn keys_are_replaced_although_a_manager_is_dead() {
     for seed in 0..8 {
         let mut sim = Sim::new(Options::new(seed, 5));
-        let request = sim.give_role(0, 3, Role::Manager).expect("it is listed");
+        let request = sim.set_role(0, 3, Role::Manager).expect("it is listed");
         assert!(sim.run_until(Duration::from_secs(20), |sim| {
-            sim.answer(request).is_some_and(Result::is_ok)
+            sim.response(request).is_some_and(Result::is_ok)
         }));
         sim.run_for(Duration::from_secs(5));
         let dead = seed as usize % 4;
@@ -144,9 +150,9 @@ fn keys_are_replaced_although_a_manager_is_dead() {
         let at = (0..4)
             .find(|at| *at != dead && *at != demoted)
             .expect("there are four");
-        sim.crash(dead, true);
+        sim.crash_machine(dead);
         sim.run_for(Duration::from_secs(4));
-        sim.give_role(at, demoted, Role::Worker)
+        sim.set_role(at, demoted, Role::Worker)
             .expect("it is listed");
         let generation = |sim: &Sim, at: usize| sim.hosts()[at].granted.key_generation;
         let others = |sim: &Sim| {
@@ -176,7 +182,7 @@ fn a_node_that_was_away_while_all_its_managers_were_demoted_comes_back() {
         let web = service(&mut sim, 0, 7, 5);
         let wanted = BTreeMap::from([(web, 5)]);
         settle(&mut sim, &wanted);
-        sim.crash(away, true);
+        sim.crash_machine(away);
         gives_role(&mut sim, 0, 3, Role::Manager);
         settle(&mut sim, &wanted);
         for demoted in [2, 1, 0] {

@@ -71,7 +71,7 @@ fn running(sim: &Sim) -> BTreeSet<TaskId> {
 #[test]
 fn a_provisional_task_runs_until_its_successor_does() {
     let (mut sim, wanted) = one_manager(Level::CURRENT);
-    sim.crash(0, true);
+    sim.crash_machine(0);
     sim.run_for(Duration::from_secs(25));
     assert_eq!(running(&sim).len(), 4, "a manager may just be rebooting");
     sim.run_for(REACTION);
@@ -88,8 +88,8 @@ fn a_provisional_task_keeps_its_container_if_the_lost_node_stays_away() {
     let mut sim = Sim::new(Options::new(1, 5));
     let wanted = BTreeMap::from([(service(&mut sim, 0, 1, 5), 5)]);
     settle(&mut sim, &wanted);
-    sim.crash(0, true);
-    sim.crash(1, false);
+    sim.crash_machine(0);
+    sim.crash_daemon(1);
     sim.run_for(REACTION);
     let covered = running(&sim);
 
@@ -103,7 +103,7 @@ fn a_provisional_task_keeps_its_container_if_the_lost_node_stays_away() {
 #[test]
 fn nothing_starts_without_a_quorum_before_the_upgrade_is_finished() {
     let (mut sim, _) = one_manager(Level::STANDBY);
-    sim.crash(0, true);
+    sim.crash_machine(0);
     let task = sim.hosts()[1].running().next().unwrap();
     sim.kill_container(1, task);
 
@@ -115,7 +115,7 @@ fn nothing_starts_without_a_quorum_before_the_upgrade_is_finished() {
 #[test]
 fn workers_that_only_miss_the_quorum_take_no_task_from_it() {
     let mut sim = Sim::new(Options::new(1, 6));
-    (3..6).for_each(|worker| sim.crash(worker, true));
+    (3..6).for_each(|worker| sim.crash_machine(worker));
     sim.run_for(REACTION);
     let wanted = BTreeMap::from([(service(&mut sim, 0, 1, 3), 3)]);
     (3..6).for_each(|worker| sim.start(worker));
@@ -125,8 +125,8 @@ fn workers_that_only_miss_the_quorum_take_no_task_from_it() {
 
     for (manager, worker) in (0..3).flat_map(|manager| (3..6).map(move |worker| (manager, worker)))
     {
-        sim.mute(manager, worker);
-        sim.mute(worker, manager);
+        sim.block(manager, worker);
+        sim.block(worker, manager);
     }
     sim.run_for(REACTION);
     assert_eq!(running(&sim).len(), 6, "each half runs the service");
@@ -207,9 +207,9 @@ fn services_on(sim: &Sim, host: usize) -> Vec<u128> {
 #[test]
 fn the_last_of_three_runs_every_replica_if_the_others_died_one_after_the_other() {
     let mut sim = peers_with(true, &kinds_of_services());
-    sim.crash(1, true);
+    sim.crash_machine(1);
     sim.run_for(Duration::from_secs(40));
-    sim.crash(0, true);
+    sim.crash_machine(0);
     sim.run_for(REACTION);
     assert_eq!(services_on(&sim, 2), [1, 1, 1, 2, 3]);
 }
@@ -234,7 +234,7 @@ fn a_machine_that_boots_alone_starts_nothing_that_must_run_once() {
     for (provisional_tasks, want) in [(true, &[1, 1, 1, 2][..]), (false, &[])] {
         let mut sim = peers_with(provisional_tasks, &kinds_of_services());
         sim.cut(0);
-        sim.crash(0, true);
+        sim.crash_machine(0);
         sim.start(0);
         sim.run_for(REACTION * 2);
         assert_eq!(services_on(&sim, 0), want);
@@ -284,7 +284,7 @@ fn a_forged_provisional_task_does_not_count() {
     let message = PeerMessage::Delta(vec![record.unwrap()]);
     for host in [0, 1] {
         let (from, message) = (forger, message.clone());
-        sim.tell(host, Event::Message { from, message });
+        sim.send_event(host, Event::Message { from, message });
     }
 
     // Even the end of the real task gives it no chance, as there is a quorum.

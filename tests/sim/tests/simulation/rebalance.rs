@@ -35,7 +35,7 @@ fn crowded(change: impl FnOnce(&mut Value)) -> Sim {
 }
 
 fn lose_second_worker(sim: &mut Sim) {
-    sim.crash(4, true);
+    sim.crash_machine(4);
     assert!(sim.run_until(Duration::from_secs(60), |sim| counts(sim) == [6, 0]));
     sim.start(4);
     settle(sim, &BTreeMap::from([(WEB, 6)]));
@@ -74,7 +74,7 @@ fn one_task_moves_at_a_time_in_the_update_order_although_the_holder_dies() {
         assert_eq!(status(&sim).moves.len(), 3);
         request(&mut sim);
         assert!(sim.run_until(Duration::from_secs(30), |sim| counts(sim)[1] == 1));
-        sim.crash(holder_of(&sim, LeaseId::CATALOG).unwrap(), true);
+        sim.crash_machine(holder_of(&sim, LeaseId::CATALOG).unwrap());
         assert!(sim.run_until(Duration::from_secs(90), |sim| {
             assert!(
                 running.contains(&counts(sim).iter().sum::<usize>()),
@@ -102,7 +102,7 @@ fn a_task_that_cannot_start_stops_the_rebalancing_and_no_other_task() {
     for order in ["stop-first", "start-first"] {
         let mut sim = crowded(|spec| spec["UpdateConfig"] = json!({"Order": order}));
         let before: Vec<_> = sim.hosts()[3].running().collect();
-        sim.missing.insert("fake");
+        sim.missing_images.insert("fake");
         request(&mut sim);
         sim.run_for(Duration::from_secs(10));
         assert!(

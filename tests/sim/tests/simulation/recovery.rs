@@ -34,10 +34,12 @@ fn create(id: u128, replicas: u64) -> Write {
 fn submit(sim: &mut Sim, at: usize, write: Write) -> Result<u64, WriteError> {
     let request = sim.request(at, write);
     assert!(
-        sim.run_until(Duration::from_secs(30), |sim| sim.answer(request).is_some()),
+        sim.run_until(Duration::from_secs(30), |sim| sim
+            .response(request)
+            .is_some()),
         "no answer"
     );
-    sim.answer(request)
+    sim.response(request)
         .expect("just seen")
         .as_ref()
         .map(|written| written.index)
@@ -45,11 +47,11 @@ fn submit(sim: &mut Sim, at: usize, write: Write) -> Result<u64, WriteError> {
 }
 
 fn settle(sim: &mut Sim, wanted: &BTreeMap<ServiceId, u64>) {
-    let is_settled = |sim: &Sim| sim.unsettled(wanted).is_none();
+    let is_settled = |sim: &Sim| sim.why_unsettled(wanted).is_none();
     assert!(
         sim.run_until(Duration::from_secs(90), is_settled),
         "{:?}",
-        sim.unsettled(wanted)
+        sim.why_unsettled(wanted)
     );
     assert!(sim.violations().is_empty(), "{:?}", sim.violations());
 }
@@ -60,7 +62,7 @@ fn running(sim: &Sim) -> BTreeSet<(usize, TaskId)> {
         .collect()
 }
 
-fn troubles(sim: &Sim, at: usize) -> String {
+fn warnings(sim: &Sim, at: usize) -> String {
     sim.hosts()[at]
         .control()
         .map(|control| control.warnings().join("\n"))
@@ -81,9 +83,9 @@ fn managers(seed: u64, count: usize, nodes: usize) -> Sim {
 fn managers_with(options: Options, count: usize) -> Sim {
     let mut sim = Sim::new(options);
     for node in 3..count {
-        let request = sim.give_role(0, node, Role::Manager).expect("it is listed");
+        let request = sim.set_role(0, node, Role::Manager).expect("it is listed");
         assert!(sim.run_until(Duration::from_secs(20), |sim| {
-            sim.answer(request).is_some_and(Result::is_ok)
+            sim.response(request).is_some_and(Result::is_ok)
         }));
     }
     let all_vote = |sim: &Sim| (0..sim.len()).all(|at| voters(sim, at) == (count - 1) / 2 * 2 + 1);
@@ -97,7 +99,7 @@ fn five_managers_outlive_the_loss_of_three_one_after_the_other() {
     for seed in 0..5 {
         let mut sim = managers(seed, 5, 6);
         for (lost, id) in [(0, 1), (1, 2), (2, 3)] {
-            sim.crash(lost, true);
+            sim.crash_machine(lost);
             sim.run_for(Duration::from_secs(60));
             assert!(
                 submit(&mut sim, 4, create(id, 1)).is_ok(),
@@ -134,8 +136,8 @@ fn a_recovered_cluster_keeps_its_tasks_and_takes_in_who_comes_back() {
 
         sim.cut(0);
         submit(&mut sim, 1, create(2, 1)).expect("acknowledged by the other two");
-        sim.crash(1, true);
-        sim.crash(2, true);
+        sim.crash_machine(1);
+        sim.crash_machine(2);
         sim.heal(0);
         sim.run_for(Duration::from_secs(6));
         submit(&mut sim, 0, create(3, 1)).expect_err("two of three voters are gone");
@@ -165,19 +167,19 @@ fn a_recovered_cluster_keeps_its_tasks_and_takes_in_who_comes_back() {
             "three vote again"
         );
         assert!(
-            troubles(&sim, 1).contains("service s2"),
+            warnings(&sim, 1).contains("service s2"),
             "seed {seed}: {}",
-            troubles(&sim, 1)
+            warnings(&sim, 1)
         );
         assert!(
-            !troubles(&sim, 1).contains("s1"),
+            !warnings(&sim, 1).contains("s1"),
             "seed {seed}: {}",
-            troubles(&sim, 1)
+            warnings(&sim, 1)
         );
         assert!(
-            !troubles(&sim, 0).contains("recovered"),
+            !warnings(&sim, 0).contains("recovered"),
             "{}",
-            troubles(&sim, 0)
+            warnings(&sim, 0)
         );
         submit(&mut sim, 2, create(5, 1)).expect("all is as it was");
     }
@@ -193,7 +195,7 @@ fn writes_that_an_earlier_recovery_lost_stay_listed() {
             sim.run_for(Duration::from_secs(5));
             sim.cut(0);
             submit(&mut sim, 1, create(lost, 0)).expect("acknowledged by the other two");
-            (1..3).for_each(|at| sim.crash(at, false));
+            (1..3).for_each(|at| sim.crash_daemon(at));
             sim.heal(0);
             sim.run_for(Duration::from_secs(6));
             sim.recover(0).expect("the others are gone");
@@ -204,7 +206,7 @@ fn writes_that_an_earlier_recovery_lost_stay_listed() {
                 (0..3).all(|at| voters(sim, at) == 3)
             }));
         }
-        let told = troubles(&sim, 1);
+        let told = warnings(&sim, 1);
         assert!(
             told.contains("service s2") && told.contains("service s3"),
             "seed {seed}: {told}"
@@ -218,7 +220,7 @@ fn a_restarted_manager_recovers_no_healthy_cluster() {
     for seed in 0..10 {
         let mut sim = Sim::new(Options::new(seed, 3));
         submit(&mut sim, 0, create(1, 3)).expect("created");
-        sim.crash(2, false);
+        sim.crash_daemon(2);
         submit(&mut sim, 0, create(2, 1)).expect("the others continue");
         sim.start(2);
         sim.run_for(Duration::from_millis(seed * 100));
@@ -249,8 +251,8 @@ fn of_two_recovered_halves_the_later_one_wins() {
         sim.run_for(Duration::from_secs(60));
         for a in one {
             for b in other {
-                sim.mute(a, b);
-                sim.mute(b, a);
+                sim.block(a, b);
+                sim.block(b, a);
             }
         }
         // The side with the majority of the three voters loses one, so that it has to be recovered too.
@@ -270,7 +272,7 @@ fn of_two_recovered_halves_the_later_one_wins() {
                 (voting.len() > 1).then(|| voting[0])
             })
             .collect();
-        dead.iter().for_each(|at| sim.crash(*at, true));
+        dead.iter().for_each(|at| sim.crash_machine(*at));
         let left = |side: [usize; 3]| {
             side[..2]
                 .iter()
@@ -287,37 +289,37 @@ fn of_two_recovered_halves_the_later_one_wins() {
         sim.recover(second).expect("no majority");
         submit(&mut sim, second, create(3, 1)).expect("written by the second");
         sim.run_for(Duration::from_secs(10));
-        sim.unmute();
+        sim.unblock_all();
         dead.iter().for_each(|at| sim.start(*at));
         settle(
             &mut sim,
             &BTreeMap::from([(ServiceId(1), 3), (ServiceId(3), 1)]),
         );
         assert!(
-            troubles(&sim, first).contains("service s2"),
+            warnings(&sim, first).contains("service s2"),
             "seed {seed}: {}",
-            troubles(&sim, first)
+            warnings(&sim, first)
         );
     }
 }
 
-/// Cuts some nodes off, which all nodes notice after some seconds. [`Sim::unmute`] ends it.
-fn part(sim: &mut Sim, away: &[usize]) {
+/// Cuts some nodes off, which all nodes notice after some seconds. [`Sim::unblock_all`] ends it.
+fn partition(sim: &mut Sim, away: &[usize]) {
     for &a in away {
         for b in (0..sim.len()).filter(|b| !away.contains(b)) {
-            sim.mute(a, b);
-            sim.mute(b, a);
+            sim.block(a, b);
+            sim.block(b, a);
         }
     }
     sim.run_for(Duration::from_secs(4));
     for a in 0..sim.len() {
-        (0..a).for_each(|b| sim.notice(a, b));
+        (0..a).for_each(|b| sim.close_if_dead(a, b));
     }
 }
 
 /// Restarts a daemon, which is down for a moment.
 fn restart(sim: &mut Sim, at: usize, down_ms: u64) {
-    sim.crash(at, false);
+    sim.crash_daemon(at);
     sim.run_for(Duration::from_millis(down_ms));
     sim.start(at);
 }
@@ -329,14 +331,14 @@ fn a_majority_that_lives_keeps_its_state_and_takes_the_recovered_side_back() {
         let mut sim = managers(seed, 3, 5);
         submit(&mut sim, 0, create(1, 5)).expect("created");
         settle(&mut sim, &BTreeMap::from([(ServiceId(1), 5)]));
-        part(&mut sim, &[0, 3]);
+        partition(&mut sim, &[0, 3]);
         submit(&mut sim, 1, create(2, 1)).expect("acknowledged by the majority");
         sim.recover(0).expect("it does not hear the others");
         submit(&mut sim, 0, create(3, 1)).expect("it continues alone");
         submit(&mut sim, 2, create(4, 1)).expect("acknowledged by the majority");
         let before = running(&sim);
         sim.run_for(Duration::from_secs(seed));
-        sim.unmute();
+        sim.unblock_all();
         let healed = sim.now().time;
         settle(
             &mut sim,
@@ -361,15 +363,15 @@ fn a_majority_that_lives_keeps_its_state_and_takes_the_recovered_side_back() {
             kept,
             "seed {seed}: a task on the side of the majority was replaced: {before:?}, now {after:?}"
         );
-        let told = troubles(&sim, 0);
+        let told = warnings(&sim, 0);
         assert!(
             told.contains("service s3") && !told.contains("s2") && !told.contains("node host"),
             "seed {seed}: {told}"
         );
         assert!(
-            (1..3).all(|at| !troubles(&sim, at).contains("recovered")),
+            (1..3).all(|at| !warnings(&sim, at).contains("recovered")),
             "seed {seed}: {}",
-            troubles(&sim, 1)
+            warnings(&sim, 1)
         );
         submit(&mut sim, 0, create(5, 1)).expect("all is as it was");
     }
@@ -383,7 +385,7 @@ fn a_majority_continues_although_each_of_its_daemons_restarts() {
         let count = [3, 5][seed as usize % 2];
         let mut sim = managers(seed, count, count + 1);
         submit(&mut sim, 1, create(1, 1)).expect("created");
-        part(&mut sim, &[0]);
+        partition(&mut sim, &[0]);
         for at in 1..count {
             if at == 1 + seed as usize % 2 {
                 sim.recover(0).expect("it does not hear the others");
@@ -394,8 +396,8 @@ fn a_majority_continues_although_each_of_its_daemons_restarts() {
         }
         submit(&mut sim, 1, create(3, 1)).expect("acknowledged by the majority");
         // The last one starts when the recovered manager is back.
-        sim.crash(1, false);
-        sim.unmute();
+        sim.crash_daemon(1);
+        sim.unblock_all();
         sim.start(1);
         settle(
             &mut sim,
@@ -411,23 +413,23 @@ fn a_majority_that_comes_back_from_the_dead_follows_the_recovered_manager() {
     for seed in 0..10 {
         let mut sim = managers(seed, 5, 6);
         submit(&mut sim, 1, create(1, 1)).expect("created");
-        part(&mut sim, &[0]);
+        partition(&mut sim, &[0]);
         submit(&mut sim, 1, create(2, 1)).expect("acknowledged by the others");
-        (1..5).for_each(|at| sim.crash(at, true));
+        (1..5).for_each(|at| sim.crash_machine(at));
         sim.recover(0).expect("the others are gone");
-        sim.unmute();
+        sim.unblock_all();
         submit(&mut sim, 0, create(3, 1)).expect("it continues alone");
         sim.run_for(Duration::from_secs(30));
         // They may find each other before they find the recovered one.
         if seed.is_multiple_of(2) {
             (1..4).for_each(|at| {
-                sim.mute(0, at);
-                sim.mute(at, 0);
+                sim.block(0, at);
+                sim.block(at, 0);
             });
         }
         (1..4).for_each(|at| sim.start(at));
         sim.run_for(Duration::from_secs(seed));
-        sim.unmute();
+        sim.unblock_all();
         sim.run_for(Duration::from_secs(30));
         sim.start(4);
         settle(
@@ -436,9 +438,9 @@ fn a_majority_that_comes_back_from_the_dead_follows_the_recovered_manager() {
         );
         assert_eq!(sim.counts.successions, 0);
         assert!(
-            troubles(&sim, 1).contains("service s2"),
+            warnings(&sim, 1).contains("service s2"),
             "seed {seed}: {}",
-            troubles(&sim, 1)
+            warnings(&sim, 1)
         );
     }
 }
@@ -478,7 +480,7 @@ fn no_recovery_takes_a_write_from_a_majority_that_lives() {
             let mut away = managers[..random.random_range(1..=most)].to_vec();
             away.extend((count..sim.len()).filter(|_| random.random()));
             let living: Vec<usize> = (0..count).filter(|at| !away.contains(at)).collect();
-            part(&mut sim, &away);
+            partition(&mut sim, &away);
             for _ in 0..random.random_range(1..6) {
                 match random.random_range(0..4) {
                     0 => restart(
@@ -509,7 +511,7 @@ fn no_recovery_takes_a_write_from_a_majority_that_lives() {
                 next += 1;
                 sim.run_for(Duration::from_millis(random.random_range(0..6_000)));
             }
-            sim.unmute();
+            sim.unblock_all();
             // Somebody who restarts now meets the recovered manager first, perhaps.
             sim.run_for(Duration::from_millis(random.random_range(0..5_000)));
             if random.random() {
@@ -569,7 +571,7 @@ fn recoveries_by_any_node_end_in_one_state() {
             let sides: Vec<bool> = (0..sim.len()).map(|_| random.random()).collect();
             for a in 0..sim.len() {
                 for b in (0..sim.len()).filter(|b| sides[a] != sides[*b]) {
-                    sim.mute(a, b);
+                    sim.block(a, b);
                 }
             }
             // No side keeps two of the three managers.
@@ -591,7 +593,7 @@ fn recoveries_by_any_node_end_in_one_state() {
                     next += 1;
                 }
             }
-            sim.unmute();
+            sim.unblock_all();
             (0..sim.len()).for_each(|at| {
                 if !sim.hosts()[at].is_running() {
                     sim.start(at);
@@ -606,9 +608,13 @@ fn recoveries_by_any_node_end_in_one_state() {
                 .map(|(id, ..)| (id, if id.0 == 1 { 2 } else { 1 }))
                 .collect()
         };
-        let is_settled = |sim: &Sim| sim.unsettled(&services(sim)).is_none();
+        let is_settled = |sim: &Sim| sim.why_unsettled(&services(sim)).is_none();
         let settled = sim.run_until(Duration::from_secs(180), is_settled);
-        assert!(settled, "seed {seed}: {:?}", sim.unsettled(&services(&sim)));
+        assert!(
+            settled,
+            "seed {seed}: {:?}",
+            sim.why_unsettled(&services(&sim))
+        );
         assert!(
             sim.violations().is_empty(),
             "seed {seed}: {:?}",
@@ -638,16 +644,16 @@ fn without_a_witness(seed: u64, faults: Faults) -> Sim {
         },
         3,
     );
-    sim.crash(2, false);
+    sim.crash_daemon(2);
     let copy = sim.copy_disk(2);
     sim.start(2);
     submit(&mut sim, 2, create(1, 1)).expect("all are there");
     sim.run_for(Duration::from_secs(5));
-    sim.crash(1, false);
+    sim.crash_daemon(1);
     submit(&mut sim, 0, create(2, 1)).expect("two of three store it");
-    sim.crash(2, false);
-    sim.put_back(2, copy);
-    sim.crash(0, false);
+    sim.crash_daemon(2);
+    sim.restore_disk(2, copy);
+    sim.crash_daemon(0);
     sim.start(1);
     sim.start(2);
     sim.run_for(Duration::from_secs(30));
@@ -660,9 +666,9 @@ fn a_manager_with_an_earlier_copy_of_its_disk_is_no_witness() {
         let mut sim = without_a_witness(seed, Faults::default());
         submit(&mut sim, 1, create(3, 1)).expect_err("nobody here knows of an acknowledged write");
         assert!(
-            troubles(&sim, 2).contains("earlier copy"),
+            warnings(&sim, 2).contains("earlier copy"),
             "seed {seed}: {}",
-            troubles(&sim, 2)
+            warnings(&sim, 2)
         );
         sim.start(0);
         let all_know = |sim: &Sim| (0..3).all(|at| knows(sim, at, 2));
@@ -672,12 +678,12 @@ fn a_manager_with_an_earlier_copy_of_its_disk_is_no_witness() {
         );
         // It has caught up, and is as good a voter as any other.
         assert!(
-            sim.run_until(Duration::from_secs(60), |sim| troubles(sim, 2).is_empty()),
+            sim.run_until(Duration::from_secs(60), |sim| warnings(sim, 2).is_empty()),
             "{}",
-            troubles(&sim, 2)
+            warnings(&sim, 2)
         );
         sim.run_for(Duration::from_secs(5));
-        sim.crash(0, false);
+        sim.crash_daemon(0);
         submit(&mut sim, 1, create(4, 1)).expect("two of three are there");
         assert!(sim.violations().is_empty(), "{:?}", sim.violations());
     }
@@ -696,15 +702,15 @@ fn without_doubt_in_its_disk_a_manager_helps_to_lose_a_write() {
 fn a_manager_with_an_earlier_copy_of_its_disk_acknowledges_nothing_false() {
     for seed in 0..10 {
         let mut sim = managers(seed, 3, 4);
-        sim.crash(2, false);
+        sim.crash_daemon(2);
         let copy = sim.copy_disk(2);
         sim.start(2);
         sim.run_for(Duration::from_secs(5));
         for id in 1..=3 {
             submit(&mut sim, 2, create(id, 1)).expect("all are there");
         }
-        sim.crash(2, false);
-        sim.put_back(2, copy);
+        sim.crash_daemon(2);
+        sim.restore_disk(2, copy);
         sim.start(2);
         for id in 11..=15 {
             submit(&mut sim, 2, create(id, 1)).expect("the other two vote");
@@ -725,7 +731,7 @@ fn a_removed_service_stays_away_although_an_earlier_copy_of_a_disk_has_it() {
         submit(&mut sim, 0, create(1, 2)).expect("all are there");
         settle(&mut sim, &BTreeMap::from([(ServiceId(1), 2)]));
         let at = [2, 3][seed as usize % 2];
-        sim.crash(at, false);
+        sim.crash_daemon(at);
         let copy = sim.copy_disk(at);
         sim.start(at);
         sim.run_for(Duration::from_secs(5));
@@ -744,8 +750,8 @@ fn a_removed_service_stays_away_although_an_earlier_copy_of_a_disk_has_it() {
             "seed {seed}: tombstones are not collected"
         );
 
-        sim.crash(at, false);
-        sim.put_back(at, copy);
+        sim.crash_daemon(at);
+        sim.restore_disk(at, copy);
         sim.start(at);
         assert!(has_trace(&sim, at));
         for _ in 0..300 {

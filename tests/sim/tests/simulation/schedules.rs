@@ -47,11 +47,12 @@ impl Trial {
     fn write(&mut self, write: Write) -> Result<Written, WriteError> {
         let request = self.sim.request(0, write);
         assert!(
-            self.sim
-                .run_until(Duration::from_secs(20), |sim| sim.answer(request).is_some()),
+            self.sim.run_until(Duration::from_secs(20), |sim| sim
+                .response(request)
+                .is_some()),
             "no answer"
         );
-        self.sim.answer(request).expect("just seen").clone()
+        self.sim.response(request).expect("just seen").clone()
     }
 
     fn deploy(&mut self, spec: &Value) -> Result<Written, WriteError> {
@@ -79,7 +80,7 @@ impl Trial {
         )
     }
 
-    fn pass(&mut self, seconds: u64) {
+    fn advance(&mut self, seconds: u64) {
         for _ in 0..seconds * 20 {
             self.sim.run_for(Duration::from_millis(50));
             for plan in self.sim.hosts().iter().flat_map(|host| host.plans()) {
@@ -141,7 +142,7 @@ fn each_time_starts_one_run_whenever_the_holder_dies() {
     for seed in 0..4 {
         let mut trial = Trial::new(seed);
         trial.deploy(&job(JOB_IMAGE, "*/20 * * * * *")).unwrap();
-        trial.pass(2);
+        trial.advance(2);
         let mut want = Vec::new();
         for round in 0..6 {
             let next = trial.runs().next.unwrap();
@@ -172,10 +173,10 @@ fn each_time_starts_one_run_whenever_the_holder_dies() {
                 };
                 assert!((0..5000).any(has_started));
             }
-            trial.sim.crash(holder, true);
-            trial.pass(8);
+            trial.sim.crash_machine(holder);
+            trial.advance(8);
             trial.sim.start(holder);
-            trial.pass(7);
+            trial.advance(7);
         }
         assert_eq!(trial.times(), want, "seed {seed}");
         assert_eq!(
@@ -194,12 +195,12 @@ fn summer_time_gives_one_run_in_the_night_of_either_change() {
     ] {
         let mut trial = Trial::new(1);
         trial.set_clocks(&format!("{day}T00"));
-        trial.pass(3);
+        trial.advance(3);
         trial.deploy(&job(JOB_IMAGE, "14 2 * * *")).unwrap();
-        trial.pass(45);
+        trial.advance(45);
         for hour in ["01", "02"] {
             trial.set_clocks(&format!("{day}T{hour}"));
-            trial.pass(STEP_SECONDS);
+            trial.advance(STEP_SECONDS);
         }
         assert_eq!(trial.times(), [want]);
     }
@@ -209,17 +210,17 @@ fn summer_time_gives_one_run_in_the_night_of_either_change() {
 fn one_wrong_clock_changes_nothing_and_without_a_majority_nothing_starts() {
     for hours in [TEN_YEARS, -TEN_YEARS] {
         let mut trial = Trial::new(2);
-        trial.pass(10);
+        trial.advance(10);
         let holder = holder_of(&trial.sim, LeaseId::CATALOG).unwrap();
         trial.sim.set_time_of_day(holder, hours);
         trial.deploy(&job(JOB_IMAGE, "* * * * *")).unwrap();
-        trial.pass(35);
+        trial.advance(35);
         assert_eq!(trial.times(), ["2023-11-14T22:14:00Z"]);
         trial.sim.set_time_of_day((holder + 1) % 3, 5);
-        trial.pass(120);
+        trial.advance(120);
         assert_eq!(trial.times().len(), 1, "no two clocks agree");
         trial.sim.set_time_of_day(holder, 0);
-        trial.pass(8);
+        trial.advance(8);
         assert_eq!(
             trial.times(),
             ["2023-11-14T22:14:00Z", "2023-11-14T22:16:00Z"]
@@ -231,7 +232,7 @@ fn one_wrong_clock_changes_nothing_and_without_a_majority_nothing_starts() {
 fn clocks_that_were_all_wrong_neither_block_nor_repeat_runs() {
     let mut trial = Trial::new(3);
     trial.deploy(&job(JOB_IMAGE, "14 * * * *")).unwrap();
-    trial.pass(45);
+    trial.advance(45);
     for hour in [
         "1999-01-01T00",
         "2023-11-14T22",
@@ -240,7 +241,7 @@ fn clocks_that_were_all_wrong_neither_block_nor_repeat_runs() {
         "2023-11-14T23",
     ] {
         trial.set_clocks(hour);
-        trial.pass(STEP_SECONDS);
+        trial.advance(STEP_SECONDS);
     }
     assert_eq!(
         trial.times(),
@@ -261,12 +262,12 @@ fn clocks_that_were_all_wrong_neither_block_nor_repeat_runs() {
 fn an_outage_is_followed_by_one_run_unless_its_deadline_has_passed() {
     let mut trial = Trial::new(4);
     trial.deploy(&job(JOB_IMAGE, "0 3 * * *")).unwrap();
-    trial.pass(2);
+    trial.advance(2);
     for (back_at, is_missed) in [("2023-12-20T04", false), ("2023-12-23T12", true)] {
-        (0..4).for_each(|at| trial.sim.crash(at, true));
+        (0..4).for_each(|at| trial.sim.crash_machine(at));
         trial.set_clocks(back_at);
         (0..4).for_each(|at| trial.sim.start(at));
-        trial.pass(20);
+        trial.advance(20);
         assert_eq!(trial.times(), ["2023-12-20T02:00:00Z"]);
         assert_eq!(
             trial
@@ -283,7 +284,7 @@ fn a_run_that_hangs_outlives_a_deployment_skips_others_and_ends_at_its_limit() {
     let mut spec = job("fake", "0,10,20,50 14 * * * *");
     spec["Labels"]["shoal.schedule.timeout"] = json!("25s");
     trial.deploy(&spec).unwrap();
-    trial.pass(40);
+    trial.advance(40);
     spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!(JOB_IMAGE);
     trial.deploy(&spec).unwrap();
     assert!(
@@ -293,7 +294,7 @@ fn a_run_that_hangs_outlives_a_deployment_skips_others_and_ends_at_its_limit() {
             .to_string()
             .contains("is in progress")
     );
-    trial.pass(30);
+    trial.advance(30);
     assert_eq!(
         (trial.runs().skipped, trial.sim.hosts()[3].running().count()),
         (2, 0)
@@ -303,7 +304,7 @@ fn a_run_that_hangs_outlives_a_deployment_skips_others_and_ends_at_its_limit() {
         "{}",
         trial.status()
     );
-    trial.pass(25);
+    trial.advance(25);
     assert_eq!(
         trial.times(),
         ["2023-11-14T22:14:00Z", "2023-11-14T22:14:50Z"]
@@ -323,10 +324,10 @@ fn a_failed_run_keeps_its_task_beyond_the_history_and_only_a_command_starts_anot
         spec["TaskTemplate"]["RestartPolicy"] = json!({"MaxAttempts": attempts, "Delay": 1000});
         trial.deploy(&spec).unwrap();
         trial.write(Write::RunJob { id: JOB }).unwrap();
-        trial.pass(12);
+        trial.advance(12);
         spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!(JOB_IMAGE);
         let version = trial.deploy(&spec).unwrap().index;
-        trial.pass(3);
+        trial.advance(3);
         assert_eq!(
             (trial.times().len(), trial.runs().is_failing),
             (attempts + 1, true)
@@ -339,7 +340,7 @@ fn a_failed_run_keeps_its_task_beyond_the_history_and_only_a_command_starts_anot
             .unwrap();
         for _ in 0..7 {
             trial.write(Write::RunJob { id: JOB }).unwrap();
-            trial.pass(5);
+            trial.advance(5);
         }
         let kept: Vec<_> = trial
             .worker()
@@ -367,7 +368,7 @@ fn a_label_from_before_the_upgrade_is_only_a_label() {
         started: BTreeMap::new(),
     };
     trial.deploy(&job(JOB_IMAGE, "* * * * * *")).unwrap();
-    trial.pass(10);
+    trial.advance(10);
     assert_eq!(
         (trial.times(), &trial.object().runs),
         (vec!["unscheduled"], &None)
@@ -402,7 +403,7 @@ fn a_job_follows_the_front_doors_and_never_gets_an_empty_set() {
             .unwrap();
     };
     let settle = |trial: &mut Trial| {
-        trial.pass(30);
+        trial.advance(30);
         format!("{} {:?}", trial.times().len(), trial.object().front_doors)
     };
     let on_front_doors = |image| {
@@ -416,7 +417,7 @@ fn a_job_follows_the_front_doors_and_never_gets_an_empty_set() {
     trial.deploy(&on_front_doors(JOB_IMAGE)).unwrap();
     assert_eq!(settle(&mut trial), "1 [192.0.2.1, 192.0.2.2]");
 
-    trial.sim.crash(2, true);
+    trial.sim.crash_machine(2);
     assert_eq!(settle(&mut trial), "2 [192.0.2.1]");
     label(&mut trial, 1, false);
     assert_eq!(settle(&mut trial), "2 [192.0.2.1]");
@@ -425,7 +426,7 @@ fn a_job_follows_the_front_doors_and_never_gets_an_empty_set() {
 
     // A changed job runs at once, and after a failure again 10 and 20 s later.
     trial.deploy(&on_front_doors(CRASHING_IMAGE)).unwrap();
-    trial.pass(30);
+    trial.advance(30);
     assert_eq!(settle(&mut trial), "6 [192.0.2.2]");
     assert!(trial.status().contains("the run of job"));
 }

@@ -58,7 +58,7 @@ impl Run {
     }
 
     /// Lets time pass, in which running tasks write.
-    fn pass(&mut self, seconds: u64) {
+    fn advance(&mut self, seconds: u64) {
         (0..seconds * 4).for_each(|_| self.tick());
     }
 
@@ -160,7 +160,7 @@ impl Run {
 
     /// Checks that one task runs, on the newest generation and with a copy, and that every row is still in a volume.
     fn settle(&mut self) {
-        self.pass(90);
+        self.advance(90);
         let (record, [primary, standby]) = self.record();
         let context = format!("{record:?} {}; SHOAL_SEED={}", self.problems(), self.seed);
         assert_eq!(self.writers(), [primary], "{context}");
@@ -238,7 +238,7 @@ fn promotions_and_returns_leave_no_task_on_an_older_generation_and_remove_no_vol
                 }
                 _ => run.sim.end_faults(),
             }
-            run.pass(random.random_range(0..8));
+            run.advance(random.random_range(0..8));
         }
         run.sim.end_faults();
         run.settle();
@@ -260,8 +260,8 @@ fn the_forecast_knows_whether_a_copy_will_be_promoted() {
         let forecast = scene.if_lost(run.sim.hosts()[primary].id);
         assert_eq!(forecast.services[0].outcome, outcome, "{forecast:?}");
 
-        run.sim.crash(primary, true);
-        run.pass(60);
+        run.sim.crash_machine(primary);
+        run.advance(60);
 
         let promoted = Vec::from_iter((outcome == LossOutcome::Promoted).then_some(standby));
         assert_eq!(run.writers(), promoted, "{policy}");
@@ -272,21 +272,21 @@ fn the_forecast_knows_whether_a_copy_will_be_promoted() {
 fn a_late_copy_fails_the_status_and_is_promoted_only_by_hand() {
     let mut run = Run::new(1, 5, create("promote", &["node.role==worker"]));
     let (_, [primary, standby]) = run.record();
-    run.sim.crash(standby, true);
-    run.pass(20);
+    run.sim.crash_machine(standby);
+    run.advance(20);
     assert_eq!(run.problems(), "");
-    run.pass(20);
+    run.advance(20);
     assert!(run.problems().contains("s old: node"), "{}", run.problems());
-    run.sim.crash(primary, true);
+    run.sim.crash_machine(primary);
     run.sim.start(standby);
-    run.pass(60);
+    run.advance(60);
     assert!(
         run.writers().is_empty() && run.problems().contains("shoal volume promote db"),
         "{}",
         run.problems()
     );
     run.promote(0, false);
-    run.pass(10);
+    run.advance(10);
     assert_eq!(run.writers(), [standby]);
 }
 
@@ -302,9 +302,9 @@ fn a_service_whose_data_are_gone_waits_for_a_restore_and_takes_no_older_namesake
         .storage_mut(stale)
         .volumes
         .extend(VOLUMES.map(|name| (name.to_owned(), Volume::default())));
-    run.pass(5);
+    run.advance(5);
     for host in lost {
-        run.sim.crash(host, true);
+        run.sim.crash_machine(host);
         run.sim.request(
             0,
             Write::RemoveNode {
@@ -313,7 +313,7 @@ fn a_service_whose_data_are_gone_waits_for_a_restore_and_takes_no_older_namesake
             },
         );
     }
-    run.pass(60);
+    run.advance(60);
     assert!(
         run.writers().is_empty() && run.problems().contains("shoal volume restore"),
         "{}",
@@ -330,7 +330,7 @@ fn a_service_whose_data_are_gone_waits_for_a_restore_and_takes_no_older_namesake
                 rows: backup.clone(),
             },
         );
-        run.pass(20);
+        run.advance(20);
     }
     assert!(
         run.writers().is_empty() && run.problems().contains("another volume of that"),
@@ -338,7 +338,7 @@ fn a_service_whose_data_are_gone_waits_for_a_restore_and_takes_no_older_namesake
         run.problems()
     );
     run.sim.storage_mut(stale).volumes.clear();
-    run.pass(20);
+    run.advance(20);
     assert_eq!(
         (run.writers(), run.record().1[0], run.problems()),
         (vec![new], new, String::new())
@@ -356,18 +356,18 @@ fn a_retired_copy_is_kept_for_a_day_and_while_its_primary_is_silent() {
     run.sim.storage_mut(standby).needs_room = true;
     run.sim
         .request(0, Write::RemoveService { id: ServiceId(1) });
-    run.sim.crash(primary, true);
-    run.pass(30);
+    run.sim.crash_machine(primary);
+    run.advance(30);
     assert!(has_copy(&run), "the last copy was removed");
 
     run.sim.storage_mut(standby).needs_room = false;
     run.sim.end_faults();
     run.sim.set_time_of_day(standby, 23);
-    run.pass(30);
+    run.advance(30);
     assert!(has_copy(&run), "it was removed within a day");
 
     run.sim.set_time_of_day(standby, 25);
-    run.pass(30);
+    run.advance(30);
     assert!(!has_copy(&run), "it is kept for ever");
 }
 
@@ -377,11 +377,11 @@ fn a_retired_copy_makes_room_on_a_full_disk_when_its_primary_answers() {
     let (_, [_, standby]) = run.record();
     run.sim
         .request(0, Write::RemoveService { id: ServiceId(1) });
-    run.pass(30);
+    run.advance(30);
     assert_eq!(run.sim.storage_mut(standby).copies.len(), 2);
 
     run.sim.storage_mut(standby).needs_room = true;
-    run.pass(30);
+    run.advance(30);
     assert!(run.sim.storage_mut(standby).copies.is_empty());
 }
 
@@ -391,11 +391,11 @@ fn the_majority_keeps_its_data_after_a_minority_was_recovered_and_promoted() {
     let (_, [primary, standby]) = run.record();
     let tasks = Vec::from_iter(run.sim.hosts()[primary].running());
     run.sim.cut(standby);
-    run.pass(20);
+    run.advance(20);
     run.sim.recover_alone(standby).unwrap();
-    run.pass(20);
+    run.advance(20);
     run.promote(standby, true);
-    run.pass(20);
+    run.advance(20);
     assert_eq!(run.writers().len(), 2, "both sides run the database");
 
     run.sim.end_faults();
@@ -424,19 +424,19 @@ fn a_cluster_that_forgot_a_move_names_both_volumes_and_promotes_no_copy() {
 
     // The backup is restored in a cluster that has lost its managers and the former node.
     for host in [0, 1, 2, former] {
-        run.sim.crash(host, true);
+        run.sim.crash_machine(host);
     }
     for host in [standby, current] {
         run.sim.cut(host);
     }
-    run.sim.put_back(0, backup);
+    run.sim.restore_disk(0, backup);
     run.sim.start(0);
-    run.pass(20);
+    run.advance(20);
     run.sim.recover(0).unwrap();
     for host in [standby, current] {
         run.sim.heal(host);
     }
-    run.pass(60);
+    run.advance(60);
     let hostname = format!("host-{}", to.short());
     let advice = format!("'shoal volume promote --node {hostname} db'");
     assert!(run.problems().contains(&advice), "{}", run.problems());
@@ -451,7 +451,7 @@ fn a_cluster_that_forgot_a_move_names_both_volumes_and_promotes_no_copy() {
     let planned = run.decide(0, |facts| promotion::by_request(facts, &request, now));
     let (_, changes) = planned.unwrap().unwrap();
     run.sim.request(0, Write::update_volumes(changes));
-    run.pass(20);
+    run.advance(20);
     assert_eq!(run.writers(), [current]);
     let rows = &run.sim.hosts()[current].storage.volumes["db"].rows;
     assert_eq!(rows.len() as u64, run.rows);
@@ -466,8 +466,8 @@ fn a_standby_is_refused_before_the_upgrade_is_finished() {
     let request = sim.request(0, create("wait", &[]));
     sim.run_for(Duration::from_secs(20));
     assert!(
-        format!("{:?}", sim.answer(request)).contains("shoal upgrade finish"),
+        format!("{:?}", sim.response(request)).contains("shoal upgrade finish"),
         "{:?}",
-        sim.answer(request)
+        sim.response(request)
     );
 }

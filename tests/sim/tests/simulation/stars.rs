@@ -61,7 +61,7 @@ fn workers_follow_another_manager_when_theirs_is_cut_off() {
     sim.cut(0);
     let all_know = |of| move |sim: &Sim| (3..39).all(|at| health(sim, at, of) == Health::Failed);
     assert!(sim.run_until(Duration::from_millis(2_500), all_know(0)));
-    sim.crash(39, true);
+    sim.crash_machine(39);
     assert!(sim.run_until(Duration::from_secs(1), all_know(39)));
 }
 
@@ -78,7 +78,7 @@ fn a_new_holder_sends_no_slot_again() {
         stamps.map(|stamp| (stamp.epoch, stamp.seq)).collect()
     };
     let before = epochs(&sim).last().unwrap().0;
-    sim.crash(holder, true);
+    sim.crash_machine(holder);
     settle(&mut sim, &wanted);
     let after = epochs(&sim);
     assert!(after.iter().all(|(epoch, _)| *epoch > before), "{after:?}");
@@ -102,7 +102,7 @@ fn stars_hold_in_storms() {
         .map(|seed| (seed, 6 + seed as usize, 3))
         .chain([(12, 40, 32)])
     {
-        let Report { violations, .. } = workload::run(Options {
+        let Report { violations, .. } = storm::run(Options {
             mesh_limit,
             ..Options::new(seed, nodes)
         });

@@ -33,7 +33,7 @@ fn storm(part: u64) {
             violations,
             counts: seen,
             acknowledged: writes,
-        } = workload::run(options);
+        } = storm::run(options);
         assert!(violations.is_empty(), "{violations:#?}");
         counts += seen;
         acknowledged += writes;
@@ -120,7 +120,7 @@ fn finds_violation(faults: Faults, text: &str) -> bool {
             faults,
             ..Options::new(seed, 3 + (seed % 7) as usize)
         };
-        let violations = workload::run(options).violations;
+        let violations = storm::run(options).violations;
         println!("seed {seed}: {violations:?}");
         violations.iter().any(|violation| violation.contains(text))
     })

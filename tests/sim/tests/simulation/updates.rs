@@ -20,7 +20,7 @@ fn update_without_its_holder(
     sim.run_for(until_crash);
     let holder = holder_of(&sim, LeaseId::of_service(web));
     if let Some(holder) = holder {
-        sim.crash(holder, false);
+        sim.crash_daemon(holder);
         sim.run_for(Duration::from_secs(3));
         sim.start(holder);
     }
@@ -125,17 +125,17 @@ fn nothing_that_runs_is_stopped_for_what_cannot_be_prepared() {
                 sim.hosts().iter().flat_map(|host| host.running()).collect()
             };
             let before = running(&sim);
-            sim.missing = BTreeSet::from(["fake", "typo"]);
+            sim.missing_images = BTreeSet::from(["fake", "typo"]);
             change(&mut sim, web);
             sim.run_for(Duration::from_millis(seed * 300));
             if let Some(holder) = holder_of(&sim, LeaseId::of_service(web)) {
-                sim.crash(holder, false);
+                sim.crash_daemon(holder);
                 sim.run_for(Duration::from_millis(500));
                 sim.start(holder);
             }
             sim.run_for(Duration::from_secs(30));
             assert_eq!(running(&sim), before, "{name}, seed {seed}");
-            sim.missing.clear();
+            sim.missing_images.clear();
             image("fake")(&mut sim, web);
             set(&mut sim, 0..5, Availability::Active);
             settle(&mut sim, &BTreeMap::from([(web, 4)]));
@@ -179,7 +179,10 @@ fn job_without_its_holder(seed: u64, machine: bool) -> usize {
     go_on(&mut sim, 20_000);
     settle(&mut sim, &BTreeMap::from([(job, 8)]));
     assert_eq!(sim.completions(job), 8, "seed {seed}");
-    sim.hosts().iter().map(|host| host.ended_well).sum()
+    sim.hosts()
+        .iter()
+        .map(|host| host.containers_completed)
+        .sum()
 }
 
 #[test]

@@ -42,7 +42,7 @@ fn cluster(seed: u64, remote: &[usize], uplink: Uplink) -> Sim {
 fn has_first_tasks(sim: &Sim) -> bool {
     sim.hosts()
         .iter()
-        .all(|host| host.made == 1 && host.running().count() == 1)
+        .all(|host| host.containers_created == 1 && host.running().count() == 1)
 }
 
 fn is_worker_replaced(sim: &Sim) -> bool {
@@ -84,7 +84,7 @@ fn a_node_that_stays_silent_is_replaced_after_its_grace_period() {
 fn a_far_node_whose_address_refuses_is_replaced_at_once() {
     for (seed, uplink) in uplinks().filter(|(_, uplink)| !uplink.is_behind_nat) {
         let mut sim = cluster(seed, &[WORKER], uplink);
-        sim.crash(WORKER, true);
+        sim.crash_machine(WORKER);
         assert!(
             sim.run_until(SECOND * 3 / 2, is_worker_replaced),
             "{uplink:?}"
@@ -97,8 +97,8 @@ fn a_node_that_only_one_manager_hears_keeps_its_task() {
     for (seed, uplink) in uplinks() {
         let mut sim = cluster(seed, &[WORKER], uplink);
         for manager in [0, 1] {
-            sim.mute(manager, WORKER);
-            sim.mute(WORKER, manager);
+            sim.block(manager, WORKER);
+            sim.block(WORKER, manager);
         }
         sim.run_for(SECOND * 60);
         assert!(has_first_tasks(&sim), "{uplink:?}");
@@ -230,7 +230,7 @@ fn a_write_takes_the_time_that_rate_queue_and_jitter_add() {
         let request = sim.request(MANAGER, write);
         assert!(
             sim.run_until(SECOND * 10, |sim| sim
-                .answer(request)
+                .response(request)
                 .is_some_and(Result::is_ok)),
             "{name}"
         );

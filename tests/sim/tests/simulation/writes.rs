@@ -29,10 +29,12 @@ fn create(id: u128, name: &str, port: u16) -> Write {
 fn submit(sim: &mut Sim, at: usize, write: Write) -> Result<u64, WriteError> {
     let request = sim.request(at, write);
     assert!(
-        sim.run_until(Duration::from_secs(30), |sim| sim.answer(request).is_some()),
+        sim.run_until(Duration::from_secs(30), |sim| sim
+            .response(request)
+            .is_some()),
         "no answer"
     );
-    sim.answer(request)
+    sim.response(request)
         .expect("just seen")
         .as_ref()
         .map(|written| written.index)
@@ -42,10 +44,10 @@ fn submit(sim: &mut Sim, at: usize, write: Write) -> Result<u64, WriteError> {
 fn settle(sim: &mut Sim, wanted: &BTreeMap<ServiceId, u64>) {
     assert!(
         sim.run_until(Duration::from_secs(90), |sim| sim
-            .unsettled(wanted)
+            .why_unsettled(wanted)
             .is_none()),
         "{:?}",
-        sim.unsettled(wanted)
+        sim.why_unsettled(wanted)
     );
 }
 
@@ -67,10 +69,10 @@ fn a_removal_that_was_given_up_stays_undone() {
         settle(&mut sim, &wanted);
         sim.run_for(Duration::from_secs(600));
         assert!(
-            sim.unsettled(&wanted).is_none(),
+            sim.why_unsettled(&wanted).is_none(),
             "seed {seed}: ten minutes later all is as it was"
         );
-        sim.crash(holder, false);
+        sim.crash_daemon(holder);
         sim.start(holder);
         sim.run_for(Duration::from_secs(30));
         let is_there = |at: usize| {
@@ -105,7 +107,7 @@ fn a_removal_of_a_node_that_was_given_up_stays_undone() {
     sim.heal(holder);
     sim.run_for(Duration::from_secs(600));
     assert!(sim.hosts()[3].is_running());
-    sim.crash(holder, false);
+    sim.crash_daemon(holder);
     sim.start(holder);
     sim.run_for(Duration::from_secs(30));
     assert!(
@@ -128,7 +130,7 @@ fn a_name_and_a_port_belong_to_one_service_after_a_power_loss() {
         submit(&mut sim, other, create(8, "web", 8080)).expect("created by the others");
         sim.heal(holder);
         settle(&mut sim, &BTreeMap::from([(ServiceId(8), 1)]));
-        (0..3).for_each(|at| sim.crash(at, true));
+        (0..3).for_each(|at| sim.crash_machine(at));
         (0..3).for_each(|at| sim.start(at));
         sim.run_for(Duration::from_secs(120));
         let control = sim.hosts()[0].control().expect("it runs");
@@ -199,12 +201,12 @@ fn changes_of_roles_leave_somebody_who_can_order_writes() {
         let mut sim = Sim::new(Options::new(seed, 2));
         let change = |sim: &mut Sim, at: usize, node: usize, role: Role| {
             assert!(sim.run_until(Duration::from_secs(60), |sim| {
-                sim.unsettled(&BTreeMap::new()).is_none()
+                sim.why_unsettled(&BTreeMap::new()).is_none()
             }));
             let is_done = (0..30).any(|_| {
-                let request = sim.give_role(at, node, role).expect("it is listed");
+                let request = sim.set_role(at, node, role).expect("it is listed");
                 sim.run_until(Duration::from_secs(1), |sim| {
-                    sim.answer(request).is_some_and(Result::is_ok)
+                    sim.response(request).is_some_and(Result::is_ok)
                 })
             });
             assert!(is_done, "{node} does not become a {role}");
@@ -221,19 +223,19 @@ fn changes_of_roles_leave_somebody_who_can_order_writes() {
         change(&mut sim, voter, voter, Role::Worker);
         assert!(sim.run_until(Duration::from_secs(10), |sim| sim.managers() == [other]));
         let requests = [
-            sim.give_role(other, voter, Role::Manager),
-            sim.give_role(other, other, Role::Worker),
+            sim.set_role(other, voter, Role::Manager),
+            sim.set_role(other, other, Role::Worker),
         ];
         sim.run_for(Duration::from_secs(120));
         let answers = requests.map(|request| {
-            sim.answer(request.expect("listed"))
+            sim.response(request.expect("listed"))
                 .map(|result| result.clone().map_err(|error| error.to_string()))
         });
         let managers = sim.managers();
         let request = sim.request(managers[0], create(7, "web", 0));
         sim.run_for(Duration::from_secs(30));
-        if !matches!(sim.answer(request), Some(Ok(_))) {
-            stuck.push((answers, managers, sim.answer(request).cloned()));
+        if !matches!(sim.response(request), Some(Ok(_))) {
+            stuck.push((answers, managers, sim.response(request).cloned()));
         }
     }
     assert!(
@@ -263,8 +265,8 @@ fn tasks_on_the_side_of_the_quorum_are_not_restarted() {
         let here: Vec<usize> = (0..3).filter(|at| *at != away).collect();
         for &at in &here {
             for other in [away, 3] {
-                sim.mute(at, other);
-                sim.mute(other, at);
+                sim.block(at, other);
+                sim.block(other, at);
             }
         }
         let before: Vec<_> = here
@@ -272,7 +274,7 @@ fn tasks_on_the_side_of_the_quorum_are_not_restarted() {
             .flat_map(|at| sim.hosts()[*at].running().collect::<Vec<_>>())
             .collect();
         sim.run_for(Duration::from_secs(8));
-        sim.unmute();
+        sim.unblock_all();
         settle(&mut sim, &wanted);
         let after: Vec<_> = here
             .iter()
@@ -292,7 +294,7 @@ fn tasks_on_the_side_of_the_quorum_are_not_restarted() {
 #[test]
 fn a_cluster_survives_the_removal_of_a_live_manager_while_another_is_dead() {
     let mut sim = Sim::new(Options::new(1, 3));
-    sim.crash(2, true);
+    sim.crash_machine(2);
     sim.run_for(Duration::from_secs(10));
     let id = sim.hosts()[1].id;
     let removed = submit(&mut sim, 0, Write::RemoveNode { id, force: true });
@@ -313,9 +315,9 @@ fn an_index_means_one_content() {
     for seed in 0..10 {
         let mut sim = Sim::new(Options::new(seed, 5));
         for node in [3, 4] {
-            let request = sim.give_role(0, node, Role::Manager).expect("it is listed");
+            let request = sim.set_role(0, node, Role::Manager).expect("it is listed");
             assert!(sim.run_until(Duration::from_secs(20), |sim| {
-                sim.answer(request).is_some_and(Result::is_ok)
+                sim.response(request).is_some_and(Result::is_ok)
             }));
         }
         let five_vote = |sim: &Sim| {
@@ -340,8 +342,8 @@ fn an_index_means_one_content() {
         let others: Vec<usize> = (0..5).filter(|at| ![holder, with].contains(at)).collect();
         for &at in &others {
             for away in [holder, with] {
-                sim.mute(at, away);
-                sim.mute(away, at);
+                sim.block(at, away);
+                sim.block(away, at);
             }
         }
         submit(&mut sim, holder, update(version, 2)).expect_err("there is no quorum");
@@ -354,7 +356,7 @@ fn an_index_means_one_content() {
         };
         let (index, _) = read(&sim, with);
         submit(&mut sim, others[0], update(version, 3)).expect("acknowledged by the three");
-        sim.unmute();
+        sim.unblock_all();
         sim.run_for(Duration::from_secs(10));
         // A client that has read two replicas writes an update, for instance one more label, with the index that it has
         // read.
@@ -375,8 +377,8 @@ fn one_dead_link_stops_no_writes() {
         let mut sim = Sim::new(Options::new(seed, 3));
         let holder = holder_of(&sim, LeaseId::CATALOG).expect("a manager orders writes");
         let other = (holder + 1) % 3;
-        sim.mute(holder, other);
-        sim.mute(other, holder);
+        sim.block(holder, other);
+        sim.block(other, holder);
         for id in 1..=4 {
             let asked = sim.now().time;
             let created = submit(&mut sim, other, create(id, &format!("s{id}"), 0));
@@ -411,7 +413,7 @@ fn full_disks_take_what_frees_room_and_nothing_else() {
         submit(&mut sim, 0, create(1, "filler", 0)).expect("created");
         settle(&mut sim, &BTreeMap::from([(ServiceId(1), 1)]));
         let holder = holder_of(&sim, LeaseId::CATALOG).expect("a manager orders writes");
-        sim.full.extend((0..3).filter(|at| *at != holder));
+        sim.full_disks.extend((0..3).filter(|at| *at != holder));
         let refused = submit(&mut sim, holder, create(2, "new", 0));
         assert!(
             matches!(refused, Err(WriteError::Storage(_))),
@@ -419,7 +421,7 @@ fn full_disks_take_what_frees_room_and_nothing_else() {
         );
         let removed = submit(&mut sim, holder, Write::RemoveService { id: ServiceId(1) });
         assert!(removed.is_ok(), "seed {seed}: {removed:?}");
-        sim.full.clear();
+        sim.full_disks.clear();
         settle(&mut sim, &BTreeMap::new());
     }
 }
@@ -476,15 +478,15 @@ fn a_restarted_node_gets_no_answer_that_was_meant_for_its_predecessor() {
         let restarted = 1;
         let paused = 2;
         sim.run_for(Duration::from_secs(5));
-        sim.full.insert(restarted);
+        sim.full_disks.insert(restarted);
         submit(&mut sim, 0, create(7, "web", 0)).expect("created");
         sim.run_for(Duration::from_secs(1));
         sim.pause(paused);
         sim.reset(restarted, paused); // a new link begins with a comparison
         sim.run_for(Duration::from_millis(600));
-        sim.crash(restarted, false);
-        sim.full.clear();
-        sim.mute(0, restarted);
+        sim.crash_daemon(restarted);
+        sim.full_disks.clear();
+        sim.block(0, restarted);
         sim.start(restarted);
         sim.run_for(Duration::from_millis(20));
         sim.resume(paused);

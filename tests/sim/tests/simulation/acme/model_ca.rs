@@ -53,7 +53,7 @@ impl ModelCa {
         assert!(*taken <= count + 0.001, "too many {bucket}");
     }
 
-    pub fn answer(&mut self, call: &Call, now: WallTime) -> Result<Reply, Failure> {
+    pub fn response(&mut self, call: &Call, now: WallTime) -> Result<Reply, Failure> {
         let host = call.host.as_str();
         if let (Operation::NewOrder(_), Some(trouble)) = (&call.operation, &self.trouble)
             && host.starts_with("bad")

@@ -14,7 +14,7 @@ enum Daemon {
 
 impl Run {
     /// Lets time pass, and fails if two nodes write at once.
-    fn pass_with_one_writer(&mut self, seconds: u64, context: &str) {
+    fn advance_with_one_writer(&mut self, seconds: u64, context: &str) {
         for _ in 0..seconds * 4 {
             self.tick();
             assert!(self.writers().len() <= 1, "two writers: {context}");
@@ -48,17 +48,17 @@ fn a_primary_that_is_cut_off_stops_before_its_standby_begins() {
         match daemon {
             Daemon::Running => {}
             Daemon::Paused => run.sim.pause(primary),
-            Daemon::Killed | Daemon::Restarted => run.sim.crash(primary, false),
+            Daemon::Killed | Daemon::Restarted => run.sim.crash_daemon(primary),
         }
-        run.pass_with_one_writer(8, &context);
+        run.advance_with_one_writer(8, &context);
         if daemon == Daemon::Restarted {
             run.sim.start(primary);
         }
-        run.pass_with_one_writer(50, &context);
+        run.advance_with_one_writer(50, &context);
         assert_eq!(run.writers(), [standby], "{context}");
 
         run.sim.end_faults();
-        run.pass_with_one_writer(20, &context);
+        run.advance_with_one_writer(20, &context);
         run.settle();
     }
 }
@@ -69,7 +69,7 @@ fn a_promotion_by_hand_waits_for_the_lease_too() {
     let (_, [primary, standby]) = run.record();
     run.sim.cut(primary);
     run.promote(0, true);
-    run.pass_with_one_writer(30, "by hand");
+    run.advance_with_one_writer(30, "by hand");
     assert_eq!(run.writers(), [standby]);
 }
 
@@ -80,12 +80,12 @@ fn the_loss_of_the_managers_or_of_the_standby_alone_stops_no_database() {
     let tasks = run.tasks(primary);
 
     for lost in [vec![0, 1, 2], vec![standby]] {
-        lost.iter().for_each(|host| run.sim.crash(*host, true));
-        run.pass(60);
-        run.sim.crash(primary, false);
-        run.pass(2);
+        lost.iter().for_each(|host| run.sim.crash_machine(*host));
+        run.advance(60);
+        run.sim.crash_daemon(primary);
+        run.advance(2);
         run.sim.start(primary);
-        run.pass(60);
+        run.advance(60);
         assert_eq!(run.tasks(primary), tasks, "without {lost:?}");
 
         run.sim.end_faults();
@@ -98,7 +98,7 @@ fn a_database_that_waits_for_its_node_continues_when_that_is_cut_off() {
     let mut run = Run::new(1, 5, create("wait", &ON_WORKERS));
     let (_, [primary, _]) = run.record();
     run.sim.cut(primary);
-    run.pass(90);
+    run.advance(90);
     assert_eq!(run.writers(), [primary]);
 }
 
@@ -122,11 +122,11 @@ fn what_prevents_a_promotion_is_a_warning_before_the_loss() {
             .storage_mut(standby)
             .checks
             .insert("db".to_owned(), check);
-        run.pass(5);
+        run.advance(5);
         assert!(run.problems().contains(want), "{}", run.problems());
 
-        run.sim.crash(primary, true);
-        run.pass(60);
+        run.sim.crash_machine(primary);
+        run.advance(60);
         assert_eq!(run.record().1, [primary, standby], "{want}");
     }
 }
@@ -136,8 +136,8 @@ fn a_primary_that_the_quorum_needs_is_a_warning() {
     let mut run = Run::new(1, 3, create("promote", &[]));
     let (_, pair) = run.record();
     run.sim
-        .crash((0..3).find(|host| !pair.contains(host)).unwrap(), true);
-    run.pass(30);
+        .crash_machine((0..3).find(|host| !pair.contains(host)).unwrap());
+    run.advance(30);
     assert!(
         run.problems().contains("no quorum without node"),
         "{}",
@@ -151,7 +151,7 @@ fn a_promotion_whose_task_never_ran_gives_way_to_the_returning_volume() {
     let (_, [primary, standby]) = run.record();
     run.sim.storage_mut(standby).refuses_tasks = true;
     run.sim.cut(primary);
-    run.pass(60);
+    run.advance(60);
     assert_eq!(
         (run.record().1, run.writers()),
         ([standby, primary], vec![])
@@ -208,7 +208,7 @@ impl Run {
             if self.writers() == [host] {
                 return seconds;
             }
-            self.pass_with_one_writer(1, "during a failover");
+            self.advance_with_one_writer(1, "during a failover");
         }
         panic!("host {host} never took over: {}", self.problems());
     }
@@ -228,14 +228,14 @@ fn a_database_whose_disk_hangs_or_fills_fails_over() {
         let mut run = Run::new(seed, 3, with_patience("30s"));
         let (_, [primary, standby]) = run.record();
         if is_full {
-            run.sim.full.insert(primary);
+            run.sim.full_disks.insert(primary);
         } else {
             run.sim.hang_disk(primary);
         }
         assert!(run.seconds_until_writer(standby) <= 60);
 
         run.sim.end_faults();
-        run.pass_with_one_writer(30, "after the repair");
+        run.advance_with_one_writer(30, "after the repair");
         run.settle();
     }
 }
@@ -245,12 +245,12 @@ fn a_database_that_waits_for_a_hung_disk_is_promoted_by_the_command_that_status_
     let mut run = Run::new(1, 3, create("wait", &[]));
     let (_, [primary, standby]) = run.record();
     run.sim.hang_disk(primary);
-    run.pass(90);
+    run.advance(90);
     assert_eq!(run.writers(), [primary]);
     assert!(run.problems().contains("run 'shoal volume promote db'"));
 
     run.promote(standby, false);
-    run.pass(15);
+    run.advance(15);
     assert!(run.writers().contains(&standby));
 }
 
@@ -268,11 +268,11 @@ fn a_database_whose_copy_is_late_is_not_stopped() {
     let (_, [primary, standby]) = run.record();
     let third = 3 - primary - standby;
     run.sim.hang_disk(standby);
-    run.sim.full.insert(third);
-    run.pass(60);
+    run.sim.full_disks.insert(third);
+    run.advance(60);
 
     run.sim.stop_daemon(primary, false);
-    run.pass(90);
+    run.advance(90);
     assert_eq!(run.writers(), [primary]);
 }
 
@@ -280,6 +280,6 @@ fn a_database_whose_copy_is_late_is_not_stopped() {
 fn replacing_the_dead_voter_does_not_delay_the_failover() {
     let mut run = Run::new(1, 5, with_patience("35s"));
     let (_, [primary, standby]) = run.record();
-    run.sim.crash(primary, true);
+    run.sim.crash_machine(primary);
     assert!(run.seconds_until_writer(standby) <= 45);
 }

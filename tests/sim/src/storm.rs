@@ -67,21 +67,21 @@ pub fn run(options: Options) -> Report {
     let end = sim.now().time + STORM;
     sim.set_loss(random.random_range(0..=5));
     while sim.now().time < end {
-        users.act(&mut sim, &mut random);
-        strike(&mut sim, &mut random);
+        users.send_request(&mut sim, &mut random);
+        inject_fault(&mut sim, &mut random);
         sim.run_for(Duration::from_millis(random.random_range(100..2_000)));
-        users.listen(&sim);
+        users.collect_responses(&sim);
     }
     sim.end_faults();
-    take_back_drains(&mut sim);
+    activate_all_nodes(&mut sim);
     let settled = sim.run_until(CALM, |sim| {
         let wanted = users.wanted(sim);
-        sim.unsettled(&wanted).is_none()
+        sim.why_unsettled(&wanted).is_none()
     });
-    users.listen(&sim);
+    users.collect_responses(&sim);
     let mut violations = sim.violations().to_vec();
     let wanted = users.wanted(&sim);
-    if !settled && let Some(why) = sim.unsettled(&wanted) {
+    if !settled && let Some(why) = sim.why_unsettled(&wanted) {
         violations.push(format!(
             "not settled: {why}; replay: SHOAL_SEED={}",
             options.seed
@@ -144,7 +144,7 @@ fn tasks(mode: &Mode) -> u64 {
 
 impl Users {
     /// Sends a random request to a random manager.
-    fn act(&mut self, sim: &mut Sim, random: &mut StdRng) {
+    fn send_request(&mut self, sim: &mut Sim, random: &mut StdRng) {
         let managers: Vec<usize> = (0..sim.len())
             .filter(|&at| {
                 sim.hosts()[at].granted.role == Role::Manager && sim.hosts()[at].is_running()
@@ -160,7 +160,7 @@ impl Users {
             } else {
                 Role::Manager
             };
-            sim.give_role(at, node, role);
+            sim.set_role(at, node, role);
             return;
         }
         if random.random_range(0..4) == 0 {
@@ -213,8 +213,8 @@ impl Users {
     }
 
     /// Processes the answers that have arrived.
-    fn listen(&mut self, sim: &Sim) {
-        let answered = |request: &u64| sim.answer(*request).is_some_and(Result::is_ok);
+    fn collect_responses(&mut self, sim: &Sim) {
+        let answered = |request: &u64| sim.response(*request).is_some_and(Result::is_ok);
         let created: Vec<u64> = self.asked.keys().copied().filter(answered).collect();
         for request in created {
             if let Some((service, replicas)) = self.asked.remove(&request) {
@@ -267,7 +267,7 @@ impl Users {
 }
 
 /// Causes one random fault, or ends one.
-fn strike(sim: &mut Sim, random: &mut StdRng) {
+fn inject_fault(sim: &mut Sim, random: &mut StdRng) {
     // In a large cluster, chance would hardly ever hit a manager.
     let among = if sim.len() > 10 && random.random_range(0..3) == 0 {
         3
@@ -313,7 +313,7 @@ fn strike(sim: &mut Sim, random: &mut StdRng) {
 }
 
 /// Makes all nodes active again. Best effort: gives up after ten simulated seconds.
-fn take_back_drains(sim: &mut Sim) {
+fn activate_all_nodes(sim: &mut Sim) {
     for _ in 0..10 {
         sim.run_for(Duration::from_secs(1));
         let Some(&at) = sim.managers().first() else {

@@ -28,7 +28,10 @@ if [ -z "${STORY_DIR:-}" ]; then
   exit
 fi
 
-mkdir "$STORY_DIR/bin"
+# A child of the client removes the directory of an ssh login after the client has exited. The end of the story kills
+# that child, so temporary files go where remove_traces finds them.
+export TMPDIR=$STORY_DIR/tmp
+mkdir "$TMPDIR" "$STORY_DIR/bin"
 ssh-keygen -q -N '' -t ed25519 -f "$STORY_DIR/key"
 ssh-keygen -q -N '' -t ed25519 -f "$STORY_DIR/host-key"
 echo "* $(cat "$STORY_DIR/host-key.pub")" >"$STORY_DIR/known-hosts"

@@ -9,6 +9,8 @@ use shoal_tests::lab::bin_dir;
 use crate::scripts::{command, run};
 use crate::{check, formed, seed};
 
+const CALLS: [&str; 4] = ["calls", "--for=20s", "--services=10", "--rate=100"];
+
 /// Runs a search in the test cluster whose directory is `dir`.
 fn search(dir: &Path, arguments: &[&str]) -> Result<()> {
     run(command(bin_dir()?.join("lab"))?
@@ -32,6 +34,13 @@ fn a_site_survives_stalled_daemons_and_a_hung_or_failed_disk() -> Result<()> {
     search(&dir.path().join("lab"), &arguments)
 }
 
+#[test]
+#[ignore = "needs root"]
+fn calls_succeed_again_within_seconds_of_a_fault() -> Result<()> {
+    let cluster = formed(5)?;
+    check(&cluster, search(&cluster.config.dir, &CALLS))
+}
+
 mod story {
     use super::*;
 
@@ -52,7 +61,7 @@ mod story {
             for fault in ["kill", "cut", "pause", "churn"] {
                 search(dir, &["chaos", fault, "--for=10s"])?;
             }
-            search(dir, &["calls", "--for=20s", "--services=10", "--rate=100"])
+            search(dir, &[&CALLS[..], &["--untimed"]].concat())
         })();
         check(&cluster, result)
     }

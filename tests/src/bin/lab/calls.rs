@@ -4,7 +4,8 @@
 //! Before the first fault, each [`Route`] has to lead from every worker to every other. From then on, a name has an
 //! address at every moment, whatever the state of the node's cable, and only the called service answers. A call fails
 //! only if it starts within a second after a task of that service started or ended or a daemon was killed, within 2.5 s
-//! after a cable was cut, or while a node is away that it cannot do without.
+//! after a cable was cut, or while a node is away that it cannot do without. With `--untimed`, such a call may fail
+//! until the cluster is healthy again, however long that takes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,7 +23,7 @@ use shoal_tests::wait::wait_until;
 mod caller;
 mod ledger;
 
-use caller::{Route, Task, VARIABLE};
+use caller::{ANSWER_MAX, NAME_MAX, Route, Task, VARIABLE};
 use ledger::{Call, Change, Ledger, SEEN_WITHIN};
 
 /// The network to which all services are attached, and the prefix of their names.
@@ -47,6 +48,12 @@ const SETTLE_WAIT: Duration = Duration::from_secs(60);
 /// Timeout until random calls have met each pair of workers.
 const PAIRS_WAIT: Duration = Duration::from_secs(180);
 
+/// Timeout of a DNS query and of a call with `--untimed`. The end of a run waits for calls that a fault left hanging.
+const UNTIMED_CALL_WAIT: Duration = Duration::from_secs(30);
+
+/// Number of calls between a recovery and the next fault with `--untimed`. No recovery excuses their failure.
+const CALLS_BETWEEN_FAULTS: u64 = 300;
+
 /// Duration for which a cable is cut.
 const CUT: Duration = Duration::from_secs(5);
 
@@ -64,6 +71,9 @@ pub(crate) struct Args {
     /// Calls per second, of all services together
     #[arg(long, default_value_t = 200)]
     rate: u32,
+    /// Do not check how soon calls succeed again after a fault, for slow or busy machines
+    #[arg(long)]
+    untimed: bool,
 }
 
 /// The results so far, shared by all threads.
@@ -86,6 +96,7 @@ struct Results {
 struct Run {
     lab: Lab,
     services: u16,
+    is_untimed: bool,
     began: Instant,
     seen: Mutex<Results>,
     is_over: AtomicBool,
@@ -100,6 +111,7 @@ pub(crate) fn run(lab: Lab, args: &Args) -> Result<bool> {
     let run = Run {
         lab,
         services: args.services,
+        is_untimed: args.untimed,
         began: Instant::now(),
         seen: Mutex::default(),
         is_over: AtomicBool::new(false),
@@ -258,10 +270,23 @@ impl Run {
         let mut random = StdRng::seed_from_u64(args.seed);
         let end = Instant::now() + args.duration;
         while Instant::now() < end && self.seen().violations.len() < VIOLATIONS_MAX {
+            let began = Instant::now();
             self.break_something(&mut random)?;
+            if self.is_untimed {
+                self.seen().ledger.record_recovery(began..Instant::now());
+                self.wait_for_calls(CALLS_BETWEEN_FAULTS)?;
+            }
             self.judge();
         }
         Ok(())
+    }
+
+    fn wait_for_calls(&self, count: u64) -> Result<()> {
+        let wanted = self.seen().calls + count;
+        wait_until("calls continue", SETTLE_WAIT, || {
+            Ok(self.seen().calls >= wanted)
+        })
+        .map(drop)
     }
 
     /// Makes one call per period from random tasks.
@@ -285,10 +310,16 @@ impl Run {
     }
 
     fn call(&self, way: Route, caller: &Task, called: u16, manager: Node<'_>) {
+        let (dns_limit, call_limit) = if self.is_untimed {
+            (UNTIMED_CALL_WAIT, UNTIMED_CALL_WAIT)
+        } else {
+            (NAME_MAX, ANSWER_MAX)
+        };
+
         let service = Self::name(called);
         let asked = Instant::now();
         let (address, daemons) = match way {
-            Route::Name => (caller.resolve(&service).map(Some), vec![]),
+            Route::Name => (caller.resolve(&service, dns_limit).map(Some), vec![]),
             Route::Port => (
                 caller.published(&self.lab, FIRST_PORT + called).map(Some),
                 vec![caller.node],
@@ -297,8 +328,10 @@ impl Run {
         };
         let began = Instant::now();
         // A change may excuse the inner error, but never the outer one.
-        let answer = address
-            .map(|address| address.map_or_else(|| caller.exec(manager, &service), caller::get));
+        let answer = address.map(|address| match address {
+            Some(address) => caller::get(address, call_limit),
+            None => caller.exec(manager, &service, call_limit),
+        });
         let inside = (way == Route::Exec).then(|| caller.service.clone());
         let call = Call {
             from: caller.node,

@@ -11,10 +11,10 @@ use shoal_tests::lab::{Lab, Node, process};
 use shoal_tests::{dns, http};
 
 /// Upper bound on the time without an answer to a DNS query. A killed daemon is back by then.
-const NAME_MAX: Duration = Duration::from_secs(3);
+pub(crate) const NAME_MAX: Duration = Duration::from_secs(3);
 
 /// Timeout of a connection with its request. TCP sends a lost first packet again after a second.
-const ANSWER_MAX: Duration = Duration::from_secs(5);
+pub(crate) const ANSWER_MAX: Duration = Duration::from_secs(5);
 
 /// Environment variable that holds the name of a task's service.
 pub(crate) const VARIABLE: &str = "CALLS_SERVICE";
@@ -58,9 +58,9 @@ impl Task {
     }
 
     /// Moves this thread into the task's network, and returns the address of a service there.
-    pub(crate) fn resolve(&self, service: &str) -> Result<SocketAddr> {
+    pub(crate) fn resolve(&self, service: &str, limit: Duration) -> Result<SocketAddr> {
         move_into_link_name_space(self.network.as_fd(), Some(LinkNameSpaceType::Network))?;
-        let address = *dns::resolve(service, NAME_MAX)?
+        let address = *dns::resolve(service, limit)?
             .first()
             .context("the name has no address")?;
         Ok((address, 80).into())
@@ -73,17 +73,17 @@ impl Task {
     }
 
     /// Lets a new program in the task call a service, and returns the answer.
-    pub(crate) fn exec(&self, manager: Node<'_>, service: &str) -> Result<String> {
+    pub(crate) fn exec(&self, manager: Node<'_>, service: &str, limit: Duration) -> Result<String> {
         manager
             .shoal()
-            .run_within(&["exec", &self.id, "/whoami", "ask", service], ANSWER_MAX)?
+            .run_within(&["exec", &self.id, "/whoami", "ask", service], limit)?
             .success()
     }
 }
 
 /// Sends a request, and returns the answer.
-pub(crate) fn get(address: SocketAddr) -> Result<String> {
-    let answer = http::get(address, "/", ANSWER_MAX)?;
+pub(crate) fn get(address: SocketAddr, limit: Duration) -> Result<String> {
+    let answer = http::get(address, "/", limit)?;
     ensure!(answer.status == 200, "status {}", answer.status);
     Ok(String::from_utf8(answer.body)?)
 }

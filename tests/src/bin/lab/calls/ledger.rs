@@ -1,5 +1,6 @@
 //! The changes that a test made to a cluster, and the decision which failed calls they excuse. Pure.
 
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 /// Upper bound on the time until the test has seen a change.
@@ -58,11 +59,26 @@ pub(crate) struct Call {
 
 /// All changes, in the order in which they were made.
 #[derive(Debug, Default)]
-pub(crate) struct Ledger(Vec<(Instant, Change)>);
+pub(crate) struct Ledger {
+    changes: Vec<(Instant, Change)>,
+    recoveries: Vec<Range<Instant>>,
+}
 
 impl Ledger {
     pub(crate) fn record(&mut self, at: Instant, change: Change) {
-        self.0.push((at, change));
+        self.changes.push((at, change));
+    }
+
+    /// Records the period from a fault until the cluster was healthy again. A change in it excuses the calls that it
+    /// concerns for the whole period.
+    pub(crate) fn record_recovery(&mut self, period: Range<Instant>) {
+        self.recoveries.push(period);
+    }
+
+    fn is_in_same_recovery(&self, call: &Call, change_at: Instant) -> bool {
+        self.recoveries.iter().any(|period| {
+            period.contains(&change_at) && period.start <= call.ended && call.began <= period.end
+        })
     }
 
     /// Returns `None` if no change excuses a failed call. Otherwise returns how long after the change the call started,
@@ -95,11 +111,10 @@ impl Ledger {
             }
         };
         let excuses = |(at, change): &&(Instant, Change)| {
-            concerns(change)
-                && *at <= call.ended + ahead(change)
-                && call.began <= *at + change.grace()
+            let is_recent = *at <= call.ended + ahead(change) && call.began <= *at + change.grace();
+            concerns(change) && (is_recent || self.is_in_same_recovery(call, *at))
         };
-        self.0
+        self.changes
             .iter()
             .filter(excuses)
             .map(|(at, _)| call.began.saturating_duration_since(*at))
@@ -109,7 +124,7 @@ impl Ledger {
     /// Describes when tasks of the called service ended next to the call.
     pub(crate) fn nearest(&self, call: &Call) -> String {
         let ended = self
-            .0
+            .changes
             .iter()
             .filter(|(_, change)| *change == Change::Ended(call.service.clone()));
         let before = ended
@@ -133,7 +148,7 @@ impl Ledger {
     /// Returns true if any part of the call lies between a change `first` and the next change `last`.
     fn overlaps(&self, call: &Call, first: &Change, last: &Change) -> bool {
         let mut since = None;
-        for (at, change) in &self.0 {
+        for (at, change) in &self.changes {
             if change == first {
                 since = Some(*at);
             } else if change == last
@@ -192,6 +207,32 @@ mod tests {
                 want.map(Duration::from_millis),
                 "{name}"
             );
+        }
+    }
+
+    #[test]
+    fn a_recovery_excuses_only_calls_that_its_changes_concern() {
+        let origin = Instant::now();
+        let at = |seconds| origin + Duration::from_secs(seconds);
+        let mut ledger = Ledger::default();
+        ledger.record(at(20), Change::Ended("web".to_owned()));
+        ledger.record_recovery(at(10)..at(30));
+
+        for (name, service, began, is_excused) in [
+            ("before", "web", 9, false),
+            ("during", "web", 29, true),
+            ("another service", "db", 29, false),
+            ("after", "web", 31, false),
+        ] {
+            let call = Call {
+                from: 1,
+                daemons: vec![],
+                inside: None,
+                service: service.to_owned(),
+                began: at(began),
+                ended: at(began),
+            };
+            assert_eq!(ledger.excuse(&call).is_some(), is_excused, "{name}");
         }
     }
 

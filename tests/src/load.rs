@@ -109,11 +109,17 @@ impl Load {
 }
 
 impl Load {
-    /// Stops the load once it has sent `least` requests, and returns all of them. Fails if any request failed.
-    pub fn stop_without_loss(self, least: usize) -> Result<Vec<Request>> {
+    /// Waits until `least` requests have succeeded or failed.
+    pub fn wait_for_requests(&self, least: usize) -> Result<()> {
         wait_until("there was some load", LEAST_WAIT, || {
             Ok(self.sent.load(Ordering::Relaxed) >= least)
-        })?;
+        })
+        .map(drop)
+    }
+
+    /// Stops the load once it has sent `least` requests, and returns all of them. Fails if any request failed.
+    pub fn stop_without_loss(self, least: usize) -> Result<Vec<Request>> {
+        self.wait_for_requests(least)?;
         let requests = self.stop()?;
         let failed: Vec<&String> = requests
             .iter()

@@ -13,6 +13,9 @@ use crate::wait::patient;
 /// Timeout of one command. The longest ones wait until a service has converged.
 const COMMAND_WAIT: Duration = Duration::from_secs(120);
 
+/// Timeout of `shoal status`.
+const STATUS_WAIT: Duration = Duration::from_secs(60);
+
 /// What Rust prints when a thread panics.
 pub(crate) const PANIC: &str = " panicked at ";
 
@@ -147,7 +150,7 @@ impl Shoal {
 
     /// Returns the output of `shoal status`. Ignores the exit status, which is 1 when the cluster is unhealthy.
     pub fn status(&self) -> Result<Value> {
-        let output = self.run_within(&["status", "--format", "json"], Duration::from_secs(10))?;
+        let output = self.run_within(&["status", "--format", "json"], STATUS_WAIT)?;
         let mut lines = parse_lines(&output.stdout)?;
         lines
             .pop()

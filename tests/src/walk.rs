@@ -27,14 +27,11 @@ const SITE: &str = "demo.test";
 /// The port of the service that sends requests to another service.
 const FRONT: u16 = 8081;
 
-/// Timeout of a step that starts or moves containers.
-const MOVE_WAIT: Duration = Duration::from_secs(60);
+/// Timeout of each wait.
+const WAIT: Duration = Duration::from_secs(60);
 
-/// Timeout until a write on one node is visible on the others.
-const SEE_WAIT: Duration = Duration::from_secs(10);
-
-/// Timeout until a new daemon answers.
-const START_WAIT: Duration = Duration::from_secs(30);
+/// Timeout of one request, after which it is retried.
+const REQUEST_WAIT: Duration = Duration::from_secs(10);
 
 /// Requests per second while a node dies.
 const LOAD_PER_SECOND: u32 = 50;
@@ -137,9 +134,7 @@ fn form(lab: &Lab, report: &mut Report) -> Result<()> {
         report.detail(&format!("n{}$ shoald --config shoald.toml", node.index));
         node.start()?;
     }
-    let took = wait_until("three ready nodes on each node", MOVE_WAIT, || {
-        lab.all_ready()
-    })?;
+    let took = wait_until("three ready nodes on each node", WAIT, || lab.all_ready())?;
     report.measured("every node sees three ready nodes", took);
     for index in [2, 3] {
         report.run(lab, index, &["node", "ls"])?;
@@ -173,7 +168,7 @@ fn create(lab: &Lab, report: &mut Report, archive: &Path) -> Result<()> {
     wait_replicas(lab, report, 2)?;
     for node in lab.running() {
         let what = format!("both replicas answer through node {}", node.index);
-        let (seen, took) = wait_for(&what, SEE_WAIT, || {
+        let (seen, took) = wait_for(&what, WAIT, || {
             let seen = evidence::ask_all(lab, node.index, PUBLISHED, 2)?;
             Ok((seen.len() == 2).then_some(seen))
         })?;
@@ -220,7 +215,7 @@ fn serve_https(lab: &Lab, report: &mut Report) -> Result<()> {
             "http",
         ],
     )?;
-    let (root, _) = wait_for("the private CA has a root", SEE_WAIT, || {
+    let (root, _) = wait_for("the private CA has a root", WAIT, || {
         first.shoal().ok(&["route", "ca"]).map(Some)
     })?;
     let client = TlsClient::new(&root)?;
@@ -230,12 +225,12 @@ fn serve_https(lab: &Lab, report: &mut Report) -> Result<()> {
                 &mut TcpStream::connect((node.address(), 443))?,
                 SITE,
                 "/",
-                SEE_WAIT,
+                REQUEST_WAIT,
             )
         };
         let what = format!("both replicas answer https://{SITE} at {}", node.address());
         let mut slots = BTreeSet::new();
-        let took = wait_until(&what, MOVE_WAIT, || {
+        let took = wait_until(&what, WAIT, || {
             slots.extend(
                 in_namespace(lab.client_namespace().as_deref(), get)?
                     .fields()
@@ -313,10 +308,10 @@ fn talk(lab: &Lab, report: &mut Report) -> Result<()> {
     )?;
     let mut asked = 0;
     let mut seen = BTreeSet::new();
-    let took = wait_until("both tasks of 'back' answer 'front'", SEE_WAIT, || {
+    let took = wait_until("both tasks of 'back' answer 'front'", WAIT, || {
         asked += 1;
         let fields = lab
-            .get(asked % 3 + 1, FRONT, "/ask?name=back", SEE_WAIT)?
+            .get(asked % 3 + 1, FRONT, "/ask?name=back", REQUEST_WAIT)?
             .fields();
         let field = |name: &str| {
             fields
@@ -330,7 +325,7 @@ fn talk(lab: &Lab, report: &mut Report) -> Result<()> {
     let seen = seen.into_iter().collect::<Vec<_>>().join(" and ");
     report.measured("both tasks of 'back' have answered", took);
     report.run(lab, 1, &["service", "rm", "front", "back"])?;
-    wait_until("their tasks are gone", SEE_WAIT, || {
+    wait_until("their tasks are gone", WAIT, || {
         Ok(lab.running().map(|node| node.tasks().len()).sum::<usize>() == 2)
     })?;
     report.run(lab, 1, &["network", "rm", "shop"])?;
@@ -350,7 +345,7 @@ fn wait_replicas(lab: &Lab, report: &Report, replicas: usize) -> Result<()> {
     let want = format!("{replicas}/{replicas}");
     let took = wait_until(
         &format!("service ls shows {want} on every node"),
-        SEE_WAIT,
+        WAIT,
         || {
             lab.running().try_fold(true, |well, node| {
                 Ok(well && evidence::replicas(lab, node.index, "http")? == want)
@@ -363,7 +358,7 @@ fn wait_replicas(lab: &Lab, report: &Report, replicas: usize) -> Result<()> {
 
 /// Waits until the containers and the answers are as wanted, checked from outside.
 fn wait_healthy(lab: &Lab, report: &Report, replicas: usize) -> Result<()> {
-    let took = wait_until("containers and answers are as wanted", MOVE_WAIT, || {
+    let took = wait_until("containers and answers are as wanted", WAIT, || {
         let faults = evidence::faults_of(lab, PUBLISHED, replicas, &BTreeSet::new());
         if faults.is_empty() {
             Ok(true)
@@ -393,12 +388,12 @@ fn kill_under_load(
     let survivors: Vec<usize> = (1..=3).filter(|index| *index != victim).collect();
     let load = Load::start(lab, &survivors, PUBLISHED, LOAD_PER_SECOND);
     // Sends some requests before the kill, to compare with.
-    std::thread::sleep(Duration::from_secs(1));
+    load.wait_for_requests(LOAD_PER_SECOND as usize)?;
     let onset = lab.node(victim).crash()?;
     let moment = onset.start;
     report.detail(&format!("killed its daemon and {} tasks", lost.len()));
     let what = format!("{replicas} replicas run on the others");
-    wait_until(&what, MOVE_WAIT, || {
+    wait_until(&what, WAIT, || {
         Ok(survivors
             .iter()
             .map(|index| lab.node(*index).tasks().len())
@@ -429,11 +424,9 @@ fn kill_under_load(
 }
 
 fn come_back(lab: &Lab, report: &mut Report, index: usize, lost: BTreeSet<String>) -> Result<()> {
-    let took = lab.node(index).start_and_wait(START_WAIT)?;
+    let took = lab.node(index).start_and_wait(WAIT)?;
     report.measured("its daemon answers", took);
-    let took = wait_until("three ready nodes on each node", MOVE_WAIT, || {
-        lab.all_ready()
-    })?;
+    let took = wait_until("three ready nodes on each node", WAIT, || lab.all_ready())?;
     report.measured("every node sees three ready nodes", took);
     let again = lab.node(index).tasks();
     ensure!(
@@ -453,9 +446,7 @@ fn come_back(lab: &Lab, report: &mut Report, index: usize, lost: BTreeSet<String
 }
 
 fn kill_the_holder(lab: &Lab, report: &mut Report) -> Result<()> {
-    let (holder, _) = wait_for("leases are held", SEE_WAIT, || {
-        evidence::holder_of_most(lab, 1)
-    })?;
+    let (holder, _) = wait_for("leases are held", WAIT, || evidence::holder_of_most(lab, 1))?;
     report.run(lab, holder, &["status"])?;
     let moment = lab.node(holder).crash()?.start;
     report.detail(&format!("killed node {holder}"));

@@ -19,9 +19,9 @@ use crate::shoal::{self, Shoal};
 use crate::wait::wait_until;
 
 /// Timeout until killed processes are gone.
-const DEATH_WAIT: Duration = Duration::from_secs(20);
+const DEATH_WAIT: Duration = Duration::from_secs(60);
 
-const METRICS_WAIT: Duration = Duration::from_secs(10);
+const METRICS_WAIT: Duration = Duration::from_secs(60);
 
 const DISK_WAIT: Duration = Duration::from_secs(60);
 

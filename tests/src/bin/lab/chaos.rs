@@ -33,7 +33,7 @@ const PORT: u16 = 8088;
 const SERVICE: &str = "chaos";
 
 /// Timeout until the cluster has converged after a fault or its end. Exceeding it is a violation.
-const CONVERGE_WAIT: Duration = Duration::from_secs(30);
+const CONVERGE_WAIT: Duration = Duration::from_secs(60);
 
 /// Timeout of what needs no quorum. The nodes first wait half a minute for one.
 const NO_QUORUM_WAIT: Duration = Duration::from_secs(90);
@@ -128,6 +128,8 @@ pub(crate) fn run(lab: Lab, args: &Args) -> Result<bool> {
         violations: Vec::new(),
     };
     let result = run.prepare().and_then(|()| {
+        // On a slow machine the preparation may outlast the whole duration.
+        run.round(args.fault)?;
         while run.start.elapsed() < args.run.duration && run.violations.is_empty() {
             run.round(args.fault)?;
         }

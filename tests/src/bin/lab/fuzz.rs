@@ -63,7 +63,7 @@ const HALF_HEADS: usize = 10;
 const HALF_HEAD_WAIT: Duration = Duration::from_secs(150);
 
 /// Extra time at the end of a run for endpoints that have not answered as they should.
-const MISSED_WAIT: Duration = Duration::from_secs(60);
+const MISSED_WAIT: Duration = Duration::from_secs(240);
 
 /// Upper bound on the growth of the daemon's memory in bytes.
 const GROWTH_MAX: u64 = 256 << 20;

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::str::FromStr;
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use rand::RngExt;
@@ -79,7 +80,8 @@ fn writes_survive(lab: &Lab) -> Result<()> {
     let mut acknowledged = BTreeSet::new();
     let mut adopted = 0;
     for round in 0..rounds {
-        let stop = Instant::now() + Duration::from_millis(random.random_range(200..1200));
+        let kill_delay = Duration::from_millis(random.random_range(200..1200));
+        let has_written = AtomicBool::new(false);
         std::thread::scope(|scope| -> Result<()> {
             let writer = scope.spawn(|| {
                 let mut written = Vec::new();
@@ -99,10 +101,14 @@ fn writes_survive(lab: &Lab) -> Result<()> {
                         Ok(output) if output.code == 0 => written.push(name),
                         _ => break,
                     }
+                    has_written.store(true, Ordering::Relaxed);
                 }
                 written
             });
-            std::thread::sleep(stop.saturating_duration_since(Instant::now()));
+            wait_until("the first write has ended", WAIT * 2, || {
+                Ok(has_written.load(Ordering::Relaxed) || writer.is_finished())
+            })?;
+            std::thread::sleep(kill_delay);
             lab.nodes().try_for_each(|node| node.kill_daemon())?;
             acknowledged.extend(
                 writer

@@ -24,7 +24,7 @@ fn tasks_move(lab: &Lab) -> Result<()> {
     for (cable, victim) in [(false, 5), (true, 4), (true, 1)] {
         let others: Vec<usize> = (1..=5).filter(|index| *index != victim).collect();
         let load = Load::start(lab, &others[..1], PUBLISHED, 200);
-        std::thread::sleep(Duration::from_secs(1));
+        load.wait_for_requests(200)?;
         // Cutting takes some milliseconds, in which the node still accepts requests. Those are open at the fault.
         let onset = if cable {
             lab.cut(&[victim])?;
@@ -200,10 +200,7 @@ fn without_quorum(lab: &Lab) -> Result<()> {
         "0",
         IMAGE,
     ];
-    let output = lab
-        .node(1)
-        .shoal()
-        .run_within(&args, Duration::from_secs(30))?;
+    let output = lab.node(1).shoal().run(&args)?;
     ensure!(
         output.code == 1 && output.stderr.contains("quorum"),
         "a write without quorum: {output:?}"

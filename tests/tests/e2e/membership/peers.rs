@@ -357,6 +357,8 @@ fn cover(lab: &Lab) -> Result<()> {
                 && evidence::replicas(lab, lost.index, "db")? == "1/1")
         },
     )?;
-    ensure!(evidence::ask_all(lab, lost.index, PUBLISHED, 2)?.len() == 2);
-    Ok(())
+    wait_until("the restarted node routes to both replicas", WAIT, || {
+        Ok(evidence::ask_all(lab, lost.index, PUBLISHED, 2)?.len() == 2)
+    })
+    .map(drop)
 }

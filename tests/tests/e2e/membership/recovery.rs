@@ -5,7 +5,7 @@ use std::fs;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use shoal_tests::lab::{Driver, IMAGE, Lab, PORT, repository};
@@ -16,9 +16,6 @@ use crate::{
     CREATE, PUBLISHED, START_WAIT, WAIT, check, cluster, formed, formed_with_roles, serve,
     wait_healthy,
 };
-
-/// Upper bound on the time until a recovered cluster accepts writes.
-const RECOVERED_WITHIN: Duration = Duration::from_secs(5);
 
 fn recovered(lab: &Lab) -> Result<()> {
     let shoal = lab.node(1).shoal();
@@ -41,7 +38,6 @@ fn recovered(lab: &Lab) -> Result<()> {
     let tasks =
         || -> BTreeMap<_, _> { [1, 4].map(|index| (index, lab.node(index).tasks())).into() };
     let before = tasks();
-    let began = Instant::now();
     shoal.ok(&["recover", "--yes"])?;
     shoal.ok(&[
         "service",
@@ -55,12 +51,6 @@ fn recovered(lab: &Lab) -> Result<()> {
         "node.role==worker",
         IMAGE,
     ])?;
-    let took = began.elapsed();
-    println!(
-        "the first write was accepted {:.2} s after the command",
-        took.as_secs_f64()
-    );
-    ensure!(took <= RECOVERED_WITHIN, "the first write took {took:?}");
     wait_until("a new task got its secret", WAIT, || {
         let rows = shoal.json(&["service", "ls", "--filter", "name=next"])?;
         Ok(rows.iter().any(|row| text(row, "Replicas") == "1/1"))

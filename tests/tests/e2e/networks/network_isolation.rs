@@ -18,8 +18,8 @@ use crate::intrusion_checks::{MARKER, check_wire, listen};
 use crate::networks::overlay::{Place, wait_found};
 use crate::{CREATE, PUBLISHED, WAIT, check, formed};
 
-/// Timeout of a connection and of a request.
-const LIMIT: Duration = Duration::from_secs(2);
+/// Time after which a connection that must not succeed counts as blocked.
+const BLOCKED_AFTER: Duration = Duration::from_secs(2);
 
 /// An address of the network that no task has.
 const FORGED: Ipv4Addr = Ipv4Addr::new(10, 79, 0, 99);
@@ -94,15 +94,18 @@ fn keep(lab: &Lab) -> Result<()> {
     http.values().try_for_each(|place| place.is_seen(&http))?;
     http.values().try_for_each(|place| place.has_mtu("1300"))?;
     let other = SocketAddr::new(lab.node(2).address(), 2377);
-    let reaches = |places: &BTreeMap<String, Place>| {
+    let reaches = |places: &BTreeMap<String, Place>, limit| {
         let namespace = places.values().next().map(|place| place.namespace.clone());
         http::in_namespace(namespace.as_deref(), || {
-            Ok(TcpStream::connect_timeout(&other, LIMIT).is_ok())
+            Ok(TcpStream::connect_timeout(&other, limit).is_ok())
         })
     };
-    ensure!(reaches(&open)?, "a task does not reach other machines");
     ensure!(
-        !reaches(&shut)?,
+        reaches(&open, WAIT)?,
+        "a task does not reach other machines"
+    );
+    ensure!(
+        !reaches(&shut, BLOCKED_AFTER)?,
         "a task of an internal network reaches other machines"
     );
     let places: Vec<&Place> = http.values().collect();
@@ -119,7 +122,7 @@ fn keep(lab: &Lab) -> Result<()> {
 impl Place {
     fn request(&self, address: Ipv4Addr, path: &str) -> Result<http::Answer> {
         http::in_namespace(Some(&self.namespace), || {
-            http::get(SocketAddr::new(address.into(), 80), path, LIMIT)
+            http::get(SocketAddr::new(address.into(), 80), path, WAIT)
         })
     }
 
@@ -153,7 +156,7 @@ impl Place {
         );
         for (task, place) in http {
             let name =
-                http::in_namespace(Some(&self.namespace), || dns::name_of(place.address, LIMIT))?;
+                http::in_namespace(Some(&self.namespace), || dns::name_of(place.address, WAIT))?;
             let name = name.with_context(|| format!("{} has no name", place.address))?;
             ensure!(
                 name.starts_with("http.") && name.ends_with(&format!("{task}.same")),
@@ -219,19 +222,19 @@ fn forges(place: &Place, to: Ipv4Addr) -> Result<()> {
             .args(["addr", "add", &format!("{FORGED}/32"), "dev", "eth0"])
             .status()?;
         ensure!(added.success(), "no second address");
-        let connects = |from: Ipv4Addr| -> Result<bool> {
+        let connects = |from: Ipv4Addr, limit| -> Result<bool> {
             let socket = socket(AddressFamily::INET, SocketType::STREAM, None)?;
-            set_socket_timeout(&socket, Timeout::Send, Some(LIMIT))?;
+            set_socket_timeout(&socket, Timeout::Send, Some(limit))?;
             bind(&socket, &SocketAddrV4::new(from, 0))?;
             Ok(connect(&socket, &SocketAddrV4::new(to, 80)).is_ok())
         };
         ensure!(
-            connects(place.address)?,
+            connects(place.address, WAIT)?,
             "{to} does not answer {}",
             place.address
         );
         ensure!(
-            !connects(FORGED)?,
+            !connects(FORGED, BLOCKED_AFTER)?,
             "{to} answers an address that its asker does not have"
         );
         Ok(())

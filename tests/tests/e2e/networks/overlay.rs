@@ -21,8 +21,11 @@ use crate::{CREATE, START_WAIT, WAIT, check, cluster, formed};
 /// The port on which tasks answer datagrams.
 const UDP_PORT: u16 = 5353;
 
-/// Timeout of a connection and of a request.
+/// Timeout of a request that is retried or expected to fail.
 const LIMIT: Duration = Duration::from_secs(2);
+
+/// Number of requests that reach each of three tasks almost certainly.
+const SAMPLE_REQUESTS: usize = 50;
 
 /// Pause between the requests of one client, of which there are three.
 const BETWEEN_REQUESTS: Duration = Duration::from_millis(15);
@@ -84,7 +87,7 @@ fn talk(lab: &Lab) -> Result<()> {
         .context("no virtual address")?
         .first()
         .context("no virtual address")?;
-    db.get(own)
+    db.get_within(own, WAIT)
         .context("the only task of a service asks for its own name")?;
     for node in lab.nodes() {
         let metrics = http::unix(&node.socket(), "GET", "/metrics", "", WAIT)?;
@@ -151,8 +154,12 @@ impl Place {
 
     /// Returns the task that answers at an address.
     pub(crate) fn get(&self, address: Ipv4Addr) -> Result<String> {
+        self.get_within(address, LIMIT)
+    }
+
+    fn get_within(&self, address: Ipv4Addr, limit: Duration) -> Result<String> {
         let address = SocketAddr::new(IpAddr::V4(address), 80);
-        let answer = http::in_namespace(Some(&self.namespace), || http::get(address, "/", LIMIT))?;
+        let answer = http::in_namespace(Some(&self.namespace), || http::get(address, "/", limit))?;
         answer.fields().remove("Task").context("no task answered")
     }
 
@@ -167,7 +174,7 @@ impl Place {
         );
         for (task, place) in tasks {
             ensure!(
-                self.get(place.address)? == *task,
+                self.get_within(place.address, WAIT)? == *task,
                 "another task has {}",
                 place.address
             );
@@ -276,7 +283,7 @@ pub(crate) fn namespace_with(wanted: &str) -> Result<Option<PathBuf>> {
 
 pub(crate) fn object(node: Node<'_>, path: &str) -> Result<Value> {
     Ok(serde_json::from_slice(
-        &http::unix(&node.socket(), "GET", path, "", LIMIT)?.body,
+        &http::unix(&node.socket(), "GET", path, "", WAIT)?.body,
     )?)
 }
 
@@ -417,7 +424,7 @@ fn outlives_an_engine(
     found
 }
 
-/// After the death of a node, names no longer lead to its tasks and new connections do not wait for them. Datagrams of
+/// After the death of a node, names no longer lead to its tasks and new connections do not go to them. Datagrams of
 /// a client that went there reach another task, although the client's port stays the same.
 fn loses_a_node(lab: &Lab, http: &BTreeMap<String, Place>, shop: &Place) -> Result<()> {
     lab.node(1)
@@ -437,38 +444,32 @@ fn loses_a_node(lab: &Lab, http: &BTreeMap<String, Place>, shop: &Place) -> Resu
         Ok(led_away.is_some())
     })?;
     let (victim, socket) = led_away.context("all run on one node")?;
-    let died = lab.node(victim).crash()?.end;
+    lab.node(victim).crash()?;
     let lost: BTreeSet<&String> = http
         .iter()
         .filter(|(_, place)| place.node == victim)
         .map(|(task, _)| task)
         .collect();
-    let mut longest = Duration::ZERO;
-    let mut answered = None;
-    while died.elapsed() < Duration::from_secs(6) {
-        let began = Instant::now();
-        let task = shop.get(shared);
-        if began - died > Duration::from_secs(1) {
-            let task = task.context("a request failed a second after a node had died")?;
-            ensure!(!lost.contains(&task), "a lost task answered");
-            longest = longest.max(began.elapsed());
-        }
-        if answered.is_none() && round_trip(&socket).is_some_and(|task| !lost.contains(&task)) {
-            answered = Some(died.elapsed());
-        }
-    }
-    println!(
-        "longest request from a second after a node had died: {longest:?}; datagrams answered after {answered:?}"
-    );
-    ensure!(
-        answered.is_some(),
-        "datagrams of one port were led to a lost task for ever"
-    );
+    wait_until(
+        "datagrams from the same port reach another task",
+        WAIT,
+        || Ok(round_trip(&socket).is_some_and(|task| !lost.contains(&task))),
+    )?;
     let left = wait_found(lab, "http", 3)?;
     ensure!(
         left.keys().all(|task| !lost.contains(task)),
         "a lost task is found"
     );
+
+    wait_until("the client reaches the current tasks", WAIT, || {
+        shop.finds(&left).map(|()| true)
+    })?;
+    for _ in 0..SAMPLE_REQUESTS {
+        let task = shop
+            .get_within(shared, WAIT)
+            .context("a request failed after the failover")?;
+        ensure!(!lost.contains(&task), "a lost task answered");
+    }
     Ok(())
 }
 

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use shoal_tests::lab::{Lab, repository};
@@ -19,9 +18,6 @@ mod labels;
 pub(crate) mod laptop;
 mod mounts;
 mod overlap;
-
-/// Timeout of a request.
-const LIMIT: Duration = Duration::from_secs(5);
 
 /// The job has to complete before `web` is created, and `web` has to be healthy before `late` is.
 const FILE: &str = r#"
@@ -142,7 +138,7 @@ fn life_cycle(lab: &Lab) -> Result<()> {
         lines == want.map(|what| format!("Creating {what}")),
         "{output}"
     );
-    ensure!(lab.get(1, PUBLISHED, "/", LIMIT)?.status == 200);
+    ensure!(lab.get(1, PUBLISHED, "/", WAIT)?.status == 200);
     let spec = shoal.ok(&[
         "service",
         "inspect",

@@ -18,7 +18,7 @@ const SAMPLES_PER_REPLICA: usize = 40;
 
 /// One answer of the demo image: which task served the request.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Seen {
+pub struct Responder {
     /// Identifier of the task that answered.
     pub task: String,
     /// The task's slot, as its environment has it.
@@ -27,7 +27,7 @@ pub struct Seen {
     pub node: String,
 }
 
-impl Seen {
+impl Responder {
     /// Parses the answer to `GET /`.
     pub fn read(answer: &Answer) -> Result<Self> {
         if answer.status != 200 {
@@ -49,20 +49,25 @@ impl Seen {
 }
 
 /// Asks through a published port of node `index` which task answers.
-pub fn whoami(lab: &Lab, index: usize, port: u16) -> Result<Seen> {
-    Seen::read(&lab.get(index, port, "/", REQUEST_WAIT)?)
+pub fn whoami(lab: &Lab, index: usize, port: u16) -> Result<Responder> {
+    Responder::read(&lab.get(index, port, "/", REQUEST_WAIT)?)
 }
 
 /// Sends requests through node `index` until `replicas` different tasks have answered, or the limit of requests is
 /// reached. Returns the tasks that answered. A failed request is an error.
-pub fn ask_all(lab: &Lab, index: usize, port: u16, replicas: usize) -> Result<BTreeSet<Seen>> {
+pub fn responding_tasks(
+    lab: &Lab,
+    index: usize,
+    port: u16,
+    replicas: usize,
+) -> Result<BTreeSet<Responder>> {
     let address = std::net::SocketAddr::new(lab.node(index).address(), port);
     http::in_namespace(lab.client_namespace().as_deref(), || {
         let mut seen = BTreeSet::new();
         for _ in 0..SAMPLES_PER_REPLICA * replicas.max(1) {
             let answer =
                 http::get(address, "/", REQUEST_WAIT).with_context(|| format!("node {index}"))?;
-            seen.insert(Seen::read(&answer)?);
+            seen.insert(Responder::read(&answer)?);
             if seen.len() >= replicas {
                 break;
             }
@@ -80,12 +85,17 @@ pub fn containers(lab: &Lab) -> BTreeMap<usize, BTreeSet<String>> {
 }
 
 /// Checks a service that should have `replicas` running replicas and publish `port`. Returns a description of each
-/// fault, or nothing if as many containers run as wanted, each slot has one, and the port of every running node reaches
-/// exactly those.
+/// problem, or nothing if as many containers run as wanted, each slot has one, and the port of every running node
+/// reaches exactly those.
 ///
 /// Assumes that no other service runs in the test cluster. Nodes in `excused` are not checked.
-pub fn faults_of(lab: &Lab, port: u16, replicas: usize, excused: &BTreeSet<usize>) -> Vec<String> {
-    let mut faults = Vec::new();
+pub fn service_problems(
+    lab: &Lab,
+    port: u16,
+    replicas: usize,
+    excused: &BTreeSet<usize>,
+) -> Vec<String> {
+    let mut problems = Vec::new();
     let mut running = BTreeSet::new();
     for (index, tasks) in containers(lab) {
         if excused.contains(&index) {
@@ -93,51 +103,53 @@ pub fn faults_of(lab: &Lab, port: u16, replicas: usize, excused: &BTreeSet<usize
         }
         for task in tasks {
             if !running.insert(task.clone()) {
-                faults.push(format!("task {task} runs twice, again on node {index}"));
+                problems.push(format!("task {task} runs twice, again on node {index}"));
             }
         }
     }
+
     if running.len() != replicas {
-        faults.push(format!(
+        problems.push(format!(
             "{} containers run instead of {replicas}",
             running.len()
         ));
-        return faults;
+        return problems;
     }
+
     for node in lab.running().filter(|node| !excused.contains(&node.index)) {
-        match ask_all(lab, node.index, port, replicas) {
-            Err(error) => faults.push(format!("{error:#}")),
-            Ok(seen) => faults.extend(faults_of_answers(node.index, &seen, &running, replicas)),
+        match responding_tasks(lab, node.index, port, replicas) {
+            Err(error) => problems.push(format!("{error:#}")),
+            Ok(seen) => problems.extend(response_problems(node.index, &seen, &running, replicas)),
         }
     }
-    faults
+    problems
 }
 
-fn faults_of_answers(
+fn response_problems(
     index: usize,
-    seen: &BTreeSet<Seen>,
+    seen: &BTreeSet<Responder>,
     running: &BTreeSet<String>,
     replicas: usize,
 ) -> Vec<String> {
-    let mut faults = Vec::new();
+    let mut problems = Vec::new();
     let slots: BTreeSet<&str> = seen.iter().map(|seen| seen.slot.as_str()).collect();
     if slots.len() != replicas || seen.len() != replicas {
-        faults.push(format!(
+        problems.push(format!(
             "through node {index}, {} tasks of {} slots answered",
             seen.len(),
             slots.len()
         ));
     }
-    faults.extend(
+    problems.extend(
         seen.iter()
             .filter(|seen| !running.contains(&seen.task))
             .map(|seen| format!("task {} answers", seen.task)),
     );
-    faults
+    problems
 }
 
 /// Returns the node that holds the most leases according to node `asked`, or `None` if no holder is known.
-pub fn holder_of_most(lab: &Lab, asked: usize) -> Result<Option<usize>> {
+pub fn main_lease_holder(lab: &Lab, asked: usize) -> Result<Option<usize>> {
     let status = lab.node(asked).shoal().status()?;
     let leases = status
         .get("Leases")
@@ -147,6 +159,7 @@ pub fn holder_of_most(lab: &Lab, asked: usize) -> Result<Option<usize>> {
     for lease in leases {
         *counts.entry(text(lease, "Holder")).or_default() += 1;
     }
+
     let mut most = None;
     for node in lab.running() {
         let id = node.id()?;

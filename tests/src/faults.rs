@@ -77,8 +77,8 @@ impl Fault {
             Self::Restart => node.stop().map(done),
             Self::Crash => node.crash(),
             Self::Pause => node.pause().map(done),
-            Self::Link => lose(at, other, 100).map(done),
-            Self::Loss => lose(at, other, LOSS_PERCENT).map(done),
+            Self::Link => drop_packets(at, other, 100).map(done),
+            Self::Loss => drop_packets(at, other, LOSS_PERCENT).map(done),
             Self::Role => {
                 change_role(lab, at, "demote");
                 Ok(done(()))
@@ -88,6 +88,7 @@ impl Fault {
                 .try_for_each(|node| node.crash().map(drop))
                 .map(done),
         }?;
+
         Ok(ActiveFault {
             lab,
             fault: self,
@@ -107,7 +108,7 @@ impl ActiveFault<'_> {
                 lab.node(at).start_and_wait(START_WAIT).map(drop)
             }
             Fault::Pause => lab.node(at).resume(),
-            Fault::Link | Fault::Loss => rules(at, "delete table inet lost"),
+            Fault::Link | Fault::Loss => run_nft(at, "delete table inet lost"),
             Fault::Role => {
                 change_role(lab, at, "promote");
                 Ok(())
@@ -138,27 +139,28 @@ fn change_role(lab: &Lab, at: usize, verb: &str) {
 }
 
 /// Makes a node drop a percentage of the packets that another node sends it.
-fn lose(at: usize, other: usize, percent: u32) -> Result<()> {
-    rules(
+fn drop_packets(at: usize, other: usize, percent: u32) -> Result<()> {
+    run_nft(
         at,
         "add table inet lost; add chain inet lost input { type filter hook input priority 0; }",
     )?;
     if at == other {
         return Ok(());
     }
+
     let from = network::SHOAL.address(other);
     let share = if percent < 100 {
         format!("numgen random mod 100 < {percent} ")
     } else {
         String::new()
     };
-    rules(
+    run_nft(
         at,
         &format!("add rule inet lost input ip saddr {from} {share}drop"),
     )
 }
 
-fn rules(at: usize, rules: &str) -> Result<()> {
+fn run_nft(at: usize, rules: &str) -> Result<()> {
     let namespace = network::SHOAL.namespace(at);
     let status = Command::new("ip")
         .args(["netns", "exec", &namespace, "nft", rules])

@@ -13,34 +13,37 @@ use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 
 /// Where `ip netns` keeps its names.
-const NAMES: &str = "/run/netns";
+const NETNS_DIR: &str = "/run/netns";
 
 /// The network that this process was started in.
-static OUTSIDE: OnceLock<File> = OnceLock::new();
+static HOST_NETWORK: OnceLock<File> = OnceLock::new();
 
 thread_local! {
-    static IS_APART: Cell<bool> = const { Cell::new(false) };
+    static IS_ISOLATED: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Moves this thread into a network without a way out. Threads and processes that it starts from now on are in there,
 /// too.
-pub fn stand_apart() -> Result<()> {
-    if IS_APART.replace(true) {
+pub fn isolate_network() -> Result<()> {
+    if IS_ISOLATED.replace(true) {
         return Ok(());
     }
-    let outside = File::open("/proc/thread-self/ns/net").context("look at the network")?;
-    OUTSIDE.get_or_init(|| outside);
+
+    let host = File::open("/proc/thread-self/ns/net").context("look at the network")?;
+    HOST_NETWORK.get_or_init(|| host);
     // SAFETY: file descriptor tables stay shared: only mounts and networks are separated.
     unsafe { unshare_unsafe(UnshareFlags::NEWNS | UnshareFlags::NEWNET) }
         .context("make namespaces for a test")?;
+
     mount_change(
         "/",
         MountPropagationFlags::PRIVATE | MountPropagationFlags::REC,
     )
     .context("detach mounts")?;
-    fs::create_dir_all(NAMES)?;
-    mount("tmpfs", NAMES, "tmpfs", MountFlags::empty(), None)
-        .with_context(|| format!("mount {NAMES}"))?;
+    fs::create_dir_all(NETNS_DIR)?;
+    mount("tmpfs", NETNS_DIR, "tmpfs", MountFlags::empty(), None)
+        .with_context(|| format!("mount {NETNS_DIR}"))?;
+
     let status = Command::new("ip")
         .args(["link", "set", "lo", "up"])
         .status()
@@ -53,8 +56,8 @@ pub fn stand_apart() -> Result<()> {
 }
 
 /// Returns a command that runs in the network of the machine, from where packages can be downloaded.
-pub fn outside(program: &Path) -> Command {
-    let Some(network) = OUTSIDE.get() else {
+pub fn in_host_network(program: &Path) -> Command {
+    let Some(network) = HOST_NETWORK.get() else {
         return Command::new(program);
     };
     let mut command = Command::new("nsenter");

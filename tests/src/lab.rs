@@ -22,7 +22,7 @@ use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
 use crate::http::{self, Answer};
-use crate::isolation::outside;
+use crate::isolation::in_host_network;
 use crate::shoal::{self, text};
 use crate::wait::wait_until;
 
@@ -199,6 +199,7 @@ impl LabConfig {
                 self.manager_count()
             );
         }
+
         if let Some(index) = self
             .nat
             .keys()
@@ -217,6 +218,7 @@ impl LabConfig {
                 nat::NODES_MAX
             );
         }
+
         for binary in ["shoal", "shoald"] {
             if !self.bin_dir.join(binary).is_file() {
                 bail!(
@@ -249,7 +251,7 @@ pub fn repository() -> PathBuf {
 
 /// Builds the image `shoal/NAME` with `scripts/debian-image`, and returns the path of its archive.
 pub fn debian_image(name: &str, packages: &[&str]) -> Result<String> {
-    let mut command = outside(&repository().join("scripts/debian-image"));
+    let mut command = in_host_network(&repository().join("scripts/debian-image"));
     command.arg(name).args(packages);
     Ok(shoal::run(command, PACKAGES_WAIT)?
         .success()?
@@ -259,7 +261,7 @@ pub fn debian_image(name: &str, packages: &[&str]) -> Result<String> {
 
 /// Returns the directory of the programs of a released commit, which `scripts/build-release` builds at the first time.
 pub fn released_programs(commit: &str) -> Result<PathBuf> {
-    let mut command = outside(&repository().join("scripts/build-release"));
+    let mut command = in_host_network(&repository().join("scripts/build-release"));
     command.arg(commit);
     Ok(PathBuf::from(
         shoal::run(command, PROGRAMS_WAIT)?.success()?.trim(),
@@ -281,12 +283,14 @@ impl Lab {
         if let Ok(old) = Self::open(&config.dir) {
             old.down()?;
         }
+
         fs::create_dir_all(&config.dir)
             .with_context(|| format!("create {}", config.dir.display()))?;
         config.dir = fs::canonicalize(&config.dir)?;
         let lab = Self { config };
         let text = serde_json::to_vec_pretty(&lab.config)?;
         fs::write(lab.config.dir.join("lab.json"), text)?;
+
         for node in lab.nodes() {
             fs::create_dir_all(node.data_dir())?;
         }
@@ -294,6 +298,7 @@ impl Lab {
             write_new_secret(&lab.secret_file())?;
             fs::write(lab.settings_file(), lab.peer_settings()?)?;
         }
+
         if lab.config.layout.has_namespaces() {
             network::SHOAL.up(lab.config.nodes)?;
         }
@@ -420,7 +425,7 @@ impl Lab {
 
     /// Moves the cables of `nodes` to a second switch, so that they reach only each other. A single node is unplugged.
     pub fn cut(&self, nodes: &[usize]) -> Result<()> {
-        self.need_cables()?;
+        self.require_namespaces()?;
         match nodes {
             [index] => network::SHOAL.unplug(*index),
             several => several
@@ -431,7 +436,7 @@ impl Lab {
 
     /// Plugs the cables of `nodes` into the first switch again; of all nodes if `nodes` is empty.
     pub fn heal(&self, nodes: &[usize]) -> Result<()> {
-        self.need_cables()?;
+        self.require_namespaces()?;
         let all: Vec<usize> = (1..=self.config.nodes).collect();
         let nodes = if nodes.is_empty() { &all[..] } else { nodes };
         nodes
@@ -439,7 +444,7 @@ impl Lab {
             .try_for_each(|index| network::SHOAL.plug(*index, network::Side::First))
     }
 
-    fn need_cables(&self) -> Result<()> {
+    fn require_namespaces(&self) -> Result<()> {
         match self.config.layout {
             Layout::Namespaces | Layout::NamespacesV6 => Ok(()),
             Layout::Loopback => bail!("a test cluster on loopback has no cables"),
@@ -451,12 +456,13 @@ impl Lab {
     pub fn down(&self) -> Result<()> {
         let mut results = Vec::new();
         if self.config.layout == Layout::Loopback {
-            self.retire();
+            self.leave_cluster();
         }
         for node in self.nodes() {
             results.push(node.crash().map(|_| ()));
             results.push(node.stop_shaper());
         }
+
         results.push(engine::down(self));
         if self.config.layout.has_namespaces() && !self.config.is_apart {
             results.push(network::SHOAL.down());
@@ -470,7 +476,7 @@ impl Lab {
 
     /// Has the daemons remove what they made in a network namespace that outlives them. Best effort, with timeouts:
     /// [`Node::remove_traces`] removes the rest if the tools for it are installed.
-    fn retire(&self) {
+    fn leave_cluster(&self) {
         const LIMIT: Duration = Duration::from_secs(20);
         for node in self.running() {
             let shoal = node.shoal();
@@ -493,9 +499,12 @@ impl Lab {
                 break;
             }
         }
-        let gone = || Ok(self.running().all(|node| node.tasks().is_empty()));
+
         // Tasks that are left after the timeout are killed by the caller.
-        let _ = wait_until("tasks gone", LIMIT, gone);
+        let _ = wait_until("tasks gone", LIMIT, || {
+            Ok(self.running().all(|node| node.tasks().is_empty()))
+        });
+
         for node in self.running() {
             let _ = node.shoal().run_within(&["leave", "--force"], LIMIT);
         }

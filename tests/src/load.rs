@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
-use crate::evidence::Seen;
+use crate::evidence::Responder;
 use crate::http;
 use crate::lab::Lab;
 use crate::wait::wait_until;
@@ -33,7 +33,7 @@ pub struct Request {
     /// Time of the answer or of the failure.
     pub ended: Instant,
     /// The task that answered, or the error.
-    pub result: Result<Seen, String>,
+    pub result: Result<Responder, String>,
 }
 
 /// A running load. Dropping it stops it.
@@ -55,24 +55,28 @@ impl Load {
             .collect();
         let start = Instant::now();
         let period = Duration::from_secs(1) / per_second;
-        let sender = |number: u32| {
+
+        let spawn_sender = |number: u32| {
             let stop = stop.clone();
             let sent = sent.clone();
             let addresses = addresses.clone();
             let namespace = lab.client_namespace();
             std::thread::spawn(move || {
                 http::enter(namespace.as_deref())?;
+
                 let mut requests = Vec::new();
                 let mut turn = number;
                 while !stop.load(Ordering::Relaxed) {
                     std::thread::sleep(
                         (start + period * turn).saturating_duration_since(Instant::now()),
                     );
+
                     let begun = Instant::now();
                     let address = addresses[turn as usize % addresses.len()];
                     let result = http::get(address, "/", REQUEST_WAIT)
-                        .and_then(|answer| Seen::read(&answer));
+                        .and_then(|answer| Responder::read(&answer));
                     let result = result.map_err(|error| format!("{error:#}"));
+
                     requests.push(Request {
                         to: address,
                         begun,
@@ -85,8 +89,9 @@ impl Load {
                 Ok(requests)
             })
         };
+
         Self {
-            senders: (0..SENDERS).map(sender).collect(),
+            senders: (0..SENDERS).map(spawn_sender).collect(),
             sent,
             stop,
         }
@@ -121,6 +126,7 @@ impl Load {
     pub fn stop_without_loss(self, least: usize) -> Result<Vec<Request>> {
         self.wait_for_requests(least)?;
         let requests = self.stop()?;
+
         let failed: Vec<&String> = requests
             .iter()
             .filter_map(|request| request.result.as_ref().err())
@@ -208,7 +214,7 @@ mod tests {
             begun: at(begun),
             ended: at(ended),
             result: if ok {
-                Ok(Seen {
+                Ok(Responder {
                     task: "t".into(),
                     slot: "1".into(),
                     node: "n".into(),

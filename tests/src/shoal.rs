@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail};
 use serde_json::Value;
 
 use crate::always;
-use crate::wait::patient;
+use crate::wait::scaled_timeout;
 
 /// Timeout of one command. The longest ones wait until a service has converged.
 const COMMAND_WAIT: Duration = Duration::from_secs(120);
@@ -51,7 +51,7 @@ pub fn run(command: Command, limit: Duration) -> Result<Output> {
 /// Runs a command like [`run`], with `input` on its standard input.
 pub fn run_with(mut command: Command, input: String, limit: Duration) -> Result<Output> {
     let start = Instant::now();
-    let limit = patient(limit);
+    let limit = scaled_timeout(limit);
     let mut child = command
         .stdin(if input.is_empty() {
             Stdio::null()
@@ -62,6 +62,7 @@ pub fn run_with(mut command: Command, input: String, limit: Duration) -> Result<
         .stderr(Stdio::piped())
         .spawn()
         .with_context(|| format!("run {command:?}"))?;
+
     let mut out = child.stdout.take().context("no stdout")?;
     let mut err = child.stderr.take().context("no stderr")?;
     if let Some(mut stdin) = child.stdin.take() {
@@ -69,30 +70,27 @@ pub fn run_with(mut command: Command, input: String, limit: Duration) -> Result<
         // command.
         std::thread::spawn(move || stdin.write_all(input.as_bytes()));
     }
-    let read = |stream: &mut dyn Read| {
-        let mut bytes = Vec::new();
-        // After an error the bytes that were read so far are still useful.
-        let _ = stream.read_to_end(&mut bytes);
-        String::from_utf8_lossy(&bytes).into_owned()
-    };
+
     std::thread::scope(|scope| {
-        let stdout = scope.spawn(move || read(&mut out));
-        let stderr = scope.spawn(move || read(&mut err));
-        let mut late = false;
+        let stdout = scope.spawn(move || read_text(&mut out));
+        let stderr = scope.spawn(move || read_text(&mut err));
+
+        let mut timed_out = false;
         let status = loop {
             if let Some(status) = child.try_wait()? {
                 break status;
             }
-            if start.elapsed() > limit && !late {
-                late = true;
+            if start.elapsed() > limit && !timed_out {
+                timed_out = true;
                 child.kill()?;
             }
-            std::thread::sleep(crate::wait::patient(Duration::from_millis(2)));
+            std::thread::sleep(scaled_timeout(Duration::from_millis(2)));
         };
+
         let took = start.elapsed();
         let stdout = stdout.join().unwrap_or_default();
         let mut stderr = stderr.join().unwrap_or_default();
-        if late {
+        if timed_out {
             stderr.push_str(&format!("killed after {limit:?}"));
         }
         Ok(Output {
@@ -102,6 +100,13 @@ pub fn run_with(mut command: Command, input: String, limit: Duration) -> Result<
             took,
         })
     })
+}
+
+fn read_text(stream: &mut impl Read) -> String {
+    let mut bytes = Vec::new();
+    // After an error the bytes that were read so far are still useful.
+    let _ = stream.read_to_end(&mut bytes);
+    String::from_utf8_lossy(&bytes).into_owned()
 }
 
 /// A client of one daemon.

@@ -1,7 +1,7 @@
 //! Waits for conditions with a timeout, so that tests need no fixed pauses.
 //!
 //! A condition can fail in two ways. An ordinary error means "not yet", as what the test waits for may not exist, and
-//! the condition is asked again. [`Wrong`] means that it saw what must never happen, which no later answer excuses.
+//! the condition is asked again. A [`Violation`] is what must never happen, and no later result excuses it.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -9,52 +9,54 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 
 /// Pause between two checks of a condition.
-const PAUSE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// An observation that must never be made, not even for a moment. It ends a wait at once.
 #[derive(Debug)]
-pub struct Wrong(pub String);
+pub struct Violation(pub String);
 
-impl fmt::Display for Wrong {
+impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-impl std::error::Error for Wrong {}
+impl std::error::Error for Violation {}
 
-/// Like `ensure!`, for what has to hold at every moment of a wait: fails with [`Wrong`].
+/// Like `ensure!`, for what has to hold at every moment of a wait: fails with [`Violation`].
 #[macro_export]
 macro_rules! always {
     ($condition:expr, $($message:tt)+) => {
-        ::anyhow::ensure!($condition, $crate::wait::Wrong(format!($($message)+)))
+        ::anyhow::ensure!($condition, $crate::wait::Violation(format!($($message)+)))
     };
 }
 
 /// Returns a timeout for this machine: `SHOAL_PATIENCE` times as long, for emulated ones.
-pub fn patient(limit: Duration) -> Duration {
+pub fn scaled_timeout(limit: Duration) -> Duration {
     let factor = std::env::var("SHOAL_PATIENCE")
         .ok()
         .and_then(|text| text.parse().ok());
     limit * factor.unwrap_or(1)
 }
 
-/// Waits until `condition` returns a value, and returns that with the time it took. Fails at once with a [`Wrong`]
-/// observation, and otherwise after `limit` with the last error.
+/// Waits until `condition` returns a value, and returns that with the time it took. Fails at once with a
+/// [`Violation`], and otherwise after `limit` with the last error.
 pub fn wait_for<T>(
     what: &str,
     limit: Duration,
     mut condition: impl FnMut() -> Result<Option<T>>,
 ) -> Result<(T, Duration)> {
     let start = Instant::now();
-    let limit = patient(limit);
+    let limit = scaled_timeout(limit);
+
     loop {
         let reason = match condition() {
             Ok(Some(value)) => return Ok((value, start.elapsed())),
             Ok(None) => None,
-            Err(error) if error.is::<Wrong>() => return Err(error.context(what.to_owned())),
+            Err(error) if error.is::<Violation>() => return Err(error.context(what.to_owned())),
             Err(error) => Some(error),
         };
+
         if start.elapsed() > limit {
             match reason {
                 None => bail!("{what}: timed out after {:.1} s", limit.as_secs_f64()),
@@ -64,7 +66,7 @@ pub fn wait_for<T>(
                 ),
             }
         }
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -107,7 +109,7 @@ mod tests {
             }
         })
         .unwrap();
-        assert!(took >= PAUSE);
+        assert!(took >= POLL_INTERVAL);
     }
 
     #[test]

@@ -98,7 +98,7 @@ fn show(lab: &Lab, index: usize, args: &[&str]) -> Result<()> {
 
 /// Runs all steps in a test cluster of three peers that have not started. `archive` is the path of the demo image. Returns the names
 /// of the steps that this machine could not run.
-pub fn walk(lab: &Lab, archive: &Path, is_verbose: bool) -> Result<Vec<&'static str>> {
+pub fn run_walkthrough(lab: &Lab, archive: &Path, is_verbose: bool) -> Result<Vec<&'static str>> {
     ensure!(
         lab.config.nodes == 3 && lab.config.has_peers(),
         "the walk needs three peers"
@@ -108,34 +108,40 @@ pub fn walk(lab: &Lab, archive: &Path, is_verbose: bool) -> Result<Vec<&'static 
         steps: 0,
         skipped: Vec::new(),
     };
-    form(lab, report).context("forming a cluster")?;
-    create(lab, report, archive).context("creating a service")?;
+
+    form_cluster(lab, report).context("forming a cluster")?;
+    create_service(lab, report, archive).context("creating a service")?;
     serve_https(lab, report).context("serving a name")?;
     inspect_cluster(lab, report).context("looking around")?;
-    talk(lab, report).context("letting services talk")?;
+    call_between_services(lab, report).context("letting services talk")?;
+
     scale(lab, report, 5).context("scaling up")?;
     report.step("Scaled to 5: five containers run, and each answers through every node.");
     show(lab, 1, &["service", "ps", "http"])?;
-    let first = kill_under_load(lab, report, 2, 5).context("killing node 2")?;
-    come_back(lab, report, 2, first).context("node 2 comes back")?;
+
+    let lost_tasks = kill_under_load(lab, report, 2, 5).context("killing node 2")?;
+    restart_node(lab, report, 2, lost_tasks).context("node 2 comes back")?;
+
     scale(lab, report, 1).context("scaling down")?;
     report.step("Scaled to 1: the other seven containers are gone.");
-    kill_the_holder(lab, report).context("killing the node that holds most leases")?;
+    kill_lease_holder(lab, report).context("killing the node that holds most leases")?;
 
     Ok(report.skipped.clone())
 }
 
-fn form(lab: &Lab, report: &mut Report) -> Result<()> {
+fn form_cluster(lab: &Lab, report: &mut Report) -> Result<()> {
     report.detail("$ cat shoald.toml");
     for line in std::fs::read_to_string(lab.settings_file())?.lines() {
         report.detail(line);
     }
+
     for node in lab.nodes() {
         report.detail(&format!("n{}$ shoald --config shoald.toml", node.index));
         node.start()?;
     }
     let took = wait_until("three ready nodes on each node", WAIT, || lab.all_ready())?;
     report.measured("every node sees three ready nodes", took);
+
     for index in [2, 3] {
         report.run(lab, index, &["node", "ls"])?;
     }
@@ -145,10 +151,11 @@ fn form(lab: &Lab, report: &mut Report) -> Result<()> {
     show(lab, 1, &["node", "ls"])
 }
 
-fn create(lab: &Lab, report: &mut Report, archive: &Path) -> Result<()> {
+fn create_service(lab: &Lab, report: &mut Report, archive: &Path) -> Result<()> {
     let archive = archive.to_str().context("path of the image is not UTF-8")?;
     report.run(lab, 1, &["image", "load", "-i", archive, "--all"])?;
     report.step("An image is loaded on n1 and reaches every node, without a registry.");
+
     let ports = format!("{PUBLISHED}:80");
     report.run(
         lab,
@@ -166,10 +173,11 @@ fn create(lab: &Lab, report: &mut Report, archive: &Path) -> Result<()> {
         ],
     )?;
     wait_replicas(lab, report, 2)?;
+
     for node in lab.running() {
         let what = format!("both replicas answer through node {}", node.index);
         let (seen, took) = wait_for(&what, WAIT, || {
-            let seen = evidence::ask_all(lab, node.index, PUBLISHED, 2)?;
+            let seen = evidence::responding_tasks(lab, node.index, PUBLISHED, 2)?;
             Ok((seen.len() == 2).then_some(seen))
         })?;
         let slots: Vec<_> = seen
@@ -185,6 +193,7 @@ fn create(lab: &Lab, report: &mut Report, archive: &Path) -> Result<()> {
             took,
         );
     }
+
     report.step(&format!(
         "The service 'http' has two replicas: both answer on port {PUBLISHED} of every node."
     ));
@@ -203,6 +212,7 @@ fn serve_https(lab: &Lab, report: &mut Report) -> Result<()> {
         report.skip("HTTPS for a name", "Another program uses port 80 or 443.");
         return Ok(());
     }
+
     report.run(
         lab,
         1,
@@ -218,6 +228,7 @@ fn serve_https(lab: &Lab, report: &mut Report) -> Result<()> {
     let (root, _) = wait_for("the private CA has a root", WAIT, || {
         first.shoal().ok(&["route", "ca"]).map(Some)
     })?;
+
     let client = TlsClient::new(&root)?;
     for node in lab.running() {
         let get = || {
@@ -240,6 +251,7 @@ fn serve_https(lab: &Lab, report: &mut Report) -> Result<()> {
         })?;
         report.measured(&what, took);
     }
+
     report.step(&format!(
         "'http' gets a name: every node serves https://{SITE}, certified by the private CA."
     ));
@@ -252,11 +264,13 @@ fn inspect_cluster(lab: &Lab, report: &mut Report) -> Result<()> {
         listed.contains("http.1") && listed.contains("http.2"),
         "service ps does not list both replicas"
     );
+
     let inspected = report.run(lab, 3, &["service", "inspect", "--pretty", "http"])?;
     ensure!(
         inspected.contains(IMAGE),
         "service inspect does not show the image"
     );
+
     report.run(lab, 1, &["node", "ps", "self"])?;
     report.run(lab, 1, &["node", "ps", &lab.node(3).id()?])?;
     report.step(
@@ -266,7 +280,7 @@ fn inspect_cluster(lab: &Lab, report: &mut Report) -> Result<()> {
 }
 
 /// Creates two services on one network and checks that one reaches the other by its name.
-fn talk(lab: &Lab, report: &mut Report) -> Result<()> {
+fn call_between_services(lab: &Lab, report: &mut Report) -> Result<()> {
     if Command::new("nft").arg("--version").output().is_err() {
         report.skip(
             "calls between services",
@@ -274,6 +288,7 @@ fn talk(lab: &Lab, report: &mut Report) -> Result<()> {
         );
         return Ok(());
     }
+
     report.run(lab, 1, &["network", "create", "-d", "overlay", "shop"])?;
     report.run(
         lab,
@@ -306,6 +321,7 @@ fn talk(lab: &Lab, report: &mut Report) -> Result<()> {
             IMAGE,
         ],
     )?;
+
     let mut asked = 0;
     let mut seen = BTreeSet::new();
     let took = wait_until("both tasks of 'back' answer 'front'", WAIT, || {
@@ -324,6 +340,7 @@ fn talk(lab: &Lab, report: &mut Report) -> Result<()> {
     })?;
     let seen = seen.into_iter().collect::<Vec<_>>().join(" and ");
     report.measured("both tasks of 'back' have answered", took);
+
     report.run(lab, 1, &["service", "rm", "front", "back"])?;
     wait_until("their tasks are gone", WAIT, || {
         Ok(lab.running().map(|node| node.tasks().len()).sum::<usize>() == 2)
@@ -347,8 +364,8 @@ fn wait_replicas(lab: &Lab, report: &Report, replicas: usize) -> Result<()> {
         &format!("service ls shows {want} on every node"),
         WAIT,
         || {
-            lab.running().try_fold(true, |well, node| {
-                Ok(well && evidence::replicas(lab, node.index, "http")? == want)
+            lab.running().try_fold(true, |all, node| {
+                Ok(all && evidence::replicas(lab, node.index, "http")? == want)
             })
         },
     )?;
@@ -359,11 +376,11 @@ fn wait_replicas(lab: &Lab, report: &Report, replicas: usize) -> Result<()> {
 /// Waits until the containers and the answers are as wanted, checked from outside.
 fn wait_healthy(lab: &Lab, report: &Report, replicas: usize) -> Result<()> {
     let took = wait_until("containers and answers are as wanted", WAIT, || {
-        let faults = evidence::faults_of(lab, PUBLISHED, replicas, &BTreeSet::new());
-        if faults.is_empty() {
+        let problems = evidence::service_problems(lab, PUBLISHED, replicas, &BTreeSet::new());
+        if problems.is_empty() {
             Ok(true)
         } else {
-            bail!(faults.join("; "))
+            bail!(problems.join("; "))
         }
     })?;
     report.measured(
@@ -385,13 +402,16 @@ fn kill_under_load(
         !lost.is_empty(),
         "node {victim} runs no task, so its death would show nothing"
     );
+
     let survivors: Vec<usize> = (1..=3).filter(|index| *index != victim).collect();
     let load = Load::start(lab, &survivors, PUBLISHED, LOAD_PER_SECOND);
     // Sends some requests before the kill, to compare with.
     load.wait_for_requests(LOAD_PER_SECOND as usize)?;
+
     let onset = lab.node(victim).crash()?;
     let moment = onset.start;
     report.detail(&format!("killed its daemon and {} tasks", lost.len()));
+
     let what = format!("{replicas} replicas run on the others");
     wait_until(&what, WAIT, || {
         Ok(survivors
@@ -403,6 +423,7 @@ fn kill_under_load(
     report.measured(&what, moment.elapsed());
     wait_healthy(lab, report, replicas)?;
     let repaired = moment.elapsed().as_secs_f64();
+
     let tally = Tally::of(&load.stop()?, &onset);
     report.detail(&format!(
         "{} requests; {} were open at the kill and {} of those failed; of those begun later {} failed",
@@ -413,6 +434,7 @@ fn kill_under_load(
     ));
     let faults = tally.faults();
     ensure!(faults.is_empty(), "{}", faults.join("; "));
+
     report.run(lab, survivors[0], &["node", "ls"])?;
     let failed = tally.failed_open + tally.failed_after.len();
     report.step(&format!(
@@ -423,21 +445,29 @@ fn kill_under_load(
     Ok(lost)
 }
 
-fn come_back(lab: &Lab, report: &mut Report, index: usize, lost: BTreeSet<String>) -> Result<()> {
+fn restart_node(
+    lab: &Lab,
+    report: &mut Report,
+    index: usize,
+    lost: BTreeSet<String>,
+) -> Result<()> {
     let took = lab.node(index).start_and_wait(WAIT)?;
     report.measured("its daemon answers", took);
     let took = wait_until("three ready nodes on each node", WAIT, || lab.all_ready())?;
     report.measured("every node sees three ready nodes", took);
+
     let again = lab.node(index).tasks();
     ensure!(
         !again.keys().any(|task| lost.contains(task)),
         "a task that was replaced runs again"
     );
+
     scale(lab, report, 8)?;
     ensure!(
         !lab.node(index).tasks().is_empty(),
         "node {index} got none of the new tasks"
     );
+
     report.run(lab, 1, &["node", "ps", &lab.node(index).id()?])?;
     report.step(&format!(
         "n{index} comes back: it starts nothing that was replaced, and gets new tasks as 'http' grows to 8."
@@ -445,23 +475,28 @@ fn come_back(lab: &Lab, report: &mut Report, index: usize, lost: BTreeSet<String
     Ok(())
 }
 
-fn kill_the_holder(lab: &Lab, report: &mut Report) -> Result<()> {
-    let (holder, _) = wait_for("leases are held", WAIT, || evidence::holder_of_most(lab, 1))?;
+fn kill_lease_holder(lab: &Lab, report: &mut Report) -> Result<()> {
+    let (holder, _) = wait_for("leases are held", WAIT, || {
+        evidence::main_lease_holder(lab, 1)
+    })?;
     report.run(lab, holder, &["status"])?;
     let moment = lab.node(holder).crash()?.start;
     report.detail(&format!("killed node {holder}"));
+
     let asked = (1..=3)
         .find(|index| *index != holder)
         .context("no node is left")?;
     report.run(lab, asked, &["service", "scale", "http=3"])?;
     let scaled = moment.elapsed().as_secs_f64();
     wait_healthy(lab, report, 3)?;
+
     let rows = lab.node(asked).shoal().json(&["node", "ls"])?;
     let down = rows
         .iter()
         .filter(|row| text(row, "Status").eq_ignore_ascii_case("down"))
         .count();
     ensure!(down == 1, "node ls shows {down} nodes as down instead of 1");
+
     report.step(&format!(
         "n{holder}, which holds most leases, is killed: {scaled:.1} s later n{asked} has scaled 'http' to 3."
     ));

@@ -326,7 +326,7 @@ fn start_task(manager: Node<'_>, node: Node<'_>, flags: &[&str]) -> Result<PathB
         .shoal()
         .ok(&[&create[..], flags, &["-e", &mark, IMAGE]].concat())?;
     Ok(wait_for("a task runs", WAIT, || {
-        Ok(process::told(&mark).map(process::network))
+        Ok(process::with_variable(&mark).map(process::network))
     })?
     .0)
 }

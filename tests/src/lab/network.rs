@@ -91,12 +91,14 @@ impl Network {
     /// Creates the switches and `hosts` namespaces, all plugged into the first switch. Removes an older network first.
     pub fn up(self, hosts: usize) -> Result<()> {
         self.down()?;
+
         ip(&["netns", "add", &self.switch()])?;
         self.ip_at_switch(&["link", "set", "lo", "up"])?;
         for side in [Side::First, Side::Second] {
             self.ip_at_switch(&["link", "add", side.bridge(), "type", "bridge"])?;
             self.ip_at_switch(&["link", "set", side.bridge(), "up"])?;
         }
+
         // A bridge without an address of its own takes that of a port, and changes it when the port leaves.
         self.ip_at_switch(&[
             "link",
@@ -116,7 +118,8 @@ impl Network {
             Side::First.bridge(),
             "nodad",
         ])?;
-        (1..=hosts).try_for_each(|index| self.lay_cable(index, self.namespace(index)))
+
+        (1..=hosts).try_for_each(|index| self.add_host(index, self.namespace(index)))
     }
 
     /// Returns the hardware address that the switch sees of a host. In hexadecimal it shows the digits of the subnet.
@@ -137,7 +140,7 @@ impl Network {
 
     /// Tells each host the hardware addresses of all others. All namespaces share the kernel's table of learned ones,
     /// which has room for 1,024.
-    pub fn introduce(self, hosts: usize) -> Result<()> {
+    pub fn add_static_neighbours(self, hosts: usize) -> Result<()> {
         let entry = |other| {
             format!(
                 "neigh replace {} lladdr {} dev eth0\n",
@@ -150,17 +153,19 @@ impl Network {
     }
 
     /// Creates the namespace `name` with the cable and the addresses of host `index`.
-    fn lay_cable(self, index: usize, name: String) -> Result<()> {
+    fn add_host(self, index: usize, name: String) -> Result<()> {
         let port = port(index);
         let mac = self.mac_text(index);
         let address = format!("{}/24", self.address(index));
         let gateway = self.address(CLIENTS).to_string();
+
         ip(&["netns", "add", &name])?;
         self.ip_at_switch(&[
             "link", "add", &port, "type", "veth", "peer", "name", "eth0", "address", &mac, "netns",
             &name,
         ])?;
         self.plug(index, Side::First)?;
+
         ip(&["-n", &name, "link", "set", "lo", "up"])?;
         ip(&["-n", &name, "addr", "add", &address, "dev", "eth0"])?;
         let address = format!("{}/64", self.address_v6(index));
@@ -173,21 +178,22 @@ impl Network {
     pub fn renew(self, index: usize) -> Result<()> {
         ip(&["netns", "del", &self.namespace(index)])?;
         self.ip_at_switch(&["link", "del", &port(index)])?;
-        self.lay_cable(index, self.namespace(index))
+        self.add_host(index, self.namespace(index))
     }
 
     /// Gives a host's cable and addresses to a new namespace for its router.
     pub(super) fn move_cable_to_router(self, index: usize) -> Result<()> {
         self.ip_at_switch(&["link", "del", &port(index)])?;
-        self.lay_cable(index, self.router(index))
+        self.add_host(index, self.router(index))
     }
 
     /// Bridges a host's cable to the first of its [`taps`], and plugs the second into the first switch in its place.
-    pub(super) fn divert(self, index: usize) -> Result<()> {
+    pub(super) fn route_through_taps(self, index: usize) -> Result<()> {
         let [inner, outer] = taps(index);
         let port = port(index);
         let bridge = format!("join{index}");
         let switch = Side::First.bridge();
+
         if !self.has_device(&bridge) {
             self.ip_at_switch(&[
                 "link",
@@ -199,6 +205,7 @@ impl Network {
                 "0",
             ])?;
         }
+
         // With ARP the new bridge would answer for the clients' address.
         let commands = format!(
             "link set {bridge} arp off up

@@ -58,7 +58,7 @@ impl Node<'_> {
 
     /// Mounts a new ext4 file system of a size such as `4G` as the data directory. Taking the test cluster down
     /// unmounts it.
-    pub fn give_disk(self, size: &str) -> Result<()> {
+    pub fn mount_disk(self, size: &str) -> Result<()> {
         let (file, target) = (self.dir().join("disk"), self.data_dir());
         let (file, target) = (file.to_string_lossy(), target.to_string_lossy());
         for words in [
@@ -165,6 +165,7 @@ impl Node<'_> {
             self.index,
             answer.status
         );
+
         let text = String::from_utf8(answer.body).context("metrics are not text")?;
         let value = text
             .lines()
@@ -191,19 +192,20 @@ impl Node<'_> {
 
     /// Starts the daemon like [`Node::start`], but on another port than the one that its peers remember.
     pub fn start_on(self, port: u16) -> Result<()> {
-        self.start_as(port, &[])
+        self.spawn_daemon(port, &[])
     }
 
     /// Starts the daemon like [`Node::start`], with additional flags.
     pub fn start_with(self, flags: &[String]) -> Result<()> {
-        self.start_as(PORT, flags)
+        self.spawn_daemon(PORT, flags)
     }
 
-    fn start_as(self, port: u16, flags: &[String]) -> Result<()> {
+    fn spawn_daemon(self, port: u16, flags: &[String]) -> Result<()> {
         if self.daemon().is_some() {
             bail!("node {} runs already", self.index);
         }
         engine::start(self)?;
+
         let log = File::options()
             .create(true)
             .append(true)
@@ -217,12 +219,14 @@ impl Node<'_> {
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log);
+
         let mut child = command
             .spawn()
             .with_context(|| format!("run {command:?}"))?;
         fs::write(self.dir().join("pid"), child.id().to_string())?;
         let pid = i32::try_from(child.id())?;
         std::thread::spawn(move || child.wait());
+
         let data_dir = self.data_dir();
         let what = format!("node {} became shoald", self.index);
         wait_until(&what, DEATH_WAIT, || {
@@ -237,7 +241,7 @@ impl Node<'_> {
     }
 
     fn command_on(self, port: u16) -> Result<Command> {
-        let mut command = self.entered("shoald")?;
+        let mut command = self.command_in_namespace("shoald")?;
         command.args(self.arguments(port)?).current_dir(self.dir());
         // No test orders a real certificate. Released daemons ignore the variable, but would refuse the flag.
         command.env("SHOALD_LETS_ENCRYPT", "false");
@@ -281,7 +285,7 @@ impl Node<'_> {
     }
 
     /// Returns a command that runs one of shoal's binaries inside the node's network namespace.
-    fn entered(self, binary: &str) -> Result<Command> {
+    fn command_in_namespace(self, binary: &str) -> Result<Command> {
         let binary = self.programs().join(binary);
         let Some(namespace) = self.namespace() else {
             return Ok(Command::new(binary));
@@ -381,7 +385,7 @@ impl Node<'_> {
     pub fn kill_tasks(self) -> BTreeSet<String> {
         let tasks = self.tasks();
         process::signal(
-            &process::hold(tasks.values().flatten().copied()),
+            &process::open_pidfds(tasks.values().flatten().copied()),
             Signal::KILL,
         );
         tasks.into_keys().collect()
@@ -413,7 +417,7 @@ impl Node<'_> {
         let pid = self
             .daemon()
             .with_context(|| format!("node {} does not run", self.index))?;
-        let daemon = process::hold([pid]);
+        let daemon = process::open_pidfds([pid]);
         process::signal(&daemon, signal);
         Ok(daemon)
     }
@@ -421,33 +425,35 @@ impl Node<'_> {
     /// Kills all processes of the node at once with SIGKILL: daemon, supervisors, containers and engine. Returns
     /// the time from the first signal to the last.
     pub fn crash(self) -> Result<Range<Instant>> {
-        let data_dir = self.data_dir();
-        let processes = || {
-            let mut pids = process::of_data_dir(&data_dir);
-            match self.lab.config.driver {
-                Driver::Docker => pids.extend(engine::processes(self)),
-                Driver::Embedded => pids.extend(self.tasks().into_values().flatten()),
-            }
-            pids
-        };
-        let held = process::hold(processes());
+        let pidfds = process::open_pidfds(self.processes());
         let start = Instant::now();
-        process::signal(&held, Signal::KILL);
+        process::signal(&pidfds, Signal::KILL);
         let onset = start..Instant::now();
+
         let id = self.id().unwrap_or_default();
         process::thaw(&id);
         self.wait_gone("all its processes are gone", || {
-            let left = processes();
-            process::signal(&process::hold(left.iter().copied()), Signal::KILL);
+            let left = self.processes();
+            process::signal(&process::open_pidfds(left.iter().copied()), Signal::KILL);
             // Process IDs of a shared engine's containers may differ in this PID namespace, so the engine has to kill
             // them.
             let killed = engine::has_own(self.lab) || engine::kill_tasks(self, &id).is_ok();
-            left.is_empty() && killed && process::have_ended(&held)
+            left.is_empty() && killed && process::have_ended(&pidfds)
         })?;
+
         if !id.is_empty() {
-            remove_from_memory(&id)?;
+            remove_runtime_files(&id)?;
         }
         Ok(onset)
+    }
+
+    fn processes(self) -> BTreeSet<i32> {
+        let mut pids = process::of_data_dir(&self.data_dir());
+        match self.lab.config.driver {
+            Driver::Docker => pids.extend(engine::processes(self)),
+            Driver::Embedded => pids.extend(self.tasks().into_values().flatten()),
+        }
+        pids
     }
 
     fn wait_gone(self, what: &str, gone: impl Fn() -> bool) -> Result<()> {
@@ -471,18 +477,13 @@ impl Node<'_> {
     pub(super) fn remove_traces(self) -> Result<()> {
         let Ok(id) = self.id() else { return Ok(()) };
         process::remove_cgroups(&id);
-        remove_from_memory(&id)?;
+        remove_runtime_files(&id)?;
+
         if self.lab.config.layout == Layout::Loopback {
             let short = id.get(..8).unwrap_or(&id);
-            let quietly = |program: &str, arguments: &[&str]| {
-                let mut command = Command::new(program);
-                command.args(arguments);
-                // The object or the tool may not exist. In both cases there is nothing to remove.
-                let _ = shoal::run(command, DEATH_WAIT);
-            };
-            quietly("ip", &["link", "del", &format!("shl-{short}")]);
+            try_removal("ip", &["link", "del", &format!("shl-{short}")]);
             for family in ["inet", "ip"] {
-                quietly(
+                try_removal(
                     "nft",
                     &["delete", "table", family, &format!("shoal-{short}")],
                 );
@@ -492,9 +493,16 @@ impl Node<'_> {
     }
 }
 
+/// Runs a command that removes something. If the object or the tool does not exist, there is nothing to remove.
+fn try_removal(program: &str, arguments: &[&str]) {
+    let mut command = Command::new(program);
+    command.args(arguments);
+    let _ = shoal::run(command, DEATH_WAIT);
+}
+
 /// Removes what a node has in `/run`: the secrets of its tasks, and its router, a network namespace that a mount keeps
 /// alive.
-fn remove_from_memory(id: &str) -> Result<()> {
+fn remove_runtime_files(id: &str) -> Result<()> {
     let entries = ["/run/shoal", "/dev/shm"]
         .into_iter()
         .filter_map(|place| fs::read_dir(place).ok())
@@ -507,6 +515,7 @@ fn remove_from_memory(id: &str) -> Result<()> {
     }) {
         process::remove_directory(&entry.path())?;
     }
+
     let place = Path::new("/run/shoal").join(format!("router-{}", id.get(..8).unwrap_or(id)));
     if !place.exists() {
         return Ok(());

@@ -33,7 +33,7 @@ pub fn is_of_data_dir(pid: i32, data_dir: &Path) -> bool {
 
 /// Returns a process's start time in clock ticks since the machine's boot, or `None` if it is gone. Source: proc(5),
 /// `starttime`.
-pub fn started(pid: i32) -> Option<u64> {
+pub fn start_time(pid: i32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The program's name, in parentheses, may contain any character. The third field follows it.
     stat.rsplit_once(") ")?
@@ -56,14 +56,15 @@ pub fn arguments(pid: i32) -> Vec<String> {
 
 /// Returns a process that has `variable`, given as `NAME=VALUE`, in its environment. This finds containers of any
 /// driver.
-pub fn told(variable: &str) -> Option<i32> {
-    let has = |pid: &i32| {
-        let variables = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-        variables
-            .split(|byte| *byte == 0)
-            .any(|told| told == variable.as_bytes())
-    };
-    all().into_iter().find(has)
+pub fn with_variable(variable: &str) -> Option<i32> {
+    all().into_iter().find(|pid| has_variable(*pid, variable))
+}
+
+fn has_variable(pid: i32, variable: &str) -> bool {
+    let variables = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+    variables
+        .split(|byte| *byte == 0)
+        .any(|entry| entry == variable.as_bytes())
 }
 
 /// Returns the path of a process's network namespace.
@@ -158,13 +159,13 @@ pub fn remove_cgroups(node_id: &str) {
 }
 
 /// Opens file descriptors for processes, so that a signal cannot reach a new process with a reused ID.
-pub fn hold(pids: impl IntoIterator<Item = i32>) -> Vec<OwnedFd> {
+pub fn open_pidfds(pids: impl IntoIterator<Item = i32>) -> Vec<OwnedFd> {
     pids.into_iter()
         .filter_map(|pid| pidfd_open(Pid::from_raw(pid)?, PidfdFlags::empty()).ok())
         .collect()
 }
 
-/// Sends a signal to processes from [`hold`]. Skips those that have ended.
+/// Sends a signal to processes from [`open_pidfds`]. Skips those that have ended.
 pub fn signal(processes: &[OwnedFd], signal: Signal) {
     for process in processes {
         // For root, the only possible failure is that the process is gone.
@@ -212,6 +213,7 @@ pub fn unmount_below(directory: &Path) -> Result<()> {
     let mut below: Vec<PathBuf> = points
         .filter(|point| point.starts_with(directory))
         .collect();
+
     // Later mounts may lie on top of earlier ones, so they go first.
     below.reverse();
     for point in below {

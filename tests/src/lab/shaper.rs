@@ -119,13 +119,13 @@ pub struct Shaper {
 impl Shaper {
     /// Puts a shaper with a perfect link between a node and the switch.
     pub fn insert(node: Node<'_>) -> Result<Self> {
-        node.lab.need_cables()?;
+        node.lab.require_namespaces()?;
         let [inner, outer] = network::taps(node.index);
         let switch = node.lab.client_namespace();
         let devices = http::in_namespace(switch.as_deref(), || {
             Ok([create_tap(&inner)?, create_tap(&outer)?])
         })?;
-        SHOAL.divert(node.index)?;
+        SHOAL.route_through_taps(node.index)?;
         // A shaper that was killed has left its socket.
         let _ = fs::remove_file(node.shaper_socket());
         let control = UnixListener::bind(node.shaper_socket())?;

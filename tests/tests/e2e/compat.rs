@@ -2,7 +2,7 @@
 //! `tests/compat/swarm/`. The scripts are in `tests/compat/`, and `src/bin/compat` runs them.
 
 use anyhow::Result;
-use shoal_tests::isolation::stand_apart;
+use shoal_tests::isolation::isolate_network;
 use shoal_tests::lab::bin_dir;
 
 use crate::scripts::{command, run};
@@ -11,7 +11,7 @@ use crate::seed;
 mod compose_up;
 
 fn compare(arguments: &[&str]) -> Result<()> {
-    stand_apart()?;
+    isolate_network()?;
     let dir = tempfile::Builder::new().prefix("shoal-compat").tempdir()?;
     let mut compat = command(bin_dir()?.join("compat"))?;
     compat.env("SHOAL_COMPAT_WHOLE", "1");

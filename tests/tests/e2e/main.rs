@@ -15,7 +15,7 @@ use anyhow::{Context, Result, bail, ensure};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use shoal_tests::evidence;
-use shoal_tests::isolation::stand_apart;
+use shoal_tests::isolation::isolate_network;
 use shoal_tests::lab::{Driver, Guard, IMAGE, Lab, LabConfig};
 use shoal_tests::wait::wait_until;
 
@@ -91,12 +91,14 @@ impl std::ops::Deref for Cluster {
     }
 }
 
+/// Creates a test cluster in a network of its own, and starts no daemon.
 fn cluster(nodes: usize, driver: Driver, change: impl FnOnce(&mut LabConfig)) -> Result<Cluster> {
     ensure!(
         rustix::process::geteuid().is_root(),
         "these tests make network namespaces: run them as root"
     );
-    stand_apart()?;
+    isolate_network()?;
+
     let dir = tempfile::Builder::new().prefix("shoal-e2e").tempdir()?;
     let mut config = LabConfig::new(dir.path().join("lab"), nodes, driver)?;
     change(&mut config);
@@ -152,6 +154,7 @@ fn check(lab: &Lab, result: Result<()>) -> Result<()> {
     result
 }
 
+/// Creates the service `http` on the port [`PUBLISHED`], and waits until it is healthy.
 fn serve(lab: &Lab, replicas: usize) -> Result<()> {
     let count = replicas.to_string();
     let ports = format!("{PUBLISHED}:80");
@@ -160,14 +163,15 @@ fn serve(lab: &Lab, replicas: usize) -> Result<()> {
     wait_healthy(lab, replicas, &[])
 }
 
+/// Waits until `replicas` containers run and every node routes to all of them. Ignores the nodes in `excused`.
 fn wait_healthy(lab: &Lab, replicas: usize, excused: &[usize]) -> Result<()> {
     let excused = excused.iter().copied().collect();
     wait_until(&format!("{replicas} replicas run and answer"), WAIT, || {
-        let faults = evidence::faults_of(lab, PUBLISHED, replicas, &excused);
-        if faults.is_empty() {
+        let problems = evidence::service_problems(lab, PUBLISHED, replicas, &excused);
+        if problems.is_empty() {
             Ok(true)
         } else {
-            bail!(faults.join("; "))
+            bail!(problems.join("; "))
         }
     })
     .map(|_| ())

@@ -11,7 +11,7 @@ use shoal_tests::lab::{Driver, IMAGE, Lab, LabConfig, Link, Nat, bin_dir, releas
 use shoal_tests::packet_path::PacketPath::{self, Vxlan, WireGuard};
 use shoal_tests::packet_path::WireGuardGo;
 use shoal_tests::traffic::{Requests, Route, Transfer};
-use shoal_tests::wait::{patient, wait_until};
+use shoal_tests::wait::{scaled_timeout, wait_until};
 
 use crate::containers::leftovers::{output, router};
 use crate::networks::overlay::{Place, wait_found};
@@ -367,7 +367,7 @@ fn without_loss(
 
 fn socket(task: &Place, address: Ipv4Addr) -> Result<UdpSocket> {
     let socket = http::in_namespace(Some(&task.namespace), || Ok(UdpSocket::bind((address, 0))?))?;
-    socket.set_read_timeout(Some(patient(LOST_AFTER)))?;
+    socket.set_read_timeout(Some(scaled_timeout(LOST_AFTER)))?;
     Ok(socket)
 }
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::Result;
-use shoal_tests::isolation::stand_apart;
+use shoal_tests::isolation::isolate_network;
 use shoal_tests::lab::bin_dir;
 
 use crate::scripts::{command, run};
@@ -47,7 +47,7 @@ mod story {
     #[test]
     #[ignore = "needs root"]
     fn malformed_requests_harm_no_daemon() -> Result<()> {
-        stand_apart()?;
+        isolate_network()?;
         let dir = tempfile::tempdir()?;
         search(&dir.path().join("lab"), &["fuzz", "--for=30s"])
     }

@@ -77,7 +77,7 @@ impl Written {
 fn containers(lab: &Lab) -> BTreeMap<String, Option<(u64, i32)>> {
     let tasks = lab.nodes().flat_map(|node| node.tasks());
     // Health checks and `exec` come and go; the oldest process stays. Ids wrap, so it need not have the lowest.
-    let with_start = |pid| Some((process::started(pid)?, pid));
+    let with_start = |pid| Some((process::start_time(pid)?, pid));
     tasks
         .map(|(task, pids)| (task, pids.into_iter().filter_map(with_start).min()))
         .collect()

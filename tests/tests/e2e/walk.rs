@@ -2,14 +2,14 @@
 
 use anyhow::{Result, ensure};
 use shoal_tests::lab::{Driver, repository};
-use shoal_tests::walk::walk;
+use shoal_tests::walk::run_walkthrough;
 
 use crate::{check, cluster};
 
 fn walk_on(driver: Driver) -> Result<()> {
     let cluster = cluster(3, driver, |_| {})?;
     let image = repository().join("target/demo/whoami.tar");
-    let result = walk(&cluster, &image, true).and_then(|skipped| {
+    let result = run_walkthrough(&cluster, &image, true).and_then(|skipped| {
         ensure!(skipped.is_empty(), "failed to run {skipped:?}");
         Ok(())
     });

@@ -28,7 +28,7 @@ pub(crate) fn crowd(printer: &Printer, args: &LabArgs) -> Result<()> {
     let lab = Guard(Lab::create(
         LabConfig::new(&args.dir, NODES, args.driver)?.with_roles(),
     )?);
-    network::SHOAL.introduce(NODES)?;
+    network::SHOAL.add_static_neighbours(NODES)?;
     printer.figure("crowd-join", join(&lab)?.as_secs_f64(), "s", 1, None);
     lab.load_image()?;
     serve(&lab)?;
@@ -67,7 +67,7 @@ pub(crate) fn peers(printer: &Printer, args: &LabArgs) -> Result<()> {
             config.use_roles();
         }
         let lab = Guard(Lab::create(config)?);
-        network::SHOAL.introduce(PEERS)?;
+        network::SHOAL.add_static_neighbours(PEERS)?;
         printer.figure(
             &format!("{name}-join"),
             join(&lab)?.as_secs_f64(),

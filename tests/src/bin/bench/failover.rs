@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use shoal_tests::evidence::{self, Seen};
+use shoal_tests::evidence::{self, Responder};
 use shoal_tests::http;
 use shoal_tests::lab::{Guard, IMAGE, Lab, LabConfig, Node};
 use shoal_tests::wait::wait_until;
@@ -197,7 +197,7 @@ impl Cluster for Lab {
     }
 
     fn holder(&self) -> Result<usize> {
-        evidence::holder_of_most(self, self.config.nodes)?.context("no holder is known")
+        evidence::main_lease_holder(self, self.config.nodes)?.context("no holder is known")
     }
 
     fn has_task(&self, node: usize) -> Result<bool> {
@@ -212,11 +212,12 @@ impl Cluster for Lab {
             .map(|node| node.index)
             .find(|index| *index != victim)
             .context("no survivor")?;
-        let mut missing: BTreeSet<String> = evidence::ask_all(self, through, PORT, REPLICAS)?
-            .into_iter()
-            .filter(|seen| lost.contains(&seen.task))
-            .map(|seen| seen.slot)
-            .collect();
+        let mut missing: BTreeSet<String> =
+            evidence::responding_tasks(self, through, PORT, REPLICAS)?
+                .into_iter()
+                .filter(|seen| lost.contains(&seen.task))
+                .map(|seen| seen.slot)
+                .collect();
         ensure!(
             missing.len() == lost.len(),
             "not all tasks of the victim answered before"
@@ -230,7 +231,7 @@ impl Cluster for Lab {
                     "slots {missing:?} were not replaced within {ROUND_WAIT:?}"
                 );
                 let answer = http::get(address, "/", evidence::REQUEST_WAIT);
-                if let Ok(seen) = answer.and_then(|answer| Seen::read(&answer))
+                if let Ok(seen) = answer.and_then(|answer| Responder::read(&answer))
                     && !lost.contains(&seen.task)
                 {
                     missing.remove(&seen.slot);
@@ -272,7 +273,7 @@ pub(crate) fn serve(lab: &Lab) -> Result<()> {
 
 fn wait_healthy(lab: &Lab) -> Result<()> {
     wait_until("ten replicas run and answer", RECOVER_WAIT, || {
-        let faults = evidence::faults_of(lab, PORT, REPLICAS, &BTreeSet::new());
+        let faults = evidence::service_problems(lab, PORT, REPLICAS, &BTreeSet::new());
         if faults.is_empty() {
             Ok(true)
         } else {

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
 use regex::Regex;
-use shoal_tests::isolation::stand_apart;
+use shoal_tests::isolation::isolate_network;
 use shoal_tests::lab::{Guard, Lab, LabConfig, Link, Nat};
 use shoal_tests::packet_path::WireGuardGo;
 use shoal_tests::traffic::{Requests, Route, Transfer, mbit};
@@ -126,7 +126,7 @@ pub(crate) fn links(printer: &Printer, args: &LabArgs, options: &Options) -> Res
 pub(crate) fn down(args: &LabArgs) -> Result<()> {
     let mut labs = (0..rows().len()).filter_map(|job| Lab::open(&directory(args, job)).ok());
     // Their namespaces had no names here: those that have one belong to another cluster.
-    labs.try_for_each(|lab| stand_apart().and_then(|()| lab.down()))
+    labs.try_for_each(|lab| isolate_network().and_then(|()| lab.down()))
 }
 
 fn directory(args: &LabArgs, job: usize) -> PathBuf {
@@ -160,7 +160,7 @@ impl Row {
         options: &Options,
         dir: &Path,
     ) -> Result<()> {
-        stand_apart()?;
+        isolate_network()?;
         let pair = LabConfig {
             managers: Some(1),
             ..LabConfig::new(dir, 2, args.driver)?

@@ -24,7 +24,7 @@ pub(crate) fn under_load(printer: &Printer, args: &LabArgs, loss: Loss) -> Resul
     let worker = lab.config.nodes;
     lose(printer, &lab, loss, "worker", worker)?;
     lab.recover(loss, worker)?;
-    let holder = evidence::holder_of_most(&lab, worker)?.context("no holder is known")?;
+    let holder = evidence::main_lease_holder(&lab, worker)?.context("no holder is known")?;
     lose(printer, &lab, loss, "holder", holder)
 }
 

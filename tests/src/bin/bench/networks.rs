@@ -266,7 +266,7 @@ fn route(
 fn find(place: &str) -> Result<PathBuf> {
     let told = format!("{VARIABLE}={place}");
     Ok(wait_for(&told, START_WAIT, || {
-        Ok(process::told(&told).map(process::network))
+        Ok(process::with_variable(&told).map(process::network))
     })?
     .0)
 }

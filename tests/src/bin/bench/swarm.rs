@@ -186,7 +186,7 @@ impl Swarm {
     }
 
     fn inflict(&self, loss: Loss, victim: usize) -> Result<Instant> {
-        let processes = process::hold(engine::processes_of(&self.hosts.directory(victim)));
+        let processes = process::open_pidfds(engine::processes_of(&self.hosts.directory(victim)));
         ensure!(!processes.is_empty(), "host {victim} does not run");
         let start = Instant::now();
         if loss != Loss::Crash {

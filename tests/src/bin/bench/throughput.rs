@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use shoal_tests::http;
-use shoal_tests::wait::{patient, wait_until};
+use shoal_tests::wait::{scaled_timeout, wait_until};
 
 use crate::selection::Selection;
 use crate::{Printer, median};
@@ -161,7 +161,7 @@ fn measure(ways: &[Route], kind: Kind, rounds: usize) -> Result<Vec<Measured>> {
 
             let start = Instant::now();
             let busy_before = busy_seconds()?;
-            let measured = rate(way, kind, patient(WINDOW))
+            let measured = rate(way, kind, scaled_timeout(WINDOW))
                 .with_context(|| format!("{} {}", way.name, kind.name()))?;
             let busy = busy_seconds()? - busy_before;
 

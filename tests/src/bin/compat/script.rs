@@ -232,7 +232,7 @@ impl Runner<'_> {
                 };
                 let port = step.words.first().context("no port")?.parse()?;
                 wait_for("tasks answer", WAIT, || {
-                    let seen = evidence::ask_all(lab, step.node, port, *count)?;
+                    let seen = evidence::responding_tasks(lab, step.node, port, *count)?;
                     Ok((seen.len() == *count).then_some(()))
                 })?;
             }

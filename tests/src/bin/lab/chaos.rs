@@ -319,7 +319,7 @@ impl Run {
         excused: &BTreeSet<usize>,
     ) -> Result<Duration> {
         wait_until(what, limit, || {
-            let faults = evidence::faults_of(&self.lab, PORT, self.replicas, excused);
+            let faults = evidence::service_problems(&self.lab, PORT, self.replicas, excused);
             if faults.is_empty() {
                 Ok(true)
             } else {

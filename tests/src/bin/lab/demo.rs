@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use shoal_tests::isolation::stand_apart;
+use shoal_tests::isolation::isolate_network;
 use shoal_tests::lab::{Driver, Guard, Lab, LabConfig, Layout};
 use shoal_tests::walk;
 
@@ -50,12 +50,12 @@ pub(crate) fn run(dir: &Path, args: &Args) -> Result<()> {
     if args.loopback || args.keep || args.driver == Driver::Docker {
         config.layout = Layout::Loopback;
     } else {
-        stand_apart()?;
+        isolate_network()?;
         config.is_apart = true;
     }
     config.docker_host = (args.driver == Driver::Docker).then(|| args.docker_host.clone());
     let lab = Guard(Lab::create(config)?);
-    let result = walk::walk(&lab, &args.image, args.verbose);
+    let result = walk::run_walkthrough(&lab, &args.image, args.verbose);
     match &result {
         Ok(skipped) => print_summary(skipped, start.elapsed(), args.verbose),
         Err(_) => lab.print_logs(),

@@ -316,7 +316,7 @@ fn is_well(lab: &Lab, socket: &Path) -> Result<()> {
         IMAGE,
     ])?;
     wait_until("two replicas answer", WAIT, || {
-        let seen = evidence::ask_all(lab, 1, PORT, 2)?;
+        let seen = evidence::responding_tasks(lab, 1, PORT, 2)?;
         if seen.len() == 2 {
             Ok(true)
         } else {

@@ -228,7 +228,7 @@ fn wherever(lab: &Lab) -> Result<()> {
         .tasks()
         .remove(&killed)
         .unwrap_or_default();
-    process::signal(&process::hold(pids), Signal::KILL);
+    process::signal(&process::open_pidfds(pids), Signal::KILL);
     let successor = follow.wait_other("its successor writes", &known)?;
     known.insert(successor.clone());
     follow.wait_more("and continues", &successor)?;
@@ -391,7 +391,7 @@ fn as_docker(lab: &Lab) -> Result<()> {
     })?;
     for index in 1..=3 {
         for pids in lab.node(index).tasks().into_values() {
-            process::signal(&process::hold(pids), Signal::STOP);
+            process::signal(&process::open_pidfds(pids), Signal::STOP);
         }
     }
     // On a busy machine, some output stays in the supervisors' pipes for a while.

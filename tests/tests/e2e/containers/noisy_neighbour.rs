@@ -51,7 +51,7 @@ images.pack(sys.argv[2], ['greedy'], variables=[f'VARIABLE_{number}=x' for numbe
 fn a_greedy_neighbour_takes_nothing_that_others_need() -> Result<()> {
     let seconds = std::env::var("SHOAL_SECONDS").map_or(Ok(60), |text| text.parse())?;
     let cluster = cluster(3, Driver::Embedded, |_| {})?;
-    cluster.nodes().try_for_each(|node| node.give_disk(DISK))?;
+    cluster.nodes().try_for_each(|node| node.mount_disk(DISK))?;
     cluster.form()?;
     cluster.load_image()?;
     check(&cluster, endure(&cluster, Duration::from_secs(seconds)))

@@ -162,7 +162,7 @@ fn fill(path: &Path) -> Result<()> {
 #[ignore = "needs root"]
 fn leave_fails_while_the_clusters_data_cannot_be_deleted() -> Result<()> {
     let cluster = cluster(1, Driver::Embedded, |_| {})?;
-    cluster.node(1).give_disk("256M")?;
+    cluster.node(1).mount_disk("256M")?;
     cluster.form()?;
     check(&cluster, leave_with_an_immutable_store(cluster.node(1)))
 }

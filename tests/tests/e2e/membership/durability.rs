@@ -20,7 +20,7 @@ type Containers = BTreeMap<String, BTreeSet<(i32, Option<u64>)>>;
 fn containers_of(node: Node<'_>) -> Containers {
     let processes = |pids: BTreeSet<i32>| {
         pids.into_iter()
-            .map(|pid| (pid, process::started(pid)))
+            .map(|pid| (pid, process::start_time(pid)))
             .collect()
     };
     node.tasks()

@@ -317,7 +317,7 @@ fn cover(lab: &Lab) -> Result<()> {
 
     lost.crash()?;
     wait_until("the survivor runs both replicas", LONG_WAIT, || {
-        Ok(evidence::ask_all(lab, left.index, PUBLISHED, 2)?.len() == 2)
+        Ok(evidence::responding_tasks(lab, left.index, PUBLISHED, 2)?.len() == 2)
     })?;
     let asked = lab
         .get(left.index, PUBLISHED, "/ask?name=web", WAIT)?
@@ -358,7 +358,7 @@ fn cover(lab: &Lab) -> Result<()> {
         },
     )?;
     wait_until("the restarted node routes to both replicas", WAIT, || {
-        Ok(evidence::ask_all(lab, lost.index, PUBLISHED, 2)?.len() == 2)
+        Ok(evidence::responding_tasks(lab, lost.index, PUBLISHED, 2)?.len() == 2)
     })
     .map(drop)
 }

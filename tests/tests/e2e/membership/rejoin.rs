@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use shoal_tests::isolation::stand_apart;
+use shoal_tests::isolation::isolate_network;
 use shoal_tests::lab::{Driver, Guard, IMAGE, Lab, LabConfig, Layout, PORT};
 use shoal_tests::shoal::text;
 use shoal_tests::wait::wait_until;
@@ -17,7 +17,7 @@ fn find_each_other_again(nodes: usize, layout: Layout, port: impl Fn(usize) -> u
         rustix::process::geteuid().is_root(),
         "these tests make network namespaces: run them as root"
     );
-    stand_apart()?;
+    isolate_network()?;
     let dir = tempfile::Builder::new().prefix("shoal-rejoin").tempdir()?;
     let mut config = LabConfig::new(dir.path().join("lab"), nodes, Driver::Embedded)?;
     config.managers = Some(nodes);

@@ -57,7 +57,7 @@ fn talk(lab: &Lab) -> Result<()> {
     )?;
 
     ensure!(
-        evidence::ask_all(lab, 2, PUBLISHED, 4)?.len() == 4,
+        evidence::responding_tasks(lab, 2, PUBLISHED, 4)?.len() == 4,
         "the port of a worker does not reach all tasks"
     );
     for place in tasks.values() {
@@ -87,7 +87,7 @@ fn talk(lab: &Lab) -> Result<()> {
     lab.node(5).start_and_wait(START_WAIT)?;
     wait_found(lab, "http", 4)?;
     wait_until("the port reaches the node again", WAIT, || {
-        Ok(evidence::ask_all(lab, 2, PUBLISHED, 4)?.len() == 4)
+        Ok(evidence::responding_tasks(lab, 2, PUBLISHED, 4)?.len() == 4)
     })?;
     Ok(())
 }
@@ -107,7 +107,7 @@ fn change_all_addresses(lab: &Lab) -> Result<()> {
         wait_until(
             "the port of a worker reaches all tasks at their nodes' new addresses",
             WAIT,
-            || Ok(evidence::ask_all(lab, worker, PUBLISHED, 4)?.len() == 4),
+            || Ok(evidence::responding_tasks(lab, worker, PUBLISHED, 4)?.len() == 4),
         )?;
     }
     Ok(())

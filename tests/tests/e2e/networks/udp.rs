@@ -73,7 +73,7 @@ fn datagrams(lab: &Lab) -> Result<()> {
         .find_map(|node| node.tasks().remove(victim))
         .context("the task runs nowhere")?;
     let killed = Instant::now();
-    process::signal(&process::hold(pids), Signal::KILL);
+    process::signal(&process::open_pidfds(pids), Signal::KILL);
     for (client, before) in clients.iter().zip(&tasks) {
         let after = client.patiently(b"still there?")?;
         println!(

@@ -170,7 +170,7 @@ fn impatient(lab: &Lab) -> Result<()> {
         ],
     )?;
     let pid = node.daemon().context("the daemon does not run")?;
-    process::signal(&process::hold([pid]), Signal::TERM);
+    process::signal(&process::open_pidfds([pid]), Signal::TERM);
     wait_until("the node is drained", WAIT, || {
         Ok(availability(lab.node(1), node)? == "drain")
     })?;

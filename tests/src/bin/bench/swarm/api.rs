@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use shoal_tests::http;
-use shoal_tests::wait::patient;
+use shoal_tests::wait::scaled_timeout;
 
 /// Timeout of a request. Swarm's managers take longer while they have no leader.
 pub(crate) const API_WAIT: Duration = Duration::from_secs(2);
@@ -24,7 +24,7 @@ pub(crate) fn call(
     } else {
         body.to_string()
     };
-    let answer = http::unix(socket, method, path, &body, patient(limit))?;
+    let answer = http::unix(socket, method, path, &body, scaled_timeout(limit))?;
     let said = String::from_utf8_lossy(&answer.body);
     ensure!(
         (200..300).contains(&answer.status),

@@ -12,7 +12,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use shoal_tests::faults::RunArgs;
-use shoal_tests::isolation::stand_apart;
+use shoal_tests::isolation::isolate_network;
 use shoal_tests::wait::parse_duration;
 
 use cluster::{Cluster, NODES};
@@ -79,7 +79,7 @@ pub(super) fn run(
         table::check_markers(page)?;
     }
     interrupt::catch_signals();
-    stand_apart()?;
+    isolate_network()?;
 
     if !is_json {
         println!("{}", table::header());

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use shoal_tests::isolation::stand_apart;
+use shoal_tests::isolation::isolate_network;
 use shoal_tests::lab::Lab;
 use shoal_tests::wait::wait_until;
 
@@ -17,7 +17,7 @@ const PROGRAMS: [&str; 2] = ["docker-init", "tini-static"];
 #[test]
 #[ignore = "needs root"]
 fn a_node_without_tini_reaps_orphans_and_forwards_signals() -> Result<()> {
-    stand_apart()?;
+    isolate_network()?;
     for directory in DIRECTORIES {
         for program in PROGRAMS.map(|name| Path::new(directory).join(name)) {
             if program.is_file() {

@@ -132,7 +132,7 @@ impl Injector<'_> {
         self.node.crash()?;
 
         // The lab does not find the containers of a node whose disk has failed.
-        process::signal(&process::hold(self.claim_containers()), Signal::KILL);
+        process::signal(&process::open_pidfds(self.claim_containers()), Signal::KILL);
         process::thaw(self.node_id());
         Ok(())
     }
@@ -141,7 +141,7 @@ impl Injector<'_> {
     fn shut_down(&self) -> Result<()> {
         let marker = self.node.dir().join("shutting-down");
         fs::write(&marker, "")?;
-        let daemon = process::hold(self.node.daemon());
+        let daemon = process::open_pidfds(self.node.daemon());
         process::signal(&daemon, Signal::TERM);
         wait_until("the daemon has stopped", STOP_WAIT, || {
             Ok(process::have_ended(&daemon))
